@@ -39,6 +39,7 @@ pub use self_signed::self_signed;
 pub use transports::{CertificateSource, TlsSettings};
 
 use multibeam_proto::ShardConfig;
+use multibeam_store::StoreSettings;
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use std::collections::BTreeMap;
@@ -90,6 +91,8 @@ pub struct NodeConfig {
     pub shard: ShardConfig,
     /// Limits of the event loops.
     pub limits: LoopLimits,
+    /// The store for classes on disk.
+    pub store: StoreSettings,
     /// HTTP proxies in front of the admin server. A load balancer for TCP passes on any header, so `trusted_proxies` do not count there.
     pub admin_proxies: Vec<Network>,
     /// Connections of the admin server and the HTTP API.
@@ -242,8 +245,9 @@ impl NodeConfig {
             values_bytes_max: VALUES_BYTES_DEFAULT,
             users_bytes_max: ShardConfig::default().users_bytes_max,
             topics_bytes_max: ShardConfig::default().topics_bytes_max,
-            shard: ShardConfig::default(),
+            shard: ShardConfig { classes: classes::default_classes().into(), ..ShardConfig::default() },
             limits: LoopLimits::default(),
+            store: StoreSettings::default(),
             admin_proxies: Vec::new(),
             http_connections_max: capacity::HTTP_CONNECTIONS,
             memory_bytes: None,

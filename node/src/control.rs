@@ -68,6 +68,7 @@ use crate::peer::links::{self, Links};
 use crate::platform::Platform;
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
+use crate::storage::StorageWatch;
 use events::EventLog;
 use fences::Fences;
 use leadership::LeaderWatch;
@@ -76,10 +77,13 @@ use multibeam_proto::cluster::metadata::{ClusterMetadata, TicketKey};
 use multibeam_proto::cluster::{Agent, Balance, FenceTarget, NodeIdentity};
 use multibeam_proto::monitoring::Recorder;
 use multibeam_proto::{Replica, Time};
+use multibeam_store::MessageStore;
+use multibeam_wire::link::{DiskId, StoreId};
 use routes::WaitingChanges;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::Weak;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify, mpsc};
 
@@ -113,6 +117,8 @@ struct Inner<P: Platform> {
     agent: RefCell<Agent>,
     consensus: Consensus,
     store: Store,
+    messages: Weak<MessageStore>,
+    storage: StorageWatch,
     fences: Fences,
     lease: LeaseCell,
     /// When the lease last held; the start of the node before the first lease.
@@ -214,6 +220,7 @@ impl<P: Platform> Cluster<P> {
             clients: addresses.clients.into(),
             weight: settings.weight,
             zone: settings.zone.as_str().into(),
+            store: threads.store_id,
         };
         let fences = identity.fences.as_deref();
         // The classes of a node without a section [cluster] are applied at each start.
@@ -249,6 +256,8 @@ impl<P: Platform> Cluster<P> {
             agent: RefCell::new(agent),
             consensus,
             store,
+            messages: threads.store,
+            storage: threads.storage,
             fences: Fences::new(stored_fences),
             lease: threads.lease,
             lease_ended,
@@ -351,8 +360,10 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn fail(&self, reason: String) {
-        tracing::error!(node = %self.id(), error = %reason, "cluster failed; the node is stopping");
-        self.inner.failure.borrow_mut().get_or_insert(reason);
+        self.inner.failure.borrow_mut().get_or_insert_with(|| {
+            tracing::error!(node = %self.id(), error = %reason, "cluster failed; the node is stopping");
+            reason
+        });
         self.inner.failed.notify_one();
     }
 
@@ -393,6 +404,10 @@ pub struct OtherThreads<S> {
     pub monitor: Option<Monitor>,
     /// Publishes the settings for all threads.
     pub current: CurrentPublisher,
+    /// The store thread closes it when the node stops.
+    pub store: Weak<MessageStore>,
+    pub store_id: StoreId,
+    pub storage: StorageWatch,
 }
 
 /// The open store of a node and the identity that was read from it.
@@ -407,6 +422,29 @@ impl Opened {
     #[must_use]
     pub fn node(&self) -> String {
         hex(self.identity.node.0)
+    }
+
+    pub(crate) const fn disk(&self) -> DiskId {
+        self.identity.disk
+    }
+
+    /// Keeps the node from starting until [`Opened::begin_cluster`] is called.
+    pub(crate) fn begin_restore(&self) -> Result<(), IdentityError> {
+        Ok(identity::store_restoring(&self.store)?)
+    }
+
+    /// Lets the next start of the node create a cluster that begins with `metadata`, and has this node as its only voter.
+    pub(crate) fn begin_cluster(
+        &self,
+        platform: &impl Platform,
+        metadata: &ClusterMetadata,
+    ) -> Result<(), IdentityError> {
+        Ok(identity::store_beginning(
+            &self.store,
+            bootstrap::new_id(platform),
+            Some(&[self.disk()]),
+            metadata,
+        )?)
     }
 
     /// This process, as the owner of replicas.

@@ -7,6 +7,7 @@
 mod alerts;
 mod api;
 mod audit;
+mod backup;
 mod caller;
 mod change;
 mod connections;
@@ -65,7 +66,7 @@ const INDEX: &str = "Multibeam node
 
 /                   in a browser: the console, which also publishes and follows topics
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
-/v1/openapi.json    the HTTP API: publish, history, presence, and the revocation of tokens
+/v1/openapi.json    the HTTP API: publish, history, purge, presence, and the revocation of tokens
 /healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
 /readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
@@ -89,8 +90,10 @@ const INDEX: &str = "Multibeam node
 /cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like 'multibeam cluster recover'
 /cluster/backup     POST: returns topic classes and revocations, like 'multibeam cluster backup'
 /cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
+/backup             POST: begins a backup with the messages on disk; use 'multibeam backup'
+/backup/page        one page of such a backup
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
-                    nodes, like 'multibeam classes apply'
+                    nodes, like 'multibeam classes apply'; ?discard=true allows discarding messages on disk
 /groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
                     DELETE ?group=…&topic=…: delete the progress of one, like 'multibeam groups delete'
 /publish            POST {\"topic\": \"sys.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
@@ -243,12 +246,17 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/cluster/recover", post(recovery::recover))
         .route("/cluster/backup", post(recovery::backup))
         .route("/cluster/restore", post(recovery::restore))
+        .route("/backup", post(backup::manifest))
         .route("/classes", post(change::apply_classes))
         .route("/groups", delete(groups::delete))
         .route("/publish", post(notice::publish))
         .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), audit::record));
+    // Only the beginning of a backup is audited.
+    let backup_pages = Router::new()
+        .route("/backup/page", get(backup::page))
+        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), caller::require));
     let limits = server::Limits {
         connections: settings.load().config.http_connections_max,
         bytes: crate::config::capacity::api_bytes(&settings.load().config),
@@ -259,6 +267,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/readyz", get(readyz))
         .merge(monitoring)
         .merge(commands)
+        .merge(backup_pages)
         .merge(api::routes(&admin))
         .fallback(not_found)
         .layer(middleware::from_fn(hide_admin_endpoints))

@@ -21,7 +21,9 @@ pub mod http;
 pub mod linux;
 pub mod peer;
 pub mod platform;
+pub mod restore;
 pub mod run;
 pub mod shard;
+pub mod storage;
 
 pub use run::{Ready, RunError, run};

@@ -7,8 +7,8 @@
 use crate::linux::monitor::{Monitor, MonitorSetup};
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
-use multibeam_consensus::Disk;
 use multibeam_proto::Time;
+use multibeam_store::Disk;
 use rustls::time_provider::TimeProvider;
 use std::io;
 use std::net::SocketAddr;
@@ -34,13 +34,15 @@ pub struct ShardsSetup {
 pub struct Started<M, E> {
     /// The bound client address.
     pub listening: SocketAddr,
-    /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, the link thread
-    /// and the admin thread.
+    /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, the link thread,
+    /// the admin thread and the store thread.
     pub mailbox: M,
     /// The link thread's mailbox.
     pub links_mailbox: M,
     /// The admin thread's mailbox, for the HTTP API.
     pub admin_mailbox: M,
+    /// The store thread's mailbox.
+    pub store_mailbox: M,
     /// Completes when all shards have ended, or as soon as one failed.
     pub ended: E,
 }
@@ -56,7 +58,7 @@ pub trait RuntimeMailbox: Mailbox {
     fn rung(&mut self) -> impl Future<Output = ()>;
 }
 
-/// What the link thread uses outside its own memory.
+/// What the link thread and the store thread use outside their own memory.
 pub trait LinkThread: Clone + 'static {
     /// A connection between two nodes.
     type Stream: AsyncRead + AsyncWrite + Unpin;
@@ -189,11 +191,11 @@ pub trait Platform: Clone + 'static {
     where
         F: AsyncFnOnce(Self::AdminListener, Self::RuntimeMailbox) + Send + 'static;
 
-    /// Runs the link thread, where messages between nodes delay no heartbeat and no lease.
+    /// Runs the link thread or the store thread, where messages delay no heartbeat and no lease.
     ///
     /// # Errors
     /// The system has no room for another thread.
-    fn spawn_links<F>(&self, mailbox: Self::RuntimeMailbox, serve: F) -> io::Result<()>
+    fn spawn_thread<F>(&self, name: &str, mailbox: Self::RuntimeMailbox, serve: F) -> io::Result<()>
     where
         F: AsyncFnOnce(Self::LinkThread, Self::RuntimeMailbox) + Send + 'static;
 

@@ -19,14 +19,18 @@ use crate::platform::{Platform, ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
+use crate::storage::{self, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use axum::serve::Listener;
+use multibeam_proto::store::Restored;
 use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup};
+use multibeam_store::StorageError;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -41,6 +45,9 @@ const SINGLE_NODE_START_MAX: Duration = Duration::from_secs(10);
 
 /// Time for the admin server to finish its responses when the node stops.
 const ADMIN_STOP_MAX: Duration = Duration::from_secs(1);
+
+/// Time for the store to flush its journal when the node stops. The next start does that otherwise.
+const STORE_STOP_MAX: Duration = Duration::from_secs(5);
 
 /// Addresses of a node that is ready for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,6 +65,9 @@ pub enum RunError {
     /// The consensus store is damaged. `remedy` depends on whether the node is part of a cluster.
     #[error("the file {} is damaged: {damage}; {remedy}", path.display())]
     Damaged { path: PathBuf, damage: String, remedy: &'static str },
+    /// The message store can't be opened, or has failed.
+    #[error("{0}")]
+    Storage(String),
     /// The client address can't be bound.
     #[error("{0}")]
     Listen(io::Error),
@@ -117,10 +127,13 @@ pub async fn run<P: Platform>(
         Some(listen) => Some(platform.bind_links(listen).await.map_err(RunError::Links)?),
     };
     let opened = control::open(&platform, &config.cluster).map_err(|error| open_error(&config, error))?;
+    let (storage, restored) =
+        Storage::open(&platform, config.store).map_err(|error| storage_error(&config, &error))?;
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
-    let Started { listening, mailbox, links_mailbox, admin_mailbox, ended } =
-        start(&platform, &config, opened.replica(), &metrics, &lease, settings.clone()).await?;
+    let Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended } =
+        start(&platform, &config, (opened.replica(), restored), &metrics, &lease, settings.clone()).await?;
+    let (stop_store, mut store_ended) = spawn_store(&platform, &config, storage.clone(), store_mailbox)?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
     let (control, requests, proposals) = runtime::control();
@@ -140,6 +153,9 @@ pub async fn run<P: Platform>(
         control: control.clone(),
         metrics: Arc::clone(&metrics),
         current,
+        store: Arc::downgrade(&storage.store),
+        store_id: storage.store.id(),
+        storage: storage.clone().into_watch(),
     };
     let cluster =
         join(&platform, &config, opened, (links, certificates, proposals), threads, listening).await?;
@@ -150,6 +166,7 @@ pub async fn run<P: Platform>(
         exposition: Arc::new(Exposition {
             shards: metrics,
             started_ms: platform.wall_ms(),
+            storage: storage.into_watch(),
             tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
         }),
         clients: cluster.own().clients.to_string(),
@@ -184,9 +201,8 @@ pub async fn run<P: Platform>(
     let result = tokio::select! {
         biased;
         end = &mut ended => Err(unexpected_end(end)),
-        failure = cluster.failure() => {
-            Err(if cluster.wants_restart() { RunError::Restart } else { RunError::Cluster(failure) })
-        }
+        Ok(Err(error)) = &mut store_ended => Err(storage_error(&config, &error)),
+        failure = cluster.failure() => Err(failure_error(&cluster, failure)),
         () = drained(&cluster, shutdown, &node) => {
             let stopped = stop(&platform, &config, &control, ended).await;
             // A shard that still runs may act as leader; without a sign-off other nodes wait for the lease to
@@ -198,7 +214,12 @@ pub async fn run<P: Platform>(
         }
     };
     cluster.shutdown().await;
-    drop(stop_admin);
+    drop((stop_admin, stop_store));
+    if !store_ended.is_terminated()
+        && let Some(Ok(Err(error))) = platform.timeout(STORE_STOP_MAX, store_ended).await
+    {
+        tracing::warn!(%node, %error, "the journal could not be flushed; the next start will do that");
+    }
     if platform.timeout(ADMIN_STOP_MAX, admin_ended).await.is_none() {
         tracing::warn!(%node, "admin server did not finish its responses in time");
     }
@@ -243,7 +264,7 @@ fn shard_count(config: &NodeConfig) -> u16 {
 async fn start<P: Platform>(
     platform: &P,
     config: &NodeConfig,
-    own: Replica,
+    (own, restored): (Replica, Restored),
     metrics: &Arc<[Arc<ShardMetrics>]>,
     lease: &LeaseCell,
     settings: CurrentReaders,
@@ -260,6 +281,7 @@ async fn start<P: Platform>(
     };
     let (metrics, lease) = (Arc::clone(metrics), lease.clone());
     let routes = Arc::new(Routes::new(own, 0, None, BTreeMap::new()));
+    let restored = Arc::new(Mutex::new(restored));
     let make = move |index: usize, kernel: P::Kernel| {
         let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
         // A different seed for each shard.
@@ -267,7 +289,12 @@ async fn start<P: Platform>(
         let routes = Arc::clone(&routes);
         let reader = settings.register();
         let NodeConfig { shard, limits, .. } = reader.load().config.clone();
-        let shard = Shard::new(shard, ShardSetup { id, shards, routes, seed });
+        let own = restored
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .extract_if(.., |partition, _| partition.home(shards) == id)
+            .collect();
+        let shard = Shard::new(shard, ShardSetup { id, shards, routes, seed }).with_restored(own);
         Loop::new(kernel, shard, limits, Arc::clone(&metrics[index]), lease.clone()).with_settings(reader)
     };
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
@@ -287,10 +314,42 @@ fn spawn_links<P: Platform>(
         silent_after: config.cluster.times.silent_after,
     };
     let (data_links, new_links) = link_thread::data_links();
-    platform.spawn_links(mailbox, async move |thread, mailbox| {
+    platform.spawn_thread("links", mailbox, async move |thread, mailbox| {
         link_thread::serve(thread, mailbox, setup, new_links).await;
     })?;
     Ok(data_links)
+}
+
+/// The result of the store thread.
+type StoreEnded = oneshot::Receiver<Result<(), StorageError>>;
+
+/// Starts the store thread, which stops when the returned sender is dropped.
+fn spawn_store<P: Platform>(
+    platform: &P,
+    config: &NodeConfig,
+    storage: Storage,
+    mailbox: P::RuntimeMailbox,
+) -> Result<(oneshot::Sender<()>, StoreEnded), RunError> {
+    let ((stop, stopped), (end, ended), shards) = (oneshot::channel(), oneshot::channel(), config.shards);
+    let serve = async move |thread, mailbox| {
+        drop(end.send(storage::serve(thread, mailbox, (storage, shards), stopped).await))
+    };
+    platform.spawn_thread("store", mailbox, serve).map_err(|error| RunError::Storage(error.to_string()))?;
+    Ok((stop, ended))
+}
+
+fn storage_error(config: &NodeConfig, error: &StorageError) -> RunError {
+    let files =
+        format!("move the files {JOURNAL_FILE} and {MESSAGES_FILE} out of {}", config.data_dir.display());
+    RunError::Storage(match error {
+        StorageError::Damaged(_) if config.cluster.is_configured() => format!(
+            "{error}; {files} and start the node again, so that it copies the messages from the other replicas"
+        ),
+        StorageError::Damaged(_) => {
+            format!("{error}; load a backup with 'multibeam restore', or {files} to start without messages")
+        }
+        StorageError::Format(_) | StorageError::Failed(_) => error.to_string(),
+    })
 }
 
 /// Starts the cluster tasks. A single-node cluster also waits for its first lease.
@@ -315,7 +374,13 @@ async fn join<P: Platform>(
     let started = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await;
     let (cluster, asked) = started?;
     cluster.spawn(asked, proposals, links).await?;
-    if single_node && !cluster.wait_for_lease(SINGLE_NODE_START_MAX).await {
+    let has_started = !single_node
+        || tokio::select! {
+            biased;
+            has_lease = cluster.wait_for_lease(SINGLE_NODE_START_MAX) => has_lease,
+            failure = cluster.failure() => return Err(failure_error(&cluster, failure)),
+        };
+    if !has_started {
         let seconds = SINGLE_NODE_START_MAX.as_secs();
         return Err(RunError::Cluster(format!(
             "this node could not start its single-node cluster within {seconds} s; check whether the disk \
@@ -324,9 +389,16 @@ async fn join<P: Platform>(
     }
     if single_node {
         let classes = settings.cluster_config(&config.shard).classes;
-        cluster.apply_classes(classes).await.map_err(|error| RunError::Cluster(error.to_string()))?;
+        cluster
+            .apply_classes(classes, settings.discards)
+            .await
+            .map_err(|error| RunError::Cluster(error.to_string()))?;
     }
     Ok(cluster)
+}
+
+fn failure_error<P: Platform>(cluster: &Cluster<P>, failure: String) -> RunError {
+    if cluster.wants_restart() { RunError::Restart } else { RunError::Cluster(failure) }
 }
 
 fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
@@ -335,7 +407,8 @@ fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
         "delete it and start the node again, and it rejoins its cluster with a new disk id; do not restore \
          the file from a backup, because it would contain outdated votes"
     } else {
-        "delete it and start the node again: the file holds the identity of the node, and no messages"
+        "delete the file and start the node again; messages on disk \
+         are unusable without it, so then also move the files journal and messages away"
     };
     RunError::Damaged { path: config.data_dir.join(control::STORE_FILE), damage: damage.to_owned(), remedy }
 }

@@ -74,6 +74,7 @@ fn config(case: &Case) -> ShardConfig {
         on_connect: false,
         clients_publish: true,
         hide_sender: false,
+        storage: multibeam_proto::Storage::Memory,
         replicas: 1,
         min_in_sync: 1,
     };

@@ -31,7 +31,7 @@ fn direct(package: &str) -> BTreeSet<String> {
 }
 
 /// Packages that users run or link; the others are for tests and measurements.
-const SHIPPED: [&str; 10] = [
+const SHIPPED: [&str; 11] = [
     "multibeam",
     "multibeam-client",
     "multibeam-consensus",
@@ -39,6 +39,7 @@ const SHIPPED: [&str; 10] = [
     "multibeam-proto",
     "multibeam-random",
     "multibeam-rings",
+    "multibeam-store",
     "multibeam-token",
     "multibeam-transport",
     "multibeam-wire",
@@ -50,6 +51,7 @@ fn lower_layers_use_no_async_runtime_and_no_system_calls() {
         "multibeam-wire",
         "multibeam-proto",
         "multibeam-rings",
+        "multibeam-store",
         "multibeam-token",
         "multibeam-transport",
         "multibeam-loom-tests",
@@ -88,6 +90,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
     let consensus = [
         "multibeam-proto",
         "multibeam-random",
+        "multibeam-store",
         "multibeam-wire",
         "openraft",
         "postcard",
@@ -196,6 +199,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "crates/client",
         "crates/consensus",
         "crates/random",
+        "crates/store",
         "crates/testkit",
         "crates/token",
         "crates/transport",
@@ -244,7 +248,7 @@ fn node_has_no_features_or_code_for_tests() {
 /// A crate that names openraft's generic types compiles their code again at each change, so only one crate
 /// does.
 #[test]
-fn openraft_and_redb_are_only_used_in_consensus() {
+fn openraft_is_only_used_in_consensus_and_redb_also_in_the_store() {
     let crates = std::fs::read_dir(root().join("crates")).unwrap().map(|entry| entry.unwrap().path());
     let others = ["node", "sim", "loom-tests", "fuzz"].map(|folder| root().join(folder));
     for folder in crates.chain(others).filter(|folder| !folder.ends_with("consensus")) {
@@ -252,7 +256,8 @@ fn openraft_and_redb_are_only_used_in_consensus() {
         let Ok(manifest) = std::fs::read_to_string(folder.join("Cargo.toml")) else { continue };
         for package in ["openraft", "redb"] {
             let used = manifest.lines().any(|line| line.starts_with(package));
-            assert!(!used, "{} depends on {package}", folder.display());
+            let is_allowed = package == "redb" && folder.ends_with("store");
+            assert!(!used || is_allowed, "{} depends on {package}", folder.display());
         }
     }
     for path in sources("crates/consensus/src") {
@@ -266,8 +271,8 @@ fn openraft_and_redb_are_only_used_in_consensus() {
 }
 
 #[test]
-fn consensus_uses_no_sockets_files_threads_or_clocks() {
-    for path in sources("crates/consensus/src") {
+fn consensus_and_store_use_no_sockets_files_threads_or_clocks() {
+    for path in ["crates/consensus/src", "crates/store/src"].into_iter().flat_map(sources) {
         let code = code(&path);
         let name = path.strip_prefix(root()).unwrap().display().to_string();
         for word in [
@@ -306,7 +311,7 @@ fn proto_and_wire_use_no_clocks_threads_sockets_or_files() {
 }
 
 /// The modules of `node/src`. Each one imports only itself and those that are listed before it.
-const NODE_MODULES: [&str; 11] = [
+const NODE_MODULES: [&str; 13] = [
     "config",
     "shard",
     "linux::clock",
@@ -314,8 +319,10 @@ const NODE_MODULES: [&str; 11] = [
     "linux::monitor",
     "linux::epoll",
     "platform",
+    "storage",
     "peer",
     "control",
+    "restore",
     "http",
     "run",
 ];
@@ -346,12 +353,13 @@ fn modules_of_the_node_import_in_one_direction() {
 
 /// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it, except those after its
 /// name.
-const OWNERS: [(&str, &[&str]); 17] = [
+const OWNERS: [(&str, &[&str]); 18] = [
     ("base", &[]),
     ("trace", &[]),
     ("log", &["trace"]),
     ("mail", &[]),
-    ("partition", &[]),
+    ("store", &[]),
+    ("partition", &["store"]),
     ("feed", &[]),
     ("clients", &["feed"]),
     ("subscription", &[]),

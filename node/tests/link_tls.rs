@@ -471,7 +471,7 @@ fn errors_name_the_file() {
         std::fs::remove_file(path).unwrap();
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
         let expected = format!("{path_text}: No such file");
-        assert!(text.contains(&expected) && text.contains(&format!("[cluster.tls] {setting}")), "{text}");
+        assert!(text.contains(&expected) && text.contains(&format!("{setting} in [cluster.tls]")), "{text}");
         std::fs::write(path, content).unwrap();
     }
     std::fs::remove_dir_all(&dir).unwrap();

@@ -145,6 +145,8 @@ const RETRYABLE: number[] = [
   ErrorCode.GROUPS_MAX,
   ErrorCode.GROUPS_UNAVAILABLE,
   ErrorCode.VALUES_FULL,
+  ErrorCode.DISK_FULL,
+  ErrorCode.DISK_TOPICS_MAX,
   ErrorCode.PUBLISH_RATE,
   ErrorCode.USERS_BYTES_MAX,
   ErrorCode.TOKEN_LIMIT,

@@ -115,7 +115,7 @@ struct Measured {
 }
 
 pub(crate) fn failover(args: &FailoverArgs) -> Result<(), String> {
-    let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.on_hosts(SETTINGS)?;
+    let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.in_memory()?.on_hosts(SETTINGS)?;
     let measured = crate::hosts::measure(&layout, async |nodes| measure_all(args, &layout, nodes).await)?;
     let nats = args.nats.as_deref().map_or(Ok(Vec::new()), |program| measure_nats(args, program))?;
     let report = FailoverReport::new(&measured, &nats);
@@ -130,7 +130,7 @@ fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<D
         progress.case(&format!("NATS, {}", fault.label()), 10.0 * runs as f64);
         let run = |run| {
             progress.run(run, runs);
-            let time = Jetstream::start(program, NATS_PORT, &folder, &Cores::NONE)
+            let time = Jetstream::start(program, NATS_PORT, (&folder, false), &Cores::NONE)
                 .and_then(|it| it.fail_leader(signal));
             let _ = std::fs::remove_dir_all(&folder);
             time

@@ -68,7 +68,8 @@ struct Step {
 
 pub(crate) fn growth(args: &GrowthArgs) -> Result<(), String> {
     reserve_descriptors(args.clients as usize)?;
-    let layout = Layout::prepare(NODES_MAX, FEW_SHARDS, args.base_port, None)?.beginning_with(1)?;
+    let layout =
+        Layout::prepare(NODES_MAX, FEW_SHARDS, args.base_port, None)?.in_memory()?.beginning_with(1)?;
     let report = measure(&layout, async |nodes| resize_all(args, &layout, nodes).await)?;
     print(&report, args.json, &report.text())
 }

@@ -22,6 +22,7 @@ mod generator;
 mod growth;
 mod hosts;
 mod idle;
+mod inboxes;
 mod members;
 mod million;
 mod peer;
@@ -34,6 +35,7 @@ mod report;
 mod rolling;
 mod sdk_load;
 mod statistics;
+mod store;
 mod storm;
 mod topics;
 mod transports;
@@ -92,6 +94,10 @@ enum Bench {
     Million(million::MillionArgs),
     /// One node with more and more topics: memory.
     Topics(topics::TopicsArgs),
+    /// A node with far more history on disk than in memory: its start after a kill, and live latency while others catch up.
+    Inboxes(inboxes::InboxesArgs),
+    /// The message store alone, filled with many gigabytes: the times of syncs, flushes, a start after a crash, and cold reads.
+    Store(store::StoreArgs),
     #[command(flatten)]
     Child(Child),
 }
@@ -226,6 +232,8 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Failover(args) => failover::failover(&args),
         Bench::Rolling(args) => rolling::rolling(&args),
         Bench::During(args) => during::during(&args),
+        Bench::Inboxes(args) => inboxes::inboxes(&args),
+        Bench::Store(args) => store::store(&args),
         Bench::Storm(args) => storm::storm(&args),
         Bench::Growth(args) => growth::growth(&args),
         Bench::Million(args) => million::million(&args),

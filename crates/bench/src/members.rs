@@ -76,7 +76,8 @@ struct Measured {
 pub(crate) fn members(args: &MembersArgs) -> Result<(), String> {
     let mut clusters = Vec::new();
     for &size in &args.nodes {
-        let layout = Layout::prepare(size, FEW_SHARDS, args.base_port, None)?.beginning_with(VOTERS)?;
+        let layout =
+            Layout::prepare(size, FEW_SHARDS, args.base_port, None)?.in_memory()?.beginning_with(VOTERS)?;
         clusters.push(measure(&layout, async |nodes| measure_cluster(args, &layout, nodes).await)?);
     }
     let report =

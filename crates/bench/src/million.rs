@@ -100,6 +100,7 @@ pub(crate) fn million(args: &MillionArgs) -> Result<(), String> {
     let more =
         format!("{}[limits]\nheartbeat_interval_ms = {}\n", timing(patience), args.heartbeat_interval_ms);
     let layout = Layout::prepare(size as u16, 1, args.base_port, None)?
+        .in_memory()?
         .beginning_with(VOTERS)?
         .with_settings(&more)?;
     let report = measure(&layout, async |nodes| {

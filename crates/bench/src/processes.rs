@@ -10,6 +10,7 @@ use crate::protocol::{Order, Reply, Setup};
 use clap::ValueEnum;
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::Stopwatch;
+use multibeam::local_cluster::IN_MEMORY;
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -60,8 +61,19 @@ impl Server {
         Self::node_of(this_program()?, cores, shards, settings)
     }
 
+    /// As [`Server::configured_node`], with any program. All classes are in memory.
     pub(crate) fn node_of(
-        mut command: Command,
+        command: Command,
+        cores: &Cores,
+        shards: usize,
+        settings: &str,
+    ) -> Result<Self, String> {
+        Self::node_with_disk(command, cores, shards, &format!("{settings}{IN_MEMORY}"))
+    }
+
+    /// As [`Server::node_of`], with the built-in classes as they are.
+    pub(crate) fn node_with_disk(
+        command: Command,
         cores: &Cores,
         shards: usize,
         settings: &str,
@@ -73,13 +85,28 @@ impl Server {
         std::fs::create_dir_all(&data_dir)
             .and_then(|()| std::fs::write(&config, settings))
             .map_err(|error| format!("can't write {}: {error}", config.display()))?;
+        Self::node_in(command, cores, shards, data_dir)
+    }
+
+    /// Starts a node in a directory that has its configuration.
+    pub(crate) fn node_in(
+        mut command: Command,
+        cores: &Cores,
+        shards: usize,
+        data_dir: PathBuf,
+    ) -> Result<Self, String> {
         command.args(["serve", "--with-parent", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
         command
             .args(["--log-level", "warn", "--shards", &shards.to_string()])
             .arg("--data-dir")
             .arg(&data_dir);
-        command.arg("--config").arg(&config);
+        command.arg("--config").arg(data_dir.join("node.toml"));
         Self::start(cores, command, Some(data_dir))
+    }
+
+    /// Kills the server, and keeps its data directory if it is a node.
+    pub(crate) fn kill(mut self) -> Option<PathBuf> {
+        self.data_dir.take()
     }
 
     /// Starts a baseline.

@@ -70,7 +70,7 @@ struct Cluster {
 pub(crate) fn proxies(args: &ProxiesArgs) -> Result<(), String> {
     reserve_descriptors((NODES + 1) * (SUBSCRIBERS + 1))?;
     let (cores, progress) = (Cores::choose(), Progress::new());
-    let layout = Layout::prepare(NODES as u16, args.shards.into(), args.base_port, None)?;
+    let layout = Layout::prepare(NODES as u16, args.shards.into(), args.base_port, None)?.in_memory()?;
     let runtime = crate::runtime()?;
     let mut nodes = cores.on_server(|| Nodes::start(&layout, false))?;
     let started = runtime.block_on(start(&layout, &mut nodes));

@@ -45,6 +45,9 @@ pub(super) struct ReplicationArgs {
     /// The server to compare with; without it only Multibeam is measured.
     #[arg(long, value_name = "nats-server")]
     nats: Option<PathBuf>,
+    /// Stores the messages on disk. NATS then has file storage, and syncs every message (`sync_interval: always`).
+    #[arg(long)]
+    disk: bool,
     /// Turns of each cluster.
     #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
     pairs: u16,
@@ -93,7 +96,10 @@ impl Contender {
 
 pub(crate) fn replication(args: &ReplicationArgs) -> Result<(), String> {
     let cores = Cores::choose();
-    let layout = Layout::prepare(NODES, args.shards.into(), args.base_port, None)?;
+    let classes = if args.disk { "[[class]]\npattern = \"bench.>\"\nstorage = \"disk\"\n" } else { "" };
+    let layout = Layout::prepare(NODES, args.shards.into(), args.base_port, None)?
+        .in_memory()?
+        .with_settings(classes)?;
     let runtime = crate::runtime()?;
     let report = runtime.block_on(run(args, &layout, cores));
     layout.tidy();
@@ -131,7 +137,9 @@ async fn measure(
         samples: Vec::new(),
     }];
     let jetstream = match &args.nats {
-        Some(program) => Some(Jetstream::start(program, args.base_port + 1000, &layout.folder, &cores)?),
+        Some(program) => {
+            Some(Jetstream::start(program, args.base_port + 1000, (&layout.folder, args.disk), &cores)?)
+        }
         None => None,
     };
     if let Some(jetstream) = &jetstream {

@@ -60,7 +60,7 @@ pub(super) struct RollingArgs {
 
 pub(crate) fn rolling(args: &RollingArgs) -> Result<(), String> {
     reserve_descriptors(args.clients as usize)?;
-    let mut layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.on_hosts(SETTINGS)?;
+    let mut layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.in_memory()?.on_hosts(SETTINGS)?;
     if let Some(program) = &args.from {
         let program = program.canonicalize().map_err(|error| format!("{}: {error}", program.display()))?;
         layout.places.iter_mut().for_each(|place| place.program.clone_from(&program));

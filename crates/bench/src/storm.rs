@@ -82,7 +82,7 @@ pub(crate) fn storm(args: &StormArgs) -> Result<(), String> {
          [[class]]\npattern = 'stay.*'\npartitions = 32\nreplicas = 1\nmin_in_sync = 1\n",
         args.rate
     );
-    let layout = Layout::prepare(3, FEW_SHARDS, args.base_port, None)?.with_settings(&more)?;
+    let layout = Layout::prepare(3, FEW_SHARDS, args.base_port, None)?.in_memory()?.with_settings(&more)?;
     let report = measure(&layout, async |nodes| kill_one(args, &layout, nodes).await)?;
     print(&report, args.json, &report.text())
 }

@@ -74,7 +74,7 @@ pub(crate) fn topics(args: &TopicsArgs) -> Result<(), String> {
 }
 
 /// Publishes a message to each user. Returns the milliseconds of the longest round.
-async fn publish(client: &Client, users: Vec<u32>) -> Result<f64, String> {
+pub(crate) async fn publish(client: &Client, users: Vec<u32>) -> Result<f64, String> {
     let mut longest_ms = 0_f64;
     for round in users.chunks(OUTSTANDING * KEYS_MAX) {
         let to =

@@ -63,7 +63,7 @@ pub enum Question {
 #[derive(Clone, Debug)]
 pub struct Answer {
     status: StatusCode,
-    body: String,
+    body: Vec<u8>,
 }
 
 impl Answer {
@@ -78,7 +78,7 @@ impl Answer {
 
     /// A string field of the body.
     pub fn word(&self, key: &str) -> Option<String> {
-        let body: Value = serde_json::from_str(&self.body).ok()?;
+        let body: Value = serde_json::from_slice(&self.body).ok()?;
         body[key].as_str().map(str::to_owned)
     }
 
@@ -92,6 +92,10 @@ impl Answer {
 
     /// Returns the body of a successful response, or else the reason that the node gives.
     pub fn good(self, node: SocketAddr) -> Result<String, String> {
+        self.bytes(node).map(|body| String::from_utf8_lossy(&body).into_owned())
+    }
+
+    fn bytes(self, node: SocketAddr) -> Result<Vec<u8>, String> {
         if self.is_good() {
             return Ok(self.body);
         }
@@ -109,10 +113,14 @@ impl Answer {
 
 /// Sends one request and returns the body of a successful response.
 pub(super) fn ask(args: &AdminArgs, question: &Question) -> Result<String, Failure> {
+    Ok(String::from_utf8_lossy(&ask_for_bytes(args, question)?).into_owned())
+}
+
+/// As [`ask`], for a body that is not text.
+pub(super) fn ask_for_bytes(args: &AdminArgs, question: &Question) -> Result<Vec<u8>, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-    let answer = runtime.block_on(args.request(question))?;
-    Ok(answer.good(args.admin)?)
+    runtime.block_on(args.request(question))?.bytes(args.admin)
 }
 
 /// Prints a response as JSON or as text.
@@ -204,7 +212,7 @@ impl Asking {
             let status = answer.status();
             let body = to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await;
             let body = body.map_err(|error| strange(*node, &error))?;
-            Ok(Answer { status, body: String::from_utf8_lossy(&body).into_owned() })
+            Ok(Answer { status, body: body.into() })
         };
         // hyper needs the connection to be polled; it ends only when the sender is dropped.
         tokio::select! {

@@ -7,7 +7,7 @@ use super::table::table;
 use super::values::topic;
 use clap::{Args, Subcommand};
 use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
-use multibeam_proto::{Class, ClassSet, built_in};
+use multibeam_proto::{Class, ClassSet, built_in_with_disk};
 use serde::Serialize;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -70,6 +70,7 @@ fn class_table(classes: &ClassSet) -> String {
     let head = [
         "class",
         "partitions",
+        "storage",
         "overflow",
         "messages",
         "bytes",
@@ -86,6 +87,7 @@ fn class_table(classes: &ClassSet) -> String {
         rows.push([
             class.pattern.to_string(),
             class.partitions.to_string(),
+            class.storage.label().to_owned(),
             overflow_word(class.overflow).to_owned(),
             class.retain.messages.to_string(),
             class.retain.bytes.to_string(),
@@ -95,7 +97,7 @@ fn class_table(classes: &ClassSet) -> String {
             if class.hide_sender { "hidden" } else { "shown" }.to_owned(),
             class.replicas.to_string(),
             class.min_in_sync.to_string(),
-            if built_in().contains(class) { "built-in" } else { "the file" }.to_owned(),
+            if built_in_with_disk().contains(class) { "built-in" } else { "the file" }.to_owned(),
         ]);
     }
     table(&rows)
@@ -106,6 +108,7 @@ fn class_table(classes: &ClassSet) -> String {
 struct ClassLine<'a> {
     pattern: &'a str,
     partitions: u16,
+    storage: &'static str,
     overflow: &'static str,
     retain_messages: u32,
     retain_bytes: u32,
@@ -122,6 +125,7 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
         Self {
             pattern: class.pattern.as_str(),
             partitions: class.partitions,
+            storage: class.storage.label(),
             overflow: overflow_word(class.overflow),
             retain_messages: class.retain.messages,
             retain_bytes: class.retain.bytes,

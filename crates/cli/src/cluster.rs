@@ -31,7 +31,7 @@ enum ClusterCommand {
     Drain(drain::DrainArgs),
     /// Remove a node that is permanently gone, so that another node can replace it as a voter.
     Remove(remove::RemoveArgs),
-    /// Bring offline partitions back into service by discarding their messages.
+    /// Bring offline partitions back into service by discarding their messages, including those on disk.
     Abandon(abandon::AbandonArgs),
     /// Rebuild the cluster from a surviving node after most voters have been lost permanently.
     Recover(recover::RecoverArgs),

@@ -3,6 +3,7 @@
 //! A failed command prints one line on stderr and exits with 2 for wrong arguments, else with 1.
 
 pub mod admin_client;
+mod backup;
 mod bench;
 mod classes;
 mod cluster;
@@ -21,6 +22,7 @@ mod log;
 mod notice;
 mod progress;
 mod publish;
+mod purge;
 mod ready;
 mod serve;
 mod settings;
@@ -80,6 +82,8 @@ enum Command {
     Sub(subscribe::SubscribeArgs),
     /// Print the retained messages of a topic or filter.
     History(history::HistoryArgs),
+    /// Remove the retained messages and the last value of a topic.
+    Purge(purge::PurgeArgs),
     /// Send a notice, such as a maintenance warning, to all connected clients.
     Notice(notice::NoticeArgs),
     /// Create a signed access token, for testing or for an operator.
@@ -90,6 +94,10 @@ enum Command {
     Groups(groups::GroupsArgs),
     /// Create, inspect, back up and repair a cluster, and remove nodes from it.
     Cluster(cluster::ClusterArgs),
+    /// Save the messages on disk of a running node, with the topic classes and revocations.
+    Backup(backup::BackupArgs),
+    /// Load backups into an empty data directory, from which a node then starts a new cluster.
+    Restore(backup::RestoreArgs),
     /// Run a cluster of several nodes on this machine, for development.
     Dev(dev::DevArgs),
     /// Measure the throughput and latency of running nodes, and check every delivery.
@@ -165,6 +173,9 @@ pub fn run() -> ExitCode {
         Some(Command::Pub(args)) => publish::publish(&args),
         Some(Command::Sub(args)) => subscribe::subscribe(&args),
         Some(Command::History(args)) => history::history(&args),
+        Some(Command::Purge(args)) => purge::purge(&args),
+        Some(Command::Backup(args)) => backup::backup(&args),
+        Some(Command::Restore(args)) => backup::restore(&args),
         Some(Command::Notice(args)) => notice::notice(&args),
         Some(Command::Token(args)) => token::token(args),
         Some(Command::Classes(args)) => classes::classes(&args),

@@ -9,7 +9,7 @@ mod layout;
 mod network;
 mod nodes;
 
-pub use layout::{BASE_PORTS, FEW_SHARDS, LINKS_BRIDGE, Layout, NODES, Place};
+pub use layout::{BASE_PORTS, FEW_SHARDS, IN_MEMORY, LINKS_BRIDGE, Layout, NODES, Place};
 pub use network::Network;
 pub use nodes::Nodes;
 

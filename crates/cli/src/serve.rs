@@ -39,7 +39,7 @@ pub(super) struct ServeArgs {
     /// The default is one per core, but no more than one per 256 MiB of memory, and at least 2.
     #[arg(long, value_name = "N", value_parser = shards)]
     pub(super) shards: Option<usize>,
-    /// Directory for the node's identity and the cluster metadata.
+    /// Directory for the node's identity, the cluster metadata and the messages of classes on disk.
     ///
     /// The default is $XDG_DATA_HOME/multibeam, or else $HOME/.local/share/multibeam, or else ./multibeam-data.
     #[arg(long, value_name = "DIR")]
@@ -56,6 +56,11 @@ pub(super) struct ServeArgs {
     /// nothing.
     #[arg(long, value_name = "RIGHTS")]
     anonymous: Option<String>,
+    /// Start even if the topic classes have changed in a way that discards messages on disk.
+    ///
+    /// This applies only to a node without a cluster. Otherwise use 'multibeam classes apply --discard'.
+    #[arg(long)]
+    discard: bool,
     /// Stops when the parent process ends.
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -104,6 +109,7 @@ impl ServeArgs {
     /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created.
     fn node_config(&self) -> Result<NodeConfig, String> {
         let mut config = self.settings()?;
+        config.cluster.discards = self.discard;
         if self.tls_self_signed {
             let source = self_signed(&config.data_dir, config.listen.ip())?;
             config.tls = Some(TlsSettings { is_required: false, ..TlsSettings::new(source) });

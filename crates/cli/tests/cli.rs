@@ -161,7 +161,7 @@ fn damaged_file_is_reported_with_a_remedy() {
     let ports = ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
     let args = [&ports[..], &["--data-dir", folder, "--config", config_name]].concat();
     for (text, remedy) in [
-        ("", "delete it and start the node again: the file holds the identity of the node, and no messages"),
+        ("", "delete the file and start the node again; messages on disk are unusable without it"),
         (
             "[cluster]\nlisten = \"127.0.0.1:0\"\nadvertise = \"127.0.0.1:1\"\n",
             "delete it and start the node again, and it rejoins its cluster with a new disk id",

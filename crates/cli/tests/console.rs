@@ -61,7 +61,13 @@ fn time_series_has_rates_latency_memory_and_cpu() {
         assert!(point.pointer(path).and_then(Value::as_f64) > Some(0.0), "{path} in {point}");
     }
     assert_eq!(node.metric("multibeam_published_total", ""), 100);
-    assert_eq!(get(&node, "/alerts"), json!({ "alerts": [], "silent_nodes": [] }));
+    let mut alerts = get(&node, "/alerts");
+    // These depend on the machine.
+    alerts["alerts"]
+        .as_array_mut()
+        .unwrap()
+        .retain(|alert| !alert["name"].as_str().unwrap().contains("Disk"));
+    assert_eq!(alerts, json!({ "alerts": [], "silent_nodes": [] }));
 }
 
 #[test]

@@ -89,6 +89,7 @@ impl Wire {
             address: &address,
             clients: "",
             weight: 1,
+            store: Default::default(),
             zone: "",
         };
         wire.send(&LinkPayload::Hello(hello));
@@ -170,6 +171,7 @@ fn metadata(epoch: u64) -> ClusterMetadata {
         address: "127.0.0.1:1".into(),
         clients: "".into(),
         weight: 1,
+        store: Default::default(),
         zone: "".into(),
         feature_level: 1,
     };
@@ -317,6 +319,7 @@ fn plain_links_are_limited_to_loopback() {
         address: far,
         clients: "",
         weight: 1,
+        store: Default::default(),
         zone: "",
     };
     wire.send(&LinkPayload::Hello(hello));
@@ -367,6 +370,7 @@ impl ForgedLink {
                 address: &address,
                 clients: "",
                 weight: 1,
+                store: Default::default(),
                 zone: "",
             }));
             let beat = frame(LinkPayload::Heartbeat(LinkHeartbeat { number: 1, epoch: Epoch(1) }));

@@ -50,6 +50,8 @@ impl RefusalError {
                 | ErrorCode::TokenLimit
                 | ErrorCode::GroupsUnavailable
                 | ErrorCode::ValuesFull
+                | ErrorCode::DiskFull
+                | ErrorCode::DiskTopicsMax
                 | ErrorCode::PublishRate
                 | ErrorCode::Deadline
                 | ErrorCode::NumberReused

@@ -3,7 +3,7 @@
 //!
 //! [`Consensus`] is one voter or learner: it proposes batches, applies committed entries and reports its
 //! status. It opens no sockets: RPCs to other nodes leave as [`Rpc`]s, and theirs arrive in
-//! [`Consensus::handle_rpc`]. Durable state is in a [`Store`], on a [`Disk`] that the caller provides.
+//! [`Consensus::handle_rpc`]. Durable state is in a [`Store`], on a [`multibeam_store::Disk`] that the caller provides.
 //!
 //! ```text
 //!  propose ─► openraft ─► log ─► Store ─► Disk          Rpc ─► link ─► handle_rpc, on the other node
@@ -16,10 +16,10 @@
 #![forbid(unsafe_code)]
 
 mod consensus;
-mod disk;
+
 mod error;
 mod machine;
-mod memory_disk;
+
 mod network;
 mod runtime;
 mod settings;
@@ -28,9 +28,9 @@ mod store;
 mod types;
 
 pub use consensus::{Boxed, Consensus, PROPOSALS_MAX, Setup, UNDECIDED_MAX};
-pub use disk::{Disk, DiskJob};
+
 pub use error::{ConsensusError, ProposeError, RpcError, Unreachable};
-pub use memory_disk::{MemoryDisk, OpenMemoryDisk};
+
 pub use network::{NODES_MAX, RPC_BYTES_MAX, Rpc};
 pub use settings::{PAYLOAD_ENTRIES_MAX, Settings, SettingsError};
 pub use status::{Role, Status};

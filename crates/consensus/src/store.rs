@@ -24,10 +24,10 @@ mod tests;
 pub(crate) use log::Log;
 pub(crate) use snapshot::StoredSnapshot;
 
-use crate::disk::{Backend, Disk};
 use crate::types::Types;
 use multibeam_proto::cluster::metadata::Undecodable;
 use multibeam_proto::mutations::{self, Mutation};
+use multibeam_store::{Backend, Disk};
 use openraft::TokioInstant;
 use openraft::type_config::TypeConfigExt;
 use redb::{

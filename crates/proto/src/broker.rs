@@ -40,6 +40,7 @@ mod query;
 mod services;
 mod shard;
 mod sse;
+pub mod store;
 mod subscription;
 mod trace;
 
@@ -74,7 +75,7 @@ pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
 pub use native::{FrameRange, Needs, Output, Received, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;
-pub use services::{PROBE_MAX, progress_topics};
+pub use services::{PROBE_MAX, move_progress, progress_topics};
 pub use shard::{Memory, Shard};
 pub use sse::StreamRules;
 pub use trace::history::HISTORY_ENTRY_BYTES;

@@ -64,6 +64,27 @@ pub enum Overflow {
     Disconnect,
 }
 
+/// Where the replicas of a class keep their messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Storage {
+    /// In the memory of their nodes. A replica ends with its process.
+    Memory,
+    /// On disk. A publish is acknowledged once every in-sync replica has synced it.
+    Disk,
+}
+
+impl Storage {
+    /// Its name in the configuration file and in output.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Disk => "disk",
+        }
+    }
+}
+
 /// Retention limits of a topic. The last message is only evicted because of its age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Retention {
@@ -82,6 +103,7 @@ pub struct Class {
     /// Number of partitions, at most [`PARTITIONS_MAX`].
     pub partitions: u16,
     pub overflow: Overflow,
+    pub storage: Storage,
     pub retain: Retention,
     /// Subscribes each session to the whole class when it connects, if the client asks for it. At most one
     /// class can do so, and it must have one partition.
@@ -106,6 +128,12 @@ const ALL_PARTITIONS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 /// Most replicas of a partition: each publish waits for all that are in sync.
 pub const REPLICAS_MAX: u8 = 7;
 
+/// Highest limit of retained messages of a topic on disk.
+pub const DISK_RETAIN_MESSAGES_MAX: u32 = 1_000_000_000;
+
+/// Highest limit of retained bytes of a topic on disk.
+pub const DISK_RETAIN_BYTES_MAX: u32 = 4_000_000_000;
+
 /// Maximum number of classes. A publish to a new topic is compared with all of them.
 pub const CLASSES_MAX: usize = 64;
 
@@ -120,8 +148,20 @@ pub const RETAIN_BYTES_MAX: u32 = 64 << 20;
 /// its subscribers should not need a page for each burst.
 const FILTER_MESSAGES_MIN: u32 = 256;
 
-/// Pattern of the class for the topics through which nodes run groups and probes.
+/// Pattern of the class for the topics through which nodes run consumer groups.
 pub const OWN_PATTERN: &str = "$.{key}.>";
+
+/// Pattern of the class for readiness probes and the console, which must work whatever the state of the disks. Without this class,
+/// their topics belong to that of [`OWN_PATTERN`].
+pub const LIVE_PATTERN: &str = "$.{key}.live.*";
+
+/// Whether nodes use a topic or filter for their own purposes. Clients can't publish there.
+pub(crate) fn is_internal(topic: &str) -> bool {
+    topic.starts_with("$.")
+}
+
+/// Pattern of the built-in class for the messages of users.
+pub const USER_PATTERN: &str = "user.{id}.msg";
 
 impl Class {
     /// The index of the partition for the topics with this key.
@@ -129,9 +169,11 @@ impl Class {
         (stable_hash(key.as_bytes()) % u64::from(self.partitions)) as u16
     }
 
-    /// The limits of the log of a filter.
-    pub(crate) fn retain_of_filter(&self) -> Retention {
-        Retention { messages: self.retain.messages.max(FILTER_MESSAGES_MIN), ..self.retain }
+    /// The limits of a topic log in memory. For a class on disk, that log only has the latest messages.
+    pub(crate) fn retain_in_memory(&self, is_filter: bool) -> Retention {
+        let Retention { messages, bytes, age } = self.retain;
+        let messages = messages.clamp(if is_filter { FILTER_MESSAGES_MIN } else { 1 }, RETAIN_MESSAGES_MAX);
+        Retention { messages, bytes: bytes.min(RETAIN_BYTES_MAX), age }
     }
 }
 
@@ -179,21 +221,27 @@ impl Default for ClassSet {
 }
 
 impl ClassSet {
-    /// Combines the `configured` classes, in their order, with the built-in classes whose pattern is not
-    /// configured.
+    /// As [`ClassSet::with_defaults`], with the classes of [`built_in`].
     ///
     /// # Errors
     /// The first rule that is broken.
     pub fn new(configured: Vec<Class>) -> Result<Self, ClassError> {
+        Self::with_defaults(configured, built_in())
+    }
+
+    /// Combines the `configured` classes, in their order, with the `defaults` whose pattern is not configured.
+    ///
+    /// # Errors
+    /// The first rule that is broken.
+    pub fn with_defaults(configured: Vec<Class>, defaults: Vec<Class>) -> Result<Self, ClassError> {
         let mut classes = configured;
         // The catch-all class comes last, wherever it was configured.
-        if let Some(at) = classes.iter().position(|class| class.pattern.is_everything()) {
-            let everything = classes.remove(at);
-            add_missing(&mut classes);
+        let everything =
+            classes.iter().position(|class| class.pattern.is_everything()).map(|at| classes.remove(at));
+        add_missing(&mut classes, defaults);
+        if let Some(everything) = everything {
             classes.retain(|class| !class.pattern.is_everything());
             classes.push(everything);
-        } else {
-            add_missing(&mut classes);
         }
         Self::complete(classes)
     }
@@ -231,7 +279,10 @@ impl ClassSet {
     /// The id of the class in this set that `class` continues, if any. It must have the same partitions, and must have had
     /// all topics that `class` gets when the classes `before` it take precedence.
     fn kept_id(&self, class: &Class, before: &[Class]) -> Option<ClassId> {
-        let is_same = |other: &Class| other.pattern == class.pattern && other.partitions == class.partitions;
+        let is_same = |other: &Class| {
+            (&other.pattern, other.partitions, other.storage)
+                == (&class.pattern, class.partitions, class.storage)
+        };
         let at = self.classes.iter().position(is_same)?;
         let takes_topics = |other: &&Class| other.pattern.overlaps(class.pattern.as_filter());
         let is_covered =
@@ -262,8 +313,12 @@ impl ClassSet {
                 Err(ClassError::Range { pattern, what, range: format!("from 1 to {max}") })
             };
             range("partitions", class.partitions.into(), PARTITIONS_MAX.into())?;
-            range("retain_messages", class.retain.messages.into(), RETAIN_MESSAGES_MAX.into())?;
-            range("retain_bytes", class.retain.bytes.into(), RETAIN_BYTES_MAX.into())?;
+            let (messages_max, bytes_max) = match class.storage {
+                Storage::Memory => (RETAIN_MESSAGES_MAX, RETAIN_BYTES_MAX),
+                Storage::Disk => (DISK_RETAIN_MESSAGES_MAX, DISK_RETAIN_BYTES_MAX),
+            };
+            range("retain_messages", class.retain.messages.into(), messages_max.into())?;
+            range("retain_bytes", class.retain.bytes.into(), bytes_max.into())?;
             range("replicas", class.replicas.into(), REPLICAS_MAX.into())?;
             range("min_in_sync", class.min_in_sync.into(), class.replicas.into())?;
             if class.on_connect {
@@ -303,6 +358,30 @@ impl ClassSet {
     #[must_use]
     pub fn contains(&self, partition: PartitionId) -> bool {
         self.iter().any(|(id, class)| id == partition.class && partition.index < class.partitions)
+    }
+
+    /// Whether the partitions of a class are on disk.
+    #[must_use]
+    pub fn is_on_disk(&self, id: ClassId) -> bool {
+        self.class(id).storage == Storage::Disk
+    }
+
+    /// The classes on disk that lose messages if `next`, a result of [`ClassSet::replaced_by`], replaces this set: those that begin
+    /// anew, and those from which another class takes topics (D13).
+    pub fn discarded_by<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = (ClassId, &'a Class)> {
+        self.iter().filter(move |(id, class)| {
+            let Some(at) = next.ids.iter().position(|other| other == id) else {
+                return class.storage == Storage::Disk;
+            };
+            let before = || self.iter().take_while(|(other, _)| other != id);
+            let takes_topics = |other: &Class| {
+                let filter = other.pattern.as_filter();
+                class.pattern.overlaps(filter) && !before().any(|(_, earlier)| earlier.pattern.covers(filter))
+            };
+            class.storage == Storage::Disk
+                && next.classes[..at].iter().any(takes_topics)
+                && !mutations::on(Mutation::DiscardedUnasked)
+        })
     }
 
     /// Whether the id belongs to a class of a later set.
@@ -361,10 +440,10 @@ impl ClassSet {
         )
     }
 
-    /// The class with the pattern [`OWN_PATTERN`], if it has all topics of that pattern.
+    /// The class with the pattern [`OWN_PATTERN`], if no class of the application takes topics from it.
     #[must_use]
     pub fn internal_class(&self) -> Option<ClassId> {
-        let (id, first) = self.iter().find(|(_, class)| class.pattern.overlaps(OWN_FILTER))?;
+        let (id, first) = self.iter().find(|(_, class)| takes_topics_of_groups(class))?;
         (first.pattern.as_str() == OWN_PATTERN).then_some(id)
     }
 
@@ -375,28 +454,40 @@ impl ClassSet {
     }
 }
 
-fn add_missing(classes: &mut Vec<Class>) {
-    for class in built_in() {
+fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
+    for class in defaults {
         let is_configured = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
         let second = class.on_connect && classes.iter().any(|other| other.on_connect);
-        if !is_configured && class.pattern.as_str() == OWN_PATTERN {
-            insert_own(classes, class);
-        } else if !(is_configured || second) {
-            classes.push(class);
+        // An internal class comes before all classes that would take its topics.
+        let at = match class.pattern.as_str() {
+            OWN_PATTERN => classes.iter().position(takes_topics_of_groups),
+            LIVE_PATTERN => {
+                classes.iter().position(|other| other.pattern.overlaps(class.pattern.as_filter()))
+            }
+            _ => None,
+        };
+        if !(is_configured || second) {
+            classes.insert(at.unwrap_or(classes.len()), class);
         }
     }
 }
 
-const OWN_FILTER: &str = "$.*.>";
-
-/// Inserts the internal class before all classes that would take its topics.
-fn insert_own(classes: &mut Vec<Class>, own: Class) {
-    let at = classes.iter().position(|class| class.pattern.overlaps(OWN_FILTER));
-    classes.insert(at.unwrap_or(classes.len()), own);
+fn takes_topics_of_groups(class: &Class) -> bool {
+    class.pattern.overlaps("$.*.>") && class.pattern.as_str() != LIVE_PATTERN
 }
 
-/// The classes without configuration.
+/// The classes of a node without configuration: those of [`built_in`], with the messages of users and the progress of groups on disk.
+#[must_use]
+pub fn built_in_with_disk() -> Vec<Class> {
+    let on_disk = |class: Class| match class.pattern.as_str() {
+        USER_PATTERN | OWN_PATTERN => Class { storage: Storage::Disk, ..class },
+        _ => class,
+    };
+    built_in().into_iter().map(on_disk).collect()
+}
+
+/// The built-in classes, all in memory. They suit a shard that runs without a message store.
 #[must_use]
 pub fn built_in() -> Vec<Class> {
     const MINUTE: Duration = Duration::from_secs(60);
@@ -408,12 +499,13 @@ pub fn built_in() -> Vec<Class> {
         on_connect: false,
         clients_publish: true,
         hide_sender: false,
+        storage: Storage::Memory,
         replicas: 3,
         min_in_sync: 2,
     };
     vec![
         class("alarm.*", 1, Overflow::Gap, 1024, Some(10 * MINUTE)),
-        class("user.{id}.msg", 128, Overflow::Gap, 256, Some(24 * 60 * MINUTE)),
+        class(USER_PATTERN, 128, Overflow::Gap, 256, Some(24 * 60 * MINUTE)),
         class("device.{sn}.telem", 64, Overflow::Conflate, 1, None),
         Class {
             on_connect: true,
@@ -421,6 +513,7 @@ pub fn built_in() -> Vec<Class> {
             clients_publish: false,
             ..class("sys.>", 1, Overflow::Gap, 64, None)
         },
+        Class { clients_publish: false, ..class(LIVE_PATTERN, 8, Overflow::Gap, 1, None) },
         Class { clients_publish: false, ..class(OWN_PATTERN, 8, Overflow::Gap, 1, None) },
         class(">", 16, Overflow::Gap, 256, Some(10 * MINUTE)),
     ]
@@ -450,6 +543,25 @@ mod tests {
     }
 
     #[test]
+    fn probes_stay_in_memory_whichever_classes_are_on_disk() {
+        let on_disk = |pattern| Class {
+            pattern: Pattern::new(pattern).unwrap(),
+            storage: Storage::Disk,
+            ..built_in().pop().unwrap()
+        };
+        for configured in [vec![], vec![on_disk(OWN_PATTERN)], vec![on_disk("{tenant}.>"), on_disk(">")]] {
+            let classes = ClassSet::with_defaults(configured, built_in_with_disk()).unwrap();
+            let is_on_disk = |topic| classes.is_on_disk(classes.class_of(topic).0);
+            assert!(
+                !is_on_disk("$.probe1.live.a-0")
+                    && is_on_disk("$.group-1.cursor.7")
+                    && is_on_disk("user.1.msg")
+            );
+            assert_eq!(classes.internal_class(), Some(classes.class_of("$.group-1.cursor.7").0));
+        }
+    }
+
+    #[test]
     fn partition_has_one_number() {
         let partition = ClassSet::default().partition_of("user.42.msg");
         assert_eq!(PartitionId::from_number(partition.number()), partition);
@@ -474,7 +586,16 @@ mod tests {
         let patterns: Vec<_> = classes.iter().map(|(_, class)| class.pattern.as_str().to_owned()).collect();
         assert_eq!(
             patterns,
-            ["chat.{room}.>", "alarm.*", "user.{id}.msg", "device.{sn}.telem", "sys.>", OWN_PATTERN, ">"]
+            [
+                "chat.{room}.>",
+                "alarm.*",
+                "user.{id}.msg",
+                "device.{sn}.telem",
+                "sys.>",
+                LIVE_PATTERN,
+                OWN_PATTERN,
+                ">"
+            ]
         );
         assert_eq!(classes.class_of("chat.7.x.y").1, "7");
         assert_eq!(classes.class(classes.class_of("anything").0).partitions, 2);
@@ -549,5 +670,31 @@ mod tests {
         let tenants = Class { pattern: Pattern::new("{tenant}.>").unwrap(), ..everything.clone() };
         assert!(ClassSet::new(vec![tenants.clone()]).unwrap().internal_class().is_some());
         assert!(ClassSet::complete(vec![tenants, everything]).unwrap().internal_class().is_none());
+    }
+
+    #[test]
+    fn changes_that_lose_messages_on_disk_are_found() {
+        mutations::detects(Mutation::DiscardedUnasked, || {
+            let class = |pattern: &str, storage| Class {
+                pattern: Pattern::new(pattern).unwrap(),
+                storage,
+                ..built_in().pop().unwrap()
+            };
+            let (orders, rest) = (class("order.>", Storage::Disk), class(">", Storage::Memory));
+            let before = ClassSet::complete(vec![orders.clone(), rest.clone()]).unwrap();
+            let discards = |classes: &[&Class]| {
+                let next = before.replaced_by(classes.iter().copied().cloned().collect()).unwrap();
+                before.discarded_by(&next).count() == 1
+            };
+            assert!(!discards(&[
+                &class("chat.>", Storage::Memory),
+                &Class { replicas: 2, ..orders.clone() },
+                &rest
+            ]));
+            assert!(discards(&[&rest]));
+            assert!(discards(&[&class("order.>", Storage::Memory), &rest]));
+            assert!(discards(&[&Class { partitions: 3, ..orders.clone() }, &rest]));
+            assert!(discards(&[&class("order.eu.*", Storage::Disk), &orders, &rest]));
+        });
     }
 }

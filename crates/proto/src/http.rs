@@ -317,7 +317,7 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         | ErrorCode::CursorAhead => 409,
         ErrorCode::BodyTooLong => 413,
         ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit => 429,
-        ErrorCode::ValuesFull => 507,
+        ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::DiskTopicsMax => 507,
         ErrorCode::TopicsMax
         | ErrorCode::GroupsMax
         | ErrorCode::GroupsUnavailable

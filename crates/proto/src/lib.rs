@@ -26,12 +26,13 @@ pub use broker::{
     RequestNumber, RoundRobin, Routes, Scheduler, Shard, ShardConfig, ShardSetup, SocketId, SpareCapacity,
     Staged, Stall, Stat, StatKind, Stats, Stored, StreamRules, Subscriber, SubscriptionsRow,
     TOPICS_LISTED_MAX, Table, TopicList, TopicLogName, TopicLogState, TopicOrder, TopicRow, User, UserId,
-    UserKey, UserRow, bound_producer, footprint, progress_topics,
+    UserKey, UserRow, bound_producer, footprint, move_progress, progress_topics,
 };
-pub use broker::{latency, replication, trace_event, why};
+pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{
-    CLASSES_MAX, Class, ClassError, ClassId, ClassSet, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId,
-    Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, built_in,
+    CLASSES_MAX, Class, ClassError, ClassId, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX,
+    LIVE_PATTERN, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId, Pattern, PatternError, REPLICAS_MAX,
+    RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, USER_PATTERN, built_in, built_in_with_disk,
     stable_hash,
 };
 pub use ids::{ConnectionId, Replica, ShardId, TopicLogId};

@@ -11,7 +11,7 @@ mod alerts;
 mod series;
 
 pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
-pub use series::{Counters, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
+pub use series::{Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 
 use crate::time::Time;
 use alerts::Alerts;
@@ -45,6 +45,8 @@ pub struct Gauges {
     pub is_isolated: bool,
     pub has_certificate_error: bool,
     pub has_expiring_certificate: bool,
+    /// `None` unless a class is on disk.
+    pub disk: Option<DiskGauges>,
 }
 
 /// The metrics of a node at one moment.

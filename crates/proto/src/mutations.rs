@@ -368,6 +368,46 @@ mutations! {
     SingleOutputQueue "single-output-queue",
     /// Clients that have to reconnect are all closed at once.
     DismissedAtOnce "dismissed-at-once",
+    /// A replica on disk acknowledges entries before they are synced (D1).
+    AckBeforeSync "ack-before-sync",
+    /// A leader on disk commits entries before it has synced them itself (D2).
+    LeaderUnsynced "leader-unsynced",
+    /// A sync of the tail that an OPEN has replaced still counts (D3).
+    EarlierSyncCounts "earlier-sync-counts",
+    /// An OPEN cuts the stored tail in one write, and adds the new entries in the next (D4).
+    OpenInTwoWrites "open-in-two-writes",
+    /// A restart discards the stored tail (D5).
+    StoredTailCut "stored-tail-cut",
+    /// A restart counts the stored tail as committed (D5).
+    StoredTailCommitted "stored-tail-committed",
+    /// A node that joins again with the same store loses its replicas on disk (D6).
+    SameStoreDropped "same-store-dropped",
+    /// A node that joins again with another store keeps its place in the in-sync sets (D7).
+    OtherStoreKept "other-store-kept",
+    /// A leader that has just started does not compare its log with those of other replicas (D8).
+    LeadsUnproven "leads-unproven",
+    /// Logs are compared by their lengths, without the epochs of their tails (D9).
+    AheadByLength "ahead-by-length",
+    /// A replica that has just started takes the leader's word that its stored tail is committed (D10).
+    UnprovenTailTrusted "unproven-tail-trusted",
+    /// A replica deletes itself without the consent of its leader (D11).
+    DeletedWithoutDrop "deleted-without-drop",
+    /// A partition on disk begins a new generation when its replicas have been away for long (D12).
+    DiskAbandoned "disk-abandoned",
+    /// A change of the classes discards messages on disk without being asked to (D13).
+    DiscardedUnasked "discarded-unasked",
+    /// The journal drops its batches before the flush that has them is synced (D14).
+    JournalTrimmedEarly "journal-trimmed-early",
+    /// A damaged batch ends the journal, although valid ones follow (D15).
+    DamagedBatchSkipped "damaged-batch-skipped",
+    /// The checksum of a block is not checked (D16).
+    ChecksumIgnored "checksum-ignored",
+    /// A damaged block becomes a gap, although another replica has its messages (D16).
+    DamageNotRepaired "damage-not-repaired",
+    /// A sweep removes a message because of a later one that is not committed (D17).
+    RetentionCountsTail "retention-counts-tail",
+    /// A restart loses the sequence numbers of producers (D17).
+    NumbersNotRestored "numbers-not-restored",
 }
 
 #[cfg(any(test, feature = "mutations"))]
@@ -388,6 +428,18 @@ mod switch {
     #[must_use]
     pub fn on(mutation: Mutation) -> bool {
         ON.with(Cell::get) == Some(mutation)
+    }
+
+    /// Runs a test, and again with a mutation, which has to make it fail.
+    ///
+    /// # Panics
+    /// If the test fails, or does not detect the mutation.
+    pub fn detects(mutation: Mutation, test: fn()) {
+        test();
+        activate(Some(mutation));
+        let result = std::panic::catch_unwind(test);
+        activate(None);
+        assert!(result.is_err(), "{} is not detected", mutation.name());
     }
 }
 

@@ -22,13 +22,14 @@ pub mod sockets;
 
 pub use chooser::{Chooser, Fault, NoFaults, Seeded};
 pub use kernel::{ModelIo, ModelKernel};
+pub use multibeam_proto::mutations::detects;
 
 /// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
 pub mod core {
-    pub use multibeam_proto::mutations;
     pub use multibeam_proto::{Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, footprint};
     pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
+    pub use multibeam_proto::{ShardSetup, Storage, mutations, store};
 }
 
 /// The built-in classes, with a retention of `messages` per topic.
@@ -45,16 +46,4 @@ pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_proto::ClassSe
         Ok(classes) => std::sync::Arc::new(classes),
         Err(error) => panic!("{error}"),
     }
-}
-
-/// Runs a test, and again with a mutation, which has to make it fail.
-///
-/// # Panics
-/// If the test fails, or does not detect the mutation.
-pub fn detects(mutation: multibeam_proto::mutations::Mutation, test: fn()) {
-    test();
-    multibeam_proto::mutations::activate(Some(mutation));
-    let result = std::panic::catch_unwind(test);
-    multibeam_proto::mutations::activate(None);
-    assert!(result.is_err(), "{} is not detected", mutation.name());
 }

@@ -318,6 +318,8 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     seen.insert(ErrorCode::Deadline);
     // The first needs another node, see `refusal_of_the_upstream_reaches_the_readers`. The others are tested with the ledger.
     seen.extend([ErrorCode::TopicsMax, ErrorCode::UsersBytesMax, ErrorCode::TokenLimit]);
+    // These need a message store, which the scripted kernel does not have. See `disk.rs` in the tests of the binary.
+    seen.extend([ErrorCode::DiskFull, ErrorCode::DiskTopicsMax]);
     // See the tests of rooms.
     seen.extend([
         ErrorCode::TokenInvalid,

@@ -79,6 +79,7 @@ fn duplicate_node_and_disk_ids_are_refused() {
         address: "b:1".into(),
         clients: "b:2".into(),
         weight: 1,
+        store: Default::default(),
         zone: "".into(),
         feature_level: 1,
     };

@@ -95,6 +95,8 @@ impl Nodes {
             min_in_sync: in_sync.len(),
             is_outdated: false,
             is_renewed: false,
+            dead: 0,
+            is_elsewhere: false,
             placed: in_sync.clone(),
             in_sync,
             absent: Vec::new(),

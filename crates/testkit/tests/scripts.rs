@@ -17,9 +17,15 @@ fn failure(script: &[u8]) -> Option<String> {
     }
 }
 
-/// States that need TLS, or other classes and budgets than those of scripts. The simulator reaches them.
-const SIMULATOR_ONLY_STATS: [Stat; 5] =
-    [Stat::EvictedByAge, Stat::EvictedByBudget, Stat::TooSlow, Stat::TlsResumed, Stat::Pings];
+/// States that need TLS, a disk, or other classes and budgets than those of scripts. The simulator reaches them.
+const SIMULATOR_ONLY_STATS: [Stat; 6] = [
+    Stat::EvictedByAge,
+    Stat::EvictedByBudget,
+    Stat::TooSlow,
+    Stat::TlsResumed,
+    Stat::Pings,
+    Stat::DiskPages,
+];
 
 #[test]
 fn random_scripts_keep_guarantees_and_reach_rare_states() {

@@ -151,8 +151,9 @@ const _: () = assert!(BYE_MAX <= HELLO_BYTES_MAX && BYE_MAX <= LINK_HELLO_BYTES_
 /// Longest name of a zone, which is that of a label's value in Kubernetes.
 pub const ZONE_BYTES_MAX: usize = 63;
 
-/// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight, zone.
+/// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight, zone,
+/// store id.
 const LINK_HELLO_MAX: usize =
-    3 + 16 + 8 + 10 + 10 + 10 + 1 + 2 * (2 + ADDRESS_BYTES_MAX) + 3 + 1 + ZONE_BYTES_MAX;
+    3 + 16 + 8 + 10 + 10 + 10 + 1 + 2 * (2 + ADDRESS_BYTES_MAX) + 3 + 1 + ZONE_BYTES_MAX + 10;
 const _: () = assert!(LINK_HELLO_MAX <= LINK_HELLO_BYTES_MAX);
 const _: () = assert!(LINK_PART_BYTES_MAX + 5 * 10 <= PAYLOAD_BYTES_MAX);

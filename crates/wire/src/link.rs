@@ -12,6 +12,7 @@ mod lease;
 pub use exchange::{Part, Request, Response, State};
 pub use handshake::{
     ClusterId, DiskId, Epoch, Identity, Incarnation, KnownPeer, LinkHello, LinkPurpose, LinkWelcome, NodeId,
+    StoreId,
 };
 pub use lease::{ConsensusReport, EntryId, Leadership, Lease, LinkHeartbeat, VoterSet, Voters};
 

@@ -9,15 +9,15 @@ use super::layers::Source;
 use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
 use multibeam_proto::{
-    Class, ClassError, ClassSet, Overflow, PARTITIONS_MAX, Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX,
-    RETAIN_MESSAGES_MAX, Retention, built_in,
+    Class, ClassError, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, Overflow, PARTITIONS_MAX,
+    Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, built_in_with_disk,
 };
 use serde::Deserialize;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 use toml::Spanned;
 
-/// Valid age limits: up to a year. Messages are in memory, and no process runs much longer.
+/// Valid age limits: up to a year. A class without a limit keeps messages longer.
 const RETAIN_SECONDS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60;
 
 /// One `[[class]]` table.
@@ -26,6 +26,7 @@ const RETAIN_SECONDS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60;
 pub(super) struct ClassTable {
     pattern: Spanned<String>,
     partitions: Option<Spanned<u64>>,
+    storage: Option<Storage>,
     overflow: Option<OverflowWord>,
     retain_messages: Option<Spanned<u64>>,
     retain_bytes: Option<Spanned<u64>>,
@@ -65,10 +66,16 @@ pub const fn overflow_word(overflow: Overflow) -> &'static str {
     }
 }
 
+/// The classes of a node whose file has none.
+pub(super) fn default_classes() -> ClassSet {
+    ClassSet::complete(built_in_with_disk()).expect("the built-in classes are valid")
+}
+
 /// Combines the classes of the file with the built-in ones.
 pub(super) fn class_set(tables: &[ClassTable], source: Source<'_>) -> Result<ClassSet, ConfigError> {
     let patterns = patterns(tables, source)?;
-    let mut everything = built_in().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
+    let mut everything =
+        built_in_with_disk().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
     debug_assert!(everything.pattern.is_everything());
     if let Some(at) = patterns.iter().position(Pattern::is_everything) {
         everything = tables[at].class(&patterns[at], &everything, source)?;
@@ -76,7 +83,7 @@ pub(super) fn class_set(tables: &[ClassTable], source: Source<'_>) -> Result<Cla
     let classes =
         tables.iter().zip(&patterns).map(|(table, pattern)| table.class(pattern, &everything, source));
     let classes: Vec<Class> = classes.collect::<Result<_, _>>()?;
-    ClassSet::new(classes).map_err(|error| locate(tables, &error, source))
+    ClassSet::with_defaults(classes, built_in_with_disk()).map_err(|error| locate(tables, &error, source))
 }
 
 /// The pattern of each table. Fails if an earlier pattern covers a later one.
@@ -109,7 +116,7 @@ fn patterns(tables: &[ClassTable], source: Source<'_>) -> Result<Vec<Pattern>, C
 
 impl ClassTable {
     fn class(&self, pattern: &Pattern, everything: &Class, source: Source<'_>) -> Result<Class, ConfigError> {
-        let built_in = built_in().into_iter().find(|class| class.pattern == *pattern);
+        let built_in = built_in_with_disk().into_iter().find(|class| class.pattern == *pattern);
         let base = built_in.unwrap_or_else(|| Class {
             pattern: pattern.clone(),
             on_connect: false,
@@ -119,6 +126,7 @@ impl ClassTable {
         Ok(Class {
             pattern: base.pattern,
             partitions: number(self.partitions.as_ref(), base.partitions),
+            storage: self.storage.unwrap_or(base.storage),
             overflow: self.overflow.map_or(base.overflow, Overflow::from),
             retain: Retention {
                 messages: number(self.retain_messages.as_ref(), base.retain.messages),
@@ -194,10 +202,11 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
 /// The keys of a `[[class]]` table, in the order of the documentation.
 #[must_use]
 pub fn class_settings() -> Vec<KeyHelp> {
-    let everything = built_in().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
+    let everything = built_in_with_disk().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
     let setting =
         |key, default: &str, values: String, help| KeyHelp { key, default: default.to_owned(), values, help };
     let range = |max: u64| format!("1 to {max}");
+    let retained = |memory: u32, disk: u32| format!("1 to {memory}, or to {disk} on disk");
     let (low, high) = (RETAIN_SECONDS.start(), RETAIN_SECONDS.end());
     vec![
         setting(
@@ -215,6 +224,14 @@ pub fn class_settings() -> Vec<KeyHelp> {
              key. Changing it moves topics to other partitions, and their stored messages are lost.",
         ),
         setting(
+            "storage",
+            everything.storage.label(),
+            "`memory`, `disk`".to_owned(),
+            "Where the messages are kept. The built-in classes `user.{id}.msg` and `$.{key}.>` are on disk. With `disk`, a publish is acknowledged only after every in-sync \
+             replica has synced it, and messages survive a restart or a power loss of all nodes. Changing \
+             it discards the stored messages of the class.",
+        ),
+        setting(
             "overflow",
             overflow_word(everything.overflow),
             "`gap`, `conflate`, `disconnect`".to_owned(),
@@ -225,13 +242,13 @@ pub fn class_settings() -> Vec<KeyHelp> {
         setting(
             "retain_messages",
             &everything.retain.messages.to_string(),
-            range(RETAIN_MESSAGES_MAX.into()),
+            retained(RETAIN_MESSAGES_MAX, DISK_RETAIN_MESSAGES_MAX),
             "Maximum number of messages that are retained per topic. The oldest are evicted first.",
         ),
         setting(
             "retain_bytes",
             &everything.retain.bytes.to_string(),
-            range(RETAIN_BYTES_MAX.into()),
+            retained(RETAIN_BYTES_MAX, DISK_RETAIN_BYTES_MAX),
             "Maximum size in bytes of the messages that are retained per topic. The oldest are evicted \
              first.",
         ),

@@ -46,6 +46,8 @@ pub struct ClusterSettings {
     pub advertise_clients: Option<String>,
     /// Whether clients are told the addresses of other nodes.
     pub announce_nodes: bool,
+    /// Whether a node without a cluster may apply classes that discard messages on disk when it starts.
+    pub discards: bool,
     /// Name of the node, which determines its id.
     pub name: Option<String>,
     /// Link addresses of the first voters.
@@ -73,6 +75,7 @@ impl Default for ClusterSettings {
             advertise: None,
             advertise_clients: None,
             announce_nodes: false,
+            discards: false,
             name: None,
             initial_voters: Vec::new(),
             join: Vec::new(),

@@ -72,7 +72,7 @@ macro_rules! integer_settings {
     )*};
 }
 
-integer_settings!(u8, u16, u32, usize);
+integer_settings!(u8, u16, u32, u64, usize);
 
 macro_rules! limits {
     ($($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($field:ident).+;)*) => {
@@ -126,6 +126,12 @@ limits! {
     /// a class that has used up its share evicts topics of the user that has most. Topics that other nodes read from
     /// this node may use the same amount again.
     topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
+    /// Free space in bytes on the volume of the data directory below which publishes to classes on disk are refused with
+    /// the error DISK_FULL. On a small volume, the node uses a tenth of its size instead.
+    disk_reserve_bytes: 1_048_576 to 17_592_186_044_416 => store.reserve_bytes;
+    /// Maximum number of topics that the node stores on disk. Each takes about 100 bytes of memory. At the limit, topics
+    /// without messages are evicted, and then publishes to new topics are refused with the error DISK_TOPICS_MAX.
+    disk_topics_max: 1_000 to 4_000_000_000 => store.topics_max;
     /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit, the node first
     /// evicts producers that have been idle for an hour, and then producers of the user that has most.
     dedup_bytes_per_shard_max: 65_536 to 68_719_476_736 => shard.dedup_bytes_max;

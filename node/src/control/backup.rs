@@ -68,7 +68,7 @@ impl<P: Platform> Cluster<P> {
             for some in backup.revocations.iter().collect::<Vec<_>>().chunks(REVOCATIONS_AT_ONCE) {
                 self.add_revocations(some, self.now() + APPLIED_MAX).await?;
             }
-            self.apply_classes(backup.classes).await?;
+            self.apply_classes(backup.classes, false).await?;
         }
         tracing::info!(node = %self.id(), of = ?backup.cluster, classes, revocations, "backup restored");
         Ok(RestoreReport { cluster: format!("{:032x}", self.own().cluster.0), created, classes, revocations })

@@ -91,14 +91,14 @@ fn failed(error: impl ToString) -> BootstrapError {
     BootstrapError::Failed(error.to_string())
 }
 
-fn new_id<P: Platform>(cluster: &Cluster<P>) -> ClusterId {
+pub(super) fn new_id(platform: &impl Platform) -> ClusterId {
     let mut bytes = [0; 16];
-    cluster.inner.platform.entropy(&mut bytes);
+    platform.entropy(&mut bytes);
     ClusterId::new(u128::from_be_bytes(bytes))
 }
 
 async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
-    let id = new_id(cluster);
+    let id = new_id(&cluster.inner.platform);
     identity::store_cluster(&cluster.inner.store, id, Some(voters)).map_err(failed)?;
     cluster.joined(id);
     tracing::info!(node = %cluster.id(), cluster = %format_args!("{:032x}", id.0), voters = voters.len(), "cluster bootstrapped");
@@ -149,7 +149,7 @@ impl<P: Platform> Cluster<P> {
     pub(super) async fn bootstrap_from(&self, metadata: &ClusterMetadata) -> Result<(), BootstrapError> {
         self.check_initial_voter()?;
         let voters = self.first_voters()?;
-        self.begin_with(new_id(self), Some(&voters), metadata).await
+        self.begin_with(new_id(&self.inner.platform), Some(&voters), metadata).await
     }
 
     /// Takes the cluster id `id`, and replaces the log by `metadata`. Without `first_voters`, this node is the only voter.
@@ -252,6 +252,9 @@ mod tests {
             let threads = OtherThreads {
                 current,
                 monitor: None,
+                store: std::sync::Weak::new(),
+                storage: crate::storage::StorageWatch::default(),
+                store_id: Default::default(),
                 lease: LeaseCell::none(),
                 data_links,
                 control,

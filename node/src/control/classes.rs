@@ -4,6 +4,7 @@ use super::Cluster;
 use super::routes::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::Op;
+
 use multibeam_proto::{Class, ClassError, ClassSet};
 
 /// Why the topic classes were not changed.
@@ -23,16 +24,29 @@ pub enum ClassesError {
     NotAgreed,
     #[error("another command changed the classes at the same time: check them, and apply your change again")]
     ChangedMeanwhile,
+    /// The patterns of the classes on disk that would lose messages.
+    #[error("the new topic classes would discard messages on disk of {}; use the configuration with the present classes, or add --discard if that is intended", .0.join(", "))]
+    Discards(Vec<String>),
 }
 
 impl<P: Platform> Cluster<P> {
-    /// Replaces the topic classes on all nodes. Works at each of them.
+    /// Replaces the topic classes on all nodes. Works at each of them. A change that loses messages on disk needs `discard`.
     ///
     /// # Errors
     /// See [`ClassesError`]. With [`ClassesError::NotAgreed`] the change may still follow.
-    pub async fn apply_classes(&self, classes: Vec<Class>) -> Result<(), ClassesError> {
+    pub async fn apply_classes(&self, classes: Vec<Class>, discard: bool) -> Result<(), ClassesError> {
         let present = self.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
-        present.replaced_by(classes.clone())?;
+        let next = present.replaced_by(classes.clone())?;
+        // Only a node without a cluster knows whether a class has messages.
+        let is_empty = |id| {
+            !self.inner.settings.is_configured()
+                && self.inner.messages.upgrade().is_some_and(|store| !store.has_messages(id))
+        };
+        let discarded = present.discarded_by(&next).filter(|(id, _)| !is_empty(*id));
+        let discarded: Vec<String> = discarded.map(|(_, class)| class.pattern.to_string()).collect();
+        if !discard && !discarded.is_empty() {
+            return Err(ClassesError::Discards(discarded));
+        }
         let is_applied = |set: &ClassSet| set.iter().map(|(_, class)| class).eq(&classes);
         let agreed = self.propose_until(self.now() + APPLIED_MAX, |metadata| match metadata.classes() {
             Some(set) if is_applied(set) => Ok(Vec::new()),

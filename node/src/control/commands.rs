@@ -76,7 +76,8 @@ pub enum Request {
     Remove(String, Reply<ChangeResult<(), RemoveError>>),
     DrainMember(String, Reply<ChangeResult<NodeId, DrainError>>),
     AbandonOffline(Reply<ChangeResult<usize, AbandonError>>),
-    ApplyClasses(Vec<Class>, Reply<ChangeResult<(), ClassesError>>),
+    /// The flag allows the change to discard messages on disk.
+    ApplyClasses(Vec<Class>, bool, Reply<ChangeResult<(), ClassesError>>),
     Recover(RecoverOptions, Reply<ChangeResult<RecoveryReport, RecoverError>>),
     Restore(Backup, Reply<ChangeResult<RestoreReport, RestoreError>>),
 }
@@ -150,8 +151,8 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
             Request::AbandonOffline(reply) => {
                 changes.start(async move { own.abandon_offline().await }, reply)
             }
-            Request::ApplyClasses(classes, reply) => {
-                changes.start(async move { own.apply_classes(classes).await }, reply)
+            Request::ApplyClasses(classes, discard, reply) => {
+                changes.start(async move { own.apply_classes(classes, discard).await }, reply)
             }
             Request::Recover(options, reply) => {
                 changes.start(async move { own.recover(options).await }, reply)

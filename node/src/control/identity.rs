@@ -28,6 +28,8 @@ pub(super) const FENCES: &str = "fences";
 pub(super) const WITNESS: &str = "witness";
 /// The id of the cluster that was recovered without this node.
 const SUPERSEDED: &str = "superseded";
+/// Set while a backup is loaded into the data directory.
+const RESTORING: &str = "restoring";
 /// If it is set, the next start empties the store and draws a new disk id.
 const GIVEN_UP: &str = "given-up";
 
@@ -53,6 +55,10 @@ pub enum IdentityError {
     Disk(io::Error),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error(
+        "a restore into the data directory did not finish; empty the directory, and run 'multibeam restore' again"
+    )]
+    RestoreUnfinished,
     /// The configured name differs from the stored one.
     #[error(
         "the data directory belongs to a node that is not named {name}: restore the previous cluster.name, \
@@ -83,6 +89,9 @@ pub(super) fn open<P: Platform>(
     settings: &ClusterSettings,
 ) -> Result<(Store, StoredIdentity), IdentityError> {
     let store = Store::open(platform.open_disk(STORE_FILE).map_err(IdentityError::Disk)?)?;
+    if store.property(RESTORING)?.is_some() {
+        return Err(IdentityError::RestoreUnfinished);
+    }
     if store.property(GIVEN_UP)?.is_some() {
         store.clear(&[NODE, NAME_HASH, INCARNATION, CLUSTER])?;
     }
@@ -150,7 +159,13 @@ pub(super) fn store_beginning(
         (CLUSTER, Some(&cluster.0.to_be_bytes())),
         (FIRST_VOTERS, first_voters.map(encode_voters).as_deref()),
         (FIRST_METADATA, Some(&metadata.encode())),
+        (RESTORING, None),
     ])
+}
+
+/// Keeps the node from starting until [`store_beginning`] is called.
+pub(super) fn store_restoring(store: &Store) -> Result<(), StoreError> {
+    store.put_properties(&[(RESTORING, Some(&[]))])
 }
 
 /// The metadata of [`store_beginning`], until [`remove_first_metadata`].

@@ -6,7 +6,8 @@
 use super::{Cluster, requests};
 use crate::linux::monitor::{Monitor, Trouble, Usage};
 use crate::platform::Platform;
-use multibeam_proto::monitoring::{Counters, Gauges, Latencies, Reading, Recording};
+use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading, Recording};
+use multibeam_proto::store::Space;
 use multibeam_proto::{NodeId, Query, QueryResult, Stat};
 use std::time::Duration;
 
@@ -68,6 +69,17 @@ impl<P: Platform> Cluster<P> {
         let (usage, tracked) = (Usage::read(), monitor.tracker.tracked());
         let sum = |stat| self.inner.metrics.iter().map(|shard| shard.load(stat)).sum::<u64>();
         let troubled = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
+        let (store, syncs) = (self.inner.storage.metrics(), self.inner.storage.sync_times());
+        let has_class_on_disk =
+            self.metadata().classes().is_some_and(|set| set.iter().any(|(id, _)| set.is_on_disk(id)));
+        let disk = DiskGauges {
+            message_bytes: store.message_bytes,
+            free_bytes: store.usage.map_or(0, |usage| usage.free_bytes),
+            volume_bytes: store.usage.map_or(0, |usage| usage.volume_bytes),
+            is_full: store.space > Space::Enough,
+            damaged_blocks: store.damaged_blocks,
+            repaired_blocks: store.repaired_blocks,
+        };
         let counters = Counters {
             published: sum(Stat::Published),
             delivered: sum(Stat::Delivered),
@@ -76,6 +88,10 @@ impl<P: Platform> Cluster<P> {
             rejected: sum(Stat::Rejected),
             evicted_by_budget: sum(Stat::EvictedByBudget),
             leases_lost: self.inner.counters.leases_lost.get(),
+            syncs: syncs.count(),
+            sync_us: syncs.sum_us,
+            blocks_repaired: store.repaired_blocks,
+            blocks_lost: store.lost_blocks,
             cpu_us: usage.cpu_time.as_micros() as u64,
             latencies: Latencies::default(),
         };
@@ -85,6 +101,7 @@ impl<P: Platform> Cluster<P> {
             memory_bytes: usage.resident_bytes as u64,
             unanswered_connections: troubled(Trouble::Unanswered),
             leaked_descriptors: troubled(Trouble::Leaked),
+            disk: has_class_on_disk.then_some(disk),
             ..self.metrics().gauges()
         };
         Reading { time_ms, counters, gauges }

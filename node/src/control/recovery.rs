@@ -8,6 +8,7 @@ use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::cluster::NotRecoverable;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
+use multibeam_proto::{PartitionId, Replica};
 use multibeam_wire::link::DiskId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -126,12 +127,15 @@ impl<P: Platform> Cluster<P> {
         // After a restart without a majority, the metadata still names the earlier process of a survivor.
         let linked: Vec<_> =
             agent.peers(self.now()).map(|status| (status.peer.node, status.peer.incarnation)).collect();
-        let is_kept = |record: &&PartitionRecord| {
+        let is_kept = |(id, record): &(&PartitionId, &PartitionRecord)| {
             let processes = || linked.iter().copied().chain([(own.node, own.incarnation)]);
-            let mut living = record.in_sync.iter().filter(|replica| !after.is_dead(replica));
-            living.any(|replica| processes().any(|process| process == (replica.node, replica.incarnation)))
+            let is_held_by = |replica: &Replica, (node, incarnation)| {
+                node == replica.node && (incarnation == replica.incarnation || after.is_on_disk(**id))
+            };
+            let mut living = record.in_sync.iter().filter(|replica| !after.is_dead(**id, replica));
+            living.any(|replica| processes().any(|process| is_held_by(replica, process)))
         };
-        let partitions_kept = after.records().values().filter(is_kept).count();
+        let partitions_kept = after.records().iter().filter(is_kept).count();
         RecoveryReport {
             recovered: false,
             cluster: format!("{:032x}", own.cluster.0),

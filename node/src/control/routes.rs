@@ -2,6 +2,7 @@
 
 use super::{Cluster, Proposals, requests};
 use crate::platform::Platform;
+use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Member, MemberState, Op};
 use multibeam_proto::replication::{PartitionInfo, Proposal};
 use multibeam_proto::{PartitionId, Replica, Routes, Time};
@@ -62,6 +63,11 @@ impl<P: Platform> Cluster<P> {
         let (voters, assignment) = (agent.voters().present.disks().len(), agent.assignment());
         let (version, now) = ((metadata.epoch(), voters, assignment.version()), self.now());
         let before = self.inner.control.routes();
+        if before.origin != metadata.origin() && self.has_foreign_messages(metadata.origin()) {
+            return self.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster; move them away, and start the node again"));
+        }
+        let own =
+            Replica { node: agent.node_identity().node, incarnation: agent.node_identity().incarnation };
         let agreed_offset_ms =
             self.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
         let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
@@ -72,22 +78,31 @@ impl<P: Platform> Cluster<P> {
         }
         let facts = |(id, record): (&PartitionId, &multibeam_proto::cluster::metadata::PartitionRecord)| {
             let absent = record.in_sync.iter().filter(|replica| !metadata.is_current(replica));
+            let placed = assignment.placed(metadata, *id);
+            let is_up = metadata.is_current(&own) && metadata.members()[&own.node].state == MemberState::Up;
+            let replicas =
+                metadata.classes().map_or(usize::MAX, |classes| classes.class(id.class).replicas.into());
+            let is_elsewhere = is_up
+                && placed.len() >= replicas
+                && !record.in_sync.contains(&own)
+                && placed.iter().all(|replica| record.in_sync.contains(replica));
             let facts = PartitionInfo {
                 generation: record.generation,
+                is_elsewhere,
+                dead: record.in_sync.iter().filter(|replica| metadata.is_dead(*id, replica)).count(),
                 partition_epoch: record.partition_epoch,
                 leader_epoch: record.leader_epoch,
                 leader: record.leader,
                 absent: absent.copied().collect(),
                 in_sync: record.in_sync.clone(),
-                placed: assignment.placed(metadata, *id),
+                placed,
                 min_in_sync: usize::from(record.min_in_sync).min(voters / 2 + 1),
                 is_outdated: metadata.is_outdated(*id, record),
                 is_renewed: record.is_renewed,
             };
             (*id, facts)
         };
-        let own = agent.node_identity();
-        let own = Replica { node: own.node, incarnation: own.incarnation };
+
         let partitions: BTreeMap<PartitionId, PartitionInfo> = metadata.records().iter().map(facts).collect();
         // Once the node has caught up it stays ready, because a replica that lags later is no reason to reject clients.
         if metadata.is_current(&own) && self.inner.catching_up.get() != Some(0) {
@@ -99,6 +114,7 @@ impl<P: Platform> Cluster<P> {
         }
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
+        routes.origin = metadata.origin();
         routes.revoked = Arc::clone(metadata.revoked());
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };
@@ -109,6 +125,12 @@ impl<P: Platform> Cluster<P> {
         let others =
             client_addresses(metadata.members(), own.node).filter(|_| self.inner.settings.announce_nodes);
         self.inner.control.set_routes(Arc::new(routes.with_others(others)));
+    }
+
+    /// Whether the store has messages that are not from the cluster with this origin. Using it would discard them (D13).
+    fn has_foreign_messages(&self, origin: u64) -> bool {
+        origin != 0
+            && self.inner.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)
     }
 
     /// Passes proposals of this node's leaders on to the controller, until the shards have ended.
@@ -258,6 +280,7 @@ mod tests {
             address: "".into(),
             clients: if node == 4 { "".into() } else { format!("n{node}:1").into() },
             weight: 1,
+            store: Default::default(),
             zone: "".into(),
             feature_level: 1,
             state: MemberState::Up,

@@ -1,4 +1,4 @@
-//! HTTP API under `/v1`: publishes, reads history and revokes tokens. `api/openapi.json` specifies it.
+//! HTTP API under `/v1`: publishes, reads and purges history, and revokes tokens. `api/openapi.json` specifies it.
 //!
 //! ```text
 //!  request ─► origin ─► Caller ─► charge ─► check ─► call ─► ring ─► client without a socket on a shard
@@ -12,6 +12,7 @@ mod history;
 mod messages;
 mod presence;
 mod publish;
+mod purge;
 mod revoke;
 
 pub use calls::Calls;
@@ -42,15 +43,17 @@ const _: () = assert!(
 
 pub(super) fn routes(admin: &Admin) -> Router<Admin> {
     let document = || async { ([(header::CONTENT_TYPE, JSON)], include_str!("api/openapi.json")) };
-    let audited = middleware::from_fn_with_state((admin.clone(), Manage::Revoke), super::audit::record);
+    let audited =
+        |right: Manage| middleware::from_fn_with_state((admin.clone(), right), super::audit::record);
     Router::new()
         .route("/v1/openapi.json", get(document))
         .route("/v1/publish", post(publish::many))
         .route("/v1/publish/{topic}", post(publish::one))
         .route("/v1/history", get(history::history))
+        .route("/v1/purge", post(purge::purge.layer(audited(Manage::Backend))))
         .route("/v1/presence", get(presence::presence))
-        .route("/v1/disconnect", post(revoke::disconnect.layer(audited.clone())))
-        .route("/v1/unsubscribe", post(revoke::unsubscribe.layer(audited)))
+        .route("/v1/disconnect", post(revoke::disconnect.layer(audited(Manage::Revoke))))
+        .route("/v1/unsubscribe", post(revoke::unsubscribe.layer(audited(Manage::Revoke))))
         .route_layer(middleware::from_fn_with_state(admin.clone(), check_origin))
 }
 

@@ -10,6 +10,7 @@ use crate::control::{
     DrainError, RemoveError, Request,
 };
 use axum::body::Body;
+use axum::extract::RawQuery;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -63,7 +64,12 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     })
 }
 
-pub(super) async fn apply_classes(State(admin): State<Admin>, body: Body) -> Response {
+pub(super) async fn apply_classes(
+    State(admin): State<Admin>,
+    RawQuery(query): RawQuery,
+    body: Body,
+) -> Response {
+    let discard = query.as_deref() == Some("discard=true");
     let Some(classes) = read_json::<Vec<Class>>(body, CLASSES_BYTES_MAX).await else {
         return failed(
             StatusCode::BAD_REQUEST,
@@ -72,10 +78,12 @@ pub(super) async fn apply_classes(State(admin): State<Admin>, body: Body) -> Res
     };
     let status = |error: &ClassesError| match error {
         ClassesError::Invalid(_) => StatusCode::BAD_REQUEST,
-        ClassesError::NoCluster | ClassesError::ChangedMeanwhile => StatusCode::CONFLICT,
+        ClassesError::NoCluster | ClassesError::Discards(_) | ClassesError::ChangedMeanwhile => {
+            StatusCode::CONFLICT
+        }
         ClassesError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
     };
-    let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, reply)).await;
+    let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, discard, reply)).await;
     respond(answer, |()| json!({ "applied": true }), status)
 }
 

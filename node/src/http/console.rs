@@ -45,7 +45,7 @@ impl Console {
     pub(crate) fn new(secret: [u8; 16]) -> Self {
         let key: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         Self {
-            topic: format!("{CONSOLE_PREFIX}{key}.cluster"),
+            topic: format!("{CONSOLE_PREFIX}{key}.live.cluster"),
             requested: Notify::new(),
             remaining: Mutex::new(0),
         }

@@ -8,7 +8,9 @@ use crate::control::{ClusterMetric, ClusterMetrics};
 use crate::linux::monitor::{Source, Tracker, Trouble};
 use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
+use crate::storage::StorageWatch;
 use multibeam_proto::latency::{LatencyReport, Stage};
+use multibeam_proto::store::Space;
 use multibeam_proto::{ClassSet, GroupList, Stat, StatKind};
 use std::fmt::Display;
 use std::sync::Arc;
@@ -20,6 +22,7 @@ pub struct Exposition {
     /// Start of the node in milliseconds since 1970.
     pub started_ms: u64,
     pub tracker: Option<Arc<Tracker>>,
+    pub storage: StorageWatch,
 }
 
 impl Exposition {
@@ -50,6 +53,7 @@ impl Exposition {
              PEER_RESET or REGISTER_FAILED.",
         )
         .by("reason", CloseReason::ALL.iter().map(closed));
+        write_storage(&mut out, &self.storage);
         if let Some(tracker) = &self.tracker {
             write_tcp(&mut out, tracker);
         }
@@ -63,6 +67,80 @@ impl Exposition {
         }
         out.text + "# EOF\n"
     }
+}
+
+fn write_storage(out: &mut Writer, storage: &StorageWatch) {
+    let metrics = storage.metrics();
+    let usage = metrics.usage.unwrap_or_default();
+    for (name, kind, value, help) in [
+        (
+            "disk_message_bytes",
+            GAUGE,
+            metrics.message_bytes,
+            "Bytes of messages on disk, including those that retention will remove soon.",
+        ),
+        (
+            "disk_file_bytes",
+            GAUGE,
+            usage.file_bytes,
+            "Bytes that the file of messages takes on its volume. Space that retention has freed inside of it is used again.",
+        ),
+        ("disk_free_bytes", GAUGE, usage.free_bytes, "Free bytes on the volume of the data directory."),
+        (
+            "disk_volume_bytes",
+            GAUGE,
+            usage.volume_bytes,
+            "Size in bytes of the volume of the data directory.",
+        ),
+        (
+            "disk_full",
+            GAUGE,
+            u64::from(metrics.space > Space::Enough),
+            "1 while publishes to classes on disk are refused because the volume is almost full, otherwise 0.",
+        ),
+        ("disk_topics", GAUGE, metrics.topics, "Topics on disk. The setting disk_topics_max limits them."),
+        ("disk_written_bytes", COUNTER, metrics.written_bytes, "Bytes written to the journal."),
+        (
+            "disk_flushes",
+            COUNTER,
+            metrics.flushes,
+            "Transactions that have moved changes from the journal to the file of messages.",
+        ),
+        (
+            "disk_blocks_read",
+            COUNTER,
+            metrics.blocks_read,
+            "Blocks of messages read from disk, for subscribers, for other replicas and for retention.",
+        ),
+        (
+            "disk_blocks_damaged",
+            GAUGE,
+            metrics.damaged_blocks,
+            "Blocks of messages that have a wrong checksum and are not repaired yet.",
+        ),
+        (
+            "disk_blocks_repaired",
+            COUNTER,
+            metrics.repaired_blocks,
+            "Damaged blocks of messages that were replaced by the copy of another replica.",
+        ),
+        (
+            "disk_blocks_lost",
+            COUNTER,
+            metrics.lost_blocks,
+            "Damaged blocks of messages of which no replica had an intact copy. Subscribers get a gap for them.",
+        ),
+    ] {
+        out.family(name, kind, help).one(value);
+    }
+    let times = storage.sync_times();
+    let buckets: Vec<_> = times.buckets().map(|(bound, count)| (bound.map(seconds), count)).collect();
+    out.family(
+        "disk_sync_seconds",
+        HISTOGRAM,
+        "Time in seconds to write one batch to the journal and sync it.",
+    )
+    .histogram(&[], seconds(times.sum_us), &buckets);
 }
 
 fn write_groups(out: &mut Writer, list: &GroupList) {
@@ -272,7 +350,8 @@ mod tests {
         closed[0] = 2;
         shards[0].publish(&stats, &closed);
         shards[1].publish(&stats, &closed);
-        let text = Exposition { shards, started_ms: 1_500, tracker: None }.text(None, None, None, true);
+        let text = Exposition { shards, started_ms: 1_500, tracker: None, storage: StorageWatch::default() }
+            .text(None, None, None, true);
         let reason = CloseReason::ALL[0].label();
         for line in [
             "multibeam_start_time_seconds 1.5",
@@ -312,12 +391,8 @@ multibeam_c_total 4
     #[test]
     fn cluster_metrics_have_the_documented_labels() {
         let shards: Arc<[_]> = [ShardMetrics::new()].into();
-        let text = Exposition { shards, started_ms: 0, tracker: None }.text(
-            Some(ClusterMetrics::example()),
-            None,
-            None,
-            true,
-        );
+        let text = Exposition { shards, started_ms: 0, tracker: None, storage: StorageWatch::default() }
+            .text(Some(ClusterMetrics::example()), None, None, true);
         let expected = [
             "epoch 17",
             "members 3",

@@ -86,7 +86,7 @@ pub(super) async fn store(admin: &Admin, home: ShardId, request: PublishRequest)
 }
 
 /// A node without a lease acknowledges nothing.
-async fn lacks_lease(admin: &Admin) -> Option<String> {
+pub(super) async fn lacks_lease(admin: &Admin) -> Option<String> {
     match admin.cluster.ask(Request::LeaseStatus).await {
         Ok(lease) => lease.no_lease_reason(),
         Err(error) => Some(error.to_string()),

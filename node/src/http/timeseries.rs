@@ -69,7 +69,16 @@ fn describe((time_s, point): (&u64, &Point)) -> Value {
 }
 
 fn usage(sample: &Sample) -> Value {
-    json!({ "memory_bytes": sample.memory_bytes, "cpu_percent": rounded(sample.cpu_percent()) })
+    let disk = sample.disk.map(|disk| {
+        json!({
+            "message_bytes": disk.message_bytes,
+            "free_bytes": disk.free_bytes,
+            "sync_us": sample.increase.sync_us.checked_div(sample.increase.syncs),
+            "damaged_blocks": disk.damaged_blocks,
+            "repaired_blocks": disk.repaired_blocks,
+        })
+    });
+    json!({ "memory_bytes": sample.memory_bytes, "cpu_percent": rounded(sample.cpu_percent()), "disk": disk })
 }
 
 fn rounded(value: f64) -> f64 {

@@ -313,14 +313,14 @@ impl Platform for OsPlatform {
         Ok(())
     }
 
-    fn spawn_links<F>(&self, mailbox: RingMailbox, serve: F) -> io::Result<()>
+    fn spawn_thread<F>(&self, name: &str, mailbox: RingMailbox, serve: F) -> io::Result<()>
     where
         F: AsyncFnOnce(OsLinkThread, RingMailbox) + Send + 'static,
     {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let thread = OsLinkThread(self.inner.clock);
         let work = move || LocalSet::new().block_on(&runtime, serve(thread, mailbox));
-        std::thread::Builder::new().name("links".to_owned()).spawn(work)?;
+        std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
         Ok(())
     }
 

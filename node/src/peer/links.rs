@@ -382,6 +382,7 @@ mod tests {
             address: String::new(),
             clients: String::new(),
             weight: 1,
+            store: Default::default(),
             zone: String::new(),
             input: Vec::new(),
         };

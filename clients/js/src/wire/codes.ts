@@ -31,6 +31,8 @@ export const ErrorCode = {
   TOKEN_EXPIRED: 29,
   TOKEN_REVOKED: 30,
   PRESENCE_UNAVAILABLE: 31,
+  DISK_FULL: 32,
+  DISK_TOPICS_MAX: 33,
 } as const;
 
 /** Whether an error code says that the token lacks a right, which a newer token may have. */

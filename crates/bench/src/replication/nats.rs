@@ -22,14 +22,23 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The servers need some seconds to elect a leader.
 const ATTEMPTS: u32 = 120;
 
-/// Servers with a stream of three replicas in memory. Dropping it ends them.
+/// Servers with a stream of three replicas. Dropping it ends them.
 pub(crate) struct Jetstream {
     servers: Vec<Child>,
     pub(super) addresses: Vec<SocketAddr>,
 }
 
 impl Jetstream {
-    pub(crate) fn start(program: &Path, port: u16, folder: &Path, cores: &Cores) -> Result<Self, String> {
+    pub(crate) fn start(
+        program: &Path,
+        port: u16,
+        (folder, is_on_disk): (&Path, bool),
+        cores: &Cores,
+    ) -> Result<Self, String> {
+        let settings = folder.join("nats.conf");
+        let written = std::fs::create_dir_all(folder)
+            .and_then(|()| std::fs::write(&settings, "jetstream { sync_interval: always }\n"));
+        written.map_err(|error| format!("can't write {}: {error}", settings.display()))?;
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let clients: Vec<_> = (0..NODES).map(|index| at(port + index)).collect();
         let routes: Vec<_> = (0..NODES).map(|index| format!("nats://{}", at(port + 100 + index))).collect();
@@ -39,6 +48,9 @@ impl Jetstream {
             let mut command = Command::new(program);
             command.args(["--name", &name, "--addr", "127.0.0.1", "--port"]);
             command.arg(cluster.addresses[index].port().to_string());
+            if is_on_disk {
+                command.arg("--config").arg(&settings);
+            }
             command.args(["--jetstream", "--store_dir"]).arg(folder.join(&name));
             command.args(["--cluster_name", "bench", "--cluster", route, "--routes", &routes.join(",")]);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -46,7 +58,7 @@ impl Jetstream {
             let failed = |error| format!("can't start {}: {error}", program.display());
             cluster.servers.push(server.map_err(failed)?);
         }
-        cluster.create_stream()?;
+        cluster.create_stream(if is_on_disk { "file" } else { "memory" })?;
         Ok(cluster)
     }
 
@@ -72,9 +84,9 @@ impl Jetstream {
         Ok(watch.elapsed())
     }
 
-    fn create_stream(&self) -> Result<(), String> {
+    fn create_stream(&self, storage: &str) -> Result<(), String> {
         let config = serde_json::json!({
-            "name": "bench", "subjects": [TOPIC], "num_replicas": NODES, "storage": "memory",
+            "name": "bench", "subjects": [TOPIC], "num_replicas": NODES, "storage": storage,
             // As many messages as a Multibeam topic keeps.
             "retention": "limits", "discard": "old", "max_msgs": 256,
         });

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 
 const EXAMPLES: &str = "Examples:
   multibeam classes apply multibeam.toml
+  multibeam classes apply multibeam.toml --discard
   multibeam classes apply multibeam.toml --yes --json --admin 127.0.0.1:7490";
 
 #[derive(Debug, Args)]
@@ -21,6 +22,9 @@ pub(super) struct ApplyArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
+    /// Allow a change that discards messages on disk. Without this option, the cluster refuses such a change.
+    #[arg(long)]
+    discard: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -39,10 +43,11 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
         if !args.yes && !is_confirmed()? {
             return Err("nothing was changed".to_owned().into());
         }
-        ask(&args.admin, &Question::Change("/classes", json!(wanted)))?;
+        let path = if args.discard { "/classes?discard=true" } else { "/classes" };
+        ask(&args.admin, &Question::Change(path, json!(wanted)))?;
     }
     if args.json {
-        let Difference { changes, restarted } = difference;
+        let Difference { changes, restarted, .. } = difference;
         print(&format!("{}\n", json!({ "changes": changes, "restarted": restarted, "applied": is_needed })));
     } else if is_needed {
         print("applied on all nodes\n");
@@ -91,6 +96,8 @@ struct Difference {
     changes: Vec<String>,
     /// Patterns of the classes whose topics lose their messages.
     restarted: Vec<String>,
+    /// Patterns of the present classes on disk that lose messages.
+    discarded: Vec<String>,
 }
 
 impl Difference {
@@ -118,7 +125,8 @@ impl Difference {
         }
         let restarted = after.iter().filter(|(id, _)| present.is_later(*id));
         let restarted = restarted.map(|(_, class)| class.pattern.to_string()).collect();
-        Ok(Self { changes, restarted })
+        let discarded = present.discarded_by(&after).map(|(_, class)| class.pattern.to_string()).collect();
+        Ok(Self { changes, restarted, discarded })
     }
 
     fn text(&self) -> String {
@@ -130,6 +138,12 @@ impl Difference {
             text += &format!(
                 "This discards the retained messages of all topics in {}. Their subscribers reconnect and are told about the gap.\n",
                 self.restarted.join(", ")
+            );
+        }
+        if !self.discarded.is_empty() {
+            text += &format!(
+                "Messages on disk of {} would be lost, which needs --discard.\n",
+                self.discarded.join(", ")
             );
         }
         text
@@ -147,13 +161,13 @@ fn settings(before: &Class, after: &Class) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::{Pattern, built_in};
+    use multibeam_proto::{Pattern, Storage, built_in};
 
     #[test]
     fn difference_names_changes_and_topics_that_lose_their_messages() {
         let present = built_in();
         let none = Difference::between(present.clone(), &present).unwrap();
-        assert_eq!(none, Difference { changes: vec![], restarted: vec![] });
+        assert_eq!(none, Difference { changes: vec![], restarted: vec![], discarded: vec![] });
         let mut wanted = present.clone();
         let chat = Class { pattern: Pattern::new("chat.>").unwrap(), ..wanted[0].clone() };
         wanted[0].retain.messages = 5;
@@ -170,5 +184,14 @@ mod tests {
         assert_eq!(difference.changes, changes);
         // The topics of the removed class move to the last class.
         assert_eq!(difference.restarted, ["chat.>", "user.{id}.msg", ">"]);
+    }
+
+    #[test]
+    fn difference_names_classes_on_disk_that_lose_their_messages() {
+        let (mut present, mut wanted) = (built_in(), built_in());
+        (present[0].storage, wanted[0].storage) = (Storage::Disk, Storage::Memory);
+        let difference = Difference::between(present, &wanted).unwrap();
+        assert_eq!(difference.changes, [r#"~ alarm.*: storage "disk" -> "memory""#]);
+        assert_eq!(difference.discarded, ["alarm.*"]);
     }
 }

@@ -6,7 +6,10 @@ use clap::Args;
 use serde_json::{Value, json};
 use std::io::Write;
 
-const EXAMPLES: &str = "Examples:
+const EXAMPLES: &str = "A partition on disk stays offline until one of its in-sync replicas returns, or until you run this command. If those
+nodes still have their data directories, start them instead: the command discards their messages permanently.
+
+Examples:
   multibeam cluster abandon
   multibeam cluster abandon --json --admin 127.0.0.1:7490";
 

@@ -2,13 +2,13 @@
 
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask, print_answer};
+use crate::backup::{STANDARD, save};
 use crate::classes::apply::confirm_discarding;
 use clap::Args;
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_token::Revocations;
 use serde_json::{Value, json};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 const BACKUP_EXAMPLES: &str = "Examples:
@@ -19,13 +19,10 @@ const RESTORE_EXAMPLES: &str = "Examples:
   multibeam cluster restore cluster.json
   multibeam cluster restore cluster.json --json --admin 127.0.0.1:7490";
 
-/// File name that stands for standard output or standard input.
-const STANDARD: &str = "-";
-
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub(super) struct BackupArgs {
-    /// File to write the backup to, or - for standard output. A backup contains no messages and no keys.
+    /// File to write the backup to, or - for standard output. It contains no keys. To save messages too, use 'multibeam backup'.
     file: PathBuf,
     /// Overwrite the file even if it holds a newer backup, or one of another cluster.
     #[arg(long)]
@@ -60,7 +57,8 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
         return Ok(written.map_err(|error| format!("can't print the backup: {error}"))?);
     }
     let backup: Value = serde_json::from_str(&answer).unwrap_or_default();
-    let saved = check_replaceable(&args.file, &backup, args.force).and_then(|()| save(&args.file, &answer));
+    let saved = check_replaceable(&args.file, &backup, args.force)
+        .and_then(|()| save(&args.file, |output| output.write_all(answer.as_bytes())));
     saved.map_err(|error| format!("can't write {file}: {error}"))?;
     let classes = backup["classes"].as_array().map_or(0, Vec::len);
     let revocations = serde_json::from_value::<Revocations>(backup["revocations"].clone())
@@ -71,23 +69,6 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
         format!("saved {classes} topic classes and {revocations} revocations to {file}\n")
     });
     Ok(())
-}
-
-/// Writes the backup so that an earlier one is only ever replaced by a complete file. Only the owner may read it.
-fn save(path: &Path, text: &str) -> io::Result<()> {
-    let mut options = std::fs::OpenOptions::new();
-    if path.metadata().is_ok_and(|present| !present.is_file()) {
-        // A device or a pipe must not be replaced.
-        return options.write(true).open(path)?.write_all(text.as_bytes());
-    }
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(format!(".{}.partial", std::process::id()));
-    let mut file = options.write(true).create_new(true).mode(0o600).open(&partial)?;
-    let saved = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
-    saved
-        .and_then(|()| std::fs::rename(&partial, path))
-        .inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
-    std::fs::File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
 }
 
 /// Refuses to replace a file that has something that `backup` lacks. Also accepts the backups of other builds.

@@ -81,8 +81,8 @@ fn explanation(plan: &RecoveryReport) -> String {
     let RecoveryReport { cluster, node, partitions_kept, partitions_lost, classes, revocations, .. } = plan;
     let (survivors, lost) = (plan.survivors.join(", "), plan.lost.join(", "));
     let stale = if *partitions_kept > 0 {
-        "If the lost nodes continued to serve after this one was cut off, use --discard-messages. Otherwise\n\
-         subscribers could miss messages without being told about the gap.\n"
+        "If the lost nodes kept serving clients after this node was cut off, use --discard-messages.\n\
+         Without that option, subscribers could miss messages and receive no gap.\n"
     } else {
         ""
     };

@@ -145,8 +145,8 @@ fn summary(status: &ClusterStatus) -> String {
         cluster.clone()
     };
     let lease = match (status.isolated, lease_ms) {
-        (true, _) => "none, node isolated".to_owned(),
-        (false, 0) => "none".to_owned(),
+        (true, _) if !status.cluster.is_empty() => "none, node isolated".to_owned(),
+        (true, _) | (false, 0) => "none".to_owned(),
         (false, lease_ms) => format!("{lease_ms} ms left"),
     };
     let partitions = status.partitions;

@@ -1,9 +1,10 @@
 //! Checks other than limits on the number of connections: ports, TCP, clock, disk, kernel and CPU.
 
-use super::machine::{Machine, Port};
+use super::machine::{Disk, Machine, Port};
 use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
 use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
+use multibeam_proto::Storage;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -18,6 +19,9 @@ const HEARTBEAT_INTERVAL_S_MAX: f64 = 600.0;
 
 /// The part of the shards' time that heartbeats may take before a remedy is printed.
 const HEARTBEATS_SHARE_MAX: f64 = 0.25;
+
+/// A publish to a class on disk waits for a sync. The alert `MultibeamSlowDisk` has the same limit.
+const SYNC_SLOW: Duration = Duration::from_millis(100);
 
 /// The result of a check.
 struct Verdict {
@@ -64,7 +68,10 @@ pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize)
         });
         Finding { name, level, fact, connections: None, remedy }
     };
-    ports.chain(others).map(finding).collect()
+    let has_class_on_disk = config.shard.classes.iter().any(|(_, class)| class.storage == Storage::Disk);
+    let store = machine.disk.as_ref().ok().filter(|_| has_class_on_disk);
+    let store = store.map(|disk| ("messages on disk", Some(message_store(disk, config))));
+    ports.chain(others).chain(store).map(finding).collect()
 }
 
 fn port(Port { key, address, error, .. }: &Port) -> Verdict {
@@ -188,6 +195,39 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
             Level::Warning,
             "the directory is in memory (tmpfs), so a reboot loses the cluster metadata",
             "put data_dir on a disk",
+        )
+}
+
+/// Whether the data directory suits classes on disk.
+fn message_store(disk: &Disk, config: &NodeConfig) -> Verdict {
+    let (free_mib, volume_mib) = (disk.free_bytes >> 20, disk.volume_bytes >> 20);
+    // The measurement has two syncs, and a batch of the journal needs one.
+    let sync = disk.sync_median / 2;
+    let reserve_bytes = config.store.reserve_bytes.min(disk.volume_bytes / 10);
+    Verdict::ok(format!("{free_mib} of {volume_mib} MiB are free, and a sync takes {sync:.1?}"))
+        .unless(
+            disk.is_memory,
+            Level::Warning,
+            "the directory is in memory (tmpfs), so a reboot loses all messages",
+            "put data_dir on a disk",
+        )
+        .unless(
+            disk.is_overlay,
+            Level::Warning,
+            "the directory is part of a container (overlay), so replacing the container loses all messages",
+            "mount a persistent volume at data_dir",
+        )
+        .unless(
+            disk.free_bytes < reserve_bytes,
+            Level::Warning,
+            "publishes would be refused with DISK_FULL",
+            "free some space, or enlarge the volume",
+        )
+        .unless(
+            sync > SYNC_SLOW,
+            Level::Warning,
+            "each publish waits at least that long",
+            "put data_dir on a faster disk",
         )
 }
 

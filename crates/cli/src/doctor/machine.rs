@@ -69,6 +69,10 @@ pub(super) struct Disk {
     pub(super) sync_median: Duration,
     pub(super) sync_max: Duration,
     pub(super) is_memory: bool,
+    /// Whether it is the writable layer of a container, which is deleted with the container.
+    pub(super) is_overlay: bool,
+    pub(super) free_bytes: u64,
+    pub(super) volume_bytes: u64,
 }
 
 impl Machine {
@@ -160,6 +164,13 @@ fn disk(data_dir: &Path) -> io::Result<Disk> {
         times.push(watch.elapsed().saturating_sub(begun));
     }
     times.sort_unstable();
-    let is_memory = rustix::fs::fstatfs(&file)?.f_type == libc::TMPFS_MAGIC;
-    Ok(Disk { sync_median: times[times.len() / 2], sync_max: times[times.len() - 1], is_memory })
+    let (kind, volume) = (rustix::fs::fstatfs(&file)?.f_type, rustix::fs::fstatvfs(&file)?);
+    Ok(Disk {
+        sync_median: times[times.len() / 2],
+        sync_max: times[times.len() - 1],
+        is_memory: kind == libc::TMPFS_MAGIC,
+        is_overlay: kind == libc::OVERLAYFS_SUPER_MAGIC,
+        free_bytes: volume.f_bavail * volume.f_frsize,
+        volume_bytes: volume.f_blocks * volume.f_frsize,
+    })
 }

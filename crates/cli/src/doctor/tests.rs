@@ -4,6 +4,7 @@ use super::machine::{Disk, Machine, Port, Table, port_ranges};
 use super::{Level, Report, judge};
 use multibeam_node::config::capacity::{TOKEN_BYTES, connection_bytes, reserved_bytes};
 use multibeam_node::config::{Cgroup, NodeConfig};
+use multibeam_proto::ClassSet;
 use std::io::ErrorKind;
 use std::time::Duration;
 
@@ -11,16 +12,29 @@ const GIB: usize = 1 << 30;
 
 type Change = fn(&mut Machine);
 
+/// A single node with all classes in memory.
+fn in_memory() -> NodeConfig {
+    let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir("data".into()) };
+    config.shard.classes = ClassSet::default().into();
+    config
+}
+
 fn member() -> NodeConfig {
-    let mut config = NodeConfig::with_data_dir("data".into());
-    config.shards = 4;
+    let mut config = in_memory();
     config.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
     config
 }
 
 fn disk(median_ms: u64, max_ms: u64) -> Disk {
     let [sync_median, sync_max] = [median_ms, max_ms].map(Duration::from_millis);
-    Disk { sync_median, sync_max, is_memory: false }
+    Disk {
+        sync_median,
+        sync_max,
+        is_memory: false,
+        is_overlay: false,
+        free_bytes: 50 << 30,
+        volume_bytes: 100 << 30,
+    }
 }
 
 /// Applies a change to a machine that could hold more connections than the settings allow, and checks it.
@@ -162,9 +176,28 @@ fn each_defect_is_one_finding_with_its_remedy() {
 
 #[test]
 fn reserved_port_and_slow_disk_of_a_single_node_are_no_defects() {
-    let report = judged(&NodeConfig { shards: 4, ..NodeConfig::with_data_dir("data".into()) }, |it| {
+    let report = judged(&in_memory(), |it| {
         (it.ephemeral_ports, it.reserved_ports) = (Some(1024..=65_535), port_ranges("2000-2010,7400"));
         it.disk = Ok(disk(1000, 1000));
     });
     assert_eq!(complaints(&report), []);
+}
+
+#[test]
+fn data_directory_is_checked_for_messages_only_if_a_class_is_on_disk() {
+    let on_disk = NodeConfig { shards: 4, ..NodeConfig::with_data_dir("data".into()) };
+    assert_eq!(complaints(&judged(&on_disk, |_| ())), []);
+    let cases: [(Change, &str); 4] = [
+        (|it| it.disk = Ok(Disk { is_memory: true, ..disk(0, 0) }), "put data_dir on a disk"),
+        (|it| it.disk = Ok(Disk { is_overlay: true, ..disk(1, 1) }), "mount a persistent volume at data_dir"),
+        (
+            |it| it.disk = Ok(Disk { free_bytes: 1 << 20, ..disk(1, 1) }),
+            "free some space, or enlarge the volume",
+        ),
+        (|it| it.disk = Ok(disk(300, 300)), "put data_dir on a faster disk"),
+    ];
+    for (change, remedy) in cases {
+        assert_eq!(complaints(&judged(&on_disk, change)), [("messages on disk", Level::Warning, remedy)]);
+        assert_eq!(complaints(&judged(&in_memory(), change)), []);
+    }
 }

@@ -45,6 +45,10 @@ const fn offset(index: u16) -> u16 {
 /// Number of shards where it does not matter: more than one, but few threads in total.
 pub const FEW_SHARDS: usize = 2;
 
+/// The end of a configuration that moves the messages of users and the progress of groups to memory, and changes nothing else.
+pub const IN_MEMORY: &str = "\n[[class]]\npattern = 'user.{id}.msg'\nstorage = 'memory'\nretain_seconds = 86400\n\n\
+                             [[class]]\npattern = '$.{key}.>'\nstorage = 'memory'\n";
+
 /// The host of clients, if nodes have hosts of their own.
 const CLIENTS_HOST: &str = "user";
 
@@ -94,6 +98,8 @@ pub struct Layout {
     shards: usize,
     /// Further lines of each configuration, for the section `[cluster]` and later ones.
     more: String,
+    /// Whether the built-in classes that are on disk by default are in memory.
+    is_in_memory: bool,
     /// If set, each node runs on its own host in this network, and the clients on another one.
     pub network: Option<Network>,
     /// The folder is temporary.
@@ -119,6 +125,7 @@ impl Layout {
             initial: None,
             shards,
             more: String::new(),
+            is_in_memory: false,
             network: None,
             is_temporary,
         };
@@ -174,6 +181,16 @@ impl Layout {
     /// The files can't be written.
     pub fn with_settings(mut self, more: &str) -> Result<Self, String> {
         more.clone_into(&mut self.more);
+        self.write_all()?;
+        Ok(self)
+    }
+
+    /// Keeps the built-in classes in memory, see [`IN_MEMORY`].
+    ///
+    /// # Errors
+    /// The files can't be written.
+    pub fn in_memory(mut self) -> Result<Self, String> {
+        self.is_in_memory = true;
         self.write_all()?;
         Ok(self)
     }
@@ -245,11 +262,12 @@ impl Layout {
              {key} = [{}]\n\
              voters = {target}\n\
              announce_nodes = true\n\
-             {}{}",
+             {}{}{}",
             self.shards,
             voters.join(", "),
             self.more,
-            self.tls(name)
+            self.tls(name),
+            if self.is_in_memory { IN_MEMORY } else { "" }
         ))
     }
 

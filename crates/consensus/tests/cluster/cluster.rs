@@ -1,12 +1,11 @@
 //! A cluster of consensus nodes. Checks in every test that all nodes have the same metadata at an epoch (P6).
 
 use crate::network::Network;
-use multibeam_consensus::{
-    Consensus, ConsensusError, MemoryDisk, ProposeError, Role, Settings, Setup, Store,
-};
+use multibeam_consensus::{Consensus, ConsensusError, ProposeError, Role, Settings, Setup, Store};
 use multibeam_proto::NodeId;
 use multibeam_proto::cluster::metadata::{Batch, Op, Outcome};
 use multibeam_random::Random;
+use multibeam_store::MemoryDisk;
 use multibeam_wire::link::{DiskId, Incarnation};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -47,6 +46,7 @@ pub(crate) fn batch(number: u64) -> Batch {
         disk: DiskId(99),
         address: "node-7:7500".into(),
         weight: 1,
+        store: Default::default(),
         zone: "".into(),
         feature_level: 1,
         clients: "127.0.0.1:7400".into(),

@@ -1,7 +1,8 @@
 //! Failures of the store and how a node detects them.
 
 use crate::cluster::{Cluster, WITHIN, batch, disk_ids, run};
-use multibeam_consensus::{Disk, MemoryDisk, ProposeError, Role, Settings, SettingsError, Store, StoreError};
+use multibeam_consensus::{ProposeError, Role, Settings, SettingsError, Store, StoreError};
+use multibeam_store::{Disk, MemoryDisk};
 use std::time::Duration;
 use tokio::time::timeout;
 

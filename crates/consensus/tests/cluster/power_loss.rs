@@ -1,8 +1,9 @@
 //! Power losses do not undo committed entries.
 
 use crate::cluster::{Cluster, attempt, batch, number, run};
-use multibeam_consensus::{MemoryDisk, Store};
+use multibeam_consensus::Store;
 use multibeam_proto::mutations::{Mutation, activate};
+use multibeam_store::MemoryDisk;
 use std::time::Duration;
 use tokio::time::sleep;
 

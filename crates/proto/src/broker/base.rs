@@ -17,10 +17,12 @@ pub(crate) mod slot_index;
 pub(crate) mod stats;
 pub(crate) mod work;
 
+use crate::class::ClassId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use config::ShardConfig;
+use entry::Clock;
 use multibeam_random::{Random, mix};
 use multibeam_wire::SubscriptionId;
 use routes::Routes;
@@ -55,10 +57,13 @@ pub struct ShardSetup {
 }
 
 impl ShardSetup {
-    /// Number of threads that exchange commands: the shards, the runtime, the link thread and the admin thread.
+    /// The threads beside the shards that exchange commands: the runtime, the link thread, the admin thread and the store thread.
+    pub const OTHER_THREADS: usize = 4;
+
+    /// Number of threads that exchange commands.
     #[must_use]
     pub fn threads(&self) -> usize {
-        usize::from(self.shards) + 3
+        usize::from(self.shards) + Self::OTHER_THREADS
     }
 
     /// The thread that takes [`crate::Command::Propose`].
@@ -77,6 +82,12 @@ impl ShardSetup {
     #[must_use]
     pub const fn admin_thread(&self) -> ShardId {
         ShardId(self.shards + 2)
+    }
+
+    /// The thread that takes [`crate::Command::ToStore`].
+    #[must_use]
+    pub const fn store_thread(&self) -> ShardId {
+        ShardId(self.shards + 3)
     }
 }
 
@@ -143,6 +154,15 @@ impl Turn {
         let agreed_ms =
             self.routes().agreed_offset_ms.map(|offset_ms| (now.0 / 1000).saturating_add_signed(offset_ms));
         agreed_ms.filter(|agreed_ms| agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS).unwrap_or(own_ms)
+    }
+
+    pub(crate) fn clock(&self, now: Time) -> Clock {
+        Clock { now, wall_ms: self.wall_ms(now) }
+    }
+
+    /// Whether a class of the cluster is on disk. Before the node has the cluster's classes, no partition has messages.
+    pub(crate) fn is_on_disk(&self, class: ClassId) -> bool {
+        self.routes().classes.is_some() && self.config.classes.is_on_disk(class)
     }
 
     /// The number by which clients and operators know a session.

@@ -36,6 +36,7 @@ use crate::broker::services::is_without_presence;
 use crate::broker::subscription::delivery::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
+use crate::class::is_internal;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::TokenError;
@@ -171,7 +172,7 @@ impl<'a> Broker<'a> {
         self.0.turn.work += work::of_subscribers(self.0.clients[id.slot].cursors.end() as usize);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
-        } else if topic.starts_with("$.") && TopicFilter::has_wildcard(topic) && !id.is_internal() {
+        } else if is_internal(topic) && TopicFilter::has_wildcard(topic) && !id.is_internal() {
             // It would match the records of groups, and the secret topic of the console.
             Err(ErrorCode::TopicReserved)
         } else if is_without_presence(&self.0.turn.config.presence, topic) {

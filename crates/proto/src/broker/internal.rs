@@ -12,6 +12,7 @@ use crate::broker::interface::{Broker, Halted};
 use crate::broker::services::Services;
 use crate::broker::services::topics::{Kind, Task, Watched};
 use crate::broker::subscription::delivery::Next;
+use crate::class::is_internal;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_random::mix;
@@ -133,8 +134,8 @@ impl Internal<'_> {
         let publish = self.state.publishes.iter().position(|(known, _)| *known == request);
         if let Some((_, topic)) = publish.and_then(|at| self.state.publishes.remove(at)) {
             let topics = self.services.state.topics();
-            if code == ErrorCode::ValuesFull {
-                topics.handle_full(topic)
+            if code == ErrorCode::ValuesFull || (code == ErrorCode::DiskTopicsMax && is_internal(&topic)) {
+                topics.handle_full(topic, code)
             } else {
                 topics.retry(Task::Publish(topic), now)
             }
@@ -229,14 +230,18 @@ impl Internal<'_> {
             Task::Publish(topic) => {
                 let ((body, kind), number) =
                     (self.services.state.topics().value(&topic), self.state.last_number + 1);
-                let ttl = if let Kind::LastValue(ttl) = kind { ttl } else { None };
+                let ttl = match kind {
+                    Kind::Message => None,
+                    Kind::Expiring(ttl) => Some(ttl),
+                    Kind::LastValue(ttl) => ttl,
+                };
                 let ttl_ms = ttl.map(|ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
                 self.services.clients.internal_user = self.services.state.topics().user(&topic);
                 let request = self.broker().publish(
                     id,
                     &Publish {
                         ttl_ms,
-                        is_last_value: kind != Kind::Message,
+                        is_last_value: matches!(kind, Kind::LastValue(_)),
                         ..Publish::new(number, &topic, &body)
                     },
                     body.len() as u32,

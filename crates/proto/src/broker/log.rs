@@ -387,10 +387,10 @@ impl Logs {
     }
 
     /// Empties the indexes and the values of a partition that begins a new generation. All its logs have to be restarted or removed next.
-    pub(crate) fn clear_indexes(&mut self, id: PartitionId) {
+    pub(crate) fn clear_indexes(&mut self, id: PartitionId, start: Position) {
         self.values.clear(id);
-        let Some(partition) = self.partitions.get_mut(&id) else { return };
-        partition.topics = TopicIndex::default();
+        let partition = self.partitions.entry(id).or_default();
+        (partition.topics, partition.evicted_to) = (TopicIndex::default(), start);
         for slot in &partition.stored {
             self.table.at_mut(*slot).expect("the slot has a topic log").is_indexed = false;
             self.trackers.remove(slot);

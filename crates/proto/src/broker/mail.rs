@@ -10,6 +10,7 @@ mod peers;
 pub(crate) mod query;
 pub(crate) mod replica_message;
 mod ring_quota;
+pub(crate) mod store;
 pub(crate) mod topics;
 
 pub(crate) use peers::{BUFFER_BYTES, Inbox, Peer, PeerInput};

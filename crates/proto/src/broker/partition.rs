@@ -6,6 +6,8 @@
 //! | `commit` | appends them as leader, and takes what is committed |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
 //! | `snapshot` | reads and applies snapshots for replicas that catch up |
+//! | `storage` | exchanges writes and reads with the store thread |
+//! | `repair` | gets the messages of damaged blocks from other replicas |
 //! | `replication` | the state machine of one replica |
 //!
 //! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
@@ -13,21 +15,25 @@
 mod commit;
 pub(crate) mod dedup;
 mod forward;
+mod repair;
 pub mod replication;
 mod requests;
 mod snapshot;
 mod state;
+mod storage;
 mod table;
 mod times;
 
 pub(crate) use commit::Advance;
 pub(crate) use requests::{Reply, Target};
 pub(crate) use state::Origin;
+pub(crate) use storage::StoreNews;
 
 use crate::broker::base::routes::Proposal;
 use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
+
 use crate::broker::trace::Trace;
 use crate::class::PartitionId;
 use crate::ids::Replica;
@@ -64,6 +70,8 @@ pub(crate) struct PartitionsState {
     handing_over: BTreeSet<PartitionId>,
     slow_replicas: SlowReplicas,
     catch_up: CatchUp,
+    storage: storage::Storage,
+    repairs: repair::Repairs,
 }
 
 /// The partitions of a shard, with the owners that they use.
@@ -90,6 +98,8 @@ impl PartitionsState {
             handing_over: BTreeSet::new(),
             slow_replicas: SlowReplicas::default(),
             catch_up: CatchUp::default(),
+            storage: storage::Storage::default(),
+            repairs: repair::Repairs::default(),
         }
     }
 
@@ -106,10 +116,13 @@ impl PartitionsState {
     fn create(&mut self, id: PartitionId, turn: &Turn, now: Time) {
         let mut partition = Partition::new(turn.routes().own);
         self.links.iter().for_each(|peer| partition.replication.connected(*peer));
-        partition.update(turn.routes().partition(id), now);
-        // Nothing was discarded: there are no messages yet.
-        while partition.replication.poll_commit(false, now).is_some() {}
         self.table.insert(id, partition);
+        // The caller opens a partition that the store has with `update`, which it follows with the first commit.
+        if !self.storage.restored.contains_key(&id) {
+            self.update(id, turn, now);
+            // Nothing was discarded: there are no messages yet.
+            while self.known(id).replication.poll_commit(false, now).is_some() {}
+        }
     }
 
     /// A partition that must exist. Only a change of the classes removes one.
@@ -121,7 +134,17 @@ impl PartitionsState {
 
     /// Applies the present routes to a partition. Returns whether this node has become a proxy or a replica.
     pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> bool {
-        self.open(id, turn, now).update(turn.routes().partition(id), now)
+        if !self.open(id, turn, now).replication.is_on_disk()
+            && turn.is_on_disk(id.class)
+            && turn.config.classes.contains(id)
+        {
+            let (restored, status) =
+                (self.storage.restored.remove(&id), std::sync::Arc::clone(&self.storage.status));
+            let replication = &mut self.known(id).replication;
+            replication.put_on_disk(restored, turn.clock(now));
+            replication.set_store_status(&status);
+        }
+        self.known(id).update(turn.routes().partition(id), now)
     }
 
     /// An offset up to which all messages of a partition are older than this time, in milliseconds since 1970.
@@ -137,6 +160,10 @@ impl PartitionsState {
 
     /// Removes the partitions of classes that do not exist any more. They must have no publishes.
     pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
+        let is_gone = |(id, known): &(PartitionId, &Partition)| {
+            known.replication.is_on_disk() && !turn.config.classes.contains(*id)
+        };
+        self.table.iter().filter(is_gone).for_each(|(id, _)| self.storage.delete(id));
         self.table.retain(|id| turn.config.classes.contains(id));
     }
 
@@ -231,7 +258,7 @@ impl PartitionsState {
                 partition.generation().0 == 0 && logs.of_partition(id, false, 0).next().is_some();
             has_no_record || partition.has_publishes()
         };
-        self.table.iter().any(waits) || self.requests.awaits_late_results()
+        self.table.iter().any(waits) || self.requests.awaits_late_results() || self.storage.is_busy()
     }
 
     /// Whether commits wait for a snapshot chunk that the next turn has to make.
@@ -240,8 +267,13 @@ impl PartitionsState {
     }
 
     pub(crate) fn next_tick(&self) -> Option<Time> {
-        let ticks =
-            [self.timers.first().map(|(at, _)| *at), self.catch_up.next_tick(), self.requests.next_check()];
+        let ticks = [
+            self.timers.first().map(|(at, _)| *at),
+            self.storage.next_tick(),
+            self.repairs.next_tick(),
+            self.catch_up.next_tick(),
+            self.requests.next_check(),
+        ];
         ticks.into_iter().flatten().min()
     }
 

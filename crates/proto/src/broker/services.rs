@@ -9,7 +9,7 @@ mod presence;
 mod probe;
 pub(crate) mod topics;
 
-pub use groups::progress_topics;
+pub use groups::{move_progress, progress_topics};
 pub(crate) use presence::is_without_presence;
 pub use probe::PROBE_MAX;
 

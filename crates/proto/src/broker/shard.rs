@@ -34,6 +34,7 @@ use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::interface::{Broker, ClassChange};
 use crate::broker::internal::{Internal, InternalState};
 use crate::broker::log::Logs;
+use crate::broker::mail::store::Restored;
 use crate::broker::mail::{Inbox, Outbox};
 use crate::broker::native::{Native, NativeState};
 use crate::broker::partition::replication::{Committed, Replication};
@@ -48,6 +49,7 @@ use crate::class::PartitionId;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::Position;
 use multibeam_wire::{Offset, ProducerId};
 use std::sync::Arc;
 
@@ -142,6 +144,13 @@ impl Shard {
         }
     }
 
+    /// Adds the replicas of this home shard that the store had when the node started.
+    #[must_use]
+    pub fn with_restored(mut self, restored: Restored) -> Self {
+        self.partitions.set_restored(restored);
+        self
+    }
+
     /// Called first in each turn of the event loop. The limits on work per turn begin anew.
     pub fn turn_started(&mut self, now: Time) {
         let Turn { stats, work, .. } = &mut self.turn;
@@ -200,6 +209,7 @@ impl Shard {
         self.subscriptions().after_commits();
         self.feeds().remove_ended_nodes();
         self.send_to_peers(now);
+        self.partitions().send_to_store(now);
         self.partitions().send_proposals();
         self.logs.evict_idle(self.turn.config.topics_bytes_max);
         // At least one log is freed in each turn.
@@ -282,7 +292,11 @@ impl Shard {
                 self.outbox.entries().release(entry);
             }
             Some(Committed::Reset(generation)) => {
-                self.subscriptions().begin_generation(partition, generation)
+                self.subscriptions().begin_generation(partition, Position { generation, offset: Offset(0) })
+            }
+            Some(Committed::Restored(generation, chunk)) => {
+                self.subscriptions().begin_generation(partition, Position { generation, offset: chunk.to });
+                self.subscriptions().add_chunk(partition, &chunk);
             }
             Some(Committed::Snapshot(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
         }

@@ -7,7 +7,7 @@ pub mod latency;
 pub mod trace_event;
 pub mod why;
 
-use crate::class::PartitionId;
+use crate::class::{PartitionId, is_internal};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use history::{Event, History, MessageEvent, Send};
@@ -30,7 +30,7 @@ impl Trace {
     /// Whether the messages of a topic are traced. Those of groups, probes and the console are not, so that an idle node
     /// shows none.
     pub(crate) fn includes(&self, topic: &str) -> bool {
-        !self.history.is_off() && !topic.starts_with("$.")
+        !self.history.is_off() && !is_internal(topic)
     }
 
     #[inline]

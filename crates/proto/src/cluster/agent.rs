@@ -16,6 +16,7 @@ use crate::cluster::metadata::{ClusterMetadata, Outcome};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{
     ClusterId, ConsensusReport, DiskId, Epoch, Identity, Incarnation, Leadership, Lease, LinkHeartbeat,
     LinkHello, NodeId, Voters,
@@ -60,6 +61,7 @@ pub struct NodeIdentity {
     pub weight: u8,
     /// See [`super::metadata::Member::zone`].
     pub zone: SmolStr,
+    pub store: StoreId,
 }
 
 /// Something for the driver to do.

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A node that is away keeps its replicas for `replace_after`, so that a restart moves no messages; the same applies to one
-//! that stops. Others replace it at once if it will not return, or if fewer than `min_in_sync` replicas would be left.
+//! that stops, and replicas on disk wait longer. Others replace it at once if it will not return, or if fewer than `min_in_sync` replicas would be left.
 //!
 //! The order goes through all zones before it names a second node of any, so replicas are spread as evenly as the zones allow.
 //!
@@ -47,9 +47,68 @@ struct Basis {
     classes: Option<Arc<ClassSet>>,
 }
 
+/// Replicas on disk wait this many times as long for a node that is away. They survive a reboot, and copying them takes long.
+const DISK_PATIENCE: u32 = 15;
+
 /// See the module's documentation. Each node has its own, so they may differ while a node is away.
 #[derive(Clone, Debug, Default)]
 pub struct Assignment {
+    in_memory: Layout,
+    on_disk: Layout,
+}
+
+impl Assignment {
+    /// Grows whenever the result of [`Assignment::placed`] may have changed without a change of the metadata.
+    #[must_use]
+    pub const fn version(&self) -> u64 {
+        self.in_memory.version + self.on_disk.version
+    }
+
+    /// Whether [`Assignment::update`] would change nothing, however much time has passed.
+    #[must_use]
+    pub fn is_settled(&self, metadata: &ClusterMetadata) -> bool {
+        let is_settled = |layout: &Layout| layout.settled == Some(metadata.epoch());
+        is_settled(&self.in_memory) && (is_settled(&self.on_disk) || !has_disk(metadata))
+    }
+
+    /// The metadata may have changed, or time has passed. `replace_after`: how long a node may be away before others get
+    /// its replicas in memory.
+    pub fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
+        self.in_memory.update(metadata, replace_after, now);
+        if has_disk(metadata) {
+            self.on_disk.update(metadata, replace_after * DISK_PATIENCE, now);
+        }
+    }
+
+    /// The replicas that a partition should have. The first one should lead. All are members.
+    #[must_use]
+    pub fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
+        self.layout(metadata, partition).placed(metadata, partition)
+    }
+
+    /// The replica among these that should lead: not one on a draining node, if there is another.
+    #[must_use]
+    pub fn leader(
+        &self,
+        metadata: &ClusterMetadata,
+        partition: PartitionId,
+        in_sync: &[NodeId],
+    ) -> Option<NodeId> {
+        self.layout(metadata, partition).leader(metadata, partition, in_sync)
+    }
+
+    fn layout(&self, metadata: &ClusterMetadata, partition: PartitionId) -> &Layout {
+        if metadata.is_on_disk(partition) { &self.on_disk } else { &self.in_memory }
+    }
+}
+
+fn has_disk(metadata: &ClusterMetadata) -> bool {
+    metadata.classes().is_some_and(|classes| classes.iter().any(|(id, _)| classes.is_on_disk(id)))
+}
+
+/// The placement among the members and the nodes that are expected back.
+#[derive(Clone, Debug, Default)]
+struct Layout {
     candidates: BTreeMap<NodeId, Candidate>,
     basis: Basis,
     /// The epoch of the metadata that was last processed, if no node was away then.
@@ -59,22 +118,8 @@ pub struct Assignment {
     version: u64,
 }
 
-impl Assignment {
-    /// Grows whenever the result of [`Assignment::placed`] may have changed without a change of the metadata.
-    #[must_use]
-    pub const fn version(&self) -> u64 {
-        self.version
-    }
-
-    /// Whether [`Assignment::update`] would change nothing, however much time has passed.
-    #[must_use]
-    pub fn is_settled(&self, metadata: &ClusterMetadata) -> bool {
-        self.settled == Some(metadata.epoch())
-    }
-
-    /// The metadata may have changed, or time has passed. `replace_after`: how long a node may be away before others get
-    /// its replicas.
-    pub fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
+impl Layout {
+    fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
         let members = metadata.members();
         for (node, Member { weight, zone, .. }) in members {
             self.candidates
@@ -136,9 +181,7 @@ impl Assignment {
         self.basis.zones.spread(leader.into_iter().chain(preferred.filter(move |node| Some(*node) != leader)))
     }
 
-    /// The replicas that a partition should have. The first one should lead. All are members.
-    #[must_use]
-    pub fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
+    fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
         let classes = metadata.classes().filter(|classes| classes.contains(partition));
         let replicas = classes.map_or(1, |classes| classes.class(partition.class).replicas);
         // A record keeps its `min_in_sync` when the cluster has fewer members again.
@@ -157,9 +200,7 @@ impl Assignment {
         placed
     }
 
-    /// The replica among these that should lead: not one on a draining node, if there is another.
-    #[must_use]
-    pub fn leader(
+    fn leader(
         &self,
         metadata: &ClusterMetadata,
         partition: PartitionId,
@@ -237,6 +278,7 @@ pub(super) mod tests {
             address: format!("n{node}:1").into(),
             clients: format!("n{node}:2").into(),
             weight: 1,
+            store: Default::default(),
             zone: "".into(),
             feature_level: FEATURE_LEVEL,
         }
@@ -272,6 +314,19 @@ pub(super) mod tests {
         cluster.wait(Duration::from_millis(1));
         assert!(cluster.placed().values().all(|placed| placed.len() == 3 && !placed.contains(&2)));
         assert!(cluster.assignment.version() > version && cluster.imbalance() < 1.25);
+    }
+
+    #[test]
+    fn replicas_on_disk_wait_for_a_node_that_is_away_for_a_quarter_of_an_hour() {
+        let mut cluster = Cluster::of(&[1, 2, 3, 4, 5], 3);
+        let classes =
+            built_in().into_iter().map(|class| Class { storage: crate::Storage::Disk, ..class }).collect();
+        cluster.apply([Op::SetClasses { classes }]);
+        cluster.apply([remove(2)]);
+        cluster.wait(14 * REPLACE_AFTER);
+        assert!(cluster.placed().values().any(|placed| placed.len() == 2));
+        cluster.wait(REPLACE_AFTER);
+        assert!(cluster.placed().values().all(|placed| placed.len() == 3));
     }
 
     #[test]

@@ -391,6 +391,7 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
             node: own.node,
             incarnation: own.incarnation,
             disk: own.disk,
+            store: own.store,
             address: own.address.clone(),
             clients: own.clients.clone(),
             weight: own.weight,
@@ -423,6 +424,7 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
                 clients: peer.clients.clone(),
                 weight: peer.weight,
                 zone: peer.zone.clone(),
+                store: peer.store,
                 feature_level: peer.feature_level,
             });
         }

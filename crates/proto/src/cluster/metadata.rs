@@ -29,6 +29,7 @@ use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
+use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -98,6 +99,7 @@ impl Departure {
 pub struct Member {
     pub incarnation: Incarnation,
     pub disk: DiskId,
+    pub store: StoreId,
     /// Where other nodes connect to it.
     pub address: SmolStr,
     /// Where clients connect to it.
@@ -143,6 +145,7 @@ pub struct PartitionRecord {
 pub struct Departed {
     pub incarnation: Incarnation,
     pub disk: DiskId,
+    pub store: StoreId,
     /// Its address is kept because it may still be a voter that others have to reach.
     pub address: SmolStr,
     pub zone: SmolStr,
@@ -166,6 +169,7 @@ pub(super) struct ListedNode<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct ClusterMetadata {
     epoch: u64,
+    origin: u64,
     /// 0 until it is raised for the first time.
     feature_level: u16,
     members: BTreeMap<NodeId, Member>,
@@ -187,6 +191,19 @@ impl ClusterMetadata {
     #[must_use]
     pub const fn epoch(&self) -> u64 {
         self.epoch
+    }
+
+    /// The epoch in which the first node joined, or 0 before that. It tells this cluster from any other, also from one that was created
+    /// from a backup. Unlike the id of the cluster, it stays the same in a recovery, as do the messages of the survivors.
+    #[must_use]
+    pub const fn origin(&self) -> u64 {
+        self.origin
+    }
+
+    /// Whether the replicas of a partition are on disk.
+    #[must_use]
+    pub fn is_on_disk(&self, partition: PartitionId) -> bool {
+        self.classes.as_ref().is_some_and(|classes| classes.is_on_disk(partition.class))
     }
 
     #[must_use]
@@ -319,10 +336,14 @@ impl ClusterMetadata {
     }
 
     /// Whether a replica is lost for good (R3): a later incarnation of its node has joined, its process has stopped
-    /// in order, or an operator has declared the node lost. A node that is only away may return with it.
+    /// in order, or an operator has declared the node lost. A node that is only away may return with it. A replica on disk also
+    /// outlives a stop, and a join with the same store gives it the new incarnation.
     #[must_use]
-    pub fn is_dead(&self, replica: &Replica) -> bool {
-        let is_lost = |gone: &Departed| gone.reason.ends_process() && gone.incarnation == replica.incarnation;
+    pub fn is_dead(&self, partition: PartitionId, replica: &Replica) -> bool {
+        let has_ended = |reason: Departure| {
+            if self.is_on_disk(partition) { reason == Departure::Lost } else { reason.ends_process() }
+        };
+        let is_lost = |gone: &Departed| has_ended(gone.reason) && gone.incarnation == replica.incarnation;
         self.last_incarnation(replica.node).is_some_and(|last| last > replica.incarnation)
             || self.departed.get(&replica.node).is_some_and(is_lost)
     }

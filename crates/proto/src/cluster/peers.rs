@@ -6,6 +6,7 @@ use crate::cluster::proof::Proof;
 use crate::cluster::standstill::Standstill;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{
     ClusterId, ConsensusReport, DiskId, Epoch, Identity, Incarnation, Leadership, Lease, LinkHeartbeat,
     LinkHello, NodeId,
@@ -71,6 +72,7 @@ pub struct PeerState {
     pub weight: u8,
     /// See [`super::metadata::Member::zone`].
     pub zone: SmolStr,
+    pub store: StoreId,
     /// Highest feature level that it supports.
     pub feature_level: u16,
     /// When the last frame arrived.
@@ -111,6 +113,7 @@ impl PeerState {
             clients: SmolStr::default(),
             weight: 1,
             zone: SmolStr::default(),
+            store: StoreId::default(),
             feature_level: peer.feature_level,
             heard: now,
             linked_since: None,
@@ -235,6 +238,7 @@ impl Peers {
                 state.address = hello.address.into();
                 state.clients = hello.clients.into();
                 state.zone = hello.zone.into();
+                state.store = hello.store;
                 let weight = u8::try_from(hello.weight).unwrap_or(WEIGHT_MAX);
                 state.weight = weight.clamp(1, WEIGHT_MAX);
             }

@@ -42,6 +42,7 @@ fn agent_with(config: ClusterConfig) -> Agent {
         address: "a:1".into(),
         clients: "".into(),
         weight: 1,
+        store: Default::default(),
         zone: "".into(),
     };
     Agent::new(own, config, None, ms(0)).unwrap()
@@ -69,7 +70,15 @@ fn accepted<'a>(peer: &'a Identity, address: &'a str) -> PeerLink<'a> {
 }
 
 fn hello(identity: Identity, address: &str) -> LinkHello<'_> {
-    LinkHello { identity, purpose: LinkPurpose::Control, address, clients: "", weight: 1, zone: "" }
+    LinkHello {
+        identity,
+        purpose: LinkPurpose::Control,
+        address,
+        clients: "",
+        weight: 1,
+        zone: "",
+        store: Default::default(),
+    }
 }
 
 /// Opens control connections in both directions, and a data connection.
@@ -92,6 +101,7 @@ fn join(node: u64, incarnation: u64, disk: u64) -> Op {
         address: "b:1".into(),
         clients: "".into(),
         weight: 1,
+        store: Default::default(),
         zone: "".into(),
         feature_level: 1,
     }

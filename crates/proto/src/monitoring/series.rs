@@ -58,6 +58,11 @@ pub struct Counters {
     pub rejected: u64,
     pub evicted_by_budget: u64,
     pub leases_lost: u64,
+    /// Batches that the journal has synced, and the time that they took.
+    pub syncs: u64,
+    pub sync_us: u64,
+    pub blocks_repaired: u64,
+    pub blocks_lost: u64,
     pub cpu_us: u64,
     pub latencies: Latencies,
 }
@@ -72,10 +77,26 @@ impl Counters {
             rejected: self.rejected.saturating_sub(earlier.rejected),
             evicted_by_budget: self.evicted_by_budget.saturating_sub(earlier.evicted_by_budget),
             leases_lost: self.leases_lost.saturating_sub(earlier.leases_lost),
+            syncs: self.syncs.saturating_sub(earlier.syncs),
+            sync_us: self.sync_us.saturating_sub(earlier.sync_us),
+            blocks_repaired: self.blocks_repaired.saturating_sub(earlier.blocks_repaired),
+            blocks_lost: self.blocks_lost.saturating_sub(earlier.blocks_lost),
             cpu_us: self.cpu_us.saturating_sub(earlier.cpu_us),
             latencies: self.latencies.since(&earlier.latencies),
         }
     }
+}
+
+/// The state of the message store of a node.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct DiskGauges {
+    pub message_bytes: u64,
+    pub free_bytes: u64,
+    pub volume_bytes: u64,
+    pub is_full: bool,
+    pub damaged_blocks: u64,
+    /// Since the node has started.
+    pub repaired_blocks: u64,
 }
 
 /// What happened on one node between two readings.
@@ -89,6 +110,7 @@ pub struct Sample {
     pub connections: u64,
     pub memory_bytes: u64,
     pub has_slow_replica: bool,
+    pub disk: Option<DiskGauges>,
 }
 
 impl Sample {
@@ -130,6 +152,7 @@ impl Series {
             connections: reading.gauges.connections,
             memory_bytes: reading.gauges.memory_bytes,
             has_slow_replica: reading.gauges.slow_replicas > 0,
+            disk: reading.gauges.disk,
         });
     }
 

@@ -136,3 +136,18 @@ fn merged_alert_names_its_nodes_unless_it_is_about_the_cluster() {
     let merged: Vec<_> = merged.iter().map(|alert| (alert.active_for.as_secs(), &alert.nodes[..])).collect();
     assert_eq!(merged, [(70, &[][..]), (5, &[NodeId(2)])]);
 }
+
+#[test]
+fn full_and_slow_disk_raises_alerts() {
+    let mut node = Node::default();
+    node.run(400, |reading| {
+        let disk = DiskGauges { free_bytes: 5, volume_bytes: 100, is_full: true, ..DiskGauges::default() };
+        reading.gauges.disk = Some(disk);
+        reading.counters.syncs += 2;
+        reading.counters.sync_us += 300_000;
+    });
+    let mut alerts = node.alerts();
+    alerts.sort_unstable();
+    let names = ["MultibeamDiskFillingUp", "MultibeamDiskFull", "MultibeamSlowDisk"];
+    assert_eq!(alerts, names.map(|name| (name, true)));
+}

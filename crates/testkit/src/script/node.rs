@@ -195,5 +195,8 @@ impl Node {
 
 fn runtime(setup: &Setup, chooser: &Rc<RefCell<dyn Chooser>>) -> ModelMailbox {
     let (requests, replies) = setup.quotas;
-    ModelMailbox::new(Mailboxes::new(setup.shards + 3, requests, replies, Rc::clone(chooser)), setup.shards)
+    ModelMailbox::new(
+        Mailboxes::new(setup.shards + ShardSetup::OTHER_THREADS, requests, replies, Rc::clone(chooser)),
+        setup.shards,
+    )
 }

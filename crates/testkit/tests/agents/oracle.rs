@@ -243,7 +243,7 @@ impl Oracle {
         }
         for (partition, record) in metadata.records() {
             let offline = !record.in_sync.iter().any(|replica| metadata.is_current(replica))
-                && !record.in_sync.iter().all(|replica| metadata.is_dead(replica));
+                && !record.in_sync.iter().all(|replica| metadata.is_dead(*partition, replica));
             let leader = alive.iter().find(|at| Some(world.machines[**at].node) == record.leader).copied();
             let is_led = leader.is_some_and(|leader| world.has_lease(leader));
             if !is_led && !offline {

@@ -102,6 +102,7 @@ impl World {
             address: &address,
             clients: "",
             weight: 1,
+            store: Default::default(),
             zone: "",
         };
         let link =

@@ -359,6 +359,7 @@ impl World {
             address: format!("10.0.0.{at}:7500").into(),
             clients: format!("10.0.0.{at}:7400").into(),
             weight: 1,
+            store: Default::default(),
             zone: "".into(),
         };
         let stored_fences = machine.disk.fences.as_deref();

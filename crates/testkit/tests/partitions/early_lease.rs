@@ -22,13 +22,23 @@ fn lease_counts_once_all_shards_have_its_metadata() {
             address: address.into(),
             clients: clients.into(),
             weight,
+            store: Default::default(),
             zone: "".into(),
         };
         let mut agent = Agent::new(own, ClusterConfig::default(), None, now).unwrap();
         let mut metadata = ClusterMetadata::default();
         let (address, clients) = (address.into(), clients.into());
-        let join =
-            Op::Join { node, incarnation, disk, address, clients, weight, zone: "".into(), feature_level: 1 };
+        let join = Op::Join {
+            node,
+            incarnation,
+            disk,
+            address,
+            clients,
+            weight,
+            store: Default::default(),
+            zone: "".into(),
+            feature_level: 1,
+        };
         let epoch = metadata.apply(&Batch { if_epoch: None, ops: vec![join] }).epoch;
         agent.handle_metadata(Arc::new(metadata), now);
         let voters =

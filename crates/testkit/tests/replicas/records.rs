@@ -39,6 +39,7 @@ impl History {
             address: "10.0.0.1:7500".into(),
             clients: "".into(),
             weight: 1,
+            store: Default::default(),
             zone: "".into(),
             feature_level: 1,
         })

@@ -338,6 +338,7 @@ impl World {
             let generation = process.replication.generation();
             match change {
                 Committed::Reset(_) => process.state.clear(),
+                Committed::Restored(..) => unreachable!("the replicas are in memory"),
                 Committed::Snapshot(chunk) => {
                     for Retained { offset, entry, .. } in chunk.retained {
                         self.oracle.committed(generation, offset, &entry)?;
@@ -408,7 +409,7 @@ impl World {
             placed: metadata.members().iter().map(current).collect(),
             min_in_sync,
             is_outdated: false,
-            is_renewed: false,
+            ..PartitionInfo::default()
         };
         tell!(self, "{at} sees epoch {}: {}", metadata.epoch(), record_text(&facts));
         process.replication.update(facts, now);
@@ -499,6 +500,7 @@ impl World {
             address,
             clients,
             weight,
+            store: Default::default(),
             zone: "".into(),
             feature_level: 1,
         });
@@ -729,6 +731,8 @@ fn text(message: &ReplicaMessage) -> String {
         ReplicaMessage::Snapshot { chunk, .. } => format!("SNAPSHOT to {}", chunk.to.0),
         ReplicaMessage::Ask { .. }
         | ReplicaMessage::Have { .. }
+        | ReplicaMessage::Leave { .. }
+        | ReplicaMessage::Drop { .. }
         | ReplicaMessage::Ack { .. }
         | ReplicaMessage::Refused { .. } => format!("{message:?}"),
     }

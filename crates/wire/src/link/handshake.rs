@@ -50,6 +50,11 @@ pub struct NodeId(pub u64);
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DiskId(pub u64);
 
+/// Random id of the files in which a node stores messages. Its replicas on disk exist as long as this id stays the same.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
+pub struct StoreId(pub u64);
+
 /// One run of a node's process; grows with each start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
@@ -118,6 +123,8 @@ pub struct LinkHello<'a> {
     pub weight: u16,
     /// The dialler's zone; empty if it has none.
     pub zone: &'a str,
+    /// The dialler's message store.
+    pub store: StoreId,
 }
 
 impl<'a> LinkHello<'a> {
@@ -131,6 +138,7 @@ impl<'a> LinkHello<'a> {
         sink.str(self.clients, ADDRESS_BYTES_MAX);
         sink.varint(u64::from(self.weight));
         sink.str(self.zone, ZONE_BYTES_MAX);
+        sink.varint(self.store.0);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
@@ -145,6 +153,7 @@ impl<'a> LinkHello<'a> {
             clients: reader.str("client address", ADDRESS_BYTES_MAX)?,
             weight: reader.varint_u16("weight")?,
             zone: reader.str("zone", ZONE_BYTES_MAX)?,
+            store: StoreId(reader.varint("store id")?),
         })
     }
 }

@@ -115,7 +115,15 @@ fn hello() -> BoxedStrategy<DrawnLink> {
         number_u16(),
     )
         .prop_map(|(identity, purpose, text, weight)| {
-            let hello = LinkHello { identity, purpose, address: "", clients: "", weight, zone: "eu-1a" };
+            let hello = LinkHello {
+                identity,
+                purpose,
+                address: "",
+                clients: "",
+                weight,
+                store: Default::default(),
+                zone: "eu-1a",
+            };
             DrawnLink { text, ..LinkPayload::Hello(hello).into() }
         })
         .boxed()

@@ -207,6 +207,7 @@ pub(crate) fn link_frame(frame: &LinkFrame<'_>) -> String {
             line.text("clients", hello.clients);
             line.plain("weight", hello.weight);
             line.text("zone", hello.zone);
+            line.plain("store", hello.store.0);
         }
         LinkPayload::Welcome(welcome) => {
             line.identity(&welcome.identity);

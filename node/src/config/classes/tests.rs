@@ -8,7 +8,7 @@ fn classes(text: &str) -> Vec<Class> {
 
 #[test]
 fn file_without_classes_has_the_built_in_ones() {
-    assert_eq!(classes("shards = 2"), built_in());
+    assert_eq!(classes("shards = 2"), built_in_with_disk());
 }
 
 #[test]
@@ -29,6 +29,7 @@ fn all_keys_of_a_class_are_applied() {
         on_connect: false,
         clients_publish: false,
         hide_sender: true,
+        storage: multibeam_proto::Storage::Memory,
         replicas: 5,
         min_in_sync: 4,
     };
@@ -39,7 +40,7 @@ fn all_keys_of_a_class_are_applied() {
 
 #[test]
 fn missing_keys_are_taken_from_the_built_in_class_of_the_same_pattern() {
-    for class in built_in() {
+    for class in built_in_with_disk() {
         let text = format!("[[class]]\npattern = '{}'\n", class.pattern);
         let retain = Retention { age: None, ..class.retain };
         let expected = Class { retain, ..class };
@@ -50,7 +51,7 @@ fn missing_keys_are_taken_from_the_built_in_class_of_the_same_pattern() {
 
 #[test]
 fn missing_keys_of_a_new_pattern_are_taken_from_the_catch_all() {
-    let everything = built_in().pop().unwrap();
+    let everything = built_in_with_disk().pop().unwrap();
     let found = classes("[[class]]\npattern = 'a.*'\nretain_messages = 7\n").remove(0);
     assert_eq!((found.partitions, found.retain.bytes), (everything.partitions, everything.retain.bytes));
     assert_eq!((found.retain.messages, found.retain.age), (7, None));
@@ -103,10 +104,10 @@ fn too_many_classes_are_rejected() {
     let tables = |count: usize| {
         (0..count).map(|number| format!("[[class]]\npattern = 'n{number}'\n")).collect::<String>()
     };
-    let most = multibeam_proto::CLASSES_MAX - built_in().len();
+    let most = multibeam_proto::CLASSES_MAX - built_in_with_disk().len();
     assert_eq!(classes(&tables(most)).len(), multibeam_proto::CLASSES_MAX);
     let error = parse(&tables(most + 1)).unwrap_err();
-    assert!(error.contains("line 118: there are more than 64 topic classes"), "{error}");
+    assert!(error.contains("line 116: there are more than 64 topic classes"), "{error}");
 }
 
 #[test]

@@ -1,14 +1,26 @@
 // The table of nodes and the picture of their traffic. They combine the status, the feed and the time series.
 
 import { byId, code, note, show, state, table, tag } from "./dom.js";
-import { bytes, counted, number, percent } from "./format.js";
+import { bytes, counted, microseconds, number, percent } from "./format.js";
 import { drawCluster } from "./picture.js";
 
 const CONTACTS = { silent: "not responding", degraded: "responding slowly" };
 
+/** A node reports its disk only if a topic class is stored there. */
+const DISK_COLUMNS = [
+  ["On disk", ({ disk }) => bytes(disk?.message_bytes), "number optional"],
+  ["Disk free", ({ disk }) => bytes(disk?.free_bytes), "number optional"],
+  ["Sync", ({ disk }) => microseconds(disk?.sync_us), "number optional"],
+  [
+    "Blocks damaged / repaired",
+    ({ disk }) => `${number(disk?.damaged_blocks)} / ${number(disk?.repaired_blocks)}`,
+    "number optional",
+  ],
+];
+
 let cluster;
 
-/** By node id: connections and rates from the feed, and memory and CPU from the time series. */
+/** By node id: connections and rates from the feed, and memory, CPU and disk from the time series. */
 let [loads, usages] = [{}, {}];
 
 /** The client address of each node that this page has seen as a member. The status has none for an absent node. */
@@ -77,6 +89,7 @@ function showNodes() {
     ["Partitions led", (node) => number(node.leader_of), "number optional"],
     ["Memory", (node) => bytes(node.memory_bytes), "number optional"],
     ["CPU", (node) => percent(node.cpu_percent), "number optional"],
+    ...(nodes.some((node) => node.disk) ? DISK_COLUMNS : []),
   ]);
   show("nodes", list);
   byId("picture").parentElement.hidden = nodes.length < 2;

@@ -1,13 +1,17 @@
 //! Data directory of a node: durable files, and a lock against other processes.
 
-use multibeam_consensus::{Disk, DiskJob};
+use multibeam_store::Usage;
+use multibeam_store::{Disk, DiskJob};
+use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Mutex, OnceLock};
 
 const LOCK_FILE: &str = "lock";
 
@@ -64,8 +68,10 @@ impl DataDir {
                 }
                 found => found?,
             };
-            let (jobs, lock) = (writer()?, Arc::clone(&self.lock));
-            Ok(DiskFile { file, path: path.clone(), jobs, _lock: lock })
+            // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This process must not build on them.
+            let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+            let (jobs, lock) = (start_threads("writer", 1, 0)?, Arc::clone(&self.lock));
+            Ok(DiskFile { file, path: path.clone(), jobs, reads: OnceLock::new(), _lock: lock })
         };
         open().map_err(|error| named("open", &path, &error))
     }
@@ -93,11 +99,23 @@ fn sync_names(path: &Path) -> io::Result<()> {
 /// the caller waits too.
 const DISK_JOBS_MAX: usize = 1024;
 
-/// Starts the thread that waits for the disk. It ends after the last job once the sender is dropped.
-fn writer() -> io::Result<SyncSender<DiskJob>> {
+/// Reads of one file that may wait for the disk at the same time.
+const READERS: usize = 4;
+
+/// Readers have a lower priority, so that subscribers that catch up do not delay live messages when the processors are busy.
+const READER_NICENESS: i32 = 10;
+
+/// Starts threads that wait for the disk. They end after the last job once the sender is dropped.
+fn start_threads(name: &str, count: usize, niceness: i32) -> io::Result<SyncSender<DiskJob>> {
     let (jobs, receiver) = sync_channel::<DiskJob>(DISK_JOBS_MAX);
-    let work = move || receiver.into_iter().for_each(|job| job());
-    std::thread::Builder::new().name("writer".to_owned()).spawn(work)?;
+    let receiver = Arc::new(Mutex::new(receiver));
+    for receiver in std::iter::repeat_n(receiver, count) {
+        let next = move || receiver.lock().ok()?.recv().ok();
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let _ = rustix::process::nice(niceness);
+            std::iter::from_fn(next).for_each(|job| job());
+        })?;
+    }
     Ok(jobs)
 }
 
@@ -107,6 +125,8 @@ pub struct DiskFile {
     file: File,
     path: PathBuf,
     jobs: SyncSender<DiskJob>,
+    /// The threads for reads are started by the first one. If that fails, the thread for writes does their work.
+    reads: OnceLock<Option<SyncSender<DiskJob>>>,
     /// A write may still run when the node has stopped; no other node may open the file before it is done.
     _lock: Arc<File>,
 }
@@ -141,6 +161,27 @@ impl Disk for DiskFile {
     fn run(&self, job: DiskJob) {
         // Fails only if an earlier job panicked; then the caller notices that its job is gone.
         let _ = self.jobs.send(job);
+    }
+
+    fn run_read(&self, job: DiskJob) {
+        let readers = self.reads.get_or_init(|| start_threads("reader", READERS, READER_NICENESS).ok());
+        let _ = readers.as_ref().unwrap_or(&self.jobs).send(job);
+    }
+
+    fn usage(&self) -> io::Result<Option<Usage>> {
+        let usage = || {
+            let (volume, file_bytes) = (fstatvfs(&self.file)?, self.file.metadata()?.blocks() * 512);
+            // As for `df`, blocks that only root may use are not part of the volume.
+            let blocks = volume.f_blocks.saturating_sub(volume.f_bfree) + volume.f_bavail;
+            let (free_bytes, volume_bytes) = (volume.f_bavail * volume.f_frsize, blocks * volume.f_frsize);
+            Ok((volume_bytes > 0).then_some(Usage { file_bytes, free_bytes, volume_bytes }))
+        };
+        usage().map_err(|error| named("read", &self.path, &error))
+    }
+
+    fn allocate(&self) {
+        // Not every file system can do that, and a write reports the error if space is missing.
+        let _ = self.len().map(|len| fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len));
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {

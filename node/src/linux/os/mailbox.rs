@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 pub enum Bell {
     /// For a shard, which waits in epoll.
     Shard(Doorbell),
-    /// For a task, on the runtime, the link thread or the admin thread.
+    /// For a task, on the runtime or on one of the threads for links, HTTP and the store.
     Task(Arc<Notify>),
 }
 
@@ -33,6 +33,7 @@ pub struct Mailboxes {
     pub runtime: RingMailbox,
     pub links: RingMailbox,
     pub admin: RingMailbox,
+    pub store: RingMailbox,
 }
 
 impl Mailboxes {
@@ -41,13 +42,15 @@ impl Mailboxes {
     #[must_use]
     pub fn new(doorbells: Vec<Doorbell>, commands: usize, replies: usize) -> Self {
         let task = || Bell::Task(Arc::new(Notify::new()));
-        let bells = doorbells.into_iter().map(Bell::Shard).chain([task(), task(), task()]).collect();
+        let bells = doorbells.into_iter().map(Bell::Shard).chain([task(), task(), task(), task()]).collect();
         let quota = |_from, _to| Quota { commands, replies };
         let mut shards: Vec<_> = mesh(quota, bells).into_iter().map(RingMailbox).collect();
-        let (Some(admin), Some(links), Some(runtime)) = (shards.pop(), shards.pop(), shards.pop()) else {
+        let (Some(store), Some(admin), Some(links), Some(runtime)) =
+            (shards.pop(), shards.pop(), shards.pop(), shards.pop())
+        else {
             unreachable!("the mesh has as many endpoints as bells")
         };
-        Self { shards, runtime, links, admin }
+        Self { shards, runtime, links, admin, store }
     }
 }
 

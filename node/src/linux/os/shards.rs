@@ -58,8 +58,13 @@ where
     let open = |listener| ShardSockets::open(listener, sockets_max);
     let sockets = listeners.into_iter().map(open).collect::<io::Result<Vec<_>>>()?;
     let doorbells = sockets.iter().map(ShardSockets::doorbell).collect();
-    let Mailboxes { shards: mailboxes, runtime: mailbox, links: links_mailbox, admin: admin_mailbox } =
-        Mailboxes::new(doorbells, setup.ring_commands, setup.ring_replies);
+    let Mailboxes {
+        shards: mailboxes,
+        runtime: mailbox,
+        links: links_mailbox,
+        admin: admin_mailbox,
+        store: store_mailbox,
+    } = Mailboxes::new(doorbells, setup.ring_commands, setup.ring_replies);
     // Each shard sends one result, so the channel is never full.
     let (result, results) = mpsc::channel(setup.shards);
     for (index, (sockets, mailbox)) in sockets.into_iter().zip(mailboxes).enumerate() {
@@ -83,7 +88,7 @@ where
         })?;
     }
     let ended = ShardsEnded { results, running: setup.shards };
-    Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, ended })
+    Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended })
 }
 
 /// Whether a thread of this name is a shard, which catches its panics.

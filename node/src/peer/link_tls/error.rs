@@ -41,7 +41,7 @@ impl fmt::Display for LinkTlsFile {
 /// Why TLS for links can't be configured, or a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkTlsError {
-    #[error("can't read {file}, {}: {error}; [cluster.tls] {} names the file", path.display(), file.setting())]
+    #[error("can't read {file} from {}: {error}; check the setting {} in [cluster.tls]", path.display(), file.setting())]
     Unreadable { file: LinkTlsFile, path: PathBuf, error: io::Error },
     /// The content is not what it should be, or peers would reject it.
     #[error("{file}{} {why}", in_file(path))]

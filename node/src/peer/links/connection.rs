@@ -9,6 +9,7 @@ use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Undecodable};
 use multibeam_proto::cluster::{LinkCheck, PeerLink};
+use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{
     ClusterId, Epoch, Identity, LinkDecoder, LinkDirection, LinkFrame, LinkHello, LinkPayload, LinkPurpose,
     State,
@@ -50,6 +51,7 @@ pub(super) struct Established {
     pub(super) clients: String,
     pub(super) weight: u16,
     pub(super) zone: String,
+    pub(super) store: StoreId,
     /// Bytes received after the handshake frame.
     pub(super) input: Vec<u8>,
 }
@@ -164,6 +166,7 @@ async fn run_control<C: ControlPlane>(
         clients: &established.clients,
         weight: established.weight,
         zone: &established.zone,
+        store: established.store,
     };
     let hello = (!established.dialled).then_some(&hello);
     control.agent().borrow_mut().handle_link_opened(&established.link(control), hello, now);

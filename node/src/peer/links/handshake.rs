@@ -5,6 +5,7 @@ use super::{ACCEPTED_MAX, ControlPlane};
 use crate::peer::hex;
 use crate::peer::link_tls::LinkTlsError;
 use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
+use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{
     ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
 };
@@ -91,7 +92,7 @@ impl HandshakeError {
 /// The decoded handshake frame of the peer.
 struct HandshakeFrame {
     identity: Identity,
-    hello: Option<(LinkPurpose, String, String, u16, String)>,
+    hello: Option<(LinkPurpose, String, String, u16, String, StoreId)>,
     welcome: Option<LinkWelcome>,
 }
 
@@ -113,6 +114,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         clients: &own.clients,
         weight: own.weight.into(),
         zone: &own.zone,
+        store: own.store,
     };
     // Later reports on other connections may overtake the answer.
     let witness = control.witness().borrow().clone();
@@ -132,6 +134,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         clients: String::new(),
         weight: 1,
         zone: String::new(),
+        store: StoreId::default(),
         input,
     };
     let checked = control.agent().borrow().check_link(&established.link(control));
@@ -151,7 +154,7 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     if control.is_withdrawn() {
         return Err(HandshakeError::Closed.into());
     }
-    let Some((purpose, address, clients, weight, zone)) = received.hello else {
+    let Some((purpose, address, clients, weight, zone, store)) = received.hello else {
         return Err(HandshakeError::NotALink.into());
     };
     let invited = control.links().settings.names(&address);
@@ -193,6 +196,7 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         clients,
         weight,
         zone,
+        store,
         input,
     })
 }
@@ -291,9 +295,23 @@ async fn read_frame<S: AsyncRead + Unpin>(
                     LinkPayload::Welcome(welcome) => {
                         HandshakeFrame { identity: welcome.identity, hello: None, welcome: Some(welcome) }
                     }
-                    LinkPayload::Hello(LinkHello { identity, purpose, address, clients, weight, zone }) => {
-                        let hello =
-                            Some((purpose, address.to_owned(), clients.to_owned(), weight, zone.to_owned()));
+                    LinkPayload::Hello(LinkHello {
+                        identity,
+                        purpose,
+                        address,
+                        clients,
+                        weight,
+                        zone,
+                        store,
+                    }) => {
+                        let hello = Some((
+                            purpose,
+                            address.to_owned(),
+                            clients.to_owned(),
+                            weight,
+                            zone.to_owned(),
+                            store,
+                        ));
                         HandshakeFrame { identity, hello, welcome: None }
                     }
                     LinkPayload::Bye(bye) => {

@@ -11,6 +11,9 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The header of the marker that purges a topic. Clients can't publish a header with such a name.
+const PURGE_HEADER: &str = "$purged";
+
 /// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Entry {
@@ -68,17 +71,52 @@ impl Ingress {
     }
 }
 
+/// One moment on the monotonic clock and on the clock that gives messages their time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Clock {
+    pub now: Time,
+    /// Milliseconds since 1970.
+    pub wall_ms: u64,
+}
+
+impl Clock {
+    /// The arrival of a stored message on the monotonic clock, which has started again since if the node has.
+    pub(crate) const fn ingress(self, time_ms: u64) -> Ingress {
+        let age_us = self.wall_ms.saturating_sub(time_ms).saturating_mul(1000);
+        Ingress(self.now.0.cast_signed().saturating_sub_unsigned(age_us))
+    }
+}
+
 /// [`Properties`] that are borrowed from a frame or from a message of another node. Both have the same encoding.
-#[derive(Clone, Copy, Debug, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct PropertiesRef<'a> {
     ttl_ms: u32,
     sender: &'a str,
+    #[serde(with = "serde_bytes")]
     headers: &'a [u8],
     is_last_value: bool,
     user: UserId,
 }
 
 impl<'a> PropertiesRef<'a> {
+    /// Length of the sender and the headers.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.sender.len() + self.headers.len()
+    }
+
+    /// See [`Entry::is_purge`].
+    pub(crate) fn is_purge(&self) -> bool {
+        Headers::from_encoded(self.headers).iter().any(|(name, _)| name == PURGE_HEADER)
+    }
+
+    pub(crate) const fn user(&self) -> UserId {
+        self.user
+    }
+
+    pub(crate) fn ttl_ms(&self) -> Option<u32> {
+        (self.ttl_ms > 0).then_some(self.ttl_ms)
+    }
+
     /// The sender comes from the verified token, so a client can't choose it.
     pub(crate) fn of(publish: &Publish<'a>, token: Option<&'a Authorization>, user: UserId) -> Self {
         let (ttl_ms, sender) = (publish.ttl_ms.unwrap_or(0), token.map_or("", |token| &token.subject));
@@ -93,6 +131,14 @@ impl<'a> PropertiesRef<'a> {
 }
 
 impl Properties {
+    /// The properties of the marker that purges a topic. The marker has an empty body, so it also deletes the last value.
+    #[must_use]
+    pub fn of_purge() -> Self {
+        let mut headers = Vec::new();
+        Headers::encode([(PURGE_HEADER, "true")], &mut headers);
+        Self { headers, is_last_value: true, ..Self::default() }
+    }
+
     pub(crate) fn borrowed(&self) -> PropertiesRef<'_> {
         let Self { ttl_ms, sender, headers, is_last_value, user } = self;
         PropertiesRef { ttl_ms: *ttl_ms, sender, headers, is_last_value: *is_last_value, user: *user }
@@ -116,6 +162,12 @@ impl Entry {
     /// Length of sender, headers and body.
     pub(crate) fn content_bytes(&self) -> usize {
         self.properties.sender.len() + self.properties.headers.len() + self.body.len()
+    }
+
+    /// Whether it is the marker of a purge, which removes all earlier messages of its topic wherever it is stored.
+    #[inline]
+    pub(crate) fn is_purge(&self) -> bool {
+        self.properties.is_last_value && self.properties.borrowed().is_purge()
     }
 
     /// When its time to live is over.

@@ -32,6 +32,10 @@ pub struct PartitionInfo {
     pub is_outdated: bool,
     /// Whether the partition has had an earlier generation, whose messages are lost.
     pub is_renewed: bool,
+    /// The number of replicas in `in_sync` that are lost for good.
+    pub dead: usize,
+    /// Whether this node should have no replica, and all nodes that should are in sync.
+    pub is_elsewhere: bool,
 }
 
 impl PartitionInfo {
@@ -74,6 +78,8 @@ pub struct Routes {
     pub own: Replica,
     /// Epoch of the metadata.
     pub epoch: u64,
+    /// Tells this cluster from any other, for the store.
+    pub origin: u64,
     /// Set for a node without a cluster, which leads all partitions: their generation.
     alone: Option<Generation>,
     /// `None` until the cluster has set its classes. Until then, the node's configuration applies.
@@ -162,8 +168,7 @@ impl Routes {
                 absent: Vec::new(),
                 placed: vec![self.own],
                 min_in_sync: 1,
-                is_outdated: false,
-                is_renewed: false,
+                ..PartitionInfo::default()
             };
         }
         self.partitions.get(&id).cloned().unwrap_or_default()

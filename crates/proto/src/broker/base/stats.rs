@@ -195,6 +195,8 @@ stats! {
     Resumed "resumed" Rare,
     /// Pages of older messages that subscriptions to filters read in order to catch up.
     Pages "pages" Rare,
+    /// Pages that were requested from the store, for subscriptions to classes on disk.
+    DiskPages "disk_pages" Rare,
 }
 
 /// Values of all statistics of one shard.

@@ -55,9 +55,9 @@ pub(crate) enum SubState {
 pub(crate) enum Reads {
     /// The log of its topic. Messages that are missing there are lost.
     Topic,
-    /// The log of its filter. Messages that are missing there may still be retained by their topics.
-    Filter,
-    /// Pages from the topics that its filter matches, until it has caught up with the log of the filter.
+    /// The log of its filter, or of its topic on disk. Messages that are missing there may still be retained.
+    Latest,
+    /// Pages of retained messages, until it has caught up with that log.
     Pages,
 }
 

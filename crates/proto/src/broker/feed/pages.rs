@@ -5,6 +5,7 @@
 
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
+use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::seek::Seek;
@@ -13,6 +14,7 @@ use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::class::PartitionId;
 use crate::ids::ShardId;
+use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,6 +35,8 @@ pub(super) struct PageRequests {
     queued: VecDeque<(Requester, u64, Box<PageRequest>)>,
     /// Requests that were passed on to a node, by the number that they have got for that.
     forwarded: BTreeMap<u64, (NodeId, ReturnAddress)>,
+    /// Requests that the store works on. They share the numbers with the forwarded ones.
+    reading: BTreeMap<u64, ReturnAddress>,
     last_forwarded: u64,
     /// Answers to the requests of this shard.
     answers: VecDeque<(u64, Option<Box<Page>>)>,
@@ -73,8 +77,7 @@ impl Feeds<'_> {
             if !request.name.is_placed(&self.turn.config.classes) {
                 self.return_page(address, None);
             } else if !self.partitions.open_is_proxy(partition, self.turn) {
-                let page = self.read_page(*request);
-                self.return_page(address, page);
+                self.serve_page(address, *request);
             } else if let (Requester::Shard(_), Some(node)) = (from, self.state.upstream_node(partition))
                 && self.outbox.is_linked(node)
             {
@@ -88,22 +91,48 @@ impl Feeds<'_> {
         }
     }
 
-    /// `None` if this replica has nothing after the requested position yet, or is in another generation.
-    fn read_page(&mut self, mut request: PageRequest) -> Option<Box<Page>> {
+    /// Answers a request from this node's replica, with `None` if that has nothing after the requested position yet or is in another
+    /// generation.
+    fn serve_page(&mut self, address: ReturnAddress, mut request: PageRequest) {
         let end = self.partitions.end_of_logs(request.name.partition, self.turn);
-        if end.generation != request.after.generation || end <= request.after {
-            return None;
+        let is_sought_later = request
+            .replay
+            .is_some_and(|replay| matches!(replay.kind, ReplayKind::Seek(_)) && replay.to > end.offset);
+        if end.generation != request.after.generation || end <= request.after || is_sought_later {
+            return self.return_page(address, None);
         }
         if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)) }) = request.replay {
             let older_to = self.partitions.offset_before(request.name.partition, time_ms).min(to);
             request.after.offset = request.after.offset.max(older_to);
         }
+        let wants_values = request.replay.is_some_and(|replay| replay.kind == ReplayKind::Values);
+        if self.turn.is_on_disk(request.name.partition.class) && !wants_values {
+            let pages = &mut self.state.pages;
+            pages.last_forwarded += 1;
+            pages.reading.insert(pages.last_forwarded, address);
+            self.partitions.read_page(pages.last_forwarded, request, end.offset);
+        } else {
+            let page = self.read_page(&request, end.offset);
+            self.return_page(address, page);
+        }
+    }
+
+    /// Passes on a page that the store has read, unless the node that has asked for it is gone.
+    pub(crate) fn handle_stored_page(&mut self, number: u64, page: Option<Box<Page>>) {
+        self.turn.stats.add(Stat::DiskPages, 1);
+        if let Some(address) = self.state.pages.reading.remove(&number) {
+            self.return_page(address, page);
+        }
+    }
+
+    /// Reads a page from memory.
+    fn read_page(&mut self, request: &PageRequest, end: Offset) -> Option<Box<Page>> {
         let step = self.turn.config.scan_step;
-        if let Some((page, examined)) = self.logs.read_values(&request, end.offset, step, self.turn.now) {
+        if let Some((page, examined)) = self.logs.read_values(request, end, step, self.turn.now) {
             self.turn.work += examined as u64 * work::MATCH;
             return Some(Box::new(page));
         }
-        let (page, examined) = self.logs.read_page(&request, end.offset, step, self.turn.now)?;
+        let (page, examined) = self.logs.read_page(request, end, step, self.turn.now)?;
         self.turn.work += examined as u64 * work::MATCH;
         Some(Box::new(page.with_entries(|(slot, index)| {
             let (stored, delivery) = self.logs[slot].message(index).expect("the index is in the log");
@@ -134,6 +163,7 @@ impl Feeds<'_> {
     /// The link to a node has ended. Its requests are dropped, and it will not answer those that it has got.
     pub(super) fn end_page_requests_of(&mut self, node: NodeId) {
         self.state.pages.queued.retain(|(from, ..)| *from != Requester::Node(node));
+        self.state.pages.reading.retain(|_, (from, ..)| *from != Requester::Node(node));
         self.fail_forwarded(|to, _| to == node);
     }
 

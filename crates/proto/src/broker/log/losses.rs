@@ -25,7 +25,7 @@ impl Losses {
         Self { to, unreplaced_to: if topic.len() == 0 { to } else { Offset(0) }, uncertain_to: Offset(0) }
     }
 
-    pub(super) const fn uncertain(to: Offset) -> Self {
+    pub(crate) const fn uncertain(to: Offset) -> Self {
         Self { to, unreplaced_to: to, uncertain_to: to }
     }
 
@@ -53,6 +53,17 @@ impl Losses {
 pub(crate) struct Baseline {
     tracker: u64,
     period: u64,
+}
+
+impl Baseline {
+    /// The store has no trackers. Its baselines are times, in milliseconds since 1970, which every replica understands.
+    pub(crate) const fn at_time(wall_ms: u64) -> Self {
+        Self { tracker: 0, period: wall_ms }
+    }
+
+    pub(crate) fn time_ms(self) -> Option<u64> {
+        (self.tracker == 0).then_some(self.period)
+    }
 }
 
 /// Follows the evictions of the topics of a filter, so that they do not have to be examined again for each page.

@@ -101,7 +101,7 @@ pub(super) struct TopicIndex {
 }
 
 /// The entries of an index of topics, from a name on, that have the literal beginning of a filter.
-pub(super) fn with_prefix_of<'a, T>(
+pub(crate) fn with_prefix_of<'a, T>(
     topics: &'a BTreeMap<SmolStr, T>,
     filter: &'a str,
     from: &str,

@@ -93,8 +93,7 @@ impl Logs {
         let (before, stored) = (Self::messages_of(topic_log), topic_log.len());
         let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
         let class = self.classes.class(class);
-        let evicted =
-            change(topic_log, &if topic_log.filter { class.retain_of_filter() } else { class.retain });
+        let evicted = change(topic_log, &class.retain_in_memory(topic_log.filter));
         debug_assert!(added > 0 || evicted > 0 || stored == topic_log.len());
         self.messages = self.messages + topic_log.len() - stored;
         let after = Self::messages_of(topic_log);
@@ -180,8 +179,10 @@ impl Logs {
 /// Adds a message, and evicts older ones that exceed the limits. Returns the number of evicted messages.
 fn add(topic_log: &mut TopicLog, retain: &Retention, arrival: &Arrival<'_>) -> usize {
     let mut evicted = 0;
+    // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics by pages.
+    let messages_max = if arrival.entry.is_purge() { 1 } else { retain.messages as usize };
     // Evict first, because one message above the limit would double the memory of the index.
-    while topic_log.len() >= retain.messages as usize && topic_log.evict() {
+    while topic_log.len() >= messages_max && topic_log.evict() {
         evicted += 1;
     }
     topic_log.append(arrival);

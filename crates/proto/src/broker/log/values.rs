@@ -8,7 +8,7 @@ use super::pages::with_prefix_of;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::shares::Shares;
-use crate::class::PartitionId;
+use crate::class::{PartitionId, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, TopicFilter};
@@ -50,7 +50,7 @@ struct PartitionValues {
 
 /// The index of the budget that a value is charged to.
 fn budget_of(entry: &Entry) -> usize {
-    usize::from(entry.topic.starts_with("$."))
+    usize::from(is_internal(&entry.topic))
 }
 
 fn memory_of(entry: &Entry) -> usize {

@@ -3,7 +3,7 @@
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
 //! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::ReadPage`], [`Command::Probe`],
-//!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`].
+//!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`], [`Command::ToStore`].
 //!   The sender has reserved the slot for the reply. For [`Command::Call`], whose result may take seconds, it has reserved memory
 //!   instead, and the shard keeps the [`Command::CallResult`] until the ring has capacity.
 //! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. These are sent while the ring has capacity. Otherwise the
@@ -11,12 +11,13 @@
 //!   from the `prev` of the next message.
 //! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
 //!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::SpareCapacity`],
-//!   [`Command::SettingsChanged`], [`Command::Query`], [`Command::QueryResult`], [`Command::Stop`]. The sender keeps these
+//!   [`Command::SettingsChanged`], [`Command::Query`], [`Command::QueryResult`], [`Command::StoreStatus`], [`Command::Stop`]. The sender keeps these
 //!   until the ring has capacity.
 //!   [`Command::UseShareOf`] is not kept, because the next [`Command::Append`] shows that it still has to be sent.
 
 use super::call::{Call, CallResult};
 use super::query::{Query, QueryResult};
+use super::store::{StoreReply, StoreRequest, StoreStatus};
 use crate::broker::base::ClientSlot;
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::numbers::RequestNumber;
@@ -127,6 +128,12 @@ pub enum Command {
         /// Number of the link, or `None` if it is down.
         link: Option<u64>,
     },
+    /// Home shard → store thread: a write or a read. Answered by [`Command::FromStore`].
+    ToStore(Box<StoreRequest>),
+    /// Store thread → home shard: the result of a request.
+    FromStore(Box<StoreReply>),
+    /// Store thread → shard: free space and damaged blocks have changed.
+    StoreStatus(Arc<StoreStatus>),
     /// Runtime → shard: the newest cluster metadata. Answered by [`Command::RoutesApplied`].
     Routes(Arc<Routes>),
     /// Shard → runtime: the shard has applied the metadata of this epoch.
@@ -205,7 +212,8 @@ impl Command {
     #[must_use]
     pub const fn is_reply(&self) -> bool {
         match self {
-            Self::Published(_)
+            Self::FromStore(_)
+            | Self::Published(_)
             | Self::PublishWaits
             | Self::Followed { .. }
             | Self::Page(..)
@@ -239,6 +247,8 @@ impl Command {
             | Self::QueryResult(..)
             | Self::Call(..)
             | Self::CallResult(..)
+            | Self::ToStore(_)
+            | Self::StoreStatus(_)
             | Self::Stop => false,
         }
     }
@@ -256,6 +266,7 @@ impl Command {
                 | Self::FromPeer(_)
                 | Self::Routes(_)
                 | Self::Probe { .. }
+                | Self::ToStore(_)
         )
     }
 }

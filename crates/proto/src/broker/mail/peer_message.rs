@@ -7,7 +7,9 @@
 //! The clocks of nodes differ, so the receiver interprets all times relative to the sender's time.
 
 use super::command::PEER_PREFIX_BYTES;
+use super::replica_message::SnapshotChunk;
 use super::replica_message::{ReceivedEntry, ReplicaMessage};
+use super::store::Damage;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
 use crate::class::PartitionId;
@@ -59,6 +61,10 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     ReadPage(u64, Box<PageRequest>),
     /// As [`crate::broker::Command::Page`].
     Page(u64, Option<Box<Page<E>>>),
+    /// To another replica: the sender needs the messages of a block that is damaged on its disk.
+    ReadRepair(Damage),
+    /// The messages of that block, or `None` if the sender's copy is damaged too.
+    Repair(Damage, Option<Box<SnapshotChunk<E>>>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -156,6 +162,10 @@ impl PeerMessage {
             PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
+            PeerMessage::ReadRepair(damage) => Self::ReadRepair(damage),
+            PeerMessage::Repair(damage, chunk) => {
+                Self::Repair(damage, chunk.map(|chunk| Box::new(chunk.with_entries(entry))))
+            }
             PeerMessage::Page(number, page) => {
                 Self::Page(number, page.map(|page| Box::new(page.with_entries(entry))))
             }

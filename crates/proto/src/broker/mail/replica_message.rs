@@ -30,6 +30,9 @@ pub struct Retained<E = Arc<Entry>> {
     pub entry: E,
 }
 
+/// Topics without messages in one chunk.
+pub(crate) const EMPTIED_MAX: usize = 1 << 10;
+
 /// A chunk of a snapshot, for a replica that is catching up: the committed state of the partition after `from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotChunk<E = Arc<Entry>> {
@@ -38,7 +41,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub to: Offset,
     /// Sorted by offset.
     pub retained: Vec<Retained<E>>,
-    /// Topics without retained messages, each with the offset of its last message.
+    /// Topics whose messages up to an offset are not retained, each with that offset. Those without any message are always listed.
     pub emptied: Vec<(String, Offset)>,
     /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
@@ -59,7 +62,9 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     /// Leader → replica outside of the in-sync set: asks for its commit offset. Answered by `Have`.
     Ask { generation: Generation, leader_epoch: u64 },
     /// Replica → leader: it has everything of that generation up to `commit`.
-    Have { generation: Generation, commit: Offset },
+    ///
+    /// Its log goes on to `end`, with entries from the leader of `tail_epoch`. Only replicas on disk use these two (D9).
+    Have { generation: Generation, commit: Offset, tail_epoch: u64, end: Offset },
     /// Leader → replica: a snapshot chunk with committed state that the replica lacks. Answered by `Have`.
     Snapshot { generation: Generation, leader_epoch: u64, chunk: SnapshotChunk<E> },
     /// Leader → replica: all entries after `commit`. They replace what the replica has there.
@@ -70,46 +75,24 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Ack { leader_epoch: u64, last: Offset },
     /// Replica → leader: it has accepted a later leader.
     Refused { accepted_epoch: u64 },
+    /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to delete its messages.
+    Leave { partition_epoch: u64 },
+    /// Leader → replica: it may delete its messages.
+    Drop { leader_epoch: u64 },
 }
 
 impl<E> ReplicaMessage<E> {
     /// Converts each entry of the message with `entry`.
-    pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> ReplicaMessage<F> {
+    pub(crate) fn with_entries<F>(self, entry: impl FnMut(E) -> F) -> ReplicaMessage<F> {
         match self {
             Self::Ask { generation, leader_epoch } => ReplicaMessage::Ask { generation, leader_epoch },
-            Self::Have { generation, commit } => ReplicaMessage::Have { generation, commit },
+            Self::Have { generation, commit, tail_epoch, end } => {
+                ReplicaMessage::Have { generation, commit, tail_epoch, end }
+            }
+            Self::Leave { partition_epoch } => ReplicaMessage::Leave { partition_epoch },
+            Self::Drop { leader_epoch } => ReplicaMessage::Drop { leader_epoch },
             Self::Snapshot { generation, leader_epoch, chunk } => {
-                let SnapshotChunk {
-                    from,
-                    to,
-                    retained,
-                    emptied,
-                    evicted_to,
-                    numbers,
-                    has_evicted_producers,
-                    values,
-                    kept_values,
-                    time_ms,
-                } = chunk;
-                let retained = retained.into_iter().map(|known| Retained {
-                    offset: known.offset,
-                    prev: known.prev,
-                    entry: entry(known.entry),
-                });
-                let retained = retained.collect();
-                let values = values.into_iter().map(|(offset, value)| (offset, entry(value))).collect();
-                let chunk = SnapshotChunk {
-                    from,
-                    to,
-                    retained,
-                    emptied,
-                    evicted_to,
-                    numbers,
-                    has_evicted_producers,
-                    values,
-                    kept_values,
-                    time_ms,
-                };
+                let chunk = chunk.with_entries(entry);
                 ReplicaMessage::Snapshot { generation, leader_epoch, chunk }
             }
             Self::Open { generation, leader_epoch, commit, entries } => {
@@ -122,5 +105,52 @@ impl<E> ReplicaMessage<E> {
             Self::Ack { leader_epoch, last } => ReplicaMessage::Ack { leader_epoch, last },
             Self::Refused { accepted_epoch } => ReplicaMessage::Refused { accepted_epoch },
         }
+    }
+}
+
+impl<E> SnapshotChunk<E> {
+    /// Converts each entry of the chunk with `entry`.
+    pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> SnapshotChunk<F> {
+        let Self {
+            from,
+            to,
+            retained,
+            emptied,
+            evicted_to,
+            numbers,
+            has_evicted_producers,
+            values,
+            kept_values,
+            time_ms,
+        } = self;
+        let retained = retained
+            .into_iter()
+            .map(|known| Retained { offset: known.offset, prev: known.prev, entry: entry(known.entry) })
+            .collect();
+        let values = values.into_iter().map(|(offset, value)| (offset, entry(value))).collect();
+        SnapshotChunk {
+            from,
+            to,
+            retained,
+            emptied,
+            evicted_to,
+            numbers,
+            has_evicted_producers,
+            values,
+            kept_values,
+            time_ms,
+        }
+    }
+
+    /// Whether its messages are in order and within its range. The store relies on that, and the chunk comes from another node.
+    #[must_use]
+    pub fn is_ordered(&self) -> bool {
+        let last = self
+            .retained
+            .iter()
+            .try_fold(self.from, |last, it| (last < it.offset && it.prev < it.offset).then_some(it.offset));
+        self.from < self.to
+            && last.is_some_and(|last| last <= self.to)
+            && self.emptied.iter().all(|(_, to)| *to <= self.to)
     }
 }

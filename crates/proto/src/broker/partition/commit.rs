@@ -16,7 +16,7 @@ use crate::broker::mail::command::{Command, PublishRefusal, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
-use crate::class::PartitionId;
+use crate::class::{PartitionId, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
@@ -136,6 +136,11 @@ impl Partitions<'_> {
             (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
         }
+        if self.state.known(partition).replication.is_on_disk() {
+            let is_known =
+                || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
+            self.state.storage.check_capacity(&entry, is_known)?;
+        }
         if entry.properties.is_last_value
             && !self.logs.values.has_capacity(partition, &entry, self.turn.config.values_bytes_max)
         {
@@ -170,7 +175,10 @@ impl Partitions<'_> {
                 {
                     self.logs.values.apply(partition, *offset, entry);
                 }
-                let history = known.history(partition);
+                let (history, generation) = (known.history(partition), known.generation());
+                if entry.is_purge() && known.replication.is_on_disk() {
+                    self.state.storage.purges.insert(partition, Position { generation, offset: *offset });
+                }
                 self.state.producers.set_time(self.turn.now);
                 self.state.producers.stored(
                     history,
@@ -180,9 +188,9 @@ impl Partitions<'_> {
                     Some(entry.content()),
                 );
                 // Not those of probes and groups, so that an idle node shows none.
-                self.turn.stats.add(Stat::Stored, u64::from(!entry.topic.starts_with("$.")));
+                self.turn.stats.add(Stat::Stored, u64::from(!is_internal(&entry.topic)));
             }
-            Committed::Reset(_) => known.reset(),
+            Committed::Reset(_) | Committed::Restored(..) => known.reset(),
             Committed::Snapshot(_) => {}
         }
         Some(committed)
@@ -261,7 +269,7 @@ impl Partitions<'_> {
         } = publish;
         let Stored { partition, position, .. } = stored;
         let accepted = (!matches!(origin, Origin::Peer { .. })).then_some(accepted_at);
-        self.turn.stats.add(Stat::Published, u64::from(accepted.is_some() && !entry.topic.starts_with("$.")));
+        self.turn.stats.add(Stat::Published, u64::from(accepted.is_some() && !is_internal(&entry.topic)));
         if self.trace.includes(&entry.topic) {
             if let Some(accepted) = accepted {
                 let (stage, us) = (Stage::Stored, now.0.saturating_sub(accepted.0));
@@ -321,6 +329,7 @@ impl Partitions<'_> {
         }
         known.is_queued = !known.is_settled() && known.replication.leader_epoch().is_some();
         state.uncommitted.extend(known.is_queued.then_some(partition));
+        state.note_changes(partition, now);
         are_commits_due
     }
 

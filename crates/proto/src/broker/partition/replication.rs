@@ -17,9 +17,12 @@
 //! [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there is space for
 //! its messages. The rules, and the history that breaks each one if it is missing, are in `docs/internals/replication.md`.
 
+mod durability;
 mod hand_over;
 mod leader;
+mod on_disk;
 mod pace;
+mod proof;
 
 pub use crate::broker::base::entry::Entry;
 pub use crate::broker::base::routes::{PartitionInfo, Proposal};
@@ -27,9 +30,11 @@ pub use crate::broker::mail::replica_message::{ReplicaMessage, Retained, Snapsho
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
 pub use pace::{PROBATION_MAX, SlowReplicas};
 
+use crate::broker::mail::store::Change;
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use durability::{Durability, Leave};
 use leader::Leader;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset};
@@ -41,6 +46,8 @@ use std::sync::Arc;
 pub enum Committed {
     /// A new generation begins: discard all messages, sequence numbers and log start offsets.
     Reset(Generation),
+    /// The replica continues with the state that its node's store has: a generation, and all of its snapshot but the messages.
+    Restored(Generation, SnapshotChunk),
     Snapshot(SnapshotChunk),
     Entry(Offset, Arc<Entry>),
 }
@@ -67,6 +74,8 @@ pub struct Replication {
     answers: Vec<(NodeId, ReplicaMessage)>,
     connected: Vec<Replica>,
     leader: Option<Leader>,
+    /// Set for a replica on disk.
+    disk: Option<Box<Durability>>,
 }
 
 impl Replication {
@@ -86,6 +95,7 @@ impl Replication {
             answers: Vec::new(),
             connected: Vec::new(),
             leader: None,
+            disk: None,
         }
     }
 
@@ -109,7 +119,7 @@ impl Replication {
     #[must_use]
     pub fn polled(&self) -> Offset {
         match self.changes.front() {
-            Some(Committed::Reset(_)) => Offset(0),
+            Some(Committed::Reset(_) | Committed::Restored(..)) => Offset(0),
             Some(Committed::Snapshot(chunk)) => chunk.from,
             Some(Committed::Entry(..)) | None => self.applied,
         }
@@ -133,13 +143,26 @@ impl Replication {
             && in_sync
             && info.generation >= self.generation
             && (info.leader_epoch >= self.accepted_epoch || mutations::on(Mutation::LeadsBelowAccepted));
+        if let Some(disk) = &mut self.disk {
+            let leave = |leader| Leave {
+                leader,
+                leader_epoch: info.leader_epoch,
+                partition_epoch: info.partition_epoch,
+                ask_at: now,
+            };
+            disk.leave = info.leader.filter(|_| info.is_elsewhere).map(leave);
+        }
         if !leads {
             self.leader = None;
+
             return;
         }
         if self.leader.as_ref().is_none_or(|leader| leader.epoch() != info.leader_epoch) {
             let is_chunk = |change: &Committed| matches!(change, Committed::Snapshot(_));
-            debug_assert!(!self.changes.iter().any(is_chunk), "a replica that misses state can't lead");
+            debug_assert!(
+                self.is_on_disk() || !self.changes.iter().any(is_chunk),
+                "a replica that misses state can't lead"
+            );
             self.accepted_epoch = info.leader_epoch;
             self.source = None;
             // An acknowledgement that is sent after `now` would let the former leader commit for too long, see `HandOver`.
@@ -148,12 +171,13 @@ impl Replication {
             if mutations::on(Mutation::InheritedTailCommitted) {
                 self.commit = self.end();
             }
-            self.leader = Some(Leader::new(self.own, now));
+            self.leader = Some(Leader::new(self.own, self.is_proven(), now));
         }
         let end = self.end();
         if let Some(leader) = &mut self.leader {
             leader.update(info, &self.connected, end, now);
         }
+        self.check_proof();
     }
 
     /// Discards everything if `generation` is a new one.
@@ -162,9 +186,15 @@ impl Replication {
             return;
         }
         self.generation = generation;
-        if mutations::on(Mutation::OldGenerationKept) {
-            return;
+        if !mutations::on(Mutation::OldGenerationKept) {
+            self.discard();
         }
+    }
+
+    /// Discards all messages.
+    fn discard(&mut self) {
+        let generation = self.generation;
+        self.record(|| Change::Reset(generation));
         (self.applied, self.commit) = (Offset(0), Offset(0));
         self.tail.clear();
         self.tail_bytes = 0;
@@ -198,6 +228,8 @@ impl Replication {
         match message {
             ReplicaMessage::Ask { generation, leader_epoch } => {
                 if self.accepts(from.node, generation, leader_epoch) {
+                    // A leader that has just started needs the answer even if this disk is full.
+                    self.disk.iter_mut().for_each(|disk| disk.has_refused = false);
                     self.answer_have(from.node, generation);
                 }
             }
@@ -212,15 +244,23 @@ impl Replication {
             }
             ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {
                 if self.accepts(from.node, generation, leader_epoch) {
-                    self.open(from.node, generation, leader_epoch, commit, entries);
+                    self.open(from.node, (generation, leader_epoch), commit, entries);
                 }
             }
             ReplicaMessage::Entries { commit, entries } => self.extend(from.node, commit, entries),
-            ReplicaMessage::Have { generation, commit } => {
+            ReplicaMessage::Leave { partition_epoch } => self.handle_leave(from, partition_epoch),
+            ReplicaMessage::Drop { leader_epoch } => self.handle_drop(leader_epoch),
+            ReplicaMessage::Have { generation, commit, tail_epoch, end } => {
                 let commit = if generation == self.generation { commit } else { Offset(0) };
+                let (is_ahead, is_on_disk) =
+                    (end > Offset(0) && (generation, tail_epoch, end) > self.log_end(), self.is_on_disk());
                 if let Some(leader) = &mut self.leader {
                     leader.has(from, commit, self.applied, now);
+                    if is_on_disk {
+                        leader.handle_have_on_disk(from, is_ahead);
+                    }
                 }
+                self.check_proof();
             }
             ReplicaMessage::Ack { leader_epoch, last } => {
                 let tail = (self.applied, self.end());
@@ -255,25 +295,32 @@ impl Replication {
     }
 
     fn answer_have(&mut self, to: NodeId, generation: Generation) {
-        let commit = if generation == self.generation { self.applied } else { Offset(0) };
-        self.answer(to, ReplicaMessage::Have { generation, commit });
+        let is_same = generation == self.generation;
+        let (commit, (_, tail_epoch, end)) =
+            if is_same { (self.applied, self.log_end()) } else { Default::default() };
+        self.answer(to, ReplicaMessage::Have { generation, commit, tail_epoch, end });
     }
 
     /// Applies a snapshot chunk. The tail after it is kept, because the record may already list this replica as in sync.
     fn apply_chunk(&mut self, mut chunk: SnapshotChunk) {
         debug_assert!(self.applied == self.commit, "committed entries have to be applied first");
-        if chunk.to <= self.applied {
+        // A chunk that begins later was read before this replica was deleted.
+        let is_unusable = self.is_on_disk() && (chunk.from > self.applied || !chunk.is_ordered());
+        if chunk.to <= self.applied || is_unusable || self.refuses_up_to(chunk.to) {
             return;
         }
         chunk.from = chunk.from.max(self.applied);
         chunk.retained.retain(|retained| retained.offset > self.applied);
         chunk.values.retain(|(offset, _)| *offset > self.applied);
         chunk.numbers.retain(|(_, _, offset)| *offset > self.applied);
-        while self.applied < chunk.to {
-            self.pop_tail();
+        if let Some(disk) = &mut self.disk {
+            disk.record_commit(self.applied);
+            disk.record(Change::Snapshot(Box::new(chunk.clone())));
+        }
+        while self.applied < chunk.to && self.pop_tail().is_some() {
             self.applied.0 += 1;
         }
-        self.commit = self.applied;
+        (self.applied, self.commit) = (chunk.to, chunk.to);
         self.changes.push_back(Committed::Snapshot(chunk));
     }
 
@@ -281,16 +328,21 @@ impl Replication {
     fn open(
         &mut self,
         from: NodeId,
-        generation: Generation,
-        leader_epoch: u64,
+        (generation, leader_epoch): (Generation, u64),
         commit: Offset,
         entries: Vec<Arc<Entry>>,
     ) {
         self.accepted_epoch = leader_epoch;
         self.leader = None;
         self.begin(generation);
-        if commit > self.end() {
-            // The leader believed this replica to be in sync.
+        // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10).
+        let trusted_to = if self.is_proven() || mutations::on(Mutation::UnprovenTailTrusted) {
+            self.end()
+        } else {
+            self.commit
+        };
+        if commit > trusted_to || self.refuses_up_to(Offset(commit.0.saturating_add(entries.len() as u64))) {
+            // The leader believed this replica to be in sync, or able to take entries.
             self.source = None;
             self.answer_have(from, generation);
             return;
@@ -309,6 +361,10 @@ impl Replication {
         }
         self.commit = kept;
         self.source = Some(from);
+        if let Some(disk) = &mut self.disk {
+            let entries = self.tail.iter().skip((kept.0 - self.applied.0) as usize).cloned().collect();
+            disk.record(Change::Open { epoch: leader_epoch, after: kept, entries });
+        }
         self.answer_ack(from);
     }
 
@@ -320,20 +376,37 @@ impl Replication {
             }
             return;
         }
-        let has_more = !entries.is_empty();
+
+        if self.refuses_up_to(Offset(self.end().0 + entries.len() as u64)) {
+            // The leader starts again from the commit offset once the disk has caught up.
+            self.source = None;
+            return self.answer_have(from, self.generation);
+        }
+        let before = self.durable();
         for entry in entries {
-            self.push_tail(entry);
+            self.add_entry(entry);
         }
         let commit = if mutations::on(Mutation::TailDelivered) { self.end() } else { commit };
         self.commit = self.commit.max(commit.min(self.end()));
-        if has_more {
+        if self.durable() != before {
             self.answer_ack(from);
         }
     }
 
     fn answer_ack(&mut self, to: NodeId) {
-        let (leader_epoch, last) = (self.accepted_epoch, self.end());
-        self.answer(to, ReplicaMessage::Ack { leader_epoch, last });
+        match self.durable() {
+            Some(last) => self.answer(to, ReplicaMessage::Ack { leader_epoch: self.accepted_epoch, last }),
+            // The OPEN has made any earlier answer obsolete.
+            None => self.answers.retain(|(node, _)| *node != to),
+        }
+    }
+
+    /// Adds a new entry to the tail.
+    fn add_entry(&mut self, entry: Arc<Entry>) {
+        if let Some(disk) = &mut self.disk {
+            disk.append(&entry);
+        }
+        self.push_tail(entry);
     }
 
     fn push_tail(&mut self, entry: Arc<Entry>) {
@@ -354,11 +427,11 @@ impl Replication {
             return Some(change);
         }
         if self.applied == self.commit
+            && let Some(end) = self.durable()
             && let Some(leader) = &mut self.leader
             && (has_lease || mutations::on(Mutation::CommitWithoutLease))
             && !leader.awaits_join()
         {
-            let end = Offset(self.applied.0 + self.tail.len() as u64);
             self.commit = self.commit.max(leader.commit_offset(end, now).unwrap_or_default());
             if self.applied == self.commit {
                 leader.settle_acks(self.applied);
@@ -382,7 +455,7 @@ impl Replication {
     /// If the next message to a node is a snapshot chunk, returns the offset after which the chunk has to start.
     #[must_use]
     pub fn snapshot_needed(&self, to: NodeId) -> Option<Offset> {
-        let is_answered = self.answers.iter().any(|(node, _)| *node == to);
+        let is_answered = self.answers.iter().any(|(node, answer)| *node == to && !self.delays(answer));
         self.leader.as_ref().filter(|_| !is_answered)?.snapshot_needed(to, self.applied)
     }
 
@@ -392,7 +465,7 @@ impl Replication {
         to: NodeId,
         make_chunk: impl FnOnce(Offset) -> SnapshotChunk,
     ) -> Option<ReplicaMessage> {
-        if let Some(at) = self.answers.iter().position(|(node, _)| *node == to) {
+        if let Some(at) = self.answers.iter().position(|(node, answer)| *node == to && !self.delays(answer)) {
             return Some(self.answers.swap_remove(at).1);
         }
         let leader = self.leader.as_mut()?;

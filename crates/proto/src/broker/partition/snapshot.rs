@@ -4,6 +4,7 @@ use super::replication::{Entry, Retained, SnapshotChunk};
 use super::state::AppliedSnapshot;
 use super::{Partitions, PartitionsState};
 use crate::broker::base::{LogSlot, work};
+use crate::broker::mail::replica_message::EMPTIED_MAX;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -24,9 +25,6 @@ const CHUNK_OFFSETS: u64 = 4 << 10;
 
 /// Sequence numbers of producers in one chunk.
 const NUMBERS_MAX: usize = 4 << 10;
-
-/// Logs without messages in one chunk.
-const EMPTIED_MAX: usize = 1 << 10;
 
 /// Time per byte, so that a shard sends at most 64 MiB of snapshots per second.
 const BYTE_INTERVAL: Duration = Duration::from_nanos(15);
@@ -98,9 +96,17 @@ impl Partitions<'_> {
             if is_urgent { &mut catch_up.urgent } else { &mut catch_up.waiting }.insert(partition);
             return None;
         }
-        catch_up.is_chunk_made = true;
+        let known = self.state.known(partition);
+        let (is_on_disk, after, end) = (
+            known.replication.is_on_disk(),
+            Position { generation: known.generation(), offset: from },
+            known.last(),
+        );
+        let stored =
+            if is_on_disk { Some(self.state.storage.take_chunk(partition, after, end)?) } else { None };
+        self.state.catch_up.is_chunk_made = true;
         let before = self.turn.work;
-        let chunk = self.read_chunk(partition, from);
+        let chunk = self.read_chunk(partition, from, stored);
         let took = work::UNIT * u32::try_from(self.turn.work - before).unwrap_or(u32::MAX);
         let retained = chunk.retained.iter().map(|retained| &retained.entry);
         let bytes: usize =
@@ -110,14 +116,20 @@ impl Partitions<'_> {
         Some(chunk)
     }
 
-    fn read_chunk(&mut self, partition: PartitionId, from: Offset) -> SnapshotChunk {
+    /// `stored` has the messages of a partition on disk. Those of other partitions are in their topic logs.
+    fn read_chunk(
+        &mut self,
+        partition: PartitionId,
+        from: Offset,
+        stored: Option<SnapshotChunk>,
+    ) -> SnapshotChunk {
         let known = self.state.known(partition);
         let (mut to, history) = (known.last(), known.history(partition));
         let time_ms = known.times.last_ms();
-        let evicted_to = self.logs.evicted_to(partition, known.generation());
+        let mut evicted_to = self.logs.evicted_to(partition, known.generation());
         let (mut looked_at, mut found, mut emptied) = (self.state.producers.len(), Vec::new(), Vec::new());
         let end = Offset(from.0 + CHUNK_OFFSETS);
-        for slot in self.logs.of_partition(partition, false, 0) {
+        for slot in self.logs.of_partition(partition, false, 0).take_while(|_| stored.is_none()) {
             let log = &self.logs[slot];
             looked_at += 1;
             if log.filter {
@@ -134,6 +146,9 @@ impl Partitions<'_> {
             if log.len() == 0 && log.head().offset > from {
                 emptied.push((log.text.to_string(), log.head().offset));
             }
+        }
+        if let Some(stored) = &stored {
+            (to, evicted_to) = (stored.to, stored.evicted_to);
         }
         let bytes_max = (8 * looked_at).clamp(CHUNK_BYTES, CHUNK_BYTES_MAX);
         self.turn.work += (looked_at + found.len()) as u64;
@@ -160,6 +175,11 @@ impl Partitions<'_> {
             retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });
         }
         emptied.retain(|(_, head)| *head <= to);
+        if let Some(stored) = stored {
+            retained = stored.retained.into_iter().take_while(|retained| retained.offset <= to).collect();
+            emptied =
+                stored.emptied.into_iter().map(|(topic, removed_to)| (topic, removed_to.min(to))).collect();
+        }
         numbers.retain(|(_, _, offset)| *offset <= to);
         values.retain(|(offset, _)| *offset <= to);
         let kept_values = self.logs.values.kept(partition, from, to);

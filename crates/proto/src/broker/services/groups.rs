@@ -26,6 +26,7 @@ mod report;
 
 use super::topics::{Kind, Watched, Watcher};
 use super::{Services, ServicesState};
+use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
@@ -35,7 +36,7 @@ use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
 use crate::broker::subscription::partitions_of;
-use crate::class::{ClassSet, PartitionId, stable_hash};
+use crate::class::{ClassSet, PartitionId, is_internal, stable_hash};
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -43,11 +44,14 @@ use claim::Claim;
 use multibeam_token::digest;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{ErrorCode, SubscriptionId, TopicName};
+use multibeam_wire::{ErrorCode, Position, SubscriptionId, TopicName};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// The record with which a shard leaves a group expires after this time, so that the store can remove its topic.
+const LAST_RECORD_TTL: Duration = Duration::from_hours(1);
 
 /// The charge for a group on a shard, with its records and their watches.
 const GROUP_BYTES: usize = 4096;
@@ -231,7 +235,7 @@ impl Groups {
 
 fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
     // The records of a group on internal topics would be messages of that group.
-    if text.starts_with("$.") {
+    if is_internal(text) {
         return Err(ErrorCode::TopicReserved);
     }
     if name.contains('.') || name.len() > GROUP_BYTES_MAX || TopicName::check(name).is_err() {
@@ -263,6 +267,14 @@ fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
 pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
     let key = key_of(name, text)?;
     Ok(partitions_of(classes, text)?.into_iter().map(|partition| progress_topic(&key, partition)).collect())
+}
+
+/// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
+pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
+    let is_progress = is_internal(&entry.topic) && entry.properties.is_last_value;
+    if let Some((partition, position, text)) = claim::decode_progress(&entry.body).filter(|_| is_progress) {
+        entry.body = claim::encode_progress(partition, moved(partition, position), text);
+    }
 }
 
 /// The topic that a member needs permission to subscribe to.
@@ -455,6 +467,13 @@ impl Services<'_> {
             .min();
         let (node, shard) = (self.turn.routes().own, self.turn.setup.id.0);
         let topic = format_smolstr!("{key}.shard.{:x}-{shard}", node.node.0);
+        if let Some(code) = self.state.topics.take_refusal(&topic)
+            && let Some(Member { connection, subscription, request }) =
+                self.state.groups.known(key).members.values().next().copied()
+        {
+            self.subscriptions().refuse((connection, subscription, request), code);
+            return Some(Duration::ZERO);
+        }
         let (group, topics) = (self.state.groups.known(key), &mut self.state.topics);
         let (members, mut claims) = (group.members.keys().copied().collect(), BTreeMap::new());
         group
@@ -467,10 +486,17 @@ impl Services<'_> {
         if record != group.own || group.must_repeat {
             (group.own, group.must_repeat) = (Record { version: record.version + 1, ..record }, false);
             let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
-            topics.put_for(group.user, &topic, body, Kind::Message);
+            let is_last = group.members.is_empty() && group.claims.is_empty();
+            topics.put_for(
+                group.user,
+                &topic,
+                body,
+                if is_last { Kind::Expiring(LAST_RECORD_TTL) } else { Kind::Message },
+            );
         }
         if !group.members.is_empty() || !group.claims.is_empty() {
-            return pause;
+            // The record may still be refused.
+            return pause.or((!topics.is_stored(&topic)).then_some(SAVE_EACH));
         }
         if !topics.is_stored(&topic) {
             return Some(SAVE_EACH);

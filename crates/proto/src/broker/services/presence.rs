@@ -173,7 +173,7 @@ impl Presence {
     pub(super) fn handle_results(&mut self, topics: &mut ServiceTopics, now: Time) {
         let ended: Vec<_> = self.storing.extract_if(.., |(name, _)| topics.is_stored(name)).collect();
         for (name, key) in ended {
-            if topics.take_refusal(&name)
+            if topics.take_refusal(&name).is_some()
                 && let Some(entry) = self.entries.get_mut(&key)
             {
                 entry.is_outdated = true;

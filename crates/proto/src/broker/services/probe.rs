@@ -70,8 +70,10 @@ impl Services<'_> {
         };
         let (own, mut leaders, mut paths) = (routes.own.node, Vec::new(), Vec::new());
         for number in 0..PROBED_NAMES {
-            let topic = format_smolstr!("$.probe{number}.{:x}-{}", own.0, self.turn.setup.id.0);
-            let Some(leader) = serving_leader(classes.partition_of(&topic)) else { continue };
+            let topic = format_smolstr!("$.probe{number}.live.{:x}-{}", own.0, self.turn.setup.id.0);
+            // A full or stalled disk must not make nodes unready, because they can still serve the classes in memory.
+            let partition = Some(classes.partition_of(&topic)).filter(|it| !classes.is_on_disk(it.class));
+            let Some(leader) = partition.and_then(serving_leader) else { continue };
             let (is_local, others) = (leader == own, leaders.iter().filter(|known| **known != own).count());
             let is_wanted =
                 is_local || (others < PROBED_LEADERS && !mutations::on(Mutation::ProbeStaysLocal));
@@ -87,7 +89,7 @@ impl Services<'_> {
             }
         }
         if paths.is_empty() {
-            // The internal partitions may be the only ones that are offline, and the node has to serve the others then (P12).
+            // The internal partitions may be on disk, or the only ones that are offline, and the node has to serve the others then (P12).
             let has_leader = routes.ids().any(|partition| routes.leader(partition).is_some());
             return Some(if has_leader { Probed::Unavailable } else { Probed::NoLeader });
         }

@@ -8,9 +8,9 @@ use super::groups::GroupKey;
 use crate::broker::base::identity::UserId;
 use crate::class::PartitionId;
 use crate::time::Time;
-use multibeam_wire::{Cursors, Generation, Position, Replay, Start, SubscriptionId};
+use multibeam_wire::{Cursors, ErrorCode, Generation, Position, Replay, Start, SubscriptionId};
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 /// Pause before a refused request is repeated.
@@ -70,6 +70,8 @@ enum Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Message,
+    /// As a message with this time to live.
+    Expiring(Duration),
     /// As the last value of its topic, which is never evicted. It may have a time to live.
     LastValue(Option<Duration>),
 }
@@ -88,8 +90,8 @@ struct Value {
 pub(crate) struct ServiceTopics {
     /// Values that are not stored yet. Each has one task, which is queued, in progress, or waits for a retry.
     values: BTreeMap<SmolStr, Value>,
-    /// Topics whose last values were given up because there is no capacity for them, until their service has noticed that.
-    refused: BTreeSet<SmolStr>,
+    /// Topics whose values were given up because there is no capacity for them, until their service has noticed that.
+    refused: BTreeMap<SmolStr, ErrorCode>,
     watches: BTreeMap<SubscriptionId, Watch>,
     last_watch: u32,
     queued: VecDeque<Task>,
@@ -114,8 +116,8 @@ impl ServiceTopics {
         !self.values.contains_key(topic)
     }
 
-    /// Whether a last value was refused since the last call, because there is no capacity for it.
-    pub(super) fn take_refusal(&mut self, topic: &str) -> bool {
+    /// The error with which a value was refused since the last call, because there is no capacity for it.
+    pub(super) fn take_refusal(&mut self, topic: &str) -> Option<ErrorCode> {
         self.refused.remove(topic)
     }
 
@@ -213,13 +215,13 @@ impl ServiceTopics {
         }
     }
 
-    /// There is no capacity for a last value. It is not repeated, but a newer one is tried, which may be its deletion.
-    pub(crate) fn handle_full(&mut self, topic: SmolStr) {
+    /// There is no capacity for a value. It is not repeated, but a newer one is tried, which may be its deletion.
+    pub(crate) fn handle_full(&mut self, topic: SmolStr, code: ErrorCode) {
         if self.values[&topic].is_newer {
             return self.queued.push_back(Task::Publish(topic));
         }
         self.values.remove(&topic);
-        self.refused.insert(topic);
+        self.refused.insert(topic, code);
     }
 
     /// A task was refused, and is repeated after a pause.

@@ -9,6 +9,7 @@ use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
 use crate::broker::mail::command::Command;
 use crate::broker::partition::Reply;
+use crate::broker::partition::StoreNews;
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
@@ -73,6 +74,12 @@ impl Shard {
                 self.handle_peer_input(now);
             }
             Command::SentToPeer(messages) => self.outbox.handle_sent(messages),
+            Command::FromStore(reply) => {
+                if let StoreNews::Page(number, page) = self.partitions().handle_store_reply(*reply) {
+                    self.feeds().handle_stored_page(number, page);
+                }
+            }
+            Command::StoreStatus(status) => self.partitions.set_store_status(status),
             Command::Routes(routes) => {
                 self.set_routes(routes, now);
                 self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
@@ -92,6 +99,7 @@ impl Shard {
                 self.broker().announce_to_api();
             }
             Command::SendToPeer(_)
+            | Command::ToStore(_)
             | Command::HandledFromPeer(_)
             | Command::RoutesApplied { .. }
             | Command::QueryResult(..)
@@ -149,6 +157,7 @@ impl Shard {
 
     /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
     fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
+        let has_new_classes = routes.classes != self.turn.routes().classes;
         if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
         {
             self.set_classes(classes, now);
@@ -158,12 +167,24 @@ impl Shard {
         }
         self.services.handle_routes(&mut self.turn, &routes, now);
         let is_own = |partition: &PartitionId| partition.home(self.turn.setup.shards) == self.turn.setup.id;
-        let partitions: BTreeSet<PartitionId> =
+        let mut partitions: BTreeSet<PartitionId> =
             routes.ids().filter(is_own).chain(self.partitions.ids()).collect();
         self.turn.setup.routes = routes;
+        if has_new_classes {
+            self.partitions.announce_classes(&self.turn);
+        }
+        let restored = self.partitions.sort_restored(&self.turn);
+        partitions.extend(&restored);
         for partition in partitions {
             if self.partitions.update(partition, &self.turn, now) {
                 self.feeds.begin_switch(partition);
+            }
+            // No subscription may start between the two steps of a restore, or it would take old messages for new ones.
+            if restored.binary_search(&partition).is_ok() {
+                // The node is not ready yet, so this delays nobody, and the other partitions must not wait for further turns.
+                let work = self.turn.work;
+                self.commit_next(partition, false);
+                self.turn.work = work;
             }
             self.feeds().choose_upstream(partition);
             self.partitions.queue_commit(partition);

@@ -122,6 +122,8 @@ impl Shard {
                 self.feeds.queue_page_request(Requester::Node(node), number, request)
             }
             PeerMessage::Page(number, page) => self.feeds().handle_forwarded_page(node, number, page),
+            PeerMessage::ReadRepair(damage) => self.partitions().handle_read_repair(node, damage),
+            PeerMessage::Repair(damage, chunk) => self.partitions().handle_repair(node, damage, chunk),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Catch-up: a subscription to a filter reads pages while it is before the log of the filter (R14). A subscription to a topic only
-//! does so during a replay.
+//! Catch-up: a subscription to a filter reads pages while it is before the log of the filter (R14). So does a subscription to a
+//! topic on disk. One to a topic in memory only reads pages during a replay.
 //!
 //! ```text
 //!             ┌── no replica can serve it ◄──┐
@@ -12,6 +12,7 @@
 //! to the same filter that are at the same position share a request and its page.
 
 use super::Subscriptions;
+use crate::broker::base::Turn;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, SubIndex, work};
@@ -258,10 +259,14 @@ impl CatchUps {
     }
 }
 
-/// Whether a subscription to a filter has to read a page next, because the filter's log does not continue at its cursor.
+/// How a subscription reads this log. The log of a filter only has the latest messages, and so has that of a topic on disk.
+pub(super) fn reads_of(log: &TopicLog, turn: &Turn) -> Reads {
+    if log.filter || turn.is_on_disk(log.partition.class) { Reads::Latest } else { Reads::Topic }
+}
+
+/// Whether a subscription to a log with only the latest messages has to read a page next, because the log does not continue at its cursor.
 pub(super) fn is_before(log: &TopicLog, cursor: Position, next_index: u64, now: Time) -> bool {
-    log.filter
-        && cursor.generation == log.generation()
+    cursor.generation == log.generation()
         && log.next_step(cursor, next_index, now).is_some_and(|step| step.gap.is_some())
 }
 
@@ -339,16 +344,16 @@ impl Subscriptions<'_> {
     /// Decides where a subscription that may read pages gets its next messages from. It may have ended, or got a page, since it ran out.
     fn continue_reading(&mut self, subscriber: SubscriberRef) {
         self.turn.work += work::SUBSCRIPTION;
-        let Some(sub) = self
-            .clients
-            .sub(subscriber)
-            .filter(|sub| sub.reads_pages() || (!sub.is_waiting() && self.logs[sub.log].filter))
-        else {
+        let Some(sub) = self.clients.sub(subscriber).filter(|sub| {
+            sub.reads_pages()
+                || (!sub.is_waiting() && reads_of(&self.logs[sub.log], self.turn) == Reads::Latest)
+        }) else {
             return;
         };
         let (log, cursor) = (&self.logs[sub.log], sub.cursor);
         let index = log.index_after(cursor);
-        let is_before = is_before(log, cursor, index, self.turn.now);
+        let own_reads = reads_of(log, self.turn);
+        let is_before = own_reads == Reads::Latest && is_before(log, cursor, index, self.turn.now);
         let Some(catch_up) = self.state.catch_ups.all.get_mut(&subscriber) else {
             if is_before {
                 return self.begin_catch_up(subscriber, None);
@@ -372,7 +377,7 @@ impl Subscriptions<'_> {
         if let SubState::Active { reads, next_index, .. } =
             &mut self.clients[subscriber.client].cursors[subscriber.sub].state
         {
-            (*reads, *next_index) = (if log.filter { Reads::Filter } else { Reads::Topic }, index);
+            (*reads, *next_index) = (own_reads, index);
         }
         self.clients.wake(subscriber);
     }

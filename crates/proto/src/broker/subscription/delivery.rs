@@ -207,8 +207,8 @@ impl Lookahead<'_> {
         let step = self.log.next_step(self.cursor, self.next_index, self.now);
         match self.reads {
             Reads::Topic => step,
-            Reads::Filter if mutations::on(Mutation::FilterNotPaged) => step,
-            Reads::Filter => match step?.gap {
+            Reads::Latest if mutations::on(Mutation::FilterNotPaged) => step,
+            Reads::Latest => match step?.gap {
                 None => step,
                 Some((_, GapReason::Generation)) => {
                     Some(gap_only(self.log.position(Offset(0)), GapReason::Generation))
@@ -292,7 +292,10 @@ impl<'a> Outgoing<'a> {
         let ahead = self.lookahead(index)?;
         let (from, has_gap) = (ahead.cursor, ahead.step().is_some_and(|step| step.gap.is_some()));
         let log = &self.logs[self.client.cursors[index].log];
-        let count = if ahead.reads != Reads::Topic { 0 } else { log.next_index() - log.index_after(from) };
+        let is_known = !log.filter
+            && ahead.reads != Reads::Pages
+            && (ahead.reads == Reads::Topic || from >= log.first_prev());
+        let count = if !is_known { 0 } else { log.next_index() - log.index_after(from) };
         // A client tells values from later messages by the head, so that must not include what was stored since the start.
         let head = match self.client.cursors[index].state {
             SubState::Active { wants_values: true, reads, .. } => {
@@ -367,7 +370,7 @@ impl<'a> Outgoing<'a> {
         self.count(Stat::Gaps, 1);
         self.charge_one(sub, to, 0);
         self.move_cursor(sub, to, self.log(sub).index_after(to));
-        if let SubState::Active { has_delivered, reads: Reads::Filter, .. } =
+        if let SubState::Active { has_delivered, reads: Reads::Latest, .. } =
             &mut self.client.cursors[sub].state
         {
             // The subscription begins anew in another generation. What that has evicted so far does not show that the client is slow.
@@ -418,7 +421,7 @@ impl<'a> Outgoing<'a> {
         let sub = &self.client.cursors[index];
         match sub.state {
             SubState::Waiting(_) | SubState::Active { reads: Reads::Topic, .. } => false,
-            SubState::Active { reads: Reads::Filter, next_index, .. } => {
+            SubState::Active { reads: Reads::Latest, next_index, .. } => {
                 is_before(&self.logs[sub.log], sub.cursor, next_index, self.now)
             }
             SubState::Active { reads: Reads::Pages, .. } => true,

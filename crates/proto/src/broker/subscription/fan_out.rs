@@ -17,7 +17,7 @@ use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{Generation, Offset, Position};
+use multibeam_wire::{Offset, Position};
 use std::sync::Arc;
 
 /// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
@@ -98,8 +98,10 @@ impl Subscriptions<'_> {
 
     /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap. All logs restart in
     /// one step, because no message may be added in between. The work is counted, so further partitions wait for the next turn.
-    pub(crate) fn begin_generation(&mut self, partition: PartitionId, generation: Generation) {
-        self.logs.clear_indexes(partition);
+    ///
+    /// A replica that continues with what its store has begins at a later `start`, and its subscribers read earlier messages by pages.
+    pub(crate) fn begin_generation(&mut self, partition: PartitionId, start: Position) {
+        self.logs.clear_indexes(partition, start);
         for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
             // A refused subscription to an earlier one of these logs may have removed it.
             let Some(log) = self.logs.at(slot) else { continue };
@@ -109,7 +111,10 @@ impl Subscriptions<'_> {
                 continue;
             }
             let was_unknown = !log.has_state();
-            self.logs.restart(slot, generation);
+            self.logs.restart(slot, start.generation);
+            if start.offset > Offset(0) {
+                self.logs.lose(slot, start.offset);
+            }
             if was_unknown {
                 self.start_waiting(slot, Ok(()));
             }

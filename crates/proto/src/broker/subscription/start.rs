@@ -3,6 +3,7 @@
 //!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
 
+use super::catch_up::reads_of;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -300,6 +301,16 @@ impl Subscriptions<'_> {
         let to = requested.and_then(|replay| Some(std::mem::replace(&mut sub.cursor.offset, replay.after?)));
         let requested = requested.map(|replay| replay.kind);
         let (head, after) = (log.head(), sub.resumes_at().unwrap_or(log.position(Offset(0))));
+        let reads = reads_of(log, self.turn);
+        // The log of a topic on disk may know where the subscription starts, which saves a read.
+        let has_start = reads == Reads::Topic
+            || (!log.filter
+                && match start {
+                    StartKind::Last => log.before_last() < head && log.first_prev() <= log.before_last(),
+                    StartKind::First | StartKind::New | StartKind::After => {
+                        log.first_prev().offset == Offset(0)
+                    }
+                });
         let replay = match (requested, start) {
             // The client has seen the messages up to there, so a replica that lacks some of them must not skip them.
             (Some(replay @ multibeam_wire::Replay::Recent(_)), _) => {
@@ -308,8 +319,8 @@ impl Subscriptions<'_> {
             (Some(replay), _) => {
                 Some(Replay::requested(replay, to.map_or(head.offset, |to| to.min(head.offset))))
             }
-            _ if !log.filter || mutations::on(Mutation::FilterNotPaged) => None,
-            // A filter replays what its topics retain, which its own log does not know.
+            _ if has_start || mutations::on(Mutation::FilterNotPaged) => None,
+            // The log does not know what its topics retain.
             (None, StartKind::Last) => Some(Replay { to: head.offset, kind: ReplayKind::Last }),
             (None, StartKind::First) => Some(Replay { to: head.offset, kind: ReplayKind::All(None) }),
             (None, StartKind::New | StartKind::After) => None,
@@ -332,10 +343,7 @@ impl Subscriptions<'_> {
             channel,
             cursor,
             log.index_after(cursor),
-            (
-                if log.filter { Reads::Filter } else { Reads::Topic },
-                matches!(requested, Some(multibeam_wire::Replay::Values)),
-            ),
+            (reads, matches!(requested, Some(multibeam_wire::Replay::Values))),
         );
         cursors.push_pending(index);
         // The delivery history must not count the messages that a replay omits as sent.

@@ -5,6 +5,7 @@ use crate::class::PartitionId;
 use crate::cluster::assignment::Assignment;
 use crate::cluster::metadata::{Batch, ClusterMetadata, Op, PartitionRecord, Refusal, RenewReason};
 use crate::ids::Replica;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,17 +78,22 @@ impl Partitions {
         let mut offline = BTreeMap::new();
         for (id, record) in metadata.records().iter().filter(|(_, record)| record.leader.is_none()) {
             let op = elect(metadata, assignment, *id, record).or_else(|| {
-                let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(replica));
+                let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(*id, replica));
                 let since = self.offline.get(id).copied().unwrap_or(now);
                 // An excluded node that is heard still has its messages, so only an operator gives them up.
                 let is_kept = |replica: &Replica| {
                     metadata.is_excluded(replica.node)
-                        && !metadata.is_dead(replica)
+                        && !metadata.is_dead(*id, replica)
                         && (replica.node == input.own.node
                             || input.peers.hears(replica.node, replica.incarnation, now))
                 };
-                let since =
-                    if is_overdue(&since) && record.in_sync.iter().any(is_kept) { now } else { since };
+                // The same holds for messages on disk (D12).
+                let is_on_disk = metadata.is_on_disk(*id) && !mutations::on(Mutation::DiskAbandoned);
+                let since = if is_overdue(&since) && (is_on_disk || record.in_sync.iter().any(is_kept)) {
+                    now
+                } else {
+                    since
+                };
                 if !is_dead {
                     offline.insert(*id, since);
                 }

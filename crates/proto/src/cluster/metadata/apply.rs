@@ -11,6 +11,7 @@ use crate::mutations::{self, Mutation};
 use multibeam_token::{REVOCATIONS_MAX, Revocation};
 use multibeam_wire::Generation;
 use multibeam_wire::limits::ZONE_BYTES_MAX;
+use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use smol_str::SmolStr;
 use std::sync::Arc;
@@ -19,11 +20,12 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Op {
     /// Adds a node, or a later incarnation of a member. Replicas of its earlier incarnation are deleted, except
-    /// where one is the last.
+    /// where one is the last. Those on disk are kept if the node has the same store as before (D6, D7).
     Join {
         node: NodeId,
         incarnation: Incarnation,
         disk: DiskId,
+        store: StoreId,
         address: SmolStr,
         clients: SmolStr,
         /// 1 to [`WEIGHT_MAX`].
@@ -223,10 +225,11 @@ impl ClusterMetadata {
     /// been done already is no error.
     fn apply_op(&mut self, op: &Op) -> Result<bool, Refusal> {
         match op {
-            Op::Join { node, incarnation, disk, address, clients, weight, zone, feature_level } => {
+            Op::Join { node, incarnation, disk, store, address, clients, weight, zone, feature_level } => {
                 let member = Member {
                     incarnation: *incarnation,
                     disk: *disk,
+                    store: *store,
                     address: address.clone(),
                     clients: clients.clone(),
                     weight: *weight,
@@ -335,15 +338,34 @@ impl ClusterMetadata {
             self.declare_lost(before);
         }
         self.lost.retain(|lost| *lost != disk);
-        self.departed.remove(&node);
-        self.members.insert(node, member);
+        let departed = self.departed.remove(&node).map(|gone| (gone.incarnation, gone.store));
+        let store = member.store;
+        let earlier =
+            self.members.insert(node, member).map(|before| (before.incarnation, before.store)).or(departed);
+        let is_same_store = |(_, before): &(Incarnation, StoreId)| {
+            (*before == store || mutations::on(Mutation::OtherStoreKept))
+                && !mutations::on(Mutation::SameStoreDropped)
+        };
+        let continued = earlier.filter(is_same_store).map(|(incarnation, _)| Replica { node, incarnation });
+        self.origin = if self.origin == 0 { self.epoch } else { self.origin };
         self.end_leadership(node);
-        let is_dead = |replica: &Replica| replica.node == node && replica.incarnation != incarnation;
-        for record in self.records.values_mut() {
-            if record.in_sync.len() > 1 && record.in_sync.iter().any(is_dead) {
-                record.in_sync.retain(|replica| !is_dead(replica));
-                record.partition_epoch += 1;
+        for (partition, record) in &mut self.records {
+            let Some(at) = record
+                .in_sync
+                .iter()
+                .position(|replica| replica.node == node && replica.incarnation != incarnation)
+            else {
+                continue;
+            };
+            let is_on_disk = self.classes.as_ref().is_some_and(|classes| classes.is_on_disk(partition.class));
+            if is_on_disk && Some(record.in_sync[at]) == continued {
+                record.in_sync[at].incarnation = incarnation;
+            } else if record.in_sync.len() > 1 {
+                record.in_sync.remove(at);
+            } else {
+                continue;
             }
+            record.partition_epoch += 1;
         }
         Ok(true)
     }
@@ -362,7 +384,7 @@ impl ClusterMetadata {
 
     fn remove(&mut self, node: NodeId, incarnation: Incarnation, reason: Departure) -> Result<bool, Refusal> {
         let member = self.members.get(&node).filter(|member| member.incarnation == incarnation);
-        let Member { disk, address, zone, feature_level, state, .. } =
+        let Member { disk, store, address, zone, feature_level, state, .. } =
             member.ok_or(Refusal::NoSuchMember(node))?.clone();
         let is_drained = reason == Departure::Stopped && state == MemberState::Draining;
         let reason = if is_drained { Departure::Drained } else { reason };
@@ -375,7 +397,7 @@ impl ClusterMetadata {
         }
         self.departed.insert(
             node,
-            Departed { incarnation, disk, address, zone, feature_level, at: self.epoch, reason },
+            Departed { incarnation, disk, store, address, zone, feature_level, at: self.epoch, reason },
         );
         self.end_leadership(node);
         if mutations::on(Mutation::RemovedLeavesInSync) {
@@ -552,7 +574,7 @@ impl ClusterMetadata {
             |is_kept: &dyn Fn(&Replica) -> bool| record.in_sync.iter().find(|replica| is_kept(replica));
         match reason {
             RenewReason::Dead if !mutations::on(Mutation::LivingReplicaIgnored) => {
-                if let Some(alive) = find(&|replica| !self.is_dead(replica)) {
+                if let Some(alive) = find(&|replica| !self.is_dead(partition, replica)) {
                     return Err(Refusal::NotDead(alive.node));
                 }
             }

@@ -73,6 +73,7 @@ mod tests {
             address,
             clients,
             weight: 1,
+            store: Default::default(),
             zone: "".into(),
             feature_level: 1,
         };

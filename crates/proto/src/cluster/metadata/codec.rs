@@ -8,7 +8,7 @@ use super::{Batch, ClusterMetadata};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
 
 /// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
 /// each have 37 KB.
@@ -100,6 +100,7 @@ mod tests {
             address: "10.20.30.40:7500".into(),
             clients: "10.20.30.40:7400".into(),
             weight: 1,
+            store: Default::default(),
             zone: "".into(),
             feature_level: 1,
         };

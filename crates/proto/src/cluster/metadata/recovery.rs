@@ -3,11 +3,12 @@
 
 use super::apply::advanced;
 use super::codec::EPOCH_MAX;
-use super::{Batch, ClusterMetadata, Departure, Op};
-use crate::class::{Class, ClassError, ClassSet};
+use super::{Batch, ClusterMetadata, Departure, FEATURE_LEVEL, Op};
+use crate::class::{Class, ClassError, ClassSet, PartitionId};
+use crate::ids::Replica;
 use crate::stable_hash;
 use multibeam_token::Revocations;
-use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId};
+use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,8 +42,8 @@ pub struct Recovery {
     pub time_ms: u64,
 }
 
-/// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members or partitions either, since
-/// messages end with their nodes.
+/// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members, partitions or
+/// messages either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
@@ -185,14 +186,46 @@ impl ClusterMetadata {
             ..Self::default()
         })
     }
+
+    /// As [`ClusterMetadata::restored`], for a cluster that begins with one node, which has the messages of these `partitions` in its
+    /// store. They begin a new generation, because the former cluster may have used later offsets. `classes` are those of the backup
+    /// with their ids, and `time_ms` counts from 1970.
+    ///
+    /// # Errors
+    /// See [`BadBackup`].
+    pub fn restored_with_messages(
+        (backup, classes): (&Backup, &ClassSet),
+        (own, disk, store): (Replica, DiskId, StoreId),
+        partitions: impl Iterator<Item = PartitionId>,
+        time_ms: u64,
+    ) -> Result<Self, BadBackup> {
+        let mut metadata = Self { classes: Some(Arc::new(classes.clone())), ..Self::restored(backup)? };
+        metadata.epoch = advanced(metadata.epoch, time_ms);
+        let Replica { node, incarnation } = own;
+        // The node states its addresses when it starts and joins again.
+        let join = Op::Join {
+            node,
+            incarnation,
+            disk,
+            store,
+            address: "-".into(),
+            clients: "".into(),
+            weight: 1,
+            zone: "".into(),
+            feature_level: FEATURE_LEVEL,
+        };
+        let create = partitions.map(|partition| Op::Create { partition, leader: node, in_sync: vec![own] });
+        let outcome =
+            metadata.apply(&Batch { if_epoch: None, ops: std::iter::once(join).chain(create).collect() });
+        if outcome.refused.is_empty() { Ok(metadata) } else { Err(BadBackup::Damaged) }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::class::{ClassId, PartitionId};
+    use crate::class::ClassId;
     use crate::cluster::assignment::tests::join;
-    use crate::ids::Replica;
     use multibeam_wire::link::Epoch;
 
     const CLUSTER: ClusterId = ClusterId::new(5 << 64).recovered(0);
@@ -218,8 +251,10 @@ mod tests {
     }
 
     fn dead(metadata: &ClusterMetadata) -> Vec<bool> {
-        let records = metadata.records.values();
-        records.map(|record| record.in_sync.iter().all(|replica| metadata.is_dead(replica))).collect()
+        let records = metadata.records.iter();
+        records
+            .map(|(id, record)| record.in_sync.iter().all(|replica| metadata.is_dead(*id, replica)))
+            .collect()
     }
 
     #[test]

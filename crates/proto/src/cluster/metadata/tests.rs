@@ -19,6 +19,7 @@ fn join(id: u64, incarnation: u64, disk: u64) -> Op {
         address: "10.0.0.1:7500".into(),
         clients: "10.0.0.1:7400".into(),
         weight: 1,
+        store: Default::default(),
         zone: "".into(),
         feature_level: 1,
     }
@@ -169,6 +170,7 @@ fn invalid_members_and_replicas_are_refused() {
         address: address.into(),
         clients: "".into(),
         weight,
+        store: Default::default(),
         zone: "".into(),
         feature_level: 1,
     };
@@ -589,4 +591,39 @@ proptest! {
         }
         prop_assert_eq!(again, metadata);
     }
+}
+
+/// Nodes 1 and 2 have a partition on disk. Node 1 joins again with this store, and the in-sync set after that is returned.
+fn in_sync_after_restart(new_store: u64) -> Vec<Replica> {
+    let classes = crate::built_in()
+        .into_iter()
+        .map(|class| crate::Class { storage: crate::Storage::Disk, ..class })
+        .collect();
+    let mut metadata = ClusterMetadata::default();
+    let ops = vec![
+        join(1, 1, 11),
+        join(2, 1, 12),
+        Op::SetClasses { classes },
+        create(&[replica(1, 1), replica(2, 1)]),
+    ];
+    metadata.apply(&Batch { if_epoch: None, ops });
+    apply(
+        &mut metadata,
+        Op::Remove { node: node(1), incarnation: Incarnation(1), reason: Departure::Stopped },
+    );
+    assert!(!metadata.is_dead(P, &replica(1, 1)));
+    let mut again = join(1, 2, 11);
+    let Op::Join { store, .. } = &mut again else { unreachable!() };
+    store.0 = new_store;
+    assert_eq!(apply(&mut metadata, again), None);
+    metadata.records()[&P].in_sync.clone()
+}
+
+#[test]
+fn replica_on_disk_passes_to_the_next_process_with_the_same_store() {
+    use crate::mutations::{Mutation, detects};
+    detects(Mutation::SameStoreDropped, || {
+        assert_eq!(in_sync_after_restart(0), [replica(1, 2), replica(2, 1)])
+    });
+    detects(Mutation::OtherStoreKept, || assert_eq!(in_sync_after_restart(5), [replica(2, 1)]));
 }

@@ -226,4 +226,55 @@ pub const RULES: &[Rule] = &[
         summary: "A certificate expires soon or has expired.",
         remedy: "Replace its files. The node loads them without a restart.",
     },
+    Rule {
+        name: "MultibeamDiskFillingUp",
+        severity: Warning,
+        scope: Node,
+        condition: |now, _| now.disk.is_some_and(|disk| disk.free_bytes < disk.volume_bytes / 5),
+        pending_for: minutes(5),
+        summary: "The disk of a node is more than 80 % full.",
+        remedy: "Enlarge the volume, or lower the retention of the classes on disk.",
+    },
+    Rule {
+        name: "MultibeamDiskFull",
+        severity: Critical,
+        scope: Node,
+        condition: |now, _| now.disk.is_some_and(|disk| disk.is_full),
+        pending_for: seconds(15),
+        summary: "A node refuses publishes because its disk is full.",
+        remedy: "Free some space, or enlarge the volume. The node needs no restart.",
+    },
+    Rule {
+        name: "MultibeamSlowDisk",
+        severity: Warning,
+        scope: Node,
+        condition: |_, recent| {
+            recent.increase(minutes(5), |it| it.sync_us)
+                > 100_000 * recent.increase(minutes(5), |it| it.syncs)
+        },
+        pending_for: minutes(5),
+        summary: "The syncs of a disk take more than 100 ms on average.",
+        remedy: "Check the limits of the volume and its other users, or use a faster disk.",
+    },
+    Rule {
+        name: "MultibeamBlocksDamaged",
+        severity: Warning,
+        scope: Node,
+        condition: |now, recent| {
+            now.disk.is_some_and(|disk| disk.damaged_blocks > 0)
+                || recent.increase(minutes(15), |it| it.blocks_repaired) > 0
+        },
+        pending_for: Duration::ZERO,
+        summary: "A node has found damaged messages on its disk.",
+        remedy: "The node repairs them from other replicas. Replace the disk if this happens again.",
+    },
+    Rule {
+        name: "MultibeamBlocksLost",
+        severity: Critical,
+        scope: Node,
+        condition: |_, recent| recent.increase(minutes(15), |it| it.blocks_lost) > 0,
+        pending_for: Duration::ZERO,
+        summary: "Messages are lost because no replica had an intact copy.",
+        remedy: "The log of the node names the partition and the offsets. Replace the disk.",
+    },
 ];

@@ -11,6 +11,7 @@
 
 use super::hand_over::HandOver;
 use super::pace::{Probe, Sample, SlowReplicas};
+use super::proof::Proof;
 use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, Replication, SnapshotChunk};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
@@ -134,10 +135,14 @@ pub(super) struct Leader {
     acked: Offset,
     /// When the record last changed.
     changed_at: Time,
+    /// Set until a leader on disk that has just started knows that its log is complete. It sends nothing but ASK meanwhile.
+    proof: Option<Proof>,
+    /// Whether [`Leader::take_proof`] has returned true.
+    has_begun: bool,
 }
 
 impl Leader {
-    pub(super) fn new(own: Replica, now: Time) -> Self {
+    pub(super) fn new(own: Replica, is_proven: bool, now: Time) -> Self {
         Self {
             own,
             info: PartitionInfo::default(),
@@ -153,7 +158,33 @@ impl Leader {
             are_commits_due: false,
             acked: Offset(0),
             changed_at: now,
+            proof: (!is_proven).then(Proof::default),
+            has_begun: false,
         }
+    }
+
+    /// Returns true once, as soon as this leader knows that its log is complete.
+    pub(super) fn take_proof(&mut self) -> bool {
+        if self.proof.take_if(|proof| proof.is_complete(&self.info)).is_some() {
+            self.successor = None;
+        }
+        self.proof.is_none() && !std::mem::replace(&mut self.has_begun, true)
+    }
+
+    /// Handles what only the HAVE of a replica on disk means.
+    pub(super) fn handle_have_on_disk(&mut self, from: Replica, is_ahead: bool) {
+        self.proof.iter_mut().for_each(|proof| proof.add_answer(from, is_ahead));
+        // It may have deleted what it had acknowledged (D11).
+        if !self.required().any(|required| required == from)
+            && let Some(follower) = self.follower(from)
+        {
+            follower.acked = None;
+        }
+    }
+
+    /// Whether a node that knows the record of `partition_epoch` may delete its replica (D11).
+    pub(super) fn may_drop(&self, node: NodeId, partition_epoch: u64) -> bool {
+        self.proof.is_none() && self.info.partition_epoch >= partition_epoch && !self.concerns(node)
     }
 
     /// Whether commits wait for a replica that is about to join.
@@ -352,6 +383,9 @@ impl Leader {
 
     /// The lowest acknowledgement of the required replicas; `None` until all have acknowledged an OPEN of this leader_epoch.
     fn lowest_ack(&self, end: Offset) -> Option<Offset> {
+        if self.proof.is_some() {
+            return None;
+        }
         let acked = |replica: Replica| {
             self.followers.iter().find(|follower| follower.replica == replica).and_then(|known| known.acked)
         };
@@ -373,7 +407,7 @@ impl Leader {
     pub(super) fn snapshot_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
         // An earlier incarnation may still be in the set.
         let is_linked = |known: &&Follower| known.replica.node == to && known.phase != Phase::Unlinked;
-        match self.followers.iter().find(is_linked)?.phase {
+        match self.followers.iter().find(is_linked).filter(|_| self.proof.is_none())?.phase {
             Phase::Has(offset) if offset < applied => Some(offset),
             Phase::Open { sent, commit_sent } if sent < applied => Some(commit_sent),
             Phase::Unlinked | Phase::Linked | Phase::Asked | Phase::Has(_) | Phase::Open { .. } => None,
@@ -397,8 +431,9 @@ impl Leader {
                 Some(ReplicaMessage::Entries { commit: applied, entries: Vec::new() })
             }
             Phase::Unlinked | Phase::Asked => None,
+            Phase::Has(_) if self.proof.is_some() => None,
             // Replicas of the in-sync set have everything that is committed, so they get the tail at once.
-            Phase::Linked if !self.info.in_sync.contains(&follower.replica) => {
+            Phase::Linked if self.proof.is_some() || !self.info.in_sync.contains(&follower.replica) => {
                 follower.phase = Phase::Asked;
                 Some(ReplicaMessage::Ask { generation, leader_epoch })
             }
@@ -530,6 +565,16 @@ impl Leader {
         (self.info.in_sync.contains(first) && self.stays(*first, now)).then_some(first.node)
     }
 
+    /// An in-sync replica that has acknowledged all entries.
+    fn healthy_follower(&self, now: Time) -> Option<NodeId> {
+        let is_healthy = |known: &&Follower| {
+            known.behind_since.is_none()
+                && self.info.in_sync.contains(&known.replica)
+                && self.stays(known.replica, now)
+        };
+        self.followers.iter().find(is_healthy).map(|known| known.replica.node)
+    }
+
     /// When leadership may be handed to [`Leader::preferred`]: at once by a node that should not have a replica any more,
     /// such as one that drains.
     fn hand_over_at(&self) -> Time {
@@ -539,7 +584,10 @@ impl Leader {
 
     fn poll_proposal(&mut self, applied: Offset, now: Time) -> Option<Proposal> {
         self.end_join(|_, until| until <= now);
-        if self.is_content(applied, now) {
+        if let Some(proof) = &self.proof {
+            self.successor = proof.successor(&self.info);
+        }
+        if self.proof.as_ref().map_or_else(|| self.is_content(applied, now), |_| self.successor.is_none()) {
             return None;
         }
         let retry_at = self.proposed_at.map(|at| at + PROPOSAL_RETRY);
@@ -549,7 +597,8 @@ impl Leader {
         if retry_at.is_some() && mutations::on(Mutation::TimeoutIsRejection) {
             self.proposed.clear();
         }
-        let in_sync = self.wanted(applied, now);
+        let in_sync =
+            if self.proof.is_some() { self.info.in_sync.clone() } else { self.wanted(applied, now) };
         // The successor has to be in sync before the proposal.
         let may_lead = |replica: &&Replica| in_sync.contains(replica) && Some(replica.node) == self.successor;
         let leader = self.info.in_sync.iter().find(may_lead).map_or(self.own.node, |replica| replica.node);
@@ -577,7 +626,7 @@ impl Leader {
                     .iter()
                     .any(|known| known.replica == **replica && matches!(known.phase, Phase::Open { .. }))
         };
-        self.info.in_sync.iter().filter(is_open).count() >= self.info.min_in_sync
+        self.proof.is_none() && self.info.in_sync.iter().filter(is_open).count() >= self.info.min_in_sync
     }
 
     /// When [`Replication::poll_proposal`] has to be called again.
@@ -621,7 +670,7 @@ impl Replication {
             return Err(PublishStop::TailFull);
         }
         leader.appended(Offset(self.applied.0 + self.tail.len() as u64 + 1), now);
-        self.push_tail(entry);
+        self.add_entry(entry);
         Ok(self.end())
     }
 
@@ -680,14 +729,20 @@ impl Replication {
         slow: &mut SlowReplicas,
         now: Time,
     ) -> Option<Proposal> {
+        self.ask_to_leave(now);
+        let is_stalled = self.is_disk_stalled();
         let leader = self.leader.as_mut()?;
         leader.update_paces(slow, now);
+        let successor = if is_stalled {
+            leader.healthy_follower(now)
+        } else {
+            leader.preferred(now).filter(|_| now >= leader.hand_over_at())
+        };
         if may_hand_over
             && leader.proposed_at.is_none()
-            && now >= leader.hand_over_at()
-            && let Some(preferred) = leader.preferred(now)
+            && let Some(successor) = successor
         {
-            self.hand_over(preferred);
+            self.hand_over(successor);
         }
         self.leader.as_mut()?.poll_proposal(self.applied, now)
     }
@@ -695,7 +750,9 @@ impl Replication {
     /// When [`Replication::poll_proposal`] has to be called again, if nothing else happens.
     #[must_use]
     pub fn next_proposal(&self) -> Option<Time> {
-        self.leader.as_ref()?.next_proposal()
+        let Some(leader) = &self.leader else { return self.next_leave() };
+        // It keeps looking for a successor.
+        if self.is_disk_stalled() { Some(Time(0)) } else { leader.next_proposal() }
     }
 }
 
@@ -766,7 +823,16 @@ mod tests {
         leader.connected(restarted);
         let ask = leader.poll_message(restarted.node, |_| unreachable!("nothing is known of it"));
         assert!(matches!(ask, Some(ReplicaMessage::Ask { .. })), "{ask:?}");
-        leader.handle(restarted, ReplicaMessage::Have { generation: Generation(1), commit: Offset(0) }, now);
+        leader.handle(
+            restarted,
+            ReplicaMessage::Have {
+                generation: Generation(1),
+                commit: Offset(0),
+                tail_epoch: 0,
+                end: Offset(0),
+            },
+            now,
+        );
         assert_eq!(leader.snapshot_needed(restarted.node), Some(Offset(0)));
     }
 

@@ -9,7 +9,7 @@ use crate::broker::services::topics::{Kind, Watched, Watcher};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Offset, Position, SubscriptionId, TopicFilter};
+use multibeam_wire::{Offset, Position, SubscriptionId, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -58,7 +58,7 @@ struct Consumer {
 
 /// The length is the same for all progress of a group, so that a full budget for values does not refuse later progress. `text` is the topic
 /// or filter, which `multibeam groups` shows for a group without members.
-fn encode_progress(partition: PartitionId, position: Position, text: &str) -> Vec<u8> {
+pub(super) fn encode_progress(partition: PartitionId, position: Position, text: &str) -> Vec<u8> {
     let numbers = [partition.number().into(), position.generation.0, position.offset.0].map(u64::to_be_bytes);
     [numbers.as_flattened(), text.as_bytes()].concat()
 }
@@ -178,12 +178,12 @@ impl Services<'_> {
         if self.turn.work >= work_max {
             return Some(Duration::ZERO);
         }
-        if self.state.topics.take_refusal(&claim.topic) {
+        if let Some(code) = self.state.topics.take_refusal(&claim.topic) {
             (claim.progress, claim.stored) = (None, None);
             if let Some(Member { connection, subscription, request }) =
                 claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
             {
-                self.subscriptions().refuse((connection, subscription, request), ErrorCode::ValuesFull);
+                self.subscriptions().refuse((connection, subscription, request), code);
                 return Some(Duration::ZERO);
             }
         }

@@ -1,7 +1,11 @@
-//! A [`Disk`] in memory, for the simulator and for tests. Synced writes survive a loss of power; each unsynced write survives or
-//! is lost.
+//! A [`Disk`] in memory, for the simulator and for tests. Synced writes survive a loss of power; each unsynced write survives,
+//! is lost, or is torn between its sectors.
 
 use crate::disk::{Disk, DiskJob};
+use crate::disk::{SECTOR_BYTES, Usage};
+use crate::error::StorageError;
+use crate::tables::{self, BLOCKS};
+use redb::{ReadableDatabase, ReadableTable};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
@@ -24,6 +28,8 @@ struct State {
     failed: bool,
     failures: u64,
     syncs: u64,
+    /// The free and the total bytes of the volume, if it has a limit.
+    volume: Option<(u64, u64)>,
 }
 
 impl State {
@@ -83,14 +89,28 @@ impl MemoryDisk {
         self.state().process += 1;
     }
 
-    /// The machine loses power: `survives` decides for each unsynced write whether it is stored.
+    /// The machine loses power: `survives` decides for each unsynced write whether it is stored, lost or torn.
     pub fn lose_power(&self, mut survives: impl FnMut() -> bool) {
         let mut state = self.state();
         state.process += 1;
         let State { durable, present, unsynced, .. } = &mut *state;
         for change in unsynced.drain(..) {
-            if survives() {
-                change.apply(durable);
+            match change {
+                Change::Write(offset, data) => {
+                    let first_bytes = (SECTOR_BYTES - offset as usize % SECTOR_BYTES).min(data.len());
+                    let (first, rest) = data.split_at(first_bytes);
+                    // Most writes survive as a whole or not at all. The others are torn between their sectors.
+                    let whole = (survives() || survives()).then(&mut survives);
+                    let mut at = offset;
+                    for sector in [first].into_iter().chain(rest.chunks(SECTOR_BYTES)) {
+                        if whole.unwrap_or_else(&mut survives) {
+                            Change::Write(at, sector.to_vec()).apply(durable);
+                        }
+                        at += sector.len() as u64;
+                    }
+                }
+                Change::Len(_) if survives() => change.apply(durable),
+                Change::Len(_) => {}
             }
         }
         present.clone_from(durable);
@@ -121,6 +141,22 @@ impl MemoryDisk {
     /// From now on, `fails` decides for each write and sync whether it fails.
     pub fn fail_when(&self, fails: impl FnMut() -> bool + Send + 'static) {
         self.state().fails = Some(Box::new(fails));
+    }
+
+    /// Flips one bit of the file, which is counted from its start.
+    pub fn flip_bit(&self, bit: usize) {
+        let (State { durable, present, unsynced, .. }, at) = (&mut *self.state(), bit as u64 / 8);
+        // A write that is not synced yet is in the kernel's cache, where the disk can't damage it.
+        let covers = |change: &Change| matches!(change, Change::Write(offset, data) if (*offset..offset + data.len() as u64).contains(&at));
+        let present = (!unsynced.iter().any(covers)).then_some(present);
+        for byte in present.into_iter().chain([durable]).filter_map(|bytes| bytes.get_mut(bit / 8)) {
+            *byte ^= 1 << (bit % 8);
+        }
+    }
+
+    /// Sets the free and the total bytes that the volume reports, or lets it have no limit.
+    pub fn set_volume(&self, volume: Option<(u64, u64)>) {
+        self.state().volume = volume;
     }
 
     /// Number of failed calls.
@@ -215,6 +251,16 @@ impl Disk for OpenMemoryDisk {
         })
     }
 
+    fn usage(&self) -> io::Result<Option<Usage>> {
+        self.with(false, |state| {
+            Ok(state.volume.map(|(free_bytes, volume_bytes)| Usage {
+                file_bytes: 0,
+                free_bytes,
+                volume_bytes,
+            }))
+        })
+    }
+
     fn run(&self, job: DiskJob) {
         (self.run)(job);
     }
@@ -222,6 +268,18 @@ impl Disk for OpenMemoryDisk {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.change(Change::Write(offset, data.to_vec()))
     }
+}
+
+/// The stored bytes of each block in a [copy](MemoryDisk::copy) of a file of messages, so that a test can find and damage them.
+///
+/// # Errors
+/// The file is empty or damaged.
+pub fn stored_blocks(file: &[u8]) -> Result<Vec<Vec<u8>>, StorageError> {
+    let disk = MemoryDisk::default();
+    disk.restore(file.to_vec());
+    let database = tables::open(&(Arc::new(disk.open()) as Arc<dyn Disk>), &redb::Database::builder())?;
+    let blocks = database.begin_read()?.open_table(BLOCKS)?;
+    blocks.iter()?.map(|block| Ok(block?.1.value().to_vec())).collect()
 }
 
 #[cfg(test)]

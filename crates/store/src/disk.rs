@@ -1,4 +1,4 @@
-//! The file interface of the store, implemented by the operating system and by the simulator.
+//! The file interface of the consensus and of the message store, implemented by the operating system and by the simulator.
 
 use multibeam_proto::stable_hash;
 use redb::StorageBackend;
@@ -8,9 +8,18 @@ use std::{fmt, io};
 /// A job that may block on the disk.
 pub type DiskJob = Box<dyn FnOnce() + Send>;
 
+/// Space on a volume, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// What is allocated for one file.
+    pub file_bytes: u64,
+    pub free_bytes: u64,
+    pub volume_bytes: u64,
+}
+
 /// A file with random access. Synced data survives a power loss.
 ///
-/// One [`crate::Store`] uses it at a time, and writes from one thread at a time. After an error the store rejects all
+/// One store uses it at a time, and writes from one thread at a time. After an error the store rejects all
 /// operations, and the node is expected to stop. A dropped store writes once more to close cleanly; a
 /// simulated power loss has to fail these writes.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
@@ -58,6 +67,22 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
         job();
     }
 
+    /// As [`Disk::run`], for a job that only reads. Such jobs may run at the same time as each other and as those of [`Disk::run`].
+    fn run_read(&self, job: DiskJob) {
+        self.run(job);
+    }
+
+    /// The space that this file takes, and that of its volume. `None` if the volume has no limit.
+    ///
+    /// # Errors
+    /// Those of the file system.
+    fn usage(&self) -> io::Result<Option<Usage>> {
+        Ok(None)
+    }
+
+    /// Tries to allocate the whole length of the file, so that writing to it succeeds when the volume is full.
+    fn allocate(&self) {}
+
     /// Writes `data` at `offset`, within the length of the file.
     ///
     /// # Errors
@@ -66,7 +91,7 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 }
 
 /// Size of the unit that a disk writes atomically. The header of a database, at offset 0, is smaller.
-const SECTOR_BYTES: usize = 512;
+pub(crate) const SECTOR_BYTES: usize = 512;
 
 /// Checksum at the end of the first sector.
 const CHECKSUM_BYTES: usize = size_of::<u64>();
@@ -77,11 +102,14 @@ const CHECKSUM_BYTES: usize = size_of::<u64>();
 /// the newer one. With that bit flipped, the last vote or log entry would be lost without notice. So the adapter adds
 /// a checksum to each write of the header, in the same sector.
 #[derive(Debug)]
-pub(crate) struct Backend(pub(crate) Arc<dyn Disk>);
+pub struct Backend(pub Arc<dyn Disk>);
 
 impl Backend {
     /// Whether the header of an existing database is as it was written.
-    pub(crate) fn has_valid_header(&self) -> io::Result<bool> {
+    ///
+    /// # Errors
+    /// Those of the file system.
+    pub fn has_valid_header(&self) -> io::Result<bool> {
         let mut sector = [0; SECTOR_BYTES];
         if self.0.len()? < SECTOR_BYTES as u64 {
             return Ok(false);

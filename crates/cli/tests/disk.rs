@@ -1,0 +1,317 @@
+//! Topic classes on disk, with node processes that are killed and started again.
+
+use crate::command_line::{
+    Ended, PROGRAM, Subscriber, client, fails, multibeam, output, publish, scratch, wait_until,
+};
+use crate::http_api::ask;
+use crate::node_process::NodeProcess;
+use crate::ports::free_addresses;
+use crate::processes::{all_ready, begin, config, start};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+const ORDERS: &str =
+    "[[class]]\npattern = 'order.*'\nstorage = 'disk'\npartitions = 4\nretain_messages = 100\n";
+
+fn single_node() -> NodeProcess {
+    NodeProcess::start(Command::new(PROGRAM), ORDERS)
+}
+
+fn kill_and_restart(node: NodeProcess) -> NodeProcess {
+    NodeProcess::start_in(Command::new(PROGRAM), ORDERS, node.kill())
+}
+
+/// Subscribes until `count` messages have arrived, and checks that there was no gap.
+#[track_caller]
+fn receive(node: &NodeProcess, count: usize, args: &[&str]) -> Ended {
+    let count = count.to_string();
+    let ended =
+        output(client("sub", node.clients(), &[args, &["--count", &count, "--json"]].concat())).good();
+    assert!(ended.json().iter().all(|line| line["type"] != "gap"), "{ended:?}");
+    ended
+}
+
+#[track_caller]
+fn history(node: &NodeProcess, topic: &str) -> Vec<String> {
+    output(client("history", node.clients(), &[topic, "--json"])).good().bodies()
+}
+
+/// Checks that a node with these files and this configuration stops with an error that contains all of `parts`.
+#[track_caller]
+fn start_fails(data_dir: &Path, config: &str, parts: &[&str]) {
+    let file = data_dir.join("node.toml");
+    fs::write(&file, config).unwrap();
+    let mut command = multibeam(&["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
+    command.arg("--data-dir").arg(data_dir).arg("--config").arg(file);
+    let ended = output(command);
+    assert!(ended.code == Some(1) && parts.iter().all(|part| ended.stderr.contains(part)), "{ended:?}");
+}
+
+#[test]
+fn subscriber_resumes_in_the_same_generation_after_a_kill() {
+    let node = single_node();
+    for body in ["seen", "missed"] {
+        publish(&node, &["order.1", body]);
+    }
+    let seen = receive(&node, 1, &["order.1", "--start", "first"]).messages().remove(0);
+    let cursor = seen["position"].as_str().unwrap();
+
+    let node = kill_and_restart(node);
+    publish(&node, &["order.1", "new"]);
+    let resumed = receive(&node, 2, &["order.1", "--after", cursor]);
+    assert_eq!(resumed.bodies(), ["missed", "new"]);
+    let generation = |position: &str| position.split_once(':').unwrap().0.to_owned();
+    for message in resumed.messages() {
+        assert_eq!(generation(message["position"].as_str().unwrap()), generation(cursor));
+    }
+}
+
+#[test]
+fn last_values_survive_a_kill() {
+    let node = single_node();
+    for body in ["paid", "shipped"] {
+        publish(&node, &["order.1", body, "--last-value"]);
+    }
+    // These evict the value from the retained messages.
+    publish(&node, &["order.1", "note", "--count", "101"]);
+    let node = kill_and_restart(node);
+    assert_eq!(receive(&node, 1, &["order.1", "--start", "values"]).bodies(), ["shipped"]);
+}
+
+#[test]
+fn retry_with_the_same_idempotency_key_is_stored_once_across_a_kill() {
+    let post = |node: &NodeProcess| {
+        let (status, receipt) =
+            ask(node, "/v1/publish/order.1", "", &["-H", "Idempotency-Key: a", "-d", "paid"]);
+        assert_eq!(status, 200, "{receipt}");
+        receipt["position"].clone()
+    };
+    let node = single_node();
+    let position = post(&node);
+    let node = kill_and_restart(node);
+    assert_eq!(post(&node), position);
+    assert_eq!(history(&node, "order.1"), ["paid"]);
+}
+
+#[test]
+fn cluster_keeps_every_message_when_all_nodes_are_killed() {
+    let voters = free_addresses(3);
+    let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, ORDERS)).collect();
+    begin(&nodes);
+    let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    for (key, node) in keys.iter().zip(nodes.iter().cycle()) {
+        publish(node, &[&format!("order.{key}"), key]);
+    }
+
+    let data_dirs: Vec<_> = nodes.into_iter().map(NodeProcess::kill).collect();
+    let start_again = |(own, data_dir): (&_, _)| {
+        NodeProcess::start_in(Command::new(PROGRAM), &config(*own, &voters, ORDERS), data_dir)
+    };
+    let nodes: Vec<NodeProcess> = voters.iter().zip(data_dirs).map(start_again).collect();
+    all_ready(&nodes);
+    for node in &nodes {
+        let mut bodies = receive(node, keys.len(), &["order.*", "--start", "first"]).bodies();
+        bodies.sort();
+        assert_eq!(bodies, keys);
+    }
+}
+
+#[test]
+fn classes_apply_discards_messages_on_disk_only_with_discard() {
+    let (node, folder) = (single_node(), scratch("disk-classes"));
+    publish(&node, &["order.1", "paid"]);
+    let (file, admin) = (folder.join("classes.toml"), node.admin().to_string());
+    fs::write(&file, ORDERS.replace("partitions = 4", "partitions = 8")).unwrap();
+    let apply = ["classes", "apply", file.to_str().unwrap(), "--yes", "--json", "--admin", &admin];
+
+    fails(&apply, 1, &["order.*", "--discard"]);
+    assert_eq!(history(&node, "order.1"), ["paid"]);
+    output(multibeam(&[&apply[..], &["--discard"]].concat())).good();
+    publish(&node, &["order.1", "new"]);
+    assert_eq!(history(&node, "order.1"), ["new"]);
+    fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn single_node_starts_with_classes_that_discard_messages_only_with_discard() {
+    let node = single_node();
+    publish(&node, &["order.1", "paid"]);
+    let (data_dir, changed) = (node.kill(), ORDERS.replace("partitions = 4", "partitions = 8"));
+    start_fails(&data_dir, &changed, &["order.*", "--discard"]);
+
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
+    assert_eq!(history(&node, "order.1"), ["paid"]);
+
+    let mut command = Command::new(PROGRAM);
+    command.args(["serve", "--discard"]);
+    let node = NodeProcess::start_in(command, &changed, node.kill());
+    publish(&node, &["order.1", "new"]);
+    assert_eq!(history(&node, "order.1"), ["new"]);
+}
+
+#[test]
+fn store_of_another_cluster_stops_the_start() {
+    let other = single_node();
+    publish(&other, &["order.1", "paid"]);
+    let (other_dir, own_dir) = (other.kill(), single_node().kill());
+    for file in ["journal", "messages"] {
+        fs::copy(other_dir.join(file), own_dir.join(file)).unwrap();
+    }
+    start_fails(&own_dir, ORDERS, &["messages of another cluster"]);
+    for data_dir in [other_dir, own_dir] {
+        fs::remove_dir_all(data_dir).unwrap();
+    }
+}
+
+#[test]
+fn node_without_configuration_keeps_inboxes_and_the_progress_of_groups() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let work = |node: &NodeProcess| receive(node, 1, &["user.1.msg", "--group", "mail"]).bodies();
+    publish(&node, &["user.1.msg", "first"]);
+    assert_eq!(work(&node), ["first"]);
+    await_no_lag(&node);
+    publish(&node, &["user.1.msg", "second"]);
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "", node.kill());
+    assert_eq!(history(&node, "user.1.msg"), ["first", "second"]);
+    assert_eq!(work(&node), ["second"]);
+}
+
+/// Waits until the progress of the only group is stored.
+fn await_no_lag(node: &NodeProcess) {
+    wait_until("the group has no members and no lag", || {
+        let group = ask(node, "/groups", "", &[]).1["groups"][0].take();
+        group["lag"] == 0 && group["members"][0].is_null()
+    });
+}
+
+/// Runs a command at the admin server of a node.
+fn command(node: &NodeProcess, args: &[&str]) -> Ended {
+    output(multibeam(&[args, &["--admin", &node.admin().to_string()]].concat()))
+}
+
+#[test]
+fn purge_reaches_subscribers_filters_and_a_replica_that_was_down() {
+    let voters = free_addresses(3);
+    let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, ORDERS)).collect();
+    begin(&nodes);
+    // The first topic is on disk, and the second in memory.
+    let topics = [("order.1", "order.*"), ("chat.1", "chat.*")];
+    let mut subscribers = Vec::new();
+    for (topic, filter) in topics {
+        publish(&nodes[0], &[topic, "secret", "--last-value"]);
+        // These keep copies of the message in the logs of the topic and of the filter.
+        for name in [topic, filter] {
+            let args = ["--start", "first", "--json"];
+            subscribers.push(Subscriber::start(nodes[1].clients(), &[name], &args));
+        }
+    }
+    let mut await_line = |part: &str| {
+        for subscriber in &mut subscribers {
+            let mut lines = std::iter::repeat_with(|| subscriber.line());
+            let line = lines.find(|line| line.contains(part) || line.contains(r#""gap""#)).unwrap();
+            assert!(line.contains(part), "{line}");
+        }
+    };
+    await_line("secret");
+    let data_dir = nodes.pop().unwrap().stop().1;
+    for (topic, _) in topics {
+        command(&nodes[0], &["purge", topic]).good();
+        publish(&nodes[0], &[topic, "later"]);
+    }
+    await_line("$purged");
+    nodes.push(NodeProcess::start_in(Command::new(PROGRAM), &config(voters[2], &voters, ORDERS), data_dir));
+    all_ready(&nodes);
+    for (node, name) in
+        nodes.iter().flat_map(|node| topics.iter().flat_map(|it| [it.0, it.1]).map(move |name| (node, name)))
+    {
+        assert_eq!(receive(node, 2, &[name, "--start", "first"]).bodies(), ["", "later"], "{name}");
+    }
+    fails(&["purge", "$.a.b", "--admin", &nodes[0].admin().to_string()], 1, &["reserved"]);
+}
+
+#[test]
+fn purged_messages_cannot_be_read_from_a_cursor_right_after_the_purge() {
+    let node = single_node();
+    for topic in ["order.1", "order.2", "order.3"] {
+        publish(&node, &[topic, "first"]);
+        let cursor = ask(&node, &format!("/v1/history?topic={topic}"), "", &[]).1["cursor"].take();
+        publish(&node, &[topic, "secret"]);
+        command(&node, &["purge", topic]).good();
+        let (status, page) =
+            ask(&node, &format!("/v1/history?topic={topic}&after={}", cursor.as_str().unwrap()), "", &[]);
+        assert!(status == 200 && !page.to_string().contains("secret"), "{page}");
+    }
+}
+
+#[test]
+fn backup_of_a_running_node_is_restored_as_a_cluster() {
+    let (node, folder) = (single_node(), scratch("disk-backup"));
+    publish(&node, &["order.1", "paid", "--last-value"]);
+    publish(&node, &["order.1", "note", "--count", "101"]);
+    let work = |node: &NodeProcess| receive(node, 1, &["user.1.msg", "--group", "mail"]).bodies();
+    publish(&node, &["user.1.msg", "first"]);
+    assert_eq!(work(&node), ["first"]);
+    await_no_lag(&node);
+    publish(&node, &["user.1.msg", "second"]);
+    let (file, data_dir) = (folder.join("node.backup"), folder.join("data"));
+    let (file, before) =
+        (file.to_str().unwrap(), output(client("history", node.clients(), &["user.1.msg", "--json"])).good());
+    assert_eq!(command(&node, &["backup", file, "--json"]).good().json()[0]["messages"], 102);
+    assert!(command(&node, &["backup", file]).stderr.contains("exists"));
+    let lost = publish(&node, &["user.1.msg", "lost", "--json"]).json()[0]["position"].take();
+    drop(node);
+
+    let restore = ["restore", file, "--data-dir", data_dir.to_str().unwrap()];
+    let whole = fs::read(file).unwrap();
+    fs::write(file, &whole[..whole.len() - 1]).unwrap();
+    fails(&restore, 1, &["incomplete"]);
+    start_fails(&data_dir, "", &["restore", "did not finish"]);
+    fs::write(file, whole).unwrap();
+    fails(&restore, 1, &["empty data directory"]);
+    fs::remove_dir_all(&data_dir).unwrap();
+    output(multibeam(&restore)).good();
+
+    let voters = free_addresses(3);
+    let mut nodes =
+        vec![NodeProcess::start_in(Command::new(PROGRAM), &config(voters[0], &voters, ""), data_dir)];
+    nodes.extend(voters[1..].iter().map(|own| start(*own, &voters, "")));
+    all_ready(&nodes);
+    let after = output(client("history", nodes[1].clients(), &["user.1.msg", "--json"])).good();
+    let times =
+        |history: &Ended| history.messages().iter().map(|it| it["time"].to_string()).collect::<Vec<_>>();
+    assert_eq!((after.bodies(), times(&after)), (before.bodies(), times(&before)));
+    assert_eq!(receive(&nodes[2], 1, &["order.1", "--start", "values"]).bodies(), ["paid"]);
+    assert_eq!(work(&nodes[1]), ["second"]);
+    // A subscriber that has seen more than the backup has must not take new messages for those that it knows.
+    let resume = ["user.1.msg", "--after", lost.as_str().unwrap(), "--count", "1", "--json"];
+    assert!(
+        output(client("sub", nodes[0].clients(), &resume)).json().iter().any(|line| line["type"] == "gap")
+    );
+    drop(nodes);
+    fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn new_topics_are_refused_at_the_limit_while_known_ones_go_on() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "[limits]\ndisk_topics_max = 1000\n");
+    let keys: Vec<String> = (0..200).map(|key| key.to_string()).collect();
+    for round in 0..5 {
+        let messages: Vec<_> = keys
+            .iter()
+            .map(|key| serde_json::json!({ "topic": format!("user.{round}-{key}.msg"), "text": "" }))
+            .collect();
+        ask(&node, "/v1/publish", "", &["-d", &serde_json::json!({ "messages": messages }).to_string()]);
+    }
+    // The store counts its topics at the start, and then every few seconds.
+    let node =
+        NodeProcess::start_in(Command::new(PROGRAM), "[limits]\ndisk_topics_max = 1000\n", node.kill());
+    let post = |topic: &str| ask(&node, &format!("/v1/publish/{topic}"), "", &["-d", "text"]);
+    let mut new = 0..;
+    wait_until("a new topic is refused", || {
+        post(&format!("user.{}.msg", new.next().unwrap())).1["code"] == "DISK_TOPICS_MAX"
+    });
+    assert_eq!(post("user.0-0.msg").0, 200);
+    let member = output(client("sub", node.clients(), &["user.0-0.msg", "--group", "new"]));
+    assert!(member.code == Some(1) && member.stderr.contains("disk_topics_max"), "{member:?}");
+}

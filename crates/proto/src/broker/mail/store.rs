@@ -1,0 +1,172 @@
+//! Messages between a home shard and the store thread, which keeps the partitions of classes on disk.
+//!
+//! A shard has one [`Write`] in flight at a time, and a few [`Read`]s. Each request has a reserved reply slot.
+
+mod shares;
+
+pub(crate) use shares::UserCells;
+pub use shares::{RefusedUsers, UserAmounts};
+
+use super::replica_message::SnapshotChunk;
+use crate::broker::base::entry::{Clock, Entry};
+use crate::broker::log::{Page, PageRequest, hash};
+use crate::class::{ClassSet, PartitionId};
+use multibeam_wire::{Generation, Offset};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum StoreRequest {
+    /// Answered by [`StoreReply::Written`].
+    Write(Write),
+    /// Answered by [`StoreReply::Read`] with the same number.
+    Read(u64, Read),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum StoreReply {
+    /// The changes are synced, and reads see them.
+    Written,
+    Read(u64, ReadResult),
+}
+
+/// What the store has to know of the cluster. It comes with each request.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Context {
+    /// The epoch of the cluster metadata that the other fields come from.
+    pub epoch: u64,
+    /// See [`crate::Routes::origin`].
+    pub origin: u64,
+    pub classes: Arc<ClassSet>,
+    pub clock: Clock,
+}
+
+/// Changes that become durable together or not at all.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Write {
+    pub context: Context,
+    pub changes: Vec<(PartitionId, Change)>,
+    /// Replacements for damaged blocks. They are not part of the journal.
+    pub repairs: Vec<(Damage, SnapshotChunk)>,
+}
+
+/// A change of a replica, as the journal stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Change {
+    /// The replica begins this generation, without messages.
+    Reset(Generation),
+    /// Entries are added to the tail.
+    Append(Vec<Arc<Entry>>),
+    /// The leader of `epoch` replaces all entries after an offset.
+    Open { epoch: u64, after: Offset, entries: Vec<Arc<Entry>> },
+    /// The entries up to this offset are committed.
+    Commit(Offset),
+    /// A chunk of a snapshot that begins at the commit offset.
+    Snapshot(Box<SnapshotChunk>),
+    /// The node has no replica of the partition any more.
+    Delete,
+}
+
+/// A request for committed messages.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Read {
+    pub context: Context,
+    pub partition: PartitionId,
+    pub generation: Generation,
+    /// The result has no message after this offset.
+    pub end: Offset,
+    /// Limits the work and the size of the result, see [`crate::ShardConfig::scan_step`].
+    pub step: u32,
+    pub kind: ReadKind,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ReadKind {
+    /// A page for a subscription.
+    Page(PageRequest),
+    /// The messages after an offset, for a replica that catches up.
+    Snapshot(Offset),
+    /// The messages after an offset, for a replica whose copy of them is damaged.
+    Repair(Offset),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ReadResult {
+    Page(Box<Page>),
+    /// It has the messages only. The shard adds sequence numbers and last values.
+    Chunk(Box<SnapshotChunk>),
+    /// The read has met a damaged block, which [`StoreStatus::damaged`] lists.
+    Damaged,
+    /// The store does not have that generation of the partition.
+    Missing,
+}
+
+/// The offsets of a block whose checksum is wrong: after `from`, up to and including `to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Damage {
+    pub partition: PartitionId,
+    pub generation: Generation,
+    pub from: Offset,
+    pub to: Offset,
+}
+
+/// How much space is left on the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Space {
+    #[default]
+    Enough,
+    /// Only the reserve is left. Leaders refuse publishes.
+    Low,
+    /// Half of the reserve is used as well. Replicas take no more entries, so their leaders drop them.
+    Full,
+}
+
+/// What the store tells all shards whenever it changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct StoreStatus {
+    pub space: Space,
+    /// A write has been waiting for the disk for [`crate::replication::REPLICA_STALL_MAX`]. Leaders then hand their partitions over.
+    pub is_stalled: bool,
+    /// The users that have used up their share of the space. Leaders refuse their publishes.
+    pub refused_bytes: RefusedUsers,
+    /// The users that have used up their share of the topics. Leaders refuse their publishes to topics that are not known.
+    pub refused_topics: RefusedUsers,
+    /// The topics of the store, while there are such users.
+    pub known_topics: Option<Arc<KnownTopics>>,
+    /// At most one block of each partition.
+    pub damaged: BTreeSet<Damage>,
+}
+
+/// A set of topic names, as their hashes with a secret key.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub struct KnownTopics {
+    secret: u64,
+    sorted: Vec<u64>,
+}
+
+impl KnownTopics {
+    pub fn new(secret: u64, topics: impl Iterator<Item = SmolStr>) -> Self {
+        let mut sorted: Vec<u64> = topics.map(|topic| hash(secret, &topic, 0)).collect();
+        sorted.sort_unstable();
+        Self { secret, sorted }
+    }
+
+    pub(crate) fn contains(&self, topic: &str) -> bool {
+        self.sorted.binary_search(&hash(self.secret, topic, 0)).is_ok()
+    }
+}
+
+/// What a shard needs of a replica that the store had when the node started.
+#[derive(Clone, Debug)]
+pub struct RestoredReplica {
+    pub(crate) generation: Generation,
+    pub(crate) tail_epoch: u64,
+    /// The committed state without its messages, which stay on disk.
+    pub(crate) committed: SnapshotChunk,
+    pub(crate) tail: VecDeque<Arc<Entry>>,
+}
+
+/// The replicas that the store had when the node started.
+pub type Restored = BTreeMap<PartitionId, RestoredReplica>;

@@ -1,0 +1,92 @@
+//! Shares of the disk: how many bytes and topics each user has stored.
+//!
+//! A store may have millions of users, so they are not counted one by one. [`UserAmounts`] is a count-min sketch (Cormode and
+//! Muthukrishnan, 2005): each user adds to one cell in each row, and the smallest of these cells is an upper bound for its amount.
+
+use crate::broker::base::identity::UserId;
+use crate::broker::base::shares::may_keep;
+use multibeam_random::mix;
+use serde::{Deserialize, Serialize};
+
+/// One user in 32,768 has the same cells as another one, and shares its limits.
+const ROWS: usize = 3;
+const COLUMNS: usize = 32;
+
+/// The column of a user in each row.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UserCells([u8; ROWS]);
+
+impl UserCells {
+    pub(crate) fn of(user: UserId) -> Self {
+        let bytes = mix(user.bits()).to_le_bytes();
+        Self(std::array::from_fn(|row| bytes[row] % COLUMNS as u8))
+    }
+}
+
+/// The amounts of all users.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct UserAmounts([[u64; COLUMNS]; ROWS]);
+
+impl UserAmounts {
+    fn cells(&mut self, user: UserCells) -> impl Iterator<Item = &mut u64> {
+        self.0.iter_mut().zip(user.0).map(|(row, column)| &mut row[usize::from(column)])
+    }
+
+    pub(crate) fn add(&mut self, user: UserCells, amount: u64) {
+        self.cells(user).for_each(|cell| *cell += amount);
+    }
+
+    pub(crate) fn subtract(&mut self, user: UserCells, amount: u64) {
+        self.cells(user).for_each(|cell| *cell = cell.saturating_sub(amount));
+    }
+}
+
+/// The users that may not add to a budget, because they have used up their share of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RefusedUsers([u32; ROWS]);
+
+impl RefusedUsers {
+    /// Applies the rule for budgets from which nothing can be taken back: one user gets up to seven eighths, and as the budget fills,
+    /// larger users are refused first. `parts` has the amounts of each replica, and `used` is at least their sum.
+    pub fn new<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, free: u64) -> Self {
+        let is_refused = |own: u64| !may_keep(own as usize + 1, used as usize + 1, (used + free) as usize);
+        if !is_refused(used) {
+            return Self::default();
+        }
+        let mut sum = UserAmounts::default();
+        for part in parts {
+            sum.0.as_flattened_mut().iter_mut().zip(part.0.as_flattened()).for_each(|(sum, own)| *sum += own);
+        }
+        let mask = |row: [u64; COLUMNS]| {
+            row.iter().rev().fold(0, |mask, own| mask << 1 | u32::from(is_refused(*own)))
+        };
+        Self(sum.0.map(mask))
+    }
+
+    #[must_use]
+    pub fn is_empty(self) -> bool {
+        self.0.contains(&0)
+    }
+
+    #[must_use]
+    pub fn contains(self, user: UserId) -> bool {
+        self.0.iter().zip(UserCells::of(user).0).all(|(mask, column)| mask >> column & 1 == 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn largest_user_is_refused_first() {
+        let (large, mut amounts) = (UserId::new(0), UserAmounts::default());
+        amounts.add(UserCells::of(large), 800_000);
+        let small = || (1..=1000).map(UserId::new);
+        small().for_each(|user| amounts.add(UserCells::of(user), 100));
+        let refused = |free| RefusedUsers::new([&amounts].into_iter(), 900_000, free);
+        assert!(refused(120_000).is_empty());
+        assert!(refused(100_000).contains(large) && !small().any(|user| refused(100_000).contains(user)));
+        assert!(small().all(|user| refused(0).contains(user)));
+    }
+}

@@ -1,0 +1,176 @@
+//! [`Durability`]: what a replica on disk has given to the store, and how much of that is synced.
+
+use super::TAIL_BYTES_MAX;
+use crate::broker::base::entry::Entry;
+use crate::broker::mail::store::Change;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::link::NodeId;
+use multibeam_wire::{Generation, Offset, Position};
+use std::sync::Arc;
+
+/// A replica takes no more entries while so many bytes wait for the disk. Commits never get this far ahead of a replica that they
+/// wait for, so this only stops one that is outside of the in-sync set.
+const UNSYNCED_BYTES_MAX: usize = 3 * TAIL_BYTES_MAX;
+
+/// The state of a replica that only one on disk has.
+#[derive(Debug, Default)]
+pub(super) struct Durability {
+    /// Changes for the next write.
+    changes: Vec<Change>,
+    changes_bytes: usize,
+    /// The commit offset that the store has after all changes so far.
+    commit: Offset,
+    writing: Option<Writing>,
+    /// The log is synced up to here. It is `None` until the tail of the present leader is synced (D3).
+    pub(super) durable: Option<Offset>,
+    /// The store can read the messages up to here.
+    pub(super) readable: Position,
+    /// The `leader_epoch` of the last OPEN that this replica has applied, or its own once it leads.
+    pub(super) tail_epoch: u64,
+    /// Whether a leader has confirmed the log since this process started. Until then, the disk may have gone back to an earlier state.
+    pub(super) is_proven: bool,
+    pub(super) is_disk_full: bool,
+    pub(super) is_disk_stalled: bool,
+    /// Whether it has refused the last entries of its leader.
+    pub(super) has_refused: bool,
+    pub(super) leave: Option<Leave>,
+}
+
+/// A record that has no use for this replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Leave {
+    pub(super) leader: NodeId,
+    pub(super) leader_epoch: u64,
+    pub(super) partition_epoch: u64,
+    /// When the leader is asked next.
+    pub(super) ask_at: Time,
+}
+
+/// A write that the store has not answered yet.
+#[derive(Debug)]
+struct Writing {
+    /// The end of the log in that write, unless the tail has been replaced since.
+    end: Option<Offset>,
+    commit: Position,
+    bytes: usize,
+}
+
+fn bytes_of<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> usize {
+    entries.map(|entry| entry.bytes()).sum()
+}
+
+impl Durability {
+    /// For a replica that the store has with this commit offset.
+    pub(super) fn restored(commit: Position, tail_epoch: u64) -> Self {
+        Self { commit: commit.offset, readable: commit, tail_epoch, ..Self::default() }
+    }
+
+    /// Queues a change for the next write.
+    pub(super) fn record(&mut self, change: Change) {
+        match &change {
+            Change::Append(entries) => self.changes_bytes += bytes_of(entries.iter()),
+            Change::Open { epoch, entries, .. } => {
+                self.changes_bytes += bytes_of(entries.iter());
+                (self.tail_epoch, self.is_proven) = (*epoch, true);
+                if !mutations::on(Mutation::EarlierSyncCounts) {
+                    self.invalidate();
+                }
+            }
+            Change::Snapshot(chunk) => {
+                let retained = chunk.retained.iter().map(|retained| &retained.entry);
+                self.changes_bytes +=
+                    1 + bytes_of(retained.chain(chunk.values.iter().map(|(_, value)| value)));
+                self.commit = chunk.to;
+            }
+            Change::Commit(to) => self.commit = *to,
+            Change::Reset(_) | Change::Delete => {
+                (self.commit, self.tail_epoch, self.readable) = (Offset(0), 0, Position::default());
+                self.writing.iter_mut().for_each(|writing| writing.commit = Position::default());
+                self.invalidate();
+            }
+        }
+
+        self.changes.push(change);
+    }
+
+    /// As [`Durability::record`] for one more entry. Consecutive entries share a change.
+    pub(super) fn append(&mut self, entry: &Arc<Entry>) {
+        if let Some(Change::Append(entries)) = self.changes.last_mut() {
+            self.changes_bytes += entry.bytes();
+            entries.push(Arc::clone(entry));
+        } else {
+            self.record(Change::Append(vec![Arc::clone(entry)]));
+        }
+    }
+
+    /// Queues a commit offset, unless the store has it.
+    pub(super) fn record_commit(&mut self, applied: Offset) {
+        if self.lacks_commit(applied) {
+            self.record(Change::Commit(applied));
+        }
+    }
+
+    fn invalidate(&mut self) {
+        self.durable = None;
+        self.writing.iter_mut().for_each(|writing| writing.end = None);
+    }
+
+    pub(super) const fn has_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
+    pub(super) fn lacks_commit(&self, applied: Offset) -> bool {
+        self.commit < applied
+    }
+
+    /// Takes the changes for a write. The log of the replica then ends at `end`.
+    pub(super) fn begin_write(&mut self, generation: Generation, end: Offset) -> Vec<Change> {
+        let bytes = std::mem::take(&mut self.changes_bytes);
+        let commit = Position { generation, offset: self.commit };
+        if mutations::on(Mutation::OpenInTwoWrites)
+            && let Some(at) = self
+                .changes
+                .iter()
+                .position(|change| matches!(change, Change::Open { entries, .. } if !entries.is_empty()))
+        {
+            return self.split_open(at);
+        }
+        self.writing = Some(Writing { end: Some(end), commit, bytes });
+        std::mem::take(&mut self.changes)
+    }
+
+    /// The bug [`Mutation::OpenInTwoWrites`]: leaves the entries of the OPEN at this index for the next write.
+    fn split_open(&mut self, at: usize) -> Vec<Change> {
+        let mut first: Vec<Change> = self.changes.drain(..=at).collect();
+        if let Some(Change::Open { entries, .. }) = first.last_mut() {
+            self.changes.insert(0, Change::Append(std::mem::take(entries)));
+        }
+        self.writing = Some(Writing { end: None, commit: self.readable, bytes: 0 });
+        first
+    }
+
+    /// The write is synced. Returns whether more of the log is durable now.
+    pub(super) fn end_write(&mut self) -> bool {
+        let Some(Writing { end, commit, .. }) = self.writing.take() else { return false };
+        self.readable = commit;
+        let before = self.durable;
+        self.durable = end.or(before);
+        self.durable != before
+    }
+
+    fn unsynced_bytes(&self) -> usize {
+        self.changes_bytes + self.writing.as_ref().map_or(0, |writing| writing.bytes)
+    }
+
+    /// Whether it can't take further entries now. It then asks the leader for them again once it [is idle](Durability::is_idle).
+    pub(super) fn refuses_entries(&mut self) -> bool {
+        self.has_refused = self.is_disk_full || self.unsynced_bytes() > UNSYNCED_BYTES_MAX;
+        self.has_refused
+    }
+
+    /// Whether it may ask the leader for more. This paces snapshots to the speed of the disk.
+    pub(super) fn is_idle(&self) -> bool {
+        !(self.is_disk_full && self.has_refused) && self.unsynced_bytes() == 0
+    }
+}

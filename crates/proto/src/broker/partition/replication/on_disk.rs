@@ -1,0 +1,195 @@
+//! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
+//!
+//! The rules D1 to D17 are in `docs/internals/storage.md`.
+
+use super::durability::{Durability, Leave};
+use super::{Committed, PROPOSAL_RETRY, ReplicaMessage, Replication};
+use crate::broker::base::entry::Clock;
+use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus};
+use crate::ids::Replica;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+
+use multibeam_wire::{Generation, Offset, Position};
+use std::sync::Arc;
+
+#[cfg(test)]
+mod tests;
+
+/// How far the log of a replica goes. Of two replicas, the one with the greater value has all that the other may have acknowledged (D9).
+pub(super) type LogEnd = (Generation, u64, Offset);
+
+impl Replication {
+    /// Makes an empty replica one on disk. It continues with what the store had when the node started, if anything.
+    pub(crate) fn put_on_disk(&mut self, restored: Option<RestoredReplica>, clock: Clock) {
+        assert_eq!(self.generation, Generation(0), "only an empty replica can move to the disk");
+        let Some(RestoredReplica { generation, tail_epoch, mut committed, tail }) = restored else {
+            self.disk = Some(Box::default());
+            return;
+        };
+        let commit = Position { generation, offset: committed.to };
+        self.disk = Some(Box::new(Durability::restored(commit, tail_epoch)));
+        (self.generation, self.applied, self.commit) = (generation, commit.offset, commit.offset);
+        for (_, value) in &mut committed.values {
+            Arc::make_mut(value).ingress = clock.ingress(value.time_ms);
+        }
+        for mut entry in tail {
+            Arc::make_mut(&mut entry).ingress = clock.ingress(entry.time_ms);
+            self.push_tail(entry);
+        }
+        if mutations::on(Mutation::StoredTailCut) {
+            (self.tail, self.tail_bytes) = Default::default();
+            self.record(|| Change::Open { epoch: tail_epoch, after: commit.offset, entries: Vec::new() });
+        } else if mutations::on(Mutation::StoredTailCommitted) {
+            self.commit = self.end();
+        }
+        self.changes.push_back(Committed::Restored(generation, committed));
+    }
+
+    #[must_use]
+    pub const fn is_on_disk(&self) -> bool {
+        self.disk.is_some()
+    }
+
+    /// False for a replica on disk that no leader has confirmed since this process started.
+    #[must_use]
+    pub fn is_proven(&self) -> bool {
+        self.disk.as_ref().is_none_or(|disk| disk.is_proven)
+    }
+
+    /// The offset up to which this replica counts for a commit (D1, D2). It is `None` while the tail of its leader is not synced.
+    #[must_use]
+    pub fn durable(&self) -> Option<Offset> {
+        let is_ignored = mutations::on(if self.leader.is_some() {
+            Mutation::LeaderUnsynced
+        } else {
+            Mutation::AckBeforeSync
+        });
+        self.disk.as_ref().filter(|_| !is_ignored).map_or(Some(self.end()), |disk| disk.durable)
+    }
+
+    pub(super) fn log_end(&self) -> LogEnd {
+        let tail_epoch = self.disk.as_ref().map_or(0, |disk| disk.tail_epoch);
+        (self.generation, if mutations::on(Mutation::AheadByLength) { 0 } else { tail_epoch }, self.end())
+    }
+
+    /// Queues a change for the store, if this replica is on disk.
+    pub(super) fn record(&mut self, change: impl FnOnce() -> Change) {
+        if let Some(disk) = &mut self.disk {
+            disk.record(change());
+        }
+    }
+
+    /// A leader that has its proof begins to lead: its tail is that of its epoch from now on.
+    pub(super) fn check_proof(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        if leader.take_proof() {
+            let (epoch, after) = (leader.epoch(), self.end());
+            self.record(|| Change::Open { epoch, after, entries: Vec::new() });
+        }
+    }
+
+    /// Whether changes wait for a write that a commit or an answer depends on.
+    pub(crate) fn has_changes(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.has_changes())
+    }
+
+    /// Whether the store lacks the newest commit offset.
+    pub(crate) fn has_unwritten_commit(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.lacks_commit(self.applied))
+    }
+
+    /// The store can read the messages up to here.
+    pub(crate) fn readable(&self) -> Position {
+        self.disk.as_ref().map(|disk| disk.readable).unwrap_or_default()
+    }
+
+    /// Takes the changes for the next write. [`Replication::end_write`] has to follow before the next call.
+    pub fn begin_write(&mut self) -> Vec<Change> {
+        let end = self.end();
+        let Some(disk) = &mut self.disk else { return Vec::new() };
+        disk.record_commit(self.applied);
+        disk.begin_write(self.generation, end)
+    }
+
+    /// The last write is synced.
+    pub fn end_write(&mut self) {
+        let has_advanced = self.disk.as_mut().is_some_and(|disk| disk.end_write());
+        // An acknowledgement must not replace a HAVE that the leader waits for.
+        let is_asked = |to| {
+            self.answers
+                .iter()
+                .any(|(node, answer)| *node == to && matches!(answer, ReplicaMessage::Have { .. }))
+        };
+        if let Some(source) = self.source.filter(|source| has_advanced && !is_asked(*source)) {
+            self.answer_ack(source);
+        }
+    }
+
+    /// While the disk is full, this replica takes no entries of other nodes. While it is stalled, this replica gives up leading.
+    pub(crate) fn set_store_status(&mut self, status: &StoreStatus) {
+        if let Some(disk) = &mut self.disk {
+            (disk.is_disk_full, disk.is_disk_stalled) = (status.space == Space::Full, status.is_stalled);
+        }
+    }
+
+    pub(super) fn is_disk_stalled(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.is_disk_stalled)
+    }
+
+    /// Whether the log would grow if it went on to `end`, and the disk can't take that now.
+    pub(super) fn refuses_up_to(&mut self, end: Offset) -> bool {
+        end > self.end() && self.disk.as_mut().is_some_and(|disk| disk.refuses_entries())
+    }
+
+    /// Whether an answer has to wait until the disk has caught up.
+    pub(super) fn delays(&self, answer: &ReplicaMessage) -> bool {
+        matches!(answer, ReplicaMessage::Have { .. })
+            && self.disk.as_ref().is_some_and(|disk| !disk.is_idle())
+    }
+
+    /// When [`Replication::ask_to_leave`] has to be called.
+    pub(super) fn next_leave(&self) -> Option<Time> {
+        Some(self.disk.as_ref()?.leave.filter(|_| self.end() > Offset(0))?.ask_at)
+    }
+
+    /// Asks the leader whether this replica may be deleted, if the record has no use for it (D11).
+    pub(super) fn ask_to_leave(&mut self, now: Time) {
+        let is_due = self.next_leave().is_some_and(|at| at <= now);
+        let Some(leave) = self.disk.as_mut().and_then(|disk| disk.leave.as_mut()).filter(|_| is_due) else {
+            return;
+        };
+        leave.ask_at = now + PROPOSAL_RETRY;
+        let Leave { leader, leader_epoch, partition_epoch, .. } = *leave;
+        self.accepted_epoch = self.accepted_epoch.max(leader_epoch);
+        // It must not replace an answer that the leader waits for, but it goes before one that waits for the disk.
+        let is_asked = self
+            .answers
+            .iter()
+            .any(|(node, answer)| *node == leader && matches!(answer, ReplicaMessage::Leave { .. }));
+        if !is_asked && self.connected.iter().any(|peer| peer.node == leader) {
+            self.answers.push((leader, ReplicaMessage::Leave { partition_epoch }));
+        }
+        if mutations::on(Mutation::DeletedWithoutDrop) {
+            self.handle_drop(leader_epoch);
+        }
+    }
+
+    /// As leader: lets a replica go that no commit counts on, and that no proposal can add.
+    pub(super) fn handle_leave(&mut self, from: Replica, partition_epoch: u64) {
+        if let Some(leader) =
+            self.leader.as_ref().filter(|leader| leader.may_drop(from.node, partition_epoch))
+        {
+            self.answer(from.node, ReplicaMessage::Drop { leader_epoch: leader.epoch() });
+        }
+    }
+
+    pub(super) fn handle_drop(&mut self, leader_epoch: u64) {
+        if self.disk.as_ref().is_some_and(|disk| disk.leave.is_some()) && leader_epoch >= self.accepted_epoch
+        {
+            (self.accepted_epoch, self.source) = (leader_epoch, None);
+            self.answers.retain(|(_, answer)| !matches!(answer, ReplicaMessage::Ack { .. }));
+            self.discard();
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! The histories that break the rules D1 to D5 and D8 to D11 when they are missing, played by three replicas.
+
+use super::super::{Committed, Entry, PartitionInfo, Replication, Retained, SlowReplicas, SnapshotChunk};
+use crate::broker::base::entry::Clock;
+use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus};
+use crate::ids::Replica;
+use crate::mutations::{Mutation, detects};
+use crate::time::Time;
+use multibeam_wire::link::{Incarnation, NodeId};
+use multibeam_wire::{Generation, Offset};
+use std::sync::Arc;
+
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+const NOW: Time = Time(1);
+const GENERATION: Generation = Generation(1);
+
+/// What a store has synced.
+#[derive(Clone, Default)]
+struct Disk {
+    tail_epoch: u64,
+    commit: usize,
+    entries: Vec<Arc<Entry>>,
+}
+
+impl Disk {
+    fn apply(&mut self, change: Change) {
+        match change {
+            Change::Reset(_) | Change::Delete => *self = Self::default(),
+            Change::Append(entries) => self.entries.extend(entries),
+            Change::Open { epoch, after, entries } => {
+                self.entries.truncate(after.0 as usize);
+                self.entries.extend(entries);
+                self.tail_epoch = epoch;
+            }
+            Change::Commit(to) => self.commit = to.0 as usize,
+            Change::Snapshot(chunk) => {
+                let replaced = self.commit..self.entries.len().min(chunk.to.0 as usize);
+                self.entries.splice(replaced, chunk.retained.into_iter().map(|retained| retained.entry));
+                self.commit = chunk.to.0 as usize;
+            }
+        }
+    }
+}
+
+struct Node {
+    replication: Replication,
+    disk: Disk,
+}
+
+/// The replicas, their record, and the messages that any of them has ever committed.
+struct Cluster {
+    nodes: Vec<Node>,
+    record: PartitionInfo,
+    history: Vec<Arc<Entry>>,
+}
+
+impl Cluster {
+    /// The first of these nodes leads, and all of them have accepted it.
+    fn new(in_sync: &[usize]) -> Self {
+        let record = PartitionInfo { generation: GENERATION, ..PartitionInfo::default() };
+        let mut cluster = Self { nodes: Vec::new(), record, history: Vec::new() };
+        for node in [A, B, C] {
+            let replication =
+                Replication::new(Replica { node: NodeId(node as u64), incarnation: Incarnation(0) });
+            cluster.nodes.push(Node { replication, disk: Disk::default() });
+        }
+        [A, B, C].into_iter().for_each(|node| cluster.lose_power(node));
+        cluster.elect(in_sync);
+        cluster.settle();
+        cluster
+    }
+
+    fn replica(&self, node: usize) -> Replica {
+        self.nodes[node].replication.own()
+    }
+
+    /// Starts the next process of a node with what its disk has synced.
+    fn lose_power(&mut self, node: usize) {
+        let (before, Disk { tail_epoch, commit, entries }) =
+            (self.replica(node), self.nodes[node].disk.clone());
+        let own = Replica { incarnation: Incarnation(before.incarnation.0 + 1), ..before };
+        let committed = SnapshotChunk { to: Offset(commit as u64), ..SnapshotChunk::default() };
+        let restored = RestoredReplica {
+            generation: GENERATION,
+            tail_epoch,
+            committed,
+            tail: entries[commit..].iter().cloned().collect(),
+        };
+        self.nodes[node].replication = Replication::new(own);
+        self.nodes[node].replication.put_on_disk(Some(restored), Clock { now: NOW, wall_ms: 0 });
+        for other in [A, B, C].into_iter().filter(|other| *other != node) {
+            let peer = self.replica(other);
+            self.nodes[other].replication.connected(own);
+            self.nodes[node].replication.connected(peer);
+        }
+        self.commit(node);
+    }
+
+    /// The first of these nodes begins to lead them.
+    fn elect(&mut self, in_sync: &[usize]) {
+        self.record.leader_epoch += 1;
+        self.record.leader = Some(NodeId(in_sync[0] as u64));
+        self.record.min_in_sync = in_sync.len().min(2);
+        self.set_in_sync(in_sync);
+    }
+
+    fn set_in_sync(&mut self, in_sync: &[usize]) {
+        self.record.partition_epoch += 1;
+        self.record.in_sync = in_sync.iter().map(|node| self.replica(*node)).collect();
+        self.nodes.iter_mut().for_each(|node| node.replication.update(self.record.clone(), NOW));
+    }
+
+    fn leader(&self) -> usize {
+        self.record.leader.unwrap().0 as usize
+    }
+
+    fn publish(&mut self, number: u64) {
+        let leader = self.leader();
+        self.nodes[leader].replication.append(Arc::new(Entry { number, ..Entry::default() }), NOW).unwrap();
+        self.commit(leader);
+    }
+
+    /// Completes one write.
+    fn sync(&mut self, node: usize) {
+        let Node { replication, disk } = &mut self.nodes[node];
+        replication.begin_write().into_iter().for_each(|change| disk.apply(change));
+        replication.end_write();
+        self.commit(node);
+    }
+
+    fn send(&mut self, from: usize, to: usize) {
+        let applied = self.nodes[from].replication.applied();
+        let history = self.history.clone();
+        let chunk = |after: Offset| {
+            let retained = |offset| Retained {
+                offset: Offset(offset),
+                prev: Offset(0),
+                entry: Arc::clone(&history[offset as usize - 1]),
+            };
+            SnapshotChunk {
+                from: after,
+                to: applied,
+                retained: (after.0 + 1..=applied.0).map(retained).collect(),
+                ..SnapshotChunk::default()
+            }
+        };
+        while let Some(message) = self.nodes[from].replication.poll_message(NodeId(to as u64), chunk) {
+            let sender = self.replica(from);
+            self.nodes[to].replication.handle(sender, message, NOW);
+            self.commit(to);
+        }
+    }
+
+    /// Takes the commits of a node. No two nodes may ever commit different messages at one offset.
+    fn commit(&mut self, node: usize) {
+        while let Some(change) = self.nodes[node].replication.poll_commit(true, NOW) {
+            if let Committed::Entry(offset, entry) = change {
+                self.history.extend((offset.0 as usize > self.history.len()).then(|| Arc::clone(&entry)));
+                assert_eq!(self.history[offset.0 as usize - 1].number, entry.number, "at {offset:?}");
+            }
+        }
+    }
+
+    /// Lets all writes and messages complete, and follows a proposal of another leader.
+    fn settle(&mut self) {
+        for _ in 0..8 {
+            for node in [A, B, C] {
+                self.sync(node);
+                [A, B, C].into_iter().filter(|to| *to != node).for_each(|to| self.send(node, to));
+            }
+            let leader = self.leader();
+            let proposal =
+                self.nodes[leader].replication.poll_proposal(false, &mut SlowReplicas::default(), NOW);
+            if let Some(proposal) = proposal.filter(|proposal| Some(proposal.leader) != self.record.leader) {
+                self.elect(&[proposal.leader.0 as usize, leader]);
+            }
+        }
+    }
+
+    /// The leader commits a message, while no disk learns of that commit.
+    fn acknowledge(&mut self, number: u64, followers: &[usize]) {
+        let leader = self.leader();
+        self.publish(number);
+        self.sync(leader);
+        for follower in followers {
+            self.send(leader, *follower);
+            self.sync(*follower);
+            self.send(*follower, leader);
+        }
+        assert_eq!(self.history.last().map(|entry| entry.number), Some(number));
+    }
+
+    /// These nodes go on alone. They must have every message that was ever committed.
+    fn survive(&mut self, in_sync: &[usize]) {
+        self.elect(in_sync);
+        self.settle();
+        self.publish(99);
+        self.settle();
+        for node in in_sync {
+            assert_eq!(self.nodes[*node].replication.applied().0 as usize, self.history.len());
+        }
+    }
+}
+
+#[test]
+fn replica_acknowledges_only_what_is_synced() {
+    detects(Mutation::AckBeforeSync, || {
+        let mut cluster = Cluster::new(&[A, B]);
+        cluster.publish(1);
+        cluster.sync(A);
+        cluster.send(A, B);
+        cluster.send(B, A);
+        cluster.lose_power(B);
+        cluster.survive(&[B]);
+    });
+}
+
+#[test]
+fn leader_commits_only_what_it_has_synced() {
+    detects(Mutation::LeaderUnsynced, || {
+        let mut cluster = Cluster::new(&[A]);
+        cluster.publish(1);
+        cluster.lose_power(A);
+        cluster.survive(&[A]);
+    });
+}
+
+#[test]
+fn sync_of_a_replaced_tail_does_not_count() {
+    detects(Mutation::EarlierSyncCounts, || {
+        let mut cluster = Cluster::new(&[A, B]);
+        cluster.publish(1);
+        cluster.sync(A);
+        cluster.elect(&[B, A]);
+        cluster.send(B, A);
+        cluster.publish(2);
+        cluster.sync(B);
+        cluster.send(B, A);
+        cluster.send(A, B);
+        cluster.lose_power(A);
+        cluster.survive(&[A]);
+    });
+}
+
+#[test]
+fn open_replaces_the_stored_tail_in_one_write() {
+    detects(Mutation::OpenInTwoWrites, || {
+        let mut cluster = Cluster::new(&[C, A, B]);
+        cluster.acknowledge(1, &[A, B]);
+        cluster.elect(&[B, A]);
+        cluster.send(B, A);
+        cluster.sync(A);
+        cluster.lose_power(A);
+        cluster.survive(&[A]);
+    });
+}
+
+#[test]
+fn stored_tail_is_kept_and_is_not_committed() {
+    detects(Mutation::StoredTailCut, || {
+        let mut cluster = Cluster::new(&[A, B]);
+        cluster.acknowledge(1, &[B]);
+        cluster.lose_power(A);
+        cluster.lose_power(B);
+        cluster.survive(&[B, A]);
+    });
+    detects(Mutation::StoredTailCommitted, || {
+        let mut cluster = Cluster::new(&[A, B]);
+        cluster.publish(1);
+        cluster.sync(A);
+        cluster.lose_power(A);
+        cluster.survive(&[B, A]);
+    });
+}
+
+#[test]
+fn leader_whose_disk_went_back_hands_over() {
+    detects(Mutation::LeadsUnproven, || {
+        let mut cluster = Cluster::new(&[A, B]);
+        let earlier = cluster.nodes[A].disk.clone();
+        cluster.acknowledge(1, &[B]);
+        cluster.nodes[A].disk = earlier;
+        cluster.lose_power(A);
+        cluster.survive(&[A, B]);
+    });
+}
+
+/// The disk of A goes back to a tail with these messages, which B has replaced by another one that is acknowledged.
+fn with_outdated_tail(numbers: &[u64]) -> Cluster {
+    let mut cluster = Cluster::new(&[A, B]);
+    numbers.iter().for_each(|number| cluster.publish(*number));
+    cluster.sync(A);
+    let earlier = cluster.nodes[A].disk.clone();
+    cluster.elect(&[B, A]);
+    cluster.settle();
+    cluster.acknowledge(3, &[A]);
+    cluster.nodes[A].disk = earlier;
+    cluster.lose_power(A);
+    cluster
+}
+
+#[test]
+fn long_tail_of_an_old_epoch_is_not_ahead() {
+    detects(Mutation::AheadByLength, || with_outdated_tail(&[1, 2]).survive(&[A, B]));
+}
+
+#[test]
+fn replica_that_has_just_started_does_not_commit_its_stored_tail() {
+    detects(Mutation::UnprovenTailTrusted, || with_outdated_tail(&[1]).survive(&[B, A]));
+}
+
+/// B has caught up with A, and then learns that it should have no replica. With `is_wanted`, A still thinks that it should.
+fn with_leaving_replica(is_wanted: bool) -> Cluster {
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.acknowledge(1, &[B]);
+    cluster.record.placed = is_wanted.then(|| cluster.replica(B)).into_iter().collect();
+    cluster.record.min_in_sync = 1;
+    cluster.set_in_sync(&[A]);
+    cluster.nodes[B].replication.update(PartitionInfo { is_elsewhere: true, ..cluster.record.clone() }, NOW);
+    cluster.nodes[B].replication.ask_to_leave(NOW);
+    cluster.send(B, A);
+    cluster.send(A, B);
+    cluster.sync(B);
+    cluster
+}
+
+#[test]
+fn replica_is_deleted_only_with_the_consent_of_its_leader() {
+    assert!(with_leaving_replica(false).nodes[B].disk.entries.is_empty());
+    detects(Mutation::DeletedWithoutDrop, || with_leaving_replica(true).survive(&[B]));
+}
+
+#[test]
+fn replica_with_a_full_disk_takes_no_entries_until_it_has_space() {
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.nodes[B]
+        .replication
+        .set_store_status(&StoreStatus { space: Space::Full, ..StoreStatus::default() });
+    cluster.publish(1);
+    cluster.settle();
+    assert!(cluster.history.is_empty() && cluster.nodes[B].disk.entries.is_empty());
+    cluster.nodes[B].replication.set_store_status(&StoreStatus::default());
+    cluster.settle();
+    assert_eq!(cluster.history.len(), 1);
+}
+
+#[test]
+fn leader_that_has_just_started_commits_its_tail_although_another_disk_is_full() {
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.acknowledge(1, &[B]);
+    cluster.nodes[B]
+        .replication
+        .set_store_status(&StoreStatus { space: Space::Full, ..StoreStatus::default() });
+    cluster.lose_power(A);
+    cluster.elect(&[A, B]);
+    cluster.settle();
+    assert_eq!(cluster.nodes[A].replication.applied(), Offset(1));
+}
+
+#[test]
+fn idle_leader_whose_disk_is_stalled_hands_over() {
+    let mut cluster = Cluster::new(&[A, B]);
+    let leader = &mut cluster.nodes[A].replication;
+    leader.set_store_status(&StoreStatus { is_stalled: true, ..StoreStatus::default() });
+    let proposal = leader.poll_proposal(true, &mut SlowReplicas::default(), NOW);
+    assert_eq!(proposal.map(|proposal| proposal.leader), Some(NodeId(B as u64)));
+}

@@ -1,0 +1,40 @@
+//! The contents of the message store: what a replica on disk consists of, how it changes, and how it is read.
+//!
+//! This module makes the decisions, and `crates/store` has the files and the locks. It runs on the threads of the store, not on a shard.
+//!
+//! ```text
+//!  Change ──► StoredLog ── flush ──► blocks:    the messages, by offset. A damaged one is repaired from another replica.
+//!              heads                 summaries: tail, heads, sequence numbers and last values. Each is stored twice.
+//! ```
+//!
+//! There is no index by topic on disk. Each record names the one before it in its topic, and the *head* of each topic, which is in
+//! memory, names the last one.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `block` | encodes records, and collects them into blocks |
+//! | `summary` | the state that a start loads, and the merging of its changes |
+//! | `stored_log` | applies changes to one replica, and hands out what has to be flushed |
+//! | `reader` | decides which records are retained, and follows the records of a topic |
+//! | `pages` | reads pages for subscriptions |
+//! | `copies` | reads messages for other replicas, and repairs blocks with theirs |
+//! | `sweep` | removes the records that are no longer retained |
+
+mod block;
+mod copies;
+mod pages;
+mod reader;
+mod stored_log;
+mod summary;
+mod sweep;
+
+pub use crate::broker::base::entry::Clock;
+pub use crate::broker::mail::store::{
+    Change, Context, Damage, KnownTopics, Read, ReadKind, ReadResult, RefusedUsers, Restored,
+    RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts, Write,
+};
+pub use block::Block;
+pub use reader::{Source, read};
+pub use stored_log::{Flush, StoredLog};
+pub use summary::Summary;
+pub use sweep::{Rewrite, SweepLimits, sweep};

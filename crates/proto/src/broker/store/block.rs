@@ -1,0 +1,164 @@
+//! Blocks: the units in which messages are stored, checked and repaired.
+
+use crate::broker::base::entry::{Clock, Entry, Properties, PropertiesRef};
+
+use multibeam_wire::Offset;
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Bytes that a message counts for in `retain_bytes` beside its sender, headers and body. It is about the same in memory.
+const MESSAGE_OVERHEAD: usize = 20;
+
+/// A message on disk.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Record<'a> {
+    pub(super) offset: Offset,
+    /// The message before it in its topic.
+    pub(super) prev: Offset,
+    /// The totals of its topic, including this message.
+    pub(super) totals: Totals,
+    pub(super) time_ms: u64,
+    pub(super) topic: &'a str,
+    #[serde(borrow)]
+    pub(super) properties: PropertiesRef<'a>,
+    #[serde(with = "serde_bytes")]
+    pub(super) body: &'a [u8],
+}
+
+/// How much one replica has stored for a topic so far. The difference to the topic's head tells how much came after a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Totals {
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+}
+
+impl Totals {
+    /// For a record that has come from another replica in a repair. No limit by count or size applies to it.
+    pub(super) const UNKNOWN: Self = Self { messages: u64::MAX, bytes: u64::MAX };
+}
+
+impl<'a> Record<'a> {
+    pub(super) fn of(entry: &'a Entry, offset: Offset, prev: Offset, totals: Totals) -> Self {
+        let (topic, properties) = (&entry.topic, entry.properties.borrowed());
+        Self { offset, prev, totals, time_ms: entry.time_ms, topic, properties, body: &entry.body }
+    }
+
+    /// Its size for retention.
+    pub(super) const fn bytes(&self) -> u64 {
+        (MESSAGE_OVERHEAD + self.properties.bytes() + self.body.len()) as u64
+    }
+
+    /// Its size in the share of its user, which is about the space that it takes.
+    pub(super) const fn share_bytes(&self) -> u64 {
+        self.bytes() + (MESSAGE_OVERHEAD + self.topic.len()) as u64
+    }
+
+    /// Whether its time to live is over.
+    pub(super) fn has_expired(&self, wall_ms: u64) -> bool {
+        self.properties.ttl_ms().is_some_and(|ttl_ms| self.time_ms + u64::from(ttl_ms) <= wall_ms)
+    }
+
+    pub(super) fn to_entry(self, clock: Clock) -> Arc<Entry> {
+        let mut properties = Properties::default();
+        properties.set(self.properties);
+        let (ingress, body) = (clock.ingress(self.time_ms), self.body.to_vec());
+        Arc::new(Entry {
+            topic: self.topic.into(),
+            ingress,
+            time_ms: self.time_ms,
+            properties,
+            body,
+            ..Entry::default()
+        })
+    }
+}
+
+/// The records of a partition after the offset `from`, up to and including `to`. The blocks of a partition leave no offset out, so a
+/// block that is missing can be told from messages that were removed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Block {
+    pub from: Offset,
+    pub to: Offset,
+    /// The block was damaged, and no replica could say for certain what it had contained.
+    pub(super) is_incomplete: bool,
+    #[serde(with = "serde_bytes")]
+    records: Vec<u8>,
+}
+
+impl Block {
+    /// An empty block that begins and ends at an offset.
+    pub(super) fn at(offset: Offset) -> Self {
+        Self { from: offset, to: offset, ..Self::default() }
+    }
+
+    /// The size of its records.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.records.len()
+    }
+
+    pub(super) fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        let mut rest = &self.records[..];
+        std::iter::from_fn(move || {
+            (!rest.is_empty()).then(|| {
+                let record;
+                (record, rest) = postcard::take_from_bytes(rest).expect("the checksum of the block is right");
+                record
+            })
+        })
+    }
+
+    pub(super) fn push(&mut self, record: &Record<'_>) {
+        debug_assert!(record.offset > self.to, "{record:?} is not after {:?}", self.to);
+        let records = postcard::to_extend(record, std::mem::take(&mut self.records));
+        (self.records, self.to) = (records.expect("all sequences have a known length"), record.offset);
+    }
+}
+
+/// Consecutive blocks in memory. The last one is still being filled.
+#[derive(Debug)]
+pub(super) struct Blocks {
+    pub(super) sealed: VecDeque<Arc<Block>>,
+    pub(super) open: Block,
+    /// A block is larger only if it has a single record.
+    block_bytes: usize,
+}
+
+impl Blocks {
+    pub(super) fn new(after: Offset, block_bytes: usize) -> Self {
+        Self { sealed: VecDeque::new(), open: Block::at(after), block_bytes }
+    }
+
+    /// Adds a record, and returns its encoded size.
+    pub(super) fn push(&mut self, record: &Record<'_>) -> usize {
+        let bytes =
+            postcard::experimental::serialized_size(record).expect("all sequences have a known length");
+        if self.open.bytes() > 0 && self.open.bytes() + bytes > self.block_bytes {
+            self.seal();
+        }
+        self.open.push(record);
+        bytes
+    }
+
+    /// Ends the open block, unless it covers no offset.
+    pub(super) fn seal(&mut self) {
+        if self.open.to > self.open.from {
+            let next = Block::at(self.open.to);
+            let mut block = std::mem::replace(&mut self.open, next);
+            block.records.shrink_to_fit();
+            self.sealed.push_back(Arc::new(block));
+        }
+    }
+
+    /// The offset after which the first block begins.
+    pub(super) fn start(&self) -> Offset {
+        self.sealed.front().map_or(self.open.from, |first| first.from)
+    }
+
+    /// The block that covers an offset, if it is among these.
+    pub(super) fn find(&self, offset: Offset) -> Option<Arc<Block>> {
+        let sealed = || self.sealed.get(self.sealed.partition_point(|block| block.to < offset)).cloned();
+        (offset > self.start()).then(|| sealed().unwrap_or_else(|| Arc::new(self.open.clone())))
+    }
+}

@@ -1,0 +1,91 @@
+//! Copies: messages for a replica that catches up or has a damaged block, and the repair of such a block.
+
+use super::block::{Block, Record, Totals};
+use super::reader::{Reader, Scanned, Source};
+use super::stored_log::StoredLog;
+use super::sweep::Rewrite;
+use crate::broker::mail::replica_message::{EMPTIED_MAX, Retained, SnapshotChunk};
+use crate::broker::mail::store::Damage;
+use multibeam_wire::Offset;
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+
+/// Bytes of messages in a chunk, for each unit of the step. That is 256 KiB by default, since the receiver syncs each chunk.
+const CHUNK_BYTES_PER_STEP: usize = 64;
+
+/// Topics whose log start offsets a repair lists. With the longest names they fit into one message between nodes. If there are more,
+/// the repaired block counts as incomplete.
+const REPAIR_TOPICS_MAX: usize = 12 << 10;
+
+impl<S: Source> Reader<'_, S> {
+    /// The retained messages after an offset. For each topic that has others there, the chunk says up to where they are removed.
+    pub(super) fn chunk(&mut self, from: Offset, is_repair: bool) -> Result<SnapshotChunk, S::Error> {
+        let (rule, clock) = (self.rule, self.read.context.clock);
+        let bytes_max = CHUNK_BYTES_PER_STEP * self.read.step as usize;
+        let (mut chunk, mut bytes) = (SnapshotChunk { from, ..SnapshotChunk::default() }, 0);
+        let mut removed: BTreeMap<SmolStr, Offset> = BTreeMap::new();
+        chunk.to = self.scan(
+            (from, self.end),
+            |_| true,
+            |scanned| {
+                match scanned {
+                    Scanned::Incomplete(to) => chunk.evicted_to = to,
+                    Scanned::Record(..) if bytes >= bytes_max || removed.len() >= EMPTIED_MAX => {
+                        return Break(());
+                    }
+                    Scanned::Record(record, head) if rule.retains(&head, &record) => {
+                        let entry = record.to_entry(clock);
+                        bytes += entry.bytes();
+                        chunk.retained.push(Retained { offset: record.offset, prev: record.prev, entry });
+                    }
+                    Scanned::Record(record, _) => _ = removed.insert(record.topic.into(), record.offset),
+                }
+                Continue(())
+            },
+        )?;
+        let (evicted_to, mut swept) = self.source.with_log(|log| {
+            let heads = log.heads.iter().take_while(|_| log.header.sweeps.removed.0 > from);
+            let swept =
+                heads.filter(|(_, head)| head.start > from).map(|(topic, head)| (head.start, topic.clone()));
+            (log.header.evicted_to, swept.collect::<Vec<_>>())
+        })?;
+        if swept.len() > REPAIR_TOPICS_MAX && is_repair {
+            (chunk.evicted_to, swept) = (chunk.to, Vec::new());
+        } else if swept.len() > EMPTIED_MAX && !is_repair {
+            // The other topics follow in later chunks.
+            swept.sort_unstable();
+            chunk.to = chunk.to.min(swept[EMPTIED_MAX - 1].0);
+            swept.retain(|(start, _)| *start <= chunk.to);
+        }
+        for (start, topic) in swept {
+            removed.entry(topic).and_modify(|to| *to = start.max(*to)).or_insert(start);
+        }
+        // A topic may have lost messages to retention while the scan ran.
+        let is_retained = |it: &Retained| {
+            it.offset <= chunk.to && removed.get(&it.entry.topic).is_none_or(|to| it.offset > *to)
+        };
+        chunk.retained.retain(is_retained);
+        chunk.emptied = removed.into_iter().map(|(topic, to)| (topic.into(), to.min(chunk.to))).collect();
+        chunk.evicted_to = chunk.evicted_to.max(evicted_to).min(chunk.to);
+        Ok(chunk)
+    }
+}
+
+impl StoredLog {
+    /// Builds the replacement for a damaged block from the messages of another replica. The chunk may end before the block does, which
+    /// then stays as the damaged block of the remaining offsets.
+    pub fn repair(&mut self, damage: &Damage, chunk: &SnapshotChunk, wall_ms: u64) -> Rewrite {
+        let mut block = Block::at(damage.from);
+        for (topic, to) in &chunk.emptied {
+            self.remove_up_to(topic, *to, wall_ms);
+        }
+        for Retained { offset, prev, entry } in &chunk.retained {
+            block.push(&Record::of(entry, *offset, *prev, Totals::UNKNOWN));
+        }
+        (block.to, block.is_incomplete) = (chunk.to, chunk.evicted_to > damage.from);
+        self.changes();
+        Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] }
+    }
+}

@@ -1,0 +1,368 @@
+//! Pages from the disk: the same answers that `log/pages.rs` gives from memory.
+//!
+//! If only a few matching topics have messages after the cursor, their records are followed backwards from their heads. If none has,
+//! no block is read. Otherwise the blocks are scanned forwards from the cursor.
+
+use super::block::{Block, Record};
+use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Rule, Scanned, Source};
+use super::stored_log::StoredLog;
+use super::summary::Head;
+use crate::broker::log::losses::{Baseline, Losses};
+use crate::broker::log::pages::{Replay, ReplayKind, with_prefix_of};
+use crate::broker::log::seek::Seek;
+use crate::broker::log::{Page, PageRequest, TopicLogName};
+use multibeam_wire::{Offset, TopicFilter};
+use smol_str::SmolStr;
+use std::ops::ControlFlow::{Break, Continue};
+use std::sync::Arc;
+
+/// A filter is read by following the records of each topic if at most this many have messages for it.
+const FOLLOWED_TOPICS_MAX: usize = 16;
+
+/// Bytes of messages in a page, for each unit of the step. It is the same as for pages from memory.
+const PAGE_BYTES_PER_STEP: usize = 16;
+
+/// The heads of the topics that a subscription matches.
+fn matching<'a>(log: &'a StoredLog, name: &'a TopicLogName) -> impl Iterator<Item = (&'a SmolStr, &'a Head)> {
+    let candidates =
+        with_prefix_of(&log.heads, &name.text, "").take(if name.filter { usize::MAX } else { 1 });
+    candidates.filter(|(topic, _)| TopicFilter::selects(&name.text, topic))
+}
+
+/// Collects the losses of a page.
+struct LossCounter {
+    rule: Rule,
+    /// The end of a replay, and the time at which it began. What was not retained even then does not count as lost.
+    replay: Option<(Offset, u64)>,
+    losses: Losses,
+}
+
+impl LossCounter {
+    /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
+    fn add(&mut self, head: &Head, to: Offset, removed_ms: u64) {
+        let has_changed = |(end, began_ms): (Offset, u64)| {
+            let has_aged =
+                self.rule.retention.age.is_some() && self.rule.wall_ms > began_ms && to > head.start;
+            head.last > end || removed_ms >= began_ms || has_aged
+        };
+        if self.replay.is_none_or(has_changed) {
+            let unreplaced_to = if self.rule.is_empty(head) { to } else { Offset(0) };
+            self.losses = self.losses.including(Losses { to, unreplaced_to, uncertain_to: Offset(0) });
+        }
+    }
+
+    /// As [`LossCounter::add`], for a record that is still there.
+    fn add_record(&mut self, head: &Head, record: &Record<'_>) {
+        let was_retained = |(end, wall_ms): (Offset, u64)| {
+            // Each offset after the end of the replay may be a message that has displaced this one.
+            let (later, mut earlier) = (head.last.0.saturating_sub(end.0), *head);
+            earlier.totals.messages = head.totals.messages.saturating_sub(later);
+            earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
+            earlier.start = Offset(0);
+            Rule { wall_ms, ..self.rule }.retains(&earlier, record)
+        };
+        if self.replay.is_none_or(was_retained) {
+            self.add(head, record.offset, u64::MAX);
+        }
+    }
+
+    fn add_uncertain(&mut self, to: Offset) {
+        self.losses = self.losses.including(Losses::uncertain(to));
+    }
+}
+
+impl<S: Source> Reader<'_, S> {
+    pub(super) fn page(&mut self, request: &PageRequest) -> Result<Page, S::Error> {
+        let (name, after) = (&request.name, request.after.offset);
+        let to = request.replay.map_or(self.end, |replay| replay.to.min(self.end)).max(after);
+        let mut page = Page { to, messages: Vec::new(), losses: Losses::default(), replay: request.replay };
+        let mut counter = LossCounter { rule: self.rule, replay: None, losses: Losses::default() };
+        let mut is_first_page = false;
+        match page.replay.as_mut().map(|replay| (replay.to, &mut replay.kind)) {
+            None => {}
+            Some((_, ReplayKind::Values)) => unreachable!("values are read from memory"),
+            Some((_, ReplayKind::Skip)) => return Ok(page),
+            Some((_, ReplayKind::Seek(seek))) => {
+                let next = self.seek(name, *seek, (after, to))?;
+                let to = if next.kind == ReplayKind::Skip { next.to.max(after) } else { after };
+                return Ok(Page { to, replay: Some(next), ..page });
+            }
+            Some((_, ReplayKind::Last)) => {
+                let offsets = self.last_offsets(name, (after, to))?;
+                return self.fill(page, offsets);
+            }
+            Some((_, ReplayKind::All(baseline @ None))) => {
+                *baseline = Some(Baseline::at_time(self.rule.wall_ms));
+                is_first_page = true;
+            }
+            Some((end, ReplayKind::All(Some(baseline)))) => {
+                counter.replay = baseline.time_ms().map(|began_ms| (end, began_ms));
+            }
+        }
+        let mut page = match self.follow_topics(name, (after, to), &mut counter)? {
+            Some(offsets) => self.fill_counting(page, offsets, &mut counter)?,
+            None => self.scan_page(name, after, page, &mut counter)?,
+        };
+        // This comes after the heads were read, so that it covers those that were evicted meanwhile.
+        let (evicted_to, removed_ms) =
+            self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed.1))?;
+        if !is_first_page && counter.replay.is_none_or(|(_, began_ms)| began_ms <= removed_ms) {
+            counter.add_uncertain(evicted_to);
+        }
+        // Damage is reported even to a subscription that has just begun.
+        page.losses =
+            if is_first_page { Losses::uncertain(counter.losses.uncertain_to) } else { counter.losses };
+        Ok(page)
+    }
+
+    /// Whether a change of the classes has moved a topic to another partition. Its messages here count as lost.
+    fn has_moved(&self, topic: &str) -> bool {
+        self.read.context.classes.partition_of(topic) != self.read.partition
+    }
+
+    /// The heads of the matching topics that have had messages after an offset. `None` if there are many.
+    fn few_heads(
+        &mut self,
+        name: &TopicLogName,
+        after: Offset,
+    ) -> Result<Option<Vec<(SmolStr, Head)>>, S::Error> {
+        let heads: Vec<_> = self.source.with_log(|log| {
+            let heads = matching(log, name).filter(|(_, head)| head.last > after);
+            heads.take(FOLLOWED_TOPICS_MAX + 1).map(|(topic, head)| (topic.clone(), *head)).collect()
+        })?;
+        Ok((heads.len() <= FOLLOWED_TOPICS_MAX).then_some(heads))
+    }
+
+    /// The offsets of the retained messages in a range. `None` if the blocks have to be scanned for them.
+    fn follow_topics(
+        &mut self,
+        name: &TopicLogName,
+        (after, to): (Offset, Offset),
+        counter: &mut LossCounter,
+    ) -> Result<Option<Vec<Offset>>, S::Error> {
+        let Some(heads) = self.few_heads(name, after)? else { return Ok(None) };
+        let mut offsets = Vec::new();
+        for (topic, head) in heads {
+            if self.has_moved(&topic) {
+                counter.add_uncertain(head.last);
+                continue;
+            }
+            let end = self.follow(&head, after, false, |record| {
+                offsets.extend((record.offset <= to).then_some(record.offset));
+                Continue(())
+            })?;
+            match end {
+                ChainEnd::Done => {}
+                ChainEnd::Removed(to) => {
+                    counter.add(&head, to, self.source.with_log(|log| log.header.sweeps.removed.1)?)
+                }
+                ChainEnd::Abandoned => return Ok(None),
+            }
+        }
+        Ok(Some(offsets))
+    }
+
+    /// The offsets of the last messages of the matching topics, as far as they are in a range.
+    fn last_offsets(
+        &mut self,
+        name: &TopicLogName,
+        (after, to): (Offset, Offset),
+    ) -> Result<Vec<Offset>, S::Error> {
+        let (rule, range) = (self.rule, Offset(after.0 + 1)..=to);
+        self.source.with_log(|log| {
+            let heads =
+                matching(log, name).filter(|(_, head)| range.contains(&head.last) && !rule.is_empty(head));
+            heads.map(|(_, head)| head.last).collect()
+        })
+    }
+
+    fn fill(&mut self, page: Page, offsets: Vec<Offset>) -> Result<Page, S::Error> {
+        self.fill_counting(
+            page,
+            offsets,
+            &mut LossCounter { rule: self.rule, replay: None, losses: Losses::default() },
+        )
+    }
+
+    /// Adds the messages at these offsets to a page, until it is full.
+    fn fill_counting(
+        &mut self,
+        mut page: Page,
+        mut offsets: Vec<Offset>,
+        counter: &mut LossCounter,
+    ) -> Result<Page, S::Error> {
+        offsets.sort_unstable();
+        let (mut block, mut bytes) = (Arc::new(Block::default()), 0);
+        for offset in offsets {
+            if bytes >= self.page_bytes_max() {
+                page.to = Offset(offset.0 - 1);
+                break;
+            }
+            if offset > block.to {
+                block = self.source.block(offset)?;
+            }
+            match block.records().find(|record| record.offset == offset) {
+                Some(record) if !self.has_moved(record.topic) => {
+                    let entry = record.to_entry(self.read.context.clock);
+                    bytes += entry.bytes();
+                    page.messages.push((offset, entry));
+                }
+                // A sweep has just removed it.
+                Some(_) | None => counter.add_uncertain(offset),
+            }
+        }
+        Ok(page)
+    }
+
+    const fn page_bytes_max(&self) -> usize {
+        PAGE_BYTES_PER_STEP * self.read.step as usize
+    }
+
+    fn scan_page(
+        &mut self,
+        name: &TopicLogName,
+        after: Offset,
+        mut page: Page,
+        counter: &mut LossCounter,
+    ) -> Result<Page, S::Error> {
+        let (read, rule, bytes_max, mut bytes) = (self.read, self.rule, self.page_bytes_max(), 0);
+        // A topic has nothing before its log start offset.
+        let start = self.source.with_log(|log| log.heads.get(&name.text).map_or(after, |head| head.start))?;
+        let range = (start.clamp(after, page.to), page.to);
+        page.to = self.scan(
+            range,
+            |topic| TopicFilter::selects(&name.text, topic),
+            |scanned| {
+                match scanned {
+                    // The loss begins a page of its own, so that it puts no gaps between earlier messages.
+                    Scanned::Incomplete(_) if bytes > 0 => return Break(()),
+                    Scanned::Incomplete(to) => counter.add_uncertain(to),
+                    Scanned::Record(..) if bytes >= bytes_max => return Break(()),
+                    Scanned::Record(record, _)
+                        if read.context.classes.partition_of(record.topic) != read.partition =>
+                    {
+                        counter.add_uncertain(record.offset);
+                    }
+                    Scanned::Record(record, head) if rule.retains(&head, &record) => {
+                        let entry = record.to_entry(read.context.clock);
+                        bytes += entry.bytes();
+                        page.messages.push((record.offset, entry));
+                    }
+                    Scanned::Record(record, head) => counter.add_record(&head, &record),
+                }
+                Continue(())
+            },
+        )?;
+        // This comes after the scan, so that it covers what a sweep has removed meanwhile.
+        self.source.with_log(|log| {
+            let (removed_to, removed_ms) = log.header.sweeps.removed;
+            if removed_to > after {
+                let heads = matching(log, name).filter(|(_, head)| head.start > after);
+                heads.for_each(|(_, head)| counter.add(head, head.start, removed_ms));
+            }
+        })?;
+        Ok(page)
+    }
+
+    /// Continues the search for the start of a subscription, and returns how its replay goes on.
+    fn seek(
+        &mut self,
+        name: &TopicLogName,
+        seek: Seek,
+        (after, to): (Offset, Offset),
+    ) -> Result<Replay, S::Error> {
+        let skip = |to| Replay { to, kind: ReplayKind::Skip };
+        match seek {
+            // A resuming client has already passed the start.
+            Seek::Recent { .. } if after > Offset(0) => Ok(skip(after)),
+            Seek::Recent { count, start } => match self.follow_recent(name, count, to)? {
+                Some(oldest) => Ok(skip(oldest.map_or(start, |oldest| Offset(oldest.0 - 1)))),
+                None => self.scan_recent(name, (count, start), to),
+            },
+            Seek::Since(time_ms) => {
+                let is_older =
+                    |heads: Vec<(SmolStr, Head)>| heads.iter().all(|(_, head)| head.time_ms < time_ms);
+                let has_nothing = self.few_heads(name, after)?.is_some_and(is_older);
+                Ok(skip(if has_nothing { to } else { self.last_before(time_ms, (after, to))? }))
+            }
+        }
+    }
+
+    /// The oldest of the last `count` messages up to an offset, if there is any. `None` if the blocks have to be scanned for it.
+    #[expect(clippy::option_option, reason = "documented, and used once")]
+    fn follow_recent(
+        &mut self,
+        name: &TopicLogName,
+        count: u32,
+        to: Offset,
+    ) -> Result<Option<Option<Offset>>, S::Error> {
+        let Some(heads) = self.few_heads(name, Offset(0))? else { return Ok(None) };
+        let (mut offsets, wall_ms) = (Vec::new(), self.rule.wall_ms);
+        for (_, head) in heads {
+            let enough = offsets.len() + count as usize;
+            let end = self.follow(&head, Offset(0), true, |record| {
+                offsets
+                    .extend((record.offset <= to && !record.has_expired(wall_ms)).then_some(record.offset));
+                if offsets.len() < enough { Continue(()) } else { Break(()) }
+            })?;
+            if matches!(end, ChainEnd::Abandoned) {
+                return Ok(None);
+            }
+        }
+        offsets.sort_unstable();
+        Ok(Some(offsets.get(offsets.len().saturating_sub(count as usize)).copied()))
+    }
+
+    /// Scans blocks backwards from an offset for `count` more messages. The oldest one that was found so far comes after `start`.
+    fn scan_recent(
+        &mut self,
+        name: &TopicLogName,
+        (mut count, mut start): (u32, Offset),
+        mut to: Offset,
+    ) -> Result<Replay, S::Error> {
+        let mut bytes = 0;
+        while to > Offset(0) && count > 0 {
+            if bytes >= self.scan_bytes_max() {
+                return Ok(Replay { to, kind: ReplayKind::Seek(Seek::Recent { count, start }) });
+            }
+            let (block, rule) = (self.source.block(to)?, self.rule);
+            let records =
+                self.select(&block, (block.from, to), |topic| TopicFilter::selects(&name.text, topic))?;
+            let counts = |(record, head): &&(Record<'_>, Head)| {
+                rule.retains(head, record) && !record.has_expired(rule.wall_ms)
+            };
+            for (record, _) in records.iter().rev().filter(counts).take(count as usize) {
+                (count, start) = (count - 1, Offset(record.offset.0 - 1));
+            }
+            (to, bytes) = (block.from, bytes + BLOCK_OVERHEAD + block.bytes());
+        }
+        Ok(Replay { to: start, kind: ReplayKind::Skip })
+    }
+
+    /// The highest offset in a range up to which all messages are known to be older than a time. Times never decrease, so this is
+    /// a binary search.
+    fn last_before(&mut self, time_ms: u64, (after, to): (Offset, Offset)) -> Result<Offset, S::Error> {
+        let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
+        let (mut low, mut high) = (if aged_ms < time_ms { aged_to.clamp(after, to) } else { after }, to);
+        while low < high {
+            let mut block = self.source.block(Offset(low.0 + (high.0 - low.0).div_ceil(2)))?;
+            let searched_after = block.from;
+            while block.bytes() == 0 && block.to < high {
+                block = self.source.block(Offset(block.to.0 + 1))?;
+            }
+            let records = || block.records().filter(|record| record.offset <= high);
+            let Some(older) = records().filter(|record| record.time_ms < time_ms).last() else {
+                high = searched_after;
+                continue;
+            };
+            low = low.max(older.offset);
+            if records().any(|record| record.time_ms >= time_ms) || block.to >= high {
+                break;
+            }
+            // The offsets between this record and the end of its block have no records, and their times are unknown.
+            let later = self.last_before(time_ms, (block.to, high))?;
+            return Ok(if later > block.to { later } else { low });
+        }
+        Ok(low)
+    }
+}

@@ -1,0 +1,208 @@
+//! [`Reader`]: the two ways through the records of a replica, by topic and by offset, and the rule for which of them are retained.
+
+use super::block::{Block, Record};
+use super::stored_log::StoredLog;
+use super::summary::Head;
+use crate::broker::mail::store::{Read, ReadKind, ReadResult};
+use crate::class::Retention;
+use multibeam_wire::Offset;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+/// The records of a topic are followed backwards for at most this many steps. Beyond that, reading all blocks forwards is cheaper.
+const CHAIN_STEPS_MAX: u64 = 2048;
+
+/// After this many steps, their average length tells how many it will take in all.
+const CHAIN_STEPS_SAMPLED: u64 = 64;
+
+/// Bytes of blocks that one read scans, for each unit of [`Read::step`]. That is 1 MiB by default.
+const SCAN_BYTES_PER_STEP: usize = 256;
+
+/// What reading a block counts for, beside its records.
+pub(super) const BLOCK_OVERHEAD: usize = 256;
+
+/// Access to one generation of a replica, which other threads change meanwhile.
+pub trait Source {
+    /// The block is damaged, the replica is gone, or the disk has failed.
+    type Error;
+
+    /// The block that covers a committed offset. Its checksum and its range have been checked.
+    ///
+    /// # Errors
+    /// See [`Source::Error`].
+    fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Self::Error>;
+
+    /// Calls `work` with the state in memory. No change is applied meanwhile, so it must be short.
+    ///
+    /// # Errors
+    /// See [`Source::Error`].
+    fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Self::Error>;
+}
+
+/// Answers a read of a shard. Another replica deletes what a copy leaves out, so a copy measures ages at `horizon_ms`, as sweeps do.
+///
+/// # Errors
+/// Those of the source.
+pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
+    let retention = read.context.classes.class(read.partition.class).retain;
+    let end = source.with_log(|log| log.header.commit)?.min(read.end);
+    let wall_ms =
+        if matches!(read.kind, ReadKind::Page(_)) { read.context.clock.wall_ms } else { horizon_ms };
+    let mut reader = Reader { source, read, end, rule: Rule { retention, wall_ms } };
+    Ok(match &read.kind {
+        ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
+        ReadKind::Snapshot(from) => ReadResult::Chunk(Box::new(reader.chunk(*from, false)?)),
+        ReadKind::Repair(from) => ReadResult::Chunk(Box::new(reader.chunk(*from, true)?)),
+    })
+}
+
+/// Decides which messages are retained at a certain time. Reads apply it, so it does not matter when a sweep removes the others.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rule {
+    pub(super) retention: Retention,
+    pub(super) wall_ms: u64,
+}
+
+impl Rule {
+    pub(super) fn is_too_old(self, time_ms: u64) -> bool {
+        self.retention.age.is_some_and(|age| u128::from(time_ms) + age.as_millis() <= self.wall_ms.into())
+    }
+
+    /// Whether a topic retains no message at all.
+    pub(super) fn is_empty(self, head: &Head) -> bool {
+        head.is_empty() || self.is_too_old(head.time_ms)
+    }
+
+    /// The messages that a topic does not retain all come before those that it does.
+    pub(super) fn retains(self, head: &Head, record: &Record<'_>) -> bool {
+        let later = head.totals.messages.saturating_sub(record.totals.messages);
+        let bytes = head.totals.bytes.saturating_sub(record.totals.bytes) + record.bytes();
+        let fits =
+            later == 0 || (later < self.retention.messages.into() && bytes <= self.retention.bytes.into());
+        fits && record.offset > head.start && !self.is_too_old(record.time_ms)
+    }
+}
+
+/// One read.
+pub(super) struct Reader<'a, S> {
+    pub(super) source: &'a mut S,
+    pub(super) read: &'a Read,
+    /// The last offset that it may return.
+    pub(super) end: Offset,
+    pub(super) rule: Rule,
+}
+
+/// What a scan meets.
+pub(super) enum Scanned<'a> {
+    /// A record with the head of its topic.
+    Record(Record<'a>, Head),
+    /// A block up to this offset that may lack messages. It comes before the records of that block.
+    Incomplete(Offset),
+}
+
+/// Why following the records of a topic has ended.
+pub(super) enum ChainEnd {
+    /// The visitor has seen enough, or has seen all.
+    Done,
+    /// The message at this offset and those before it are not retained.
+    Removed(Offset),
+    /// There are too many records, or one of them is lost, so the blocks have to be scanned.
+    Abandoned,
+}
+
+impl<S: Source> Reader<'_, S> {
+    /// Visits the retained records of a topic that come after an offset, newest first.
+    pub(super) fn follow(
+        &mut self,
+        head: &Head,
+        after: Offset,
+        is_bounded: bool,
+        mut visit: impl FnMut(&Record<'_>) -> ControlFlow<()>,
+    ) -> Result<ChainEnd, S::Error> {
+        let (mut offset, mut block, mut steps) = (head.last, Arc::new(Block::default()), 0);
+        let is_short = is_bounded || u64::from(self.rule.retention.messages) < CHAIN_STEPS_MAX;
+        while offset > after {
+            if offset <= head.start || self.rule.is_empty(head) {
+                return Ok(ChainEnd::Removed(offset));
+            }
+            steps += 1;
+            let expected =
+                || (head.last.0 - after.max(head.start).0).saturating_mul(steps) / (head.last.0 - offset.0);
+            if steps > CHAIN_STEPS_MAX
+                || (steps == CHAIN_STEPS_SAMPLED && !is_short && expected() > CHAIN_STEPS_MAX)
+            {
+                return Ok(ChainEnd::Abandoned);
+            }
+            if offset <= block.from || offset > block.to {
+                block = self.source.block(offset)?;
+            }
+            match block.records().find(|record| record.offset == offset) {
+                None if block.is_incomplete => return Ok(ChainEnd::Abandoned),
+                Some(record) if self.rule.retains(head, &record) => {
+                    if visit(&record).is_break() {
+                        break;
+                    }
+                    offset = record.prev;
+                }
+                // A sweep has removed it since the head was read, or will do so.
+                None | Some(_) => return Ok(ChainEnd::Removed(offset)),
+            }
+        }
+        Ok(ChainEnd::Done)
+    }
+
+    /// Visits the records of the selected topics after one offset and up to another, oldest first. The visitor can end the scan before
+    /// the item that it is given. Returns the offset up to which it has seen everything.
+    pub(super) fn scan(
+        &mut self,
+        (after, to): (Offset, Offset),
+        is_selected: impl Fn(&str) -> bool,
+        mut visit: impl FnMut(Scanned<'_>) -> ControlFlow<()>,
+    ) -> Result<Offset, S::Error> {
+        let (mut reached, mut bytes) = (after, 0);
+        while reached < to && bytes < self.scan_bytes_max() {
+            let block = self.source.block(Offset(reached.0 + 1))?;
+            bytes += BLOCK_OVERHEAD + block.bytes();
+            if block.is_incomplete && visit(Scanned::Incomplete(block.to.min(to))).is_break() {
+                break;
+            }
+            for (record, head) in self.select(&block, (reached, to), &is_selected)? {
+                if visit(Scanned::Record(record, head)).is_break() {
+                    return Ok(Offset(record.offset.0 - 1));
+                }
+            }
+            reached = block.to.min(to);
+            if block.is_incomplete {
+                break;
+            }
+        }
+        Ok(reached)
+    }
+
+    pub(super) const fn scan_bytes_max(&self) -> usize {
+        SCAN_BYTES_PER_STEP * self.read.step as usize
+    }
+
+    /// The records of the selected topics in a block, after one offset and up to another, each with the head of its topic.
+    pub(super) fn select<'b>(
+        &mut self,
+        block: &'b Block,
+        (after, to): (Offset, Offset),
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(Record<'b>, Head)>, S::Error> {
+        let is_wanted =
+            |record: &Record<'_>| after < record.offset && record.offset <= to && is_selected(record.topic);
+        let mut found: Vec<_> =
+            block.records().filter(is_wanted).map(|record| (record, Head::default())).collect();
+        if !found.is_empty() {
+            self.source.with_log(|log| {
+                for (record, head) in &mut found {
+                    // Only the head of a topic that retains nothing is evicted.
+                    let evicted = Head { last: record.offset, start: record.offset, ..Head::default() };
+                    *head = log.heads.get(record.topic).copied().unwrap_or(evicted);
+                }
+            })?;
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,285 @@
+//! [`StoredLog`]: the part of a replica on disk that the store keeps in memory.
+
+use super::block::{Block, Blocks, Record, Totals};
+use super::summary::{Head, ReplicaState, Summary};
+use super::sweep::Sweep;
+use crate::broker::base::entry::Entry;
+use crate::broker::mail::replica_message::SnapshotChunk;
+use crate::broker::mail::store::{Change, UserAmounts, UserCells};
+use crate::class::Retention;
+use multibeam_wire::{Generation, Offset};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// One generation of a replica: its heads, its tail, and what was committed since the last flush.
+///
+/// It gets only changes that the journal has synced. Retention judges by committed messages alone (D17).
+#[derive(Debug)]
+pub struct StoredLog {
+    pub(super) header: ReplicaState,
+    pub(super) heads: BTreeMap<SmolStr, Head>,
+    topics_by_user: UserAmounts,
+    /// The blocks that are not flushed yet.
+    pub(super) unflushed: Blocks,
+    /// What has changed since the last flush began. Its header is filled in by the next one.
+    changes: Option<Summary>,
+    pub(super) sweep: Option<Sweep>,
+}
+
+/// What a flush has to store for one replica.
+#[derive(Debug)]
+pub struct Flush {
+    pub blocks: Vec<Arc<Block>>,
+    pub summary: Summary,
+}
+
+impl StoredLog {
+    /// An empty replica. Its blocks have about `block_bytes` each.
+    #[must_use]
+    pub fn new(generation: Generation, block_bytes: usize) -> Self {
+        Self {
+            header: ReplicaState { generation, ..ReplicaState::default() },
+            heads: BTreeMap::new(),
+            topics_by_user: UserAmounts::default(),
+            unflushed: Blocks::new(Offset(0), block_bytes),
+            changes: Some(Summary::default()),
+            sweep: None,
+        }
+    }
+
+    /// The replica with this merged summary. It takes the heads out of it.
+    #[must_use]
+    pub fn restore(summary: &mut Summary, block_bytes: usize) -> Self {
+        let (header, mut heads) = (summary.header.clone(), std::mem::take(&mut summary.heads));
+        heads.retain(|_, head| !head.is_evicted(&header));
+        let mut topics_by_user = UserAmounts::default();
+        heads.values().for_each(|head| topics_by_user.add(head.creator, 1));
+        Self {
+            unflushed: Blocks::new(header.commit, block_bytes),
+            header,
+            heads,
+            topics_by_user,
+            changes: None,
+            sweep: None,
+        }
+    }
+
+    #[must_use]
+    pub const fn generation(&self) -> Generation {
+        self.header.generation
+    }
+
+    /// Whether it never had a message.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.header.commit == Offset(0) && self.header.tail.is_empty()
+    }
+
+    /// The size of its records in bytes.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.header.sweeps.bytes
+    }
+
+    #[must_use]
+    pub const fn bytes_by_user(&self) -> &UserAmounts {
+        &self.header.bytes_by_user
+    }
+
+    #[must_use]
+    pub const fn topics_by_user(&self) -> &UserAmounts {
+        &self.topics_by_user
+    }
+
+    /// The last committed offset.
+    #[must_use]
+    pub const fn commit(&self) -> Offset {
+        self.header.commit
+    }
+
+    pub fn topics(&self) -> impl ExactSizeIterator<Item = &SmolStr> {
+        self.heads.keys()
+    }
+
+    /// The blocks up to here are in the file.
+    #[must_use]
+    pub fn flushed_to(&self) -> Offset {
+        self.unflushed.start()
+    }
+
+    /// The block that covers an offset, unless it has been flushed.
+    #[must_use]
+    pub fn unflushed_block(&self, offset: Offset) -> Option<Arc<Block>> {
+        self.unflushed.find(offset)
+    }
+
+    #[must_use]
+    pub const fn has_changes(&self) -> bool {
+        self.changes.is_some()
+    }
+
+    pub(super) fn changes(&mut self) -> &mut Summary {
+        self.changes.get_or_insert_default()
+    }
+
+    /// Applies a change. `retention` is that of the class, if it is known; it only serves to estimate when a sweep will pay.
+    ///
+    /// # Panics
+    /// If the change does not continue the replica, or is one that replaces it.
+    pub fn apply(&mut self, change: &Change, retention: Option<Retention>) {
+        self.changes();
+        match change {
+            Change::Append(entries) => self.header.tail.extend(entries.iter().cloned()),
+            Change::Open { epoch, after, entries } => {
+                let kept = after.0.checked_sub(self.header.commit.0).expect("committed entries stay");
+                assert!(kept <= self.header.tail.len() as u64, "the tail would have a hole");
+                self.header.tail.truncate(kept as usize);
+                self.header.tail.extend(entries.iter().cloned());
+                self.header.tail_epoch = *epoch;
+            }
+            Change::Commit(to) => {
+                while self.header.commit < *to {
+                    let entry = self.header.tail.pop_front().expect("the tail has the committed entries");
+                    self.header.commit.0 += 1;
+                    let offset = self.header.commit;
+                    self.add_message(offset, Offset(0), &entry, retention);
+                    self.changes().numbers.push((entry.producer, entry.number, offset));
+                    if entry.properties.is_last_value {
+                        self.set_value(offset, &entry);
+                    }
+                }
+            }
+            Change::Snapshot(chunk) => self.apply_chunk(chunk, retention),
+            Change::Reset(_) | Change::Delete => unreachable!("the store replaces or removes the replica"),
+        }
+    }
+
+    fn apply_chunk(&mut self, chunk: &SnapshotChunk, retention: Option<Retention>) {
+        let header = &mut self.header;
+        assert_eq!(chunk.from, header.commit, "a chunk continues the committed messages");
+        let replaced = usize::try_from(chunk.to.0 - chunk.from.0).unwrap_or(usize::MAX);
+        header.tail.drain(..replaced.min(header.tail.len()));
+        if chunk.evicted_to > chunk.from {
+            header.evicted_to = header.evicted_to.max(chunk.evicted_to);
+        }
+        for (topic, to) in &chunk.emptied {
+            // This replica may still retain earlier messages that the leader has removed.
+            if *to > chunk.from {
+                self.remove_up_to(topic, *to, chunk.time_ms);
+            }
+        }
+        for retained in &chunk.retained {
+            self.add_message(retained.offset, retained.prev, &retained.entry, retention);
+        }
+        (self.header.commit, self.unflushed.open.to) = (chunk.to, chunk.to);
+        self.header.time_ms = self.header.time_ms.max(chunk.time_ms);
+        chunk.values.iter().for_each(|(offset, value)| self.set_value(*offset, value));
+        let changes = self.changes();
+        changes.numbers.extend(&chunk.numbers);
+        changes.has_evicted_producers |= chunk.has_evicted_producers;
+        if let Some(distances) = &chunk.kept_values {
+            let offsets = distances.iter().scan(0u64, |offset, distance| {
+                *offset = offset.saturating_add(*distance);
+                Some(Offset(*offset))
+            });
+            changes.kept_values = Some((chunk.to, offsets.collect()));
+        }
+    }
+
+    /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed that.
+    fn add_message(&mut self, offset: Offset, prev: Offset, entry: &Entry, retention: Option<Retention>) {
+        // The topic may have been evicted, and its records may still be there.
+        let last = self.header.evicted_to.min(Offset(offset.0 - 1));
+        let mut head =
+            self.heads.get(&entry.topic).copied().unwrap_or(Head { last, start: last, ..Head::default() });
+        if prev > head.last {
+            head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
+        }
+        if entry.is_purge() && !head.is_empty() {
+            self.header.sweeps.purged_to = self.header.sweeps.purged_to.max(Some(head.last));
+            head = self.remove_up_to(&entry.topic, head.last, entry.time_ms);
+        }
+        let mut record = Record::of(entry, offset, head.last, head.totals);
+        self.header.bytes_by_user.add(UserCells::of(entry.properties.user), record.share_bytes());
+        let totals = Totals { messages: head.totals.messages + 1, bytes: head.totals.bytes + record.bytes() };
+        record.totals = totals;
+        let (bytes, sweeps) = (self.unflushed.push(&record) as u64, &mut self.header.sweeps);
+        let is_full = |limits: Retention| {
+            totals.messages > limits.messages.into() || totals.bytes > limits.bytes.into()
+        };
+        sweeps.bytes += bytes;
+        sweeps.displaced_bytes += if retention.is_some_and(is_full) { bytes } else { 0 };
+        sweeps.oldest_ms.get_or_insert(entry.time_ms);
+        self.header.time_ms = self.header.time_ms.max(entry.time_ms);
+        let creator =
+            if head.totals.messages == 0 { UserCells::of(entry.properties.user) } else { head.creator };
+        self.set_head(
+            entry.topic.clone(),
+            Head { last: offset, totals, time_ms: entry.time_ms, creator, ..head },
+        );
+    }
+
+    fn set_value(&mut self, offset: Offset, entry: &Entry) {
+        // The copy has no unused capacity.
+        self.changes().values.insert(entry.topic.clone(), (offset, entry.clone()));
+    }
+
+    fn set_head(&mut self, topic: SmolStr, head: Head) {
+        self.changes().heads.insert(topic.clone(), head);
+        self.topics_by_user.add(head.creator, 1);
+        if let Some(before) = self.heads.insert(topic, head) {
+            self.topics_by_user.subtract(before.creator, 1);
+        }
+    }
+
+    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head.
+    pub(super) fn remove_up_to(&mut self, topic: &str, to: Offset, wall_ms: u64) -> Head {
+        let (name, mut head) = match self.heads.get_key_value(topic) {
+            Some((name, head)) => (name.clone(), *head),
+            None => (topic.into(), Head { time_ms: wall_ms, ..Head::default() }),
+        };
+        if to > head.start {
+            head.time_ms = if to > head.last { head.time_ms.max(wall_ms) } else { head.time_ms };
+            (head.start, head.last) = (to, head.last.max(to));
+            let (highest, at_ms) = self.header.sweeps.removed;
+            self.header.sweeps.removed = (highest.max(to), at_ms.max(wall_ms));
+            self.set_head(name, head);
+        }
+        head
+    }
+
+    /// Evicts the heads of the topics without messages. Subscribers whose cursor is before the last of them get a gap.
+    pub fn evict_empty_topics(&mut self) {
+        let evicted = self.heads.extract_if(.., |_, head| head.is_empty());
+        let evicted = evicted.inspect(|(_, head)| self.topics_by_user.subtract(head.creator, 1));
+        if let Some(last) = evicted.map(|(_, head)| head.last).max() {
+            self.header.evicted_to = self.header.evicted_to.max(last);
+            self.changes();
+        }
+    }
+
+    /// Brings the last values of the merged summaries in the file up to date.
+    pub fn add_unflushed_values(&self, summary: &mut Summary) {
+        if let Some(Summary { values, kept_values, .. }) = &self.changes {
+            summary.merge(Summary {
+                values: values.clone(),
+                kept_values: kept_values.clone(),
+                ..Summary::default()
+            });
+        }
+    }
+
+    /// Takes what has changed since the last call. The blocks stay readable here until [`StoredLog::end_flush`].
+    pub fn begin_flush(&mut self) -> Option<Flush> {
+        let summary = Summary { header: self.header.clone(), ..self.changes.take()? };
+        self.unflushed.seal();
+        Some(Flush { blocks: self.unflushed.sealed.iter().cloned().collect(), summary })
+    }
+
+    /// The first `count` blocks are stored.
+    pub fn end_flush(&mut self, count: usize) {
+        self.unflushed.sealed.drain(..count);
+        self.unflushed.sealed.shrink_to_fit();
+    }
+}

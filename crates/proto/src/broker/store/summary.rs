@@ -1,0 +1,175 @@
+//! Summaries: all that a node has to know of a replica when it starts, so that it reads no block then.
+//!
+//! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged into one, its checkpoint.
+
+use super::block::Totals;
+use crate::broker::base::entry::Entry;
+use crate::broker::mail::replica_message::SnapshotChunk;
+use crate::broker::mail::store::{RestoredReplica, UserAmounts, UserCells};
+use crate::class::Retention;
+use crate::mutations::{self, Mutation};
+use multibeam_wire::limits::DEDUP_WINDOW;
+use multibeam_wire::{Generation, Offset, ProducerId};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// What is known of a topic without reading a block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Head {
+    /// The last message, which may have been removed.
+    pub(super) last: Offset,
+    /// The log start offset: no message up to here is retained.
+    pub(super) start: Offset,
+    pub(super) totals: Totals,
+    /// The time of the last message.
+    pub(super) time_ms: u64,
+    /// The user in whose share the topic counts.
+    pub(super) creator: UserCells,
+}
+
+impl Head {
+    pub(super) fn is_empty(&self) -> bool {
+        self.last <= self.start
+    }
+
+    /// Whether the topic needs no head, because it has no messages and [`ReplicaState::evicted_to`] covers those that it had.
+    pub(super) fn is_evicted(&self, header: &ReplicaState) -> bool {
+        self.is_empty() && self.last <= header.evicted_to
+    }
+}
+
+/// The state of a replica that each summary has in full.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct ReplicaState {
+    pub(super) generation: Generation,
+    pub(super) commit: Offset,
+    /// The entries after the commit offset. They may have been acknowledged, and a later leader may still replace them (D5).
+    pub(super) tail: VecDeque<Arc<Entry>>,
+    /// The `leader_epoch` of the leader that the tail is from.
+    pub(super) tail_epoch: u64,
+    /// The time of the last committed message.
+    pub(super) time_ms: u64,
+    /// Up to here, topics may have had messages of which no head tells.
+    pub(super) evicted_to: Offset,
+    pub(super) sweeps: Sweeps,
+    /// The size of the records of each user.
+    pub(super) bytes_by_user: UserAmounts,
+}
+
+/// What sweeps have done, and what decides when the next one is due.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Sweeps {
+    /// The size of all records.
+    pub(super) bytes: u64,
+    /// An estimate of how much of that newer messages have displaced.
+    pub(super) displaced_bytes: u64,
+    /// The last purged record that no sweep has begun to remove.
+    pub(super) purged_to: Option<Offset>,
+    /// The time of the oldest record, if there is one.
+    pub(super) oldest_ms: Option<u64>,
+    /// The last record that was removed for its age, and its time.
+    pub(super) aged: (Offset, u64),
+    /// The highest log start offset of all topics, and when one of them was last raised.
+    pub(super) removed: (Offset, u64),
+    /// When the last sweep of all blocks began, and the retention that it applied.
+    pub(super) complete: Option<(u64, Retention)>,
+}
+
+/// The state of a replica apart from its messages, or the changes of that state since the summary before.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Summary {
+    pub(super) header: ReplicaState,
+    pub(super) heads: BTreeMap<SmolStr, Head>,
+    /// The sequence numbers of producers, sorted by offset.
+    pub(super) numbers: Vec<(ProducerId, u64, Offset)>,
+    pub(super) has_evicted_producers: bool,
+    /// The last values by topic. One with an empty body deletes that of an earlier summary.
+    pub(super) values: BTreeMap<SmolStr, (Offset, Entry)>,
+    /// From a snapshot: up to the first offset, only the values in this sorted list still exist.
+    pub(super) kept_values: Option<(Offset, Vec<Offset>)>,
+}
+
+impl Summary {
+    /// Applies the next summary.
+    pub fn merge(&mut self, later: Self) {
+        self.header = later.header;
+        if self.heads.is_empty() {
+            self.heads = later.heads;
+        } else {
+            self.heads.extend(later.heads);
+        }
+        self.numbers.extend(later.numbers);
+        self.has_evicted_producers |= later.has_evicted_producers;
+        self.values.extend(later.values);
+        if let Some((to, kept)) = later.kept_values {
+            self.values.retain(|_, (offset, _)| *offset > to || kept.binary_search(offset).is_ok());
+        }
+    }
+
+    /// Removes what a checkpoint does not need, once all summaries are merged: deleted values, those whose time to live ended before
+    /// `wall_ms`, the heads of evicted topics, and the least recent producers beyond `numbers_max` sequence numbers.
+    pub fn trim(&mut self, wall_ms: u64, numbers_max: usize) {
+        self.heads.retain(|_, head| !head.is_evicted(&self.header));
+        self.values.retain(|_, (_, value)| {
+            let ttl_ms = u64::from(value.properties.ttl_ms);
+            !value.body.is_empty() && (ttl_ms == 0 || wall_ms < value.time_ms + ttl_ms)
+        });
+        // A producer is kept with its whole window or not at all, because a part would make stored messages look refused.
+        let mut windows: BTreeMap<ProducerId, (usize, Offset)> = BTreeMap::new();
+        self.numbers.reverse();
+        self.numbers.retain(|(producer, _, offset)| {
+            let (count, _) = windows.entry(*producer).or_insert((0, *offset));
+            *count += 1;
+            // One more than the window tells the shard that there were earlier ones.
+            *count <= DEDUP_WINDOW + 1
+        });
+        self.numbers.reverse();
+        let mut excess = self.numbers.len().saturating_sub(numbers_max);
+        if excess == 0 {
+            return;
+        }
+        let mut by_age: Vec<_> =
+            windows.values().map(|(count, last)| (*last, (*count).min(DEDUP_WINDOW + 1))).collect();
+        by_age.sort_unstable();
+        let oldest_kept = by_age.into_iter().find_map(|(last, count)| {
+            let is_kept = excess == 0;
+            excess = excess.saturating_sub(count);
+            is_kept.then_some(last)
+        });
+        self.numbers.retain(|(producer, ..)| oldest_kept.is_some_and(|oldest| windows[producer].1 >= oldest));
+        self.has_evicted_producers = true;
+    }
+
+    /// Takes the last values out of a merged summary, sorted by offset.
+    pub fn take_values(&mut self) -> Vec<(Offset, Arc<Entry>)> {
+        let values =
+            std::mem::take(&mut self.values).into_values().filter(|(_, value)| !value.body.is_empty());
+        let mut values: Vec<_> = values.map(|(offset, value)| (offset, Arc::new(value))).collect();
+        values.sort_unstable_by_key(|(offset, _)| *offset);
+        values
+    }
+
+    /// What the shard needs of a merged summary.
+    #[must_use]
+    pub fn into_restored(mut self) -> RestoredReplica {
+        let ReplicaState { generation, commit, tail_epoch, time_ms, .. } = self.header;
+        let values = self.take_values();
+        if mutations::on(Mutation::NumbersNotRestored) {
+            self.numbers.clear();
+        }
+        let committed = SnapshotChunk {
+            to: commit,
+            evicted_to: commit,
+            numbers: self.numbers,
+            has_evicted_producers: self.has_evicted_producers,
+            values,
+            // Any value may have been deleted, so the snapshots of this replica have to list those that are left.
+            kept_values: Some(Vec::new()),
+            time_ms,
+            ..SnapshotChunk::default()
+        };
+        RestoredReplica { generation, tail_epoch, committed, tail: self.header.tail }
+    }
+}

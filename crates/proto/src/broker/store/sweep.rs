@@ -1,0 +1,184 @@
+//! Sweeps: remove the records that are no longer retained, and so free their space.
+//!
+//! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message that is young enough. A
+//! complete one runs when about half of the records have been displaced by newer ones, and once a week to find damaged blocks.
+
+use super::block::{Block, Blocks, Record};
+use super::reader::{BLOCK_OVERHEAD, Rule, Source};
+use super::stored_log::StoredLog;
+use crate::broker::mail::store::UserCells;
+use crate::class::{Retention, is_internal};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::Offset;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A sweep for age waits until the oldest record is this part of the age overdue, so that it has something to do.
+const AGE_SLACK_PART: u32 = 16;
+
+/// Obsolete records are kept for one day, so that subscribers and other nodes see them.
+const OBSOLETE_AFTER_MS: u64 = 86_400_000;
+
+/// Sizes and times of sweeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SweepLimits {
+    pub block_bytes: usize,
+    /// Bytes of blocks that one step reads.
+    pub step_bytes: usize,
+    /// Displaced records are left alone while they take less than this.
+    pub displaced_bytes_min: u64,
+    /// All blocks are read at least this often.
+    pub check_interval: Duration,
+    /// The same while there are purged messages to remove.
+    pub purge_interval: Duration,
+}
+
+/// A sweep in progress.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Sweep {
+    /// The blocks up to here are done.
+    reached: Offset,
+    /// Set for a complete sweep: the last offset that was flushed when it began.
+    complete_to: Option<Offset>,
+    /// The time of the first record that it has left.
+    oldest_ms: Option<u64>,
+}
+
+/// Blocks that replace others. It has to be stored together with the next flush of its replica, which has the new log start offsets.
+#[derive(Debug, Default)]
+pub struct Rewrite {
+    /// The last offset of each block to remove. That is done first.
+    pub removed: Vec<Offset>,
+    pub blocks: Vec<Arc<Block>>,
+}
+
+/// Whether a record only says that something has ended long ago: the marker of a purge, or the deleted or expired state of a consumer
+/// group. In a class without an age limit, such records would keep their topics for ever.
+fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
+    let earlier_ms = wall_ms.saturating_sub(OBSOLETE_AFTER_MS);
+    let is_over = || record.body.is_empty() || record.has_expired(earlier_ms);
+    record.time_ms < earlier_ms && (record.properties.is_purge() || (is_internal(record.topic) && is_over()))
+}
+
+impl StoredLog {
+    /// Begins a sweep if one is due at the time `wall_ms`. Returns whether one is in progress.
+    pub fn needs_sweep(&mut self, retention: Retention, wall_ms: u64, limits: &SweepLimits) -> bool {
+        let (flushed_to, sweeps) = (self.unflushed.start(), &mut self.header.sweeps);
+        if self.sweep.is_some() || flushed_to == Offset(0) {
+            return self.sweep.is_some();
+        }
+        let (checked_ms, applied) = *sweeps.complete.get_or_insert((wall_ms, retention));
+        let interval = if sweeps.purged_to.is_some() { limits.purge_interval } else { limits.check_interval };
+        let is_complete = sweeps.displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2)
+            || retention.messages < applied.messages
+            || retention.bytes < applied.bytes
+            || u128::from(wall_ms.saturating_sub(checked_ms)) >= interval.as_millis();
+        let overdue = Retention { age: retention.age.map(|age| age + age / AGE_SLACK_PART), ..retention };
+        let has_aged =
+            sweeps.oldest_ms.is_some_and(|time_ms| Rule { retention: overdue, wall_ms }.is_too_old(time_ms));
+        if is_complete {
+            (sweeps.complete, sweeps.displaced_bytes) = (Some((wall_ms, retention)), 0);
+            // Purged messages that are not flushed yet are left for the next sweep.
+            sweeps.purged_to.take_if(|to| *to <= flushed_to);
+        }
+        let sweep =
+            Sweep { reached: Offset(0), complete_to: is_complete.then_some(flushed_to), oldest_ms: None };
+        self.sweep = (is_complete || has_aged).then_some(sweep);
+        self.sweep.is_some()
+    }
+
+    /// Marks the records of a block that are not retained as removed. Returns for each record whether it stays.
+    fn mark(&mut self, block: &Block, rule: Rule, wall_ms: u64) -> Vec<bool> {
+        let mut stays = Vec::new();
+        for record in block.records() {
+            let head = self.heads.get(record.topic).copied();
+            let is_displaced_by_tail = || self.header.tail.iter().any(|entry| entry.topic == record.topic);
+            let is_retained = head.is_some_and(|head| rule.retains(&head, &record))
+                && !is_obsolete(&record, rule.wall_ms)
+                && !(mutations::on(Mutation::RetentionCountsTail) && is_displaced_by_tail());
+            if !is_retained {
+                self.header
+                    .bytes_by_user
+                    .subtract(UserCells::of(record.properties.user()), record.share_bytes());
+            }
+            if !is_retained && head.is_some() {
+                self.remove_up_to(record.topic, record.offset, wall_ms);
+            }
+            if rule.is_too_old(record.time_ms) {
+                self.header.sweeps.aged = (record.offset, record.time_ms).max(self.header.sweeps.aged);
+            }
+            stays.push(is_retained);
+        }
+        stays
+    }
+}
+
+/// Does the next step of the sweep that [`StoredLog::needs_sweep`] has begun, and adds its result to `rewrite`. Ages are measured
+/// at `horizon_ms`, which may be earlier than the present time `wall_ms`.
+///
+/// # Errors
+/// Those of the source. The blocks before the one that could not be read are done, and the next step begins with that one.
+pub fn sweep<S: Source>(
+    source: &mut S,
+    retention: Retention,
+    (horizon_ms, wall_ms): (u64, u64),
+    limits: &SweepLimits,
+    rewrite: &mut Rewrite,
+) -> Result<(), S::Error> {
+    let (sweep, flushed_to) = source.with_log(|log| (log.sweep, log.unflushed.start()))?;
+    let Some(mut sweep) = sweep else { return Ok(()) };
+    let (rule, end) = (Rule { retention, wall_ms: horizon_ms }, sweep.complete_to.unwrap_or(flushed_to));
+    let is_done =
+        |sweep: &Sweep| sweep.reached >= end || (sweep.complete_to.is_none() && sweep.oldest_ms.is_some());
+    let mut kept = Blocks::new(sweep.reached, limits.block_bytes);
+    let (mut read_bytes, mut freed_bytes, mut result) = (0, 0, Ok(()));
+    while !is_done(&sweep) && read_bytes < limits.step_bytes {
+        let block = match source.block(Offset(sweep.reached.0 + 1)) {
+            Ok(block) => block,
+            Err(error) => {
+                result = Err(error);
+                break;
+            }
+        };
+        let stays = source.with_log(|log| log.mark(&block, rule, wall_ms))?;
+        let mut records =
+            block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record)).peekable();
+        sweep.oldest_ms = sweep.oldest_ms.or(records.peek().map(|record| record.time_ms));
+        (sweep.reached, read_bytes) = (block.to, read_bytes + BLOCK_OVERHEAD + block.bytes());
+        let is_unchanged =
+            !stays.contains(&false) && (block.is_incomplete || block.bytes() >= limits.block_bytes / 2);
+        if is_unchanged {
+            kept.seal();
+            kept.open = Block::at(block.to);
+            continue;
+        }
+        rewrite.removed.push(block.to);
+        freed_bytes += block.bytes();
+        if block.is_incomplete {
+            // It keeps its range, which tells readers where messages may be missing.
+            kept.seal();
+            records.for_each(|record| kept.open.push(&record));
+            (kept.open.to, kept.open.is_incomplete) = (block.to, true);
+            kept.seal();
+        } else {
+            records.for_each(|record| _ = kept.push(&record));
+            kept.open.to = block.to;
+        }
+    }
+    kept.seal();
+    let kept_bytes: usize = kept.sealed.iter().map(|block| block.bytes()).sum();
+    rewrite.blocks.extend(kept.sealed);
+    source.with_log(|log| {
+        let (header, is_done) = (&mut log.header, is_done(&sweep));
+        header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
+        if is_done {
+            header.sweeps.oldest_ms =
+                sweep.oldest_ms.or((header.commit > sweep.reached).then_some(header.time_ms));
+        }
+        log.sweep = (!is_done).then_some(sweep);
+        if is_done || freed_bytes > 0 {
+            log.changes();
+        }
+    })?;
+    result
+}

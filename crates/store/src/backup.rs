@@ -1,0 +1,112 @@
+//! The format of a backup with messages.
+//!
+//! A backup is a sequence of frames: a [`Manifest`], and then the [`Page`]s of each partition that it lists, in that order. A frame is
+//! a length of four bytes, followed by the encoded value with its checksum. The admin server returns one frame for each request.
+
+use crate::tables::{self, Key};
+use multibeam_proto::cluster::metadata::Backup;
+use multibeam_proto::replication::SnapshotChunk;
+use multibeam_proto::{ClassSet, PartitionId};
+use multibeam_wire::{Offset, Position};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::io::{self, Read};
+
+/// The beginning of a backup file. Increase the number with any change of the format.
+pub const MAGIC: &[u8] = b"multibeam backup 1\n";
+
+/// Frames have no key, so all checksums begin with this one.
+const KEY: Key = (0, 0);
+
+/// What a backup contains.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    pub metadata: Backup,
+    /// The classes of the metadata, with the ids by which partitions name them.
+    pub classes: ClassSet,
+    /// The partitions on disk of which the node had an in-sync replica, each with its commit position when the backup began.
+    pub partitions: Vec<(PartitionId, Position)>,
+}
+
+/// What a backup has saved or a restore has loaded.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct Counts {
+    /// Without those of consumer groups.
+    pub messages: u64,
+    pub partitions: usize,
+    /// The number of partitions on disk in the whole cluster.
+    pub cluster_partitions: usize,
+}
+
+impl Counts {
+    /// The counts before the first page.
+    #[must_use]
+    pub fn new(classes: &ClassSet, partitions: usize) -> Self {
+        let cluster_partitions = classes.partitions().filter(|id| classes.is_on_disk(id.class)).count();
+        Self { messages: 0, partitions, cluster_partitions }
+    }
+
+    pub fn add(&mut self, classes: &ClassSet, partition: PartitionId, page: &Page) {
+        if Some(partition.class) != classes.internal_class() {
+            self.messages += page.chunks.iter().map(|chunk| chunk.retained.len() as u64).sum::<u64>();
+        }
+    }
+
+    #[must_use]
+    pub const fn is_partial(self) -> bool {
+        self.partitions < self.cluster_partitions
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { messages, partitions, cluster_partitions } = self;
+        let plural = if *messages == 1 { "" } else { "s" };
+        write!(
+            f,
+            "{messages} message{plural} from {partitions} of the {cluster_partitions} partitions on disk"
+        )
+    }
+}
+
+/// Where a page begins. The last values of a partition come before its messages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursor {
+    pub is_in_messages: bool,
+    pub after: Offset,
+}
+
+/// A few megabytes of one partition.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Page {
+    /// Each chunk continues the one before it. The chunks with last values are at offset 0.
+    pub chunks: Vec<SnapshotChunk>,
+    /// `None` in the last page of the partition.
+    pub next: Option<Cursor>,
+    /// In a page of last values: the commit offset at which they were read. Later ones are among the messages.
+    pub values_at: Offset,
+}
+
+#[must_use]
+pub fn frame(value: &impl Serialize) -> Vec<u8> {
+    let bytes = tables::encode(KEY, value);
+    [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat()
+}
+
+/// Reads and decodes the next frame.
+///
+/// # Errors
+/// Those of the input, and one of the kind `InvalidData` if the frame is incomplete or damaged.
+pub fn read_frame<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
+    let mut read = |count: u32| {
+        let mut bytes = Vec::new();
+        if input.by_ref().take(count.into()).read_to_end(&mut bytes)? < count as usize {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the backup is incomplete"));
+        }
+        Ok(bytes)
+    };
+    let length = read(4)?.iter().rev().fold(0, |length, byte| length << 8 | u32::from(*byte));
+    tables::decode(KEY, &read(length)?)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the backup is damaged"))
+}

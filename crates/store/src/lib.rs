@@ -1,0 +1,28 @@
+//! The files of a node: the [`Disk`] interface, and the [`MessageStore`] for the partitions of classes on disk.
+//!
+//! ```text
+//!  write ──► journal ── sync ──► memory ── flush ──► messages ◄── sweeps, checkpoints, repairs
+//!                                  └───────► read ◄──────┘
+//! ```
+//!
+//! The store has two redb files. The *journal* takes each batch of changes with one sync. The file of *messages* gets many batches at
+//! once, sorted by partition. What the changes and reads mean is decided in [`multibeam_proto::store`]. All calls block, and the caller
+//! provides the threads. `docs/internals/storage.md` explains the design and its rules.
+
+#![forbid(unsafe_code)]
+
+pub mod backup;
+mod catalog;
+mod disk;
+mod error;
+mod journal;
+mod memory_disk;
+mod message_store;
+mod settings;
+mod tables;
+
+pub use disk::{Backend, Disk, DiskJob, Usage};
+pub use error::StorageError;
+pub use memory_disk::{MemoryDisk, OpenMemoryDisk, stored_blocks};
+pub use message_store::{ExportError, MessageStore, StoreMetrics};
+pub use settings::StoreSettings;

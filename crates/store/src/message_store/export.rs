@@ -1,0 +1,118 @@
+//! Export: reads the pages of a backup while the node runs.
+//!
+//! The store keeps nothing between two pages. It reads them like the chunks for a replica that catches up, so they have only retained
+//! messages, and a slow client holds up neither flushes nor sweeps.
+
+use super::source::ReplicaSource;
+use super::{MessageStore, begin_write, lock};
+use crate::backup::{Cursor, Page};
+use crate::error::StorageError;
+use multibeam_proto::PartitionId;
+use multibeam_proto::replication::SnapshotChunk;
+use multibeam_proto::store::{Read, ReadKind, ReadResult, Source, Summary};
+use multibeam_wire::{Generation, Offset};
+
+/// A page of last values ends after this many bytes.
+const VALUES_BYTES_MAX: usize = 4 << 20;
+
+/// A page of messages has up to this many chunks.
+const CHUNKS_MAX: usize = 16;
+
+/// See [`Read::step`]. It limits a chunk to about 256 KiB.
+const READ_STEP: u32 = 4096;
+
+/// Why a page of a backup can't be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error("a partition has left this node or has been reset during the backup; repeat the command")]
+    Gone,
+    #[error("a block of messages is damaged and is being repaired; repeat the command later")]
+    Damaged,
+    #[error(transparent)]
+    Failed(#[from] StorageError),
+}
+
+impl MessageStore {
+    /// The commit offset of a replica, if the store has that generation of it.
+    #[must_use]
+    pub fn commit(&self, partition: PartitionId, generation: Generation) -> Option<Offset> {
+        let state = lock(&self.state);
+        state
+            .replicas
+            .get(&partition)
+            .filter(|(_, log)| log.generation() == generation)
+            .map(|(_, log)| log.commit())
+    }
+
+    /// Reads a page of a backup.
+    ///
+    /// # Errors
+    /// See [`ExportError`].
+    pub fn export(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        cursor: Cursor,
+    ) -> Result<Page, ExportError> {
+        if !cursor.is_in_messages {
+            return self.export_values(partition, cursor.after);
+        }
+        let context = lock(&self.state).context.clone().ok_or(ExportError::Gone)?;
+        let (mut chunks, mut after) = (Vec::new(), cursor.after);
+        while chunks.len() < CHUNKS_MAX {
+            let (context, kind) = (context.clone(), ReadKind::Snapshot(after));
+            let chunk = match self.read(&Read {
+                context,
+                partition,
+                generation,
+                end: Offset(u64::MAX),
+                step: READ_STEP,
+                kind,
+            })? {
+                ReadResult::Chunk(chunk) => *chunk,
+                ReadResult::Damaged => return Err(ExportError::Damaged),
+                ReadResult::Missing | ReadResult::Page(_) => return Err(ExportError::Gone),
+            };
+            after = chunk.to;
+            chunks.push(chunk);
+            // Continue until the commit offset stops moving, because a newer message may have displaced one during the read.
+            if self.commit(partition, generation) == Some(after) {
+                return Ok(Page { chunks, ..Page::default() });
+            }
+        }
+        Ok(Page { chunks, next: Some(Cursor { after, ..cursor }), values_at: Offset(0) })
+    }
+
+    /// No flush runs meanwhile, so each value is either in the summaries or among the unflushed changes.
+    fn export_values(&self, partition: PartitionId, after: Offset) -> Result<Page, ExportError> {
+        let (mut catalog, mut source) =
+            (lock(&self.catalog), ReplicaSource::new(self, partition).ok_or(ExportError::Gone)?);
+        let mut summary = match catalog.replicas.get_mut(&source.number) {
+            Some(listed) => listed.read(&begin_write(&self.messages)?, source.number)?,
+            None => Summary::default(),
+        };
+        let values_at = source
+            .with_log(|log| {
+                log.add_unflushed_values(&mut summary);
+                log.commit()
+            })
+            .map_err(|_| ExportError::Gone)?;
+        drop(catalog);
+        let mut values = summary.take_values();
+        let mut bytes = 0;
+        values.retain(|(offset, value)| {
+            let is_wanted = *offset > after && bytes < VALUES_BYTES_MAX;
+            bytes += if is_wanted { value.bytes() } else { 0 };
+            is_wanted
+        });
+        let next = match values.last() {
+            Some((after, _)) if bytes >= VALUES_BYTES_MAX => Cursor { is_in_messages: false, after: *after },
+            Some(_) | None => Cursor { is_in_messages: true, after: Offset(0) },
+        };
+        Ok(Page {
+            chunks: vec![SnapshotChunk { values, ..SnapshotChunk::default() }],
+            next: Some(next),
+            values_at,
+        })
+    }
+}

@@ -1,0 +1,275 @@
+//! Maintenance: all that changes the file of messages. Each step is one transaction of a bounded size.
+
+use super::source::{ReplicaSource, Unreadable};
+use super::{MessageStore, begin_write, lock};
+use crate::catalog::Catalog;
+use crate::error::StorageError;
+use crate::tables::{self, BLOCKS};
+use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::store::{
+    self, Context, Damage, Flush, KnownTopics, Rewrite, Source, Space, Summary, SweepLimits,
+};
+use multibeam_proto::{PartitionId, Time};
+use redb::WriteTransaction;
+use std::time::Duration;
+
+/// Pause between the steps of long work, which leaves the disk to the journal and to readers.
+const STEP_PAUSE: Duration = Duration::from_millis(50);
+
+/// Interval at which a full disk is checked for space.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Replacements for the blocks of the replica with a number.
+type Rewrites = Vec<(u64, Rewrite)>;
+
+impl MessageStore {
+    /// Does one step of the work that is due: repairs, sweeps, checkpoints, and a flush of the journal.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn maintain(&self, now: Time) -> Result<(), StorageError> {
+        let mut catalog = lock(&self.catalog);
+        self.check_space()?;
+        let mut state = lock(&self.state);
+        let Some(context) = state.context.clone() else { return Ok(()) };
+        let wall_ms = context.clock.wall_ms + now.since(context.clock.now).as_millis() as u64;
+        let is_empty = state.logs().all(|(_, log)| log.is_empty());
+        let horizon_ms = state.horizon.advance(now, wall_ms, is_empty);
+        catalog.horizon_ms = state.horizon.stored_ms();
+
+        let can_flush = state.can_flush();
+        drop(state);
+        self.limit_topics(now);
+        let has_more = can_flush && self.step(&mut catalog, &context, now, (horizon_ms, wall_ms))?;
+        self.check_space()?;
+        let mut state = lock(&self.state);
+        let pause = match state.status.space {
+            _ if has_more => STEP_PAUSE,
+            Space::Enough => self.settings.flush_interval,
+            Space::Low | Space::Full => SPACE_INTERVAL,
+        };
+        state.next_maintenance = now + pause.min(self.settings.flush_interval);
+        Ok(())
+    }
+
+    /// Flushes the journal and empties it, so that the next start neither replays it nor stops for damage in its batches.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn flush_journal(&self) -> Result<(), StorageError> {
+        let (mut catalog, state) = (lock(&self.catalog), lock(&self.state));
+        let is_needed = state.can_flush() && state.applied > state.flushed;
+        drop(state);
+        if is_needed {
+            self.flush(begin_write(&self.messages)?, &mut catalog, Vec::new())?;
+        }
+        lock(&self.journal).trim(catalog.flushed)
+    }
+
+    /// Near the limit of topics, evicts those without messages, and then lets leaders refuse new ones. That takes long, so it is done
+    /// once in a flush interval, and the state is locked for one replica at a time.
+    fn limit_topics(&self, now: Time) {
+        let (topics_max, mut state) = (self.settings.topics_max, lock(&self.state));
+        let is_far_below = state.status.known_topics.is_none() && state.refused_topics(topics_max).is_empty();
+        if is_far_below || now < state.next_topics_check {
+            return;
+        }
+        state.next_topics_check = now + self.settings.flush_interval;
+        let partitions: Vec<PartitionId> = state.replicas.keys().copied().collect();
+        drop(state);
+        let topics_of = |partition| {
+            ReplicaSource::new(self, partition)?
+                .with_log(|log| {
+                    log.evict_empty_topics();
+                    log.topics().cloned().collect::<Vec<_>>()
+                })
+                .ok()
+        };
+        let known = KnownTopics::new(self.id.0, partitions.into_iter().filter_map(topics_of).flatten());
+        lock(&self.state).set_known_topics(known, topics_max);
+    }
+
+    /// Returns whether work is left.
+    fn step(
+        &self,
+        catalog: &mut Catalog,
+        context: &Context,
+        now: Time,
+        (horizon_ms, wall_ms): (u64, u64),
+    ) -> Result<bool, StorageError> {
+        let (mut rewrites, repaired) = self.build_repairs(wall_ms);
+        let is_sweeping = self.sweep(context, (horizon_ms, wall_ms), &mut rewrites)?;
+        let has_chores = |catalog: &Catalog| {
+            let mut replicas = catalog.replicas.values();
+            !catalog.garbage.is_empty()
+                || replicas.any(|listed| listed.needs_checkpoint(self.settings.summary_bytes_min))
+        };
+        let mut state = lock(&self.state);
+        let has_changes = state.applied > state.flushed || state.logs().any(|(_, log)| log.has_changes());
+        let is_due =
+            state.unflushed_bytes >= state.journal_bytes_max || (has_changes && now >= state.next_flush);
+        if is_due || has_chores(catalog) || !rewrites.is_empty() {
+            state.next_flush = now + self.settings.flush_interval;
+            drop(state);
+            let transaction = begin_write(&self.messages)?;
+            catalog.collect_garbage(&transaction, self.settings.sweeps.step_bytes)?;
+            self.write_checkpoints(&transaction, catalog, context, horizon_ms)?;
+            self.flush(transaction, catalog, rewrites)?;
+            state = lock(&self.state);
+        }
+        repaired.into_iter().for_each(|partition| state.end_damage(partition));
+        Ok(is_sweeping || has_chores(catalog))
+    }
+
+    /// Turns the messages that other replicas have sent into blocks. Also returns their partitions.
+    fn build_repairs(&self, wall_ms: u64) -> (Rewrites, Vec<PartitionId>) {
+        let (state, mut rewrites, mut repaired) = (&mut *lock(&self.state), Vec::new(), Vec::new());
+        for (damage @ Damage { partition, from, .. }, chunk) in std::mem::take(&mut state.repairs) {
+            // Several replicas may have answered.
+            let is_wanted = state.status.damaged.contains(&damage) && !repaired.contains(&partition);
+            let Some((number, log)) = state.replicas.get_mut(&partition).filter(|_| is_wanted) else {
+                continue;
+            };
+            rewrites.push((*number, log.repair(&damage, &chunk, wall_ms)));
+            repaired.push(partition);
+            let (partition, after, to) =
+                (multibeam_wire::PartitionId(partition.number()), from.0, chunk.to.0);
+            if chunk.evicted_to > from && chunk.retained.is_empty() {
+                state.metrics.lost_blocks += 1;
+                tracing::error!(%partition, after, to, "no replica has the messages of a damaged block, so subscribers get a gap for them");
+            } else {
+                state.metrics.repaired_blocks += 1;
+                tracing::info!(%partition, after, to, "a damaged block was repaired from another replica");
+            }
+        }
+        (rewrites, repaired)
+    }
+
+    /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done anything.
+    fn sweep(
+        &self,
+        context: &Context,
+        times: (u64, u64),
+        rewrites: &mut Rewrites,
+    ) -> Result<bool, StorageError> {
+        let state = lock(&self.state);
+        // While publishes are refused, the space of purged messages is freed at once.
+        let is_scarce = !state.status.refused_bytes.is_empty();
+        let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
+        let limits = &SweepLimits { purge_interval, ..self.settings.sweeps };
+        let partitions =
+            state.replicas.keys().filter(|id| context.classes.contains(**id) && !state.is_damaged(**id));
+        let partitions: Vec<PartitionId> = partitions.copied().collect();
+        drop(state);
+        let mut read_bytes = 0;
+        for partition in partitions {
+            let retention = context.classes.class(partition.class).retain;
+            let Some(mut source) =
+                ReplicaSource::new(self, partition).filter(|_| read_bytes < limits.step_bytes)
+            else {
+                continue;
+            };
+            if !source.with_log(|log| log.needs_sweep(retention, times.0, limits)).unwrap_or(false) {
+                continue;
+            }
+            let mut rewrite = Rewrite::default();
+            match store::sweep(&mut source, retention, times, limits, &mut rewrite) {
+                Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {
+                    rewrites.push((source.number, rewrite))
+                }
+                Ok(()) | Err(Unreadable::Damaged | Unreadable::Gone) => {}
+                Err(Unreadable::Failed(error)) => return Err(error),
+            }
+            read_bytes += source.read_bytes;
+        }
+        Ok(read_bytes > 0)
+    }
+
+    /// Merges the summaries of the replicas that have many, until it has read the bytes of one step.
+    fn write_checkpoints(
+        &self,
+        transaction: &WriteTransaction,
+        catalog: &mut Catalog,
+        context: &Context,
+        horizon_ms: u64,
+    ) -> Result<(), StorageError> {
+        let mut read_bytes = 0;
+        for (number, listed) in &mut catalog.replicas {
+            if read_bytes < self.settings.sweeps.step_bytes
+                && listed.needs_checkpoint(self.settings.summary_bytes_min)
+            {
+                read_bytes += listed.bytes();
+                let mut merged = listed.read(transaction, *number)?;
+                let partitions = usize::from(context.classes.class(listed.partition.class).partitions);
+                merged.trim(horizon_ms, self.settings.numbers_max / partitions);
+                listed.set_checkpoint(transaction, *number, &merged)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores all that the batches so far have changed, and commits the transaction. Returns the new summaries by the numbers of their
+    /// replicas.
+    pub(super) fn flush(
+        &self,
+        transaction: WriteTransaction,
+        catalog: &mut Catalog,
+        rewrites: Rewrites,
+    ) -> Result<Vec<(u64, Summary)>, StorageError> {
+        let mut state = lock(&self.state);
+        (catalog.flushed, catalog.last_number, catalog.origin) =
+            (state.applied, state.last_number, state.origin);
+        let is_current =
+            |number: &u64, partition| state.replicas.get(partition).is_some_and(|(own, _)| own == number);
+        let former: Vec<u64> = catalog
+            .replicas
+            .iter()
+            .filter(|(number, it)| !is_current(number, &it.partition))
+            .map(|(number, _)| *number)
+            .collect();
+        let flushes = state
+            .replicas
+            .iter_mut()
+            .filter_map(|(partition, (number, log))| Some((*partition, *number, log.begin_flush()?)));
+        let (flushes, batch_bytes): (Vec<(PartitionId, u64, Flush)>, _) =
+            (flushes.collect(), state.unflushed_bytes);
+        if mutations::on(Mutation::JournalTrimmedEarly) {
+            state.flushed = catalog.flushed;
+        }
+        drop(state);
+
+        catalog.replicas.retain(|number, _| !former.contains(number));
+        catalog.garbage.extend(former);
+        let mut table = transaction.open_table(BLOCKS)?;
+        for (number, rewrite) in &rewrites {
+            rewrite.removed.iter().try_for_each(|to| table.remove((*number, to.0)).map(drop))?;
+        }
+        let rewritten = rewrites.iter().map(|(number, rewrite)| (*number, &rewrite.blocks));
+        for (number, blocks) in
+            rewritten.chain(flushes.iter().map(|(_, number, flush)| (*number, &flush.blocks)))
+        {
+            for block in blocks {
+                table.insert((number, block.to.0), &*tables::encode((number, block.to.0), block))?;
+            }
+        }
+        drop(table);
+        for (partition, number, flush) in &flushes {
+            let listed = catalog.replicas.entry(*number).or_default();
+            listed.partition = *partition;
+            listed.add_summary(&transaction, *number, &flush.summary)?;
+        }
+        catalog.write(&transaction)?;
+        transaction.commit()?;
+
+        let mut state = lock(&self.state);
+        for (partition, number, flush) in &flushes {
+            if let Some((_, log)) = state.replicas.get_mut(partition).filter(|(own, _)| own == number) {
+                log.end_flush(flush.blocks.len());
+            }
+        }
+        (state.flushed, state.unflushed_bytes) = (catalog.flushed, state.unflushed_bytes - batch_bytes);
+        state.summary_bytes = catalog.replicas.values().map(|listed| listed.bytes() as u64).sum();
+        state.metrics.flushes += 1;
+        Ok(flushes.into_iter().map(|(_, number, flush)| (number, flush.summary)).collect())
+    }
+}

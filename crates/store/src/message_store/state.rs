@@ -1,0 +1,228 @@
+//! [`State`]: what the store keeps in memory.
+
+use super::horizon::Horizon;
+use crate::catalog::Catalog;
+use crate::disk::Usage;
+use crate::journal::Batch;
+use crate::settings::StoreSettings;
+use multibeam_proto::replication::SnapshotChunk;
+use multibeam_proto::store::{
+    Change, Context, Damage, KnownTopics, RefusedUsers, Space, StoreStatus, StoredLog,
+};
+use multibeam_proto::{PartitionId, Time};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The reserve is at most this part of the volume.
+const RESERVE_PART: u64 = 10;
+
+/// The journal is flushed when its batches reach this part of the reserve, so that a small volume always has space for the flush.
+const JOURNAL_PART: u64 = 16;
+
+/// A flush may need this much space, beside twice the size of its batches.
+const FLUSH_BYTES_MIN: u64 = 4 << 20;
+
+/// Counters and gauges of the message store. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreMetrics {
+    /// The stored messages, including those that a sweep will remove.
+    pub message_bytes: u64,
+    /// The file of messages and its volume, if that is known.
+    pub usage: Option<Usage>,
+    pub space: Space,
+    pub topics: u64,
+
+    pub written_bytes: u64,
+    pub flushes: u64,
+    /// Blocks that were read from the file, for subscribers, other replicas and sweeps.
+    pub blocks_read: u64,
+    /// Blocks that are known to be damaged and are not repaired yet.
+    pub damaged_blocks: u64,
+    pub repaired_blocks: u64,
+    /// Damaged blocks of which no replica had an intact copy.
+    pub lost_blocks: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// The replicas, each with its number in the file.
+    pub(super) replicas: BTreeMap<PartitionId, (u64, StoredLog)>,
+    pub(super) last_number: u64,
+    pub(super) origin: u64,
+    /// The numbers of the last batch that was applied, and of the last one that was flushed.
+    pub(super) applied: u64,
+    pub(super) flushed: u64,
+    pub(super) unflushed_bytes: usize,
+    /// The journal is flushed when it has this many bytes.
+    pub(super) journal_bytes_max: usize,
+    /// The newest context that a shard has sent.
+    pub(super) context: Option<Context>,
+    pub(super) repairs: BTreeMap<Damage, SnapshotChunk>,
+    pub(super) status: Arc<StoreStatus>,
+    pub(super) metrics: StoreMetrics,
+    /// The size of all summaries.
+    pub(super) summary_bytes: u64,
+    pub(super) horizon: Horizon,
+    pub(super) next_maintenance: Time,
+    pub(super) next_flush: Time,
+    pub(super) next_topics_check: Time,
+}
+
+impl State {
+    pub(super) fn new(catalog: &Catalog, settings: &StoreSettings) -> Self {
+        let Catalog { last_number, origin, flushed, .. } = *catalog;
+        Self {
+            last_number,
+            origin,
+            applied: flushed,
+            journal_bytes_max: settings.journal_bytes,
+            flushed,
+            horizon: Horizon::new(catalog.horizon_ms),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn insert(&mut self, partition: PartitionId, number: u64, log: StoredLog) {
+        self.replicas.insert(partition, (number, log));
+    }
+
+    pub(super) fn logs(&self) -> impl Iterator<Item = (PartitionId, &StoredLog)> {
+        self.replicas.iter().map(|(partition, (_, log))| (*partition, log))
+    }
+
+    pub(super) fn set_context(&mut self, context: Context) {
+        if self.context.as_ref().is_none_or(|known| known.epoch <= context.epoch) {
+            self.context = Some(context);
+        }
+    }
+
+    /// Applies a batch that the journal has synced.
+    pub(super) fn apply(&mut self, number: u64, batch: &Batch, block_bytes: usize) {
+        (self.applied, self.origin) = (number, batch.origin);
+        for (partition, change) in &batch.changes {
+            if matches!(change, Change::Reset(_) | Change::Delete) {
+                self.replicas.remove(partition);
+                self.end_damage(*partition);
+            }
+            if let Change::Reset(generation) = change {
+                self.last_number += 1;
+                self.insert(*partition, self.last_number, StoredLog::new(*generation, block_bytes));
+            } else if let Some((_, log)) = self.replicas.get_mut(partition) {
+                log.apply(
+                    change,
+                    self.context.as_ref().map(|context| context.classes.class(partition.class).retain),
+                );
+            }
+        }
+    }
+
+    /// Records a damaged block, unless one of the same partition is being repaired.
+    pub(super) fn add_damage(&mut self, damage: Damage) {
+        if !self.is_damaged(damage.partition) {
+            let Damage { partition, from, to, .. } = damage;
+            let partition = multibeam_wire::PartitionId(partition.number());
+            tracing::warn!(%partition, after = from.0, to = to.0, "a block of messages on disk is damaged, and will be repaired from another replica; check the disk");
+            Arc::make_mut(&mut self.status).damaged.insert(damage);
+        }
+    }
+
+    pub(super) fn is_damaged(&self, partition: PartitionId) -> bool {
+        self.status.damaged.iter().any(|damage| damage.partition == partition)
+    }
+
+    pub(super) fn end_damage(&mut self, partition: PartitionId) {
+        if self.is_damaged(partition) {
+            Arc::make_mut(&mut self.status).damaged.retain(|damage| damage.partition != partition);
+        }
+    }
+
+    pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings) {
+        self.metrics.usage = usage;
+        let (mut space, mut refused) = (Space::Enough, RefusedUsers::default());
+        // A node without classes on disk needs no space.
+        if let Some(Usage { file_bytes, free_bytes, volume_bytes }) = usage.filter(|_| self.context.is_some())
+        {
+            let reserve = settings.reserve_bytes.min(volume_bytes / RESERVE_PART);
+            self.journal_bytes_max = settings.journal_bytes.min((reserve / JOURNAL_PART).max(1) as usize);
+            // The file seldom shrinks, but the pages that sweeps have freed are used again. This is an estimate of them.
+            let used_bytes = self.logs().map(|(_, log)| log.bytes()).sum::<u64>() + self.summary_bytes;
+            let reusable_bytes = file_bytes.saturating_sub(used_bytes + used_bytes / 4);
+            let needed_bytes = reserve + 2 * self.unflushed_bytes as u64;
+            if free_bytes < reserve / 2 {
+                space = Space::Full;
+            } else if free_bytes + reusable_bytes.min(reserve / 3) < needed_bytes {
+                space = Space::Low;
+            }
+            let available_bytes =
+                if space == Space::Enough { free_bytes + reusable_bytes - needed_bytes } else { 0 };
+            refused = RefusedUsers::new(
+                self.logs().map(|(_, log)| log.bytes_by_user()),
+                used_bytes,
+                available_bytes,
+            );
+        }
+        if refused != self.status.refused_bytes {
+            if self.status.refused_bytes.is_empty() && !refused.is_empty() && space == Space::Enough {
+                tracing::warn!(
+                    "one user has filled most of the disk, so its publishes to classes on disk are refused; enlarge the volume, or lower the retention"
+                );
+            }
+            Arc::make_mut(&mut self.status).refused_bytes = refused;
+        }
+        if space != self.status.space {
+            let free_bytes = usage.map(|usage| usage.free_bytes);
+            match (self.status.space, space) {
+                (_, Space::Enough) => {
+                    tracing::info!(free_bytes, "the disk has space again, and publishes are accepted")
+                }
+                (Space::Enough, _) => tracing::warn!(
+                    free_bytes,
+                    "the disk is almost full, so publishes to classes on disk are refused; free some space, or lower the retention"
+                ),
+                (Space::Low | Space::Full, _) => {}
+            }
+            Arc::make_mut(&mut self.status).space = space;
+        }
+    }
+
+    /// Whether the volume has space for a flush. Without it the journal keeps the changes, and reads go on.
+    pub(super) fn can_flush(&self) -> bool {
+        self.metrics
+            .usage
+            .is_none_or(|usage| usage.free_bytes >= FLUSH_BYTES_MIN + 2 * self.unflushed_bytes as u64)
+    }
+
+    fn topics(&self) -> usize {
+        self.logs().map(|(_, log)| log.topics().len()).sum()
+    }
+
+    /// The users that may not add topics.
+    pub(super) fn refused_topics(&self, topics_max: usize) -> RefusedUsers {
+        let (topics, parts) = (self.topics(), self.logs().map(|(_, log)| log.topics_by_user()));
+        RefusedUsers::new(parts, topics as u64, topics_max.saturating_sub(topics) as u64)
+    }
+
+    /// Tells the shards which users may publish only to these topics, if there are any.
+    pub(super) fn set_known_topics(&mut self, known: KnownTopics, topics_max: usize) {
+        let refused = self.refused_topics(topics_max);
+        if self.status.refused_topics.is_empty() && !refused.is_empty() {
+            tracing::warn!(
+                topics_max,
+                "the topics on disk are close to disk_topics_max, so new ones are refused, first for the users with the most; raise that setting"
+            );
+        }
+        let status = Arc::make_mut(&mut self.status);
+        (status.refused_topics, status.known_topics) =
+            (refused, (!refused.is_empty()).then(|| Arc::new(known)));
+    }
+
+    pub(super) fn metrics(&self) -> StoreMetrics {
+        StoreMetrics {
+            message_bytes: self.logs().map(|(_, log)| log.bytes()).sum(),
+            topics: self.topics() as u64,
+            space: self.status.space,
+            damaged_blocks: self.status.damaged.len() as u64,
+            ..self.metrics
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Access to the redb files. Every value has a checksum that covers its key, because redb checks nothing when it reads (D16).
+
+use crate::disk::{Backend, Disk};
+use crate::error::StorageError;
+use multibeam_proto::mutations::{self, Mutation};
+use redb::{Builder, Database, ReadableTable, TableDefinition, WriteTransaction};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+
+/// Names a value: the number of a replica, and an offset or the number of a summary.
+pub(crate) type Key = (u64, u64);
+
+/// The blocks of all replicas, by their last offsets.
+pub(crate) const BLOCKS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("blocks");
+
+/// Two copies of each *document*: a value of any size that no other node could supply. The key ends with the number of a piece.
+const DOCUMENTS: [TableDefinition<'_, (Key, u32), &[u8]>; 2] =
+    [TableDefinition::new("documents"), TableDefinition::new("copies")];
+
+/// Size of the pieces of a document. redb rounds the space of a large value up to a power of two.
+const PIECE_BYTES: usize = (64 << 10) - 128;
+
+/// Opens the database on a disk, or creates it on an empty one.
+pub(crate) fn open(disk: &Arc<dyn Disk>, builder: &Builder) -> Result<Database, StorageError> {
+    let backend = Backend(Arc::clone(disk));
+    if !disk.is_empty()? && !backend.has_valid_header()? {
+        return Err(StorageError::damaged("the header of a file has a wrong checksum"));
+    }
+    Ok(builder.create_with_backend(backend)?)
+}
+
+/// The CRC-32 of a key and some bytes.
+fn checksum((first, second): Key, bytes: &[u8]) -> [u8; 4] {
+    let mut crc = crc32fast::Hasher::new();
+    crc.update(&first.to_le_bytes());
+    crc.update(&second.to_le_bytes());
+    crc.update(bytes);
+    crc.finalize().to_le_bytes()
+}
+
+/// Encodes a value, and appends its checksum.
+pub(crate) fn encode(key: Key, value: &impl Serialize) -> Vec<u8> {
+    let mut bytes = postcard::to_extend(value, Vec::new()).expect("all sequences have a known length");
+    bytes.extend(checksum(key, &bytes));
+    bytes
+}
+
+/// Decodes what [`encode`] has returned for the same key. Returns `None` if it is damaged.
+pub(crate) fn decode<T: DeserializeOwned>(key: Key, bytes: &[u8]) -> Option<T> {
+    let (bytes, stored) = bytes.split_last_chunk()?;
+    let is_intact = checksum(key, bytes) == *stored || mutations::on(Mutation::ChecksumIgnored);
+    is_intact.then(|| postcard::from_bytes(bytes).ok())?
+}
+
+/// Stores a document in place of any earlier one, and returns its size.
+pub(crate) fn put_document(
+    transaction: &WriteTransaction,
+    key: Key,
+    value: &impl Serialize,
+) -> Result<usize, StorageError> {
+    let bytes = encode(key, value);
+    remove_documents(transaction, key, (key.0, key.1 + 1))?;
+    for copy in DOCUMENTS {
+        let mut table = transaction.open_table(copy)?;
+        for (number, piece) in (0..).zip(bytes.chunks(PIECE_BYTES)) {
+            table.insert((key, number), piece)?;
+        }
+    }
+    Ok(bytes.len())
+}
+
+/// Reads a document. The flag is set if one of its copies is damaged, so that it should be stored again.
+pub(crate) fn read_document<T: DeserializeOwned>(
+    transaction: &WriteTransaction,
+    key: Key,
+) -> Result<(T, bool), StorageError> {
+    for (number, copy) in DOCUMENTS.into_iter().enumerate() {
+        let mut bytes = Vec::new();
+        for piece in transaction.open_table(copy)?.range((key, 0)..=(key, u32::MAX))? {
+            bytes.extend_from_slice(piece?.1.value());
+        }
+        if let Some(value) = decode(key, &bytes) {
+            return Ok((value, number > 0));
+        }
+    }
+    Err(StorageError::damaged("both copies of the state of a partition have wrong checksums"))
+}
+
+/// Removes the documents from one key on, up to another that is not included.
+pub(crate) fn remove_documents(
+    transaction: &WriteTransaction,
+    from: Key,
+    to: Key,
+) -> Result<(), StorageError> {
+    for copy in DOCUMENTS {
+        transaction.open_table(copy)?.retain_in((from, 0)..(to, 0), |_, _| false)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,431 @@
+//! Tests of the message store against a model, with power losses at any call of the disk and with flipped bits.
+
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use multibeam_proto::mutations::{Mutation, detects};
+use multibeam_proto::replication::{Entry, SnapshotChunk};
+use multibeam_proto::store::{Change, Clock, Context, Read, ReadKind, ReadResult, Space, SweepLimits, Write};
+use multibeam_proto::{Class, ClassSet, PartitionId, Properties, Retention, Storage, Time, UserId, built_in};
+use multibeam_random::Random;
+use multibeam_store::{Disk, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
+
+use multibeam_wire::link::StoreId;
+use multibeam_wire::{Generation, Offset};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+const PARTITION: PartitionId = PartitionId::from_number(0);
+const GENERATION: Generation = Generation(7);
+const START_MS: u64 = 1_700_000_000_000;
+const KEEP_ALL: Retention = Retention { messages: 1 << 20, bytes: 1 << 30, age: None };
+
+/// Offsets and bodies.
+type Messages = Vec<(u64, Vec<u8>)>;
+
+/// A node with one partition, and the messages that it has acknowledged.
+struct Node {
+    files: [MemoryDisk; 2],
+    store: Option<MessageStore>,
+    settings: StoreSettings,
+    retention: Retention,
+    now: Time,
+    acknowledged: Vec<Arc<Entry>>,
+}
+
+impl Node {
+    fn new(retention: Retention) -> Self {
+        let sweeps = SweepLimits {
+            block_bytes: 300,
+            step_bytes: 5_000,
+            displaced_bytes_min: 300,
+            ..StoreSettings::default().sweeps
+        };
+        let settings = StoreSettings {
+            cache_bytes: 0,
+            journal_bytes: 2_000,
+            summary_bytes_min: 500,
+            sweeps,
+            ..StoreSettings::default()
+        };
+        let mut node = Self {
+            files: Default::default(),
+            store: None,
+            settings,
+            retention,
+            now: Time(0),
+            acknowledged: Vec::new(),
+        };
+        node.start().unwrap();
+        node.write(vec![Change::Reset(GENERATION)]).unwrap();
+        node
+    }
+
+    fn start(&mut self) -> Result<(), StorageError> {
+        self.files.iter().for_each(MemoryDisk::kill);
+        self.store = None;
+        let [journal, messages] = self.files.each_ref().map(|file| Arc::new(file.open()) as Arc<dyn Disk>);
+        self.store = Some(MessageStore::open((journal, messages), self.settings, StoreId(1))?.0);
+        Ok(())
+    }
+
+    fn store(&self) -> &MessageStore {
+        self.store.as_ref().unwrap()
+    }
+
+    fn context(&self) -> Context {
+        let class = Class {
+            storage: Storage::Disk,
+            partitions: 1,
+            retain: self.retention,
+            ..built_in().pop().unwrap()
+        };
+        let clock = Clock { now: self.now, wall_ms: START_MS + self.now.0 / 1000 };
+        Context { epoch: 1, origin: 1, classes: Arc::new(ClassSet::complete(vec![class]).unwrap()), clock }
+    }
+
+    fn write(&self, changes: Vec<Change>) -> Result<(), StorageError> {
+        let changes = changes.into_iter().map(|change| (PARTITION, change)).collect();
+        self.store().write(vec![Write { context: self.context(), changes, repairs: Vec::new() }])
+    }
+
+    fn entry(&self, topic: &str) -> Arc<Entry> {
+        let body = format!("message {:040}", self.acknowledged.len()).into_bytes();
+        Arc::new(Entry {
+            topic: topic.into(),
+            body,
+            time_ms: self.context().clock.wall_ms,
+            ..Entry::default()
+        })
+    }
+
+    /// Stores and commits a message in place of any tail.
+    fn publish(&mut self, topic: &str) -> Result<(), StorageError> {
+        let (entry, after) = (self.entry(topic), Offset(self.acknowledged.len() as u64));
+        self.write(vec![
+            Change::Open { epoch: 1, after, entries: vec![Arc::clone(&entry)] },
+            Change::Commit(Offset(after.0 + 1)),
+        ])?;
+        self.acknowledged.push(entry);
+        Ok(())
+    }
+
+    /// Publishes messages to a few topics, and does the maintenance that is due in between.
+    fn run(&mut self, count: usize, topics: usize) -> Result<(), StorageError> {
+        (0..count).try_for_each(|_| {
+            self.publish(&format!("topic.{}", self.acknowledged.len() % topics))?;
+            self.wait(Duration::from_millis(100))
+        })
+    }
+
+    fn wait(&mut self, time: Duration) -> Result<(), StorageError> {
+        self.now = self.now + time;
+        if self.store().next_maintenance().is_some_and(|at| at <= self.now) {
+            self.store().maintain(self.now)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn settle(&mut self) {
+        (0..50).for_each(|_| self.wait(self.settings.flush_interval).unwrap());
+    }
+
+    fn read(&self, kind: ReadKind, end: Offset) -> Result<ReadResult, StorageError> {
+        self.store().read(&Read {
+            context: self.context(),
+            partition: PARTITION,
+            generation: GENERATION,
+            end,
+            step: 16,
+            kind,
+        })
+    }
+
+    /// The retained messages by their offsets, or `None` if a block is damaged.
+    fn messages(&self) -> Result<Option<Messages>, StorageError> {
+        let (mut messages, mut from) = (Vec::new(), Offset(0));
+        loop {
+            let ReadResult::Chunk(chunk) = self.read(ReadKind::Snapshot(from), Offset(u64::MAX))? else {
+                return Ok(None);
+            };
+            if chunk.to == from {
+                return Ok(Some(messages));
+            }
+            messages.extend(
+                chunk.retained.iter().map(|retained| (retained.offset.0, retained.entry.body.clone())),
+            );
+            from = chunk.to;
+        }
+    }
+
+    /// The acknowledged messages that have fewer than `retention.messages` later ones in their topic.
+    fn expected(&self) -> Messages {
+        let later = |at: usize| {
+            self.acknowledged[at + 1..].iter().filter(|it| it.topic == self.acknowledged[at].topic).count()
+        };
+        let retained =
+            (0..self.acknowledged.len()).filter(|at| later(*at) < self.retention.messages as usize);
+        retained.map(|at| (at as u64 + 1, self.acknowledged[at].body.clone())).collect()
+    }
+
+    /// Flips a bit at an index of the block that has this number, wherever the file has its bytes.
+    fn damage_block(&self, number: usize, index: impl Fn(&[u8]) -> usize) {
+        let file = self.files[1].copy();
+        let block = &stored_blocks(&file).unwrap()[number];
+        let starts = file.windows(block.len()).enumerate().filter(|(_, window)| window == block);
+        starts.for_each(|(start, _)| self.files[1].flip_bit(8 * (start + index(block))));
+    }
+}
+
+#[test]
+fn acknowledged_messages_survive_a_power_loss_at_any_call() {
+    for seed in 0..40 {
+        let mut random = Random::new(seed);
+        let mut node = Node::new(Retention { messages: [1, 3, 1000][seed as usize % 3], ..KEEP_ALL });
+        for _ in 0..4 {
+            let calls = Arc::new(AtomicU64::new(1 + random.below(400)));
+            for file in &node.files {
+                let calls = Arc::clone(&calls);
+                file.fail_when(move || calls.fetch_sub(1, Ordering::Relaxed) == 1);
+            }
+            assert!(matches!(node.run(1000, 5), Err(StorageError::Failed(_))));
+            node.files.iter().for_each(|file| file.lose_power(|| random.below(2) == 0));
+            node.start().unwrap();
+            let messages = node.messages().unwrap().unwrap();
+            // The write that has failed may have been stored.
+            if messages.last().is_some_and(|(offset, _)| *offset > node.acknowledged.len() as u64) {
+                node.acknowledged.push(node.entry(&format!("topic.{}", node.acknowledged.len() % 5)));
+            }
+            assert_eq!(messages, node.expected(), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn journal_keeps_its_batches_until_their_flush_is_synced() {
+    detects(Mutation::JournalTrimmedEarly, || {
+        let mut node = Node::new(KEEP_ALL);
+        (0..30).for_each(|_| node.publish("a").unwrap());
+        node.files[1].fail_when(|| true);
+        assert!(node.store().maintain(node.now).is_err());
+        // This write has begun before the node learns of the failure, and its last step meets the failed file.
+        let _ = node.publish("a");
+        node.files[1].fail_when(|| false);
+        node.files.iter().for_each(|file| file.lose_power(|| false));
+        node.start().unwrap();
+        assert!(node.messages().unwrap().unwrap().starts_with(&node.expected()));
+    });
+}
+
+#[test]
+fn damaged_batch_of_the_journal_stops_the_start() {
+    detects(Mutation::DamagedBatchSkipped, || {
+        let mut node = Node::new(KEEP_ALL);
+        (0..200).for_each(|_| node.publish("a").unwrap());
+        // The journal is closed, so that redb itself does not look for the damage.
+        node.store = None;
+        let (file, body) = (node.files[0].copy(), &node.acknowledged[3].body);
+        let starts = file.windows(body.len()).enumerate().filter(|(_, window)| window == body);
+        starts.for_each(|(start, _)| node.files[0].flip_bit(8 * start));
+        assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
+    });
+}
+
+#[test]
+fn damage_in_the_batches_of_a_flushed_journal_does_not_matter() {
+    let mut node = Node::new(KEEP_ALL);
+    (0..200).for_each(|_| node.publish("a").unwrap());
+    node.store.take().unwrap().flush_journal().unwrap();
+    let (file, body) = (node.files[0].copy(), &node.acknowledged[3].body);
+    let starts = file.windows(body.len()).enumerate().filter(|(_, window)| window == body);
+    starts.for_each(|(start, _)| node.files[0].flip_bit(8 * start));
+    node.start().unwrap();
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
+}
+
+#[test]
+fn damaged_block_is_reported_and_repaired() {
+    detects(Mutation::ChecksumIgnored, || {
+        let [mut node, mut other] = [KEEP_ALL; 2].map(Node::new);
+        for node in [&mut node, &mut other] {
+            node.run(60, 3).unwrap();
+            node.settle();
+        }
+        node.damage_block(2, |block| block.len() - 10);
+        assert_eq!(node.messages().unwrap(), None);
+        let damage = *node.store().status().damaged.first().unwrap();
+        let ReadResult::Chunk(chunk) = other.read(ReadKind::Repair(damage.from), damage.to).unwrap() else {
+            panic!()
+        };
+        node.store()
+            .write(vec![Write {
+                context: node.context(),
+                changes: Vec::new(),
+                repairs: vec![(damage, *chunk)],
+            }])
+            .unwrap();
+        node.settle();
+        node.start().unwrap();
+        assert_eq!(node.messages().unwrap(), Some(node.expected()));
+    });
+}
+
+#[test]
+fn block_that_no_replica_has_loses_only_its_own_messages() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(60, 3).unwrap();
+    node.settle();
+    node.damage_block(2, |_| 0);
+    assert_eq!(node.messages().unwrap(), None);
+    let damage = *node.store().status().damaged.first().unwrap();
+    let lost =
+        SnapshotChunk { from: damage.from, to: damage.to, evicted_to: damage.to, ..SnapshotChunk::default() };
+    node.store()
+        .write(vec![Write { context: node.context(), changes: Vec::new(), repairs: vec![(damage, lost)] }])
+        .unwrap();
+    node.settle();
+    let mut expected = node.expected();
+    expected.retain(|(offset, _)| *offset <= damage.from.0 || *offset > damage.to.0);
+    assert_eq!((node.messages().unwrap(), node.store().metrics().lost_blocks), (Some(expected), 1));
+}
+
+/// Flips in the structure of redb may abort the process, so `.ci/power-loss` tries those on real nodes.
+#[test]
+fn any_flipped_bit_in_a_block_is_noticed() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(100, 7).unwrap();
+    node.settle();
+    node.store = None;
+    let (copies, mut random) = (node.files.each_ref().map(MemoryDisk::copy), Random::new(1));
+    let blocks = stored_blocks(&copies[1]).unwrap().len() as u64;
+    for _ in 0..20 {
+        node.files.iter().zip(&copies).for_each(|(file, copy)| file.restore(copy.clone()));
+        node.start().unwrap();
+        let at = random.below(1000) as usize;
+        node.damage_block(random.below(blocks) as usize, |block| at % block.len());
+        assert_eq!(node.messages().unwrap(), None);
+    }
+}
+
+#[test]
+fn purge_removes_earlier_messages_and_frees_their_space() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(100, 1).unwrap();
+    let marker =
+        Entry { properties: Properties::of_purge(), body: Vec::new(), ..(*node.entry("topic.0")).clone() };
+    node.write(vec![Change::Append(vec![Arc::new(marker)]), Change::Commit(Offset(101))]).unwrap();
+    node.start().unwrap();
+    assert_eq!(node.messages().unwrap(), Some(vec![(101, Vec::new())]));
+    node.write(Vec::new()).unwrap();
+    node.settle();
+    (0..2).for_each(|_| node.wait(node.settings.sweeps.purge_interval / 2).unwrap());
+    node.settle();
+    assert!(node.store().metrics().message_bytes < 100, "{:?}", node.store().metrics());
+}
+
+#[test]
+fn user_that_has_filled_the_disk_is_refused_until_its_messages_are_gone() {
+    let mut node = Node::new(Retention { age: Some(Duration::from_secs(3600)), ..KEEP_ALL });
+    node.settings.reserve_bytes = 8 << 20;
+    node.start().unwrap();
+    let large = |_| Arc::new(Entry { body: vec![1; 60_000], ..(*node.entry("a")).clone() });
+    node.write(vec![Change::Append((0..400).map(large).collect()), Change::Commit(Offset(400))]).unwrap();
+    node.settle();
+    node.files[1].set_volume(Some(((8 << 20) + 200_000, 1 << 30)));
+    node.settle();
+    let status = node.store().status();
+    assert!(status.space == Space::Enough && status.refused_bytes.contains(UserId::default()), "{status:?}");
+    (0..20).for_each(|_| node.settle());
+    assert!(node.store().status().refused_bytes.is_empty());
+}
+
+#[test]
+fn sweeps_free_the_space_of_displaced_and_old_messages() {
+    let mut node = Node::new(Retention { messages: 2, age: Some(Duration::from_secs(3600)), ..KEEP_ALL });
+    node.run(1000, 5).unwrap();
+    node.settle();
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
+    assert!(node.store().metrics().message_bytes < 4_000, "{:?}", node.store().metrics());
+    (0..8).for_each(|_| node.settle());
+    let metrics = node.store().metrics();
+    assert_eq!((metrics.message_bytes, metrics.topics), (0, 5));
+    assert_eq!(stored_blocks(&node.files[1].copy()).unwrap().len(), 1);
+}
+
+#[test]
+fn sweep_keeps_a_message_whose_successor_is_not_committed() {
+    detects(Mutation::RetentionCountsTail, || {
+        let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
+        node.run(100, 1).unwrap();
+        node.write(vec![Change::Append(vec![node.entry("topic.0")])]).unwrap();
+        (0..20).for_each(|_| node.wait(Duration::from_hours(24)).unwrap());
+        assert_eq!(node.messages().unwrap(), Some(node.expected()));
+    });
+}
+
+#[test]
+fn wall_clock_that_jumps_ahead_deletes_nothing() {
+    let mut node = Node::new(Retention { age: Some(Duration::from_hours(24)), ..KEEP_ALL });
+    node.run(50, 3).unwrap();
+    let mut context = node.context();
+    context.clock.wall_ms += 365 * 86_400_000;
+    node.store().write(vec![Write { context, changes: Vec::new(), repairs: Vec::new() }]).unwrap();
+    node.settle();
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
+}
+
+#[test]
+fn full_volume_is_reported_while_reads_go_on() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(50, 3).unwrap();
+    for (free_bytes, space) in [(90 << 20, Space::Low), (0, Space::Full), (200 << 20, Space::Enough)] {
+        node.files[1].set_volume(Some((free_bytes, 1 << 30)));
+        node.settle();
+        assert_eq!(node.store().status().space, space);
+        assert_eq!(node.messages().unwrap(), Some(node.expected()));
+    }
+}
+
+#[test]
+fn journal_is_flushed_early_on_a_small_volume() {
+    let mut node = Node::new(KEEP_ALL);
+    node.settings.journal_bytes = 16 << 20;
+    node.start().unwrap();
+    node.files[1].set_volume(Some((60 << 20, 64 << 20)));
+    node.run(1, 1).unwrap();
+    node.write(vec![Change::Append(vec![Arc::new(Entry { body: vec![1; 1 << 20], ..Entry::default() })])])
+        .unwrap();
+    assert!(node.store().next_maintenance().is_some_and(|at| at <= node.now));
+}
+
+#[test]
+fn topics_without_messages_make_room_at_the_limit() {
+    let mut node = Node::new(Retention { age: Some(Duration::from_secs(3600)), ..KEEP_ALL });
+    node.settings.topics_max = 10;
+    node.start().unwrap();
+    node.run(10, 10).unwrap();
+    node.settle();
+    assert!(node.store().status().known_topics.is_some());
+    (0..8).for_each(|_| node.settle());
+    assert!(node.store().status().known_topics.is_none());
+    node.start().unwrap();
+    assert_eq!(node.store().metrics().topics, 0);
+}
+
+#[test]
+fn deleted_replica_leaves_no_blocks() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(300, 3).unwrap();
+    node.write(vec![Change::Delete]).unwrap();
+    node.settle();
+    assert_eq!((stored_blocks(&node.files[1].copy()).unwrap().len(), node.store().origin()), (0, None));
+}
+
+#[test]
+fn store_without_its_journal_does_not_start() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(5, 1).unwrap();
+    node.files[0].wipe();
+    assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
+}

@@ -1,0 +1,64 @@
+//! `POST /v1/purge`: removes the retained messages and the last value of a topic.
+
+use super::super::caller::Caller;
+use super::super::notice::store;
+use super::super::problem::Problem;
+use super::super::{Admin, json, read_json};
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::http::Receipt;
+use multibeam_proto::{Properties, PublishRequest, Stored};
+use multibeam_token::{Action, Manage};
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use multibeam_wire::{ErrorCode, TopicName};
+use serde::Deserialize;
+
+/// JSON may use six bytes for each byte of a text.
+const BODY_BYTES_MAX: usize = 8 * TOPIC_BYTES_MAX;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Fields {
+    topic: String,
+}
+
+pub(super) async fn purge(
+    State(admin): State<Admin>,
+    caller: Caller,
+    body: Body,
+) -> Result<Response, Problem> {
+    let Some(Fields { topic }) = read_json(body, BODY_BYTES_MAX).await else {
+        return Err(Problem::malformed(r#"expected a body such as {"topic": "user.42.msg"}"#));
+    };
+    TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
+    if topic.starts_with('$') {
+        return Err(Problem::refused(ErrorCode::TopicReserved, ErrorCode::TopicReserved.sentence()));
+    }
+    match caller.policy.check(
+        caller.authorization(),
+        Action::Publish,
+        &topic,
+        &admin.control.routes().revoked,
+    ) {
+        _ if caller.policy.may_manage(caller.authorization(), Manage::Admin) => {}
+        Ok(()) => {}
+        Err(ErrorCode::Forbidden) => return Err(caller.forbidden(&admin, "publish", &topic)),
+        Err(code) => return Err(Problem::refused(code, code.sentence())),
+    }
+    let classes = admin
+        .control
+        .classes()
+        .ok_or_else(|| Problem::unavailable("this node has not joined a cluster yet; try again later"))?;
+    let home = classes.partition_of(&topic).home(admin.shards);
+    let request = PublishRequest {
+        topic: topic.as_str().into(),
+        properties: Properties::of_purge(),
+        ..PublishRequest::default()
+    };
+    let Stored { partition, position, replicas } = store(&admin, home, request).await.map_err(|why| {
+        Problem::unavailable(format!("the purge has failed, and it is safe to repeat: {why}"))
+    })?;
+    Ok(json(StatusCode::OK, &Receipt::new(topic, partition, position, replicas.into())))
+}

@@ -1,0 +1,71 @@
+//! `/backup`: the parts of a backup with messages, which `multibeam backup` requests one after the other.
+
+use super::Admin;
+use super::api::query;
+use super::notice::lacks_lease;
+use super::problem::Problem;
+use crate::control::Request;
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use multibeam_proto::PartitionId;
+use multibeam_store::ExportError;
+use multibeam_store::backup::{Cursor, Manifest, frame};
+use multibeam_wire::{Generation, Offset, Position};
+use serde::Deserialize;
+use std::time::Duration;
+
+/// Time for the store to learn of the commits that were acknowledged before the backup began.
+const COMMITS_WAIT: Duration = Duration::from_millis(500);
+
+pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Problem> {
+    tokio::time::sleep(COMMITS_WAIT).await;
+    // Without a lease, the node may not know of messages that were acknowledged long ago.
+    if let Some(why) = lacks_lease(&admin).await {
+        return Err(Problem::unavailable(format!("{why}; back up another node, or try again later")));
+    }
+    let metadata = admin.cluster.ask(Request::Backup).await.map_err(Problem::unavailable)?;
+    let routes = admin.control.routes();
+    let (Some(metadata), Some(classes)) = (metadata, routes.classes.clone()) else {
+        return Err(Problem::unavailable("this node has not joined a cluster yet; back up another node"));
+    };
+    let store = admin.exposition.storage.store().ok_or_else(is_stopping)?;
+    let in_sync = routes.iter().filter(|(_, info)| info.in_sync.contains(&routes.own));
+    let commit = |id, generation| Some((id, Position { generation, offset: store.commit(id, generation)? }));
+    let partitions: Vec<_> = in_sync.filter_map(|(id, info)| commit(id, info.generation)).collect();
+    if partitions.is_empty() {
+        let advice = "back up another node, or use 'multibeam cluster backup' if no class is on disk";
+        return Err(Problem::unavailable(format!(
+            "this node has no up-to-date partitions on disk; {advice}"
+        )));
+    }
+    Ok(frame(&Manifest { metadata, classes: (*classes).clone(), partitions }))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PageQuery {
+    partition: u32,
+    generation: u64,
+    is_in_messages: bool,
+    after: u64,
+}
+
+pub(super) async fn page(
+    State(admin): State<Admin>,
+    parameters: Result<Query<PageQuery>, QueryRejection>,
+) -> Result<Vec<u8>, Problem> {
+    let PageQuery { partition, generation, is_in_messages, after } = query(parameters)?;
+    let (partition, generation) = (PartitionId::from_number(partition), Generation(generation));
+    let store = admin.exposition.storage.store().ok_or_else(is_stopping)?;
+    let export = move || {
+        store.commit(partition, generation).filter(|commit| after <= commit.0).ok_or(ExportError::Gone)?;
+        store
+            .export(partition, generation, Cursor { is_in_messages, after: Offset(after) })
+            .map(|page| frame(&page))
+    };
+    admin.in_background(export).await?.map_err(Problem::unavailable)
+}
+
+fn is_stopping() -> Problem {
+    Problem::unavailable("the node is stopping; back up another node, or try again later")
+}

@@ -1,0 +1,224 @@
+//! Restore: turns backups with messages into the data directory of the first node of a new cluster. The node does not run meanwhile.
+//!
+//! Messages keep their offsets, but their partitions begin a new generation. The positions of consumer groups are moved to it.
+
+use crate::config::NodeConfig;
+use crate::control::{self, STORE_FILE};
+use crate::platform::Platform;
+use crate::storage::{JOURNAL_FILE, MESSAGES_FILE, Storage};
+use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_proto::replication::{Entry, SnapshotChunk};
+use multibeam_proto::store::{Change, Clock, Context, Space, Write};
+use multibeam_proto::{ClassSet, PartitionId, move_progress};
+use multibeam_store::backup::{Counts, MAGIC, Manifest, Page, read_frame};
+use multibeam_store::{Disk, MessageStore};
+use multibeam_wire::{Generation, Offset, Position};
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::io::{self, Read};
+use std::sync::Arc;
+
+/// A backup whose manifest has been read.
+#[derive(Debug)]
+pub struct BackupFile<R> {
+    name: String,
+    manifest: Manifest,
+    pages: R,
+}
+
+impl<R: Read> BackupFile<R> {
+    /// `name` is used in errors.
+    ///
+    /// # Errors
+    /// The input can't be read, or is not a backup of this version.
+    pub fn open(name: String, mut input: R) -> io::Result<Self> {
+        let mut magic = Vec::new();
+        input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
+        if magic != MAGIC {
+            return Err(io::Error::other(
+                "it is not a file of 'multibeam backup', or its format is that of another version",
+            ));
+        }
+        Ok(Self { name, manifest: read_frame(&mut input)?, pages: input })
+    }
+}
+
+/// Restores backups of one cluster into an empty data directory. A partition is taken from the backup that has most of it. `progress` gets
+/// the number of messages so far.
+///
+/// # Errors
+/// The directory is in use, a backup is damaged, the backups do not belong together, or the disk fails.
+pub fn restore<P: Platform, R: Read>(
+    platform: &P,
+    config: &NodeConfig,
+    backups: Vec<BackupFile<R>>,
+    progress: impl Fn(u64),
+) -> Result<Counts, Box<dyn Error>> {
+    let directory = config.data_dir.display();
+    let newest = backups
+        .iter()
+        .map(|it| &it.manifest)
+        .max_by_key(|it| it.metadata.epoch)
+        .ok_or("there is no backup")?
+        .clone();
+    let is_foreign = |it: &&BackupFile<R>| {
+        (&it.manifest.metadata.cluster, &it.manifest.classes) != (&newest.metadata.cluster, &newest.classes)
+    };
+    if let Some(BackupFile { name, .. }) = backups.iter().find(is_foreign) {
+        return Err(format!(
+            "{name} is from another cluster than the other backups, or has other topic classes"
+        )
+        .into());
+    }
+    for name in [STORE_FILE, JOURNAL_FILE, MESSAGES_FILE] {
+        if !platform.open_disk(name)?.is_empty()? {
+            return Err(format!(
+                "{directory} already has the file {name}; restore into an empty data directory"
+            )
+            .into());
+        }
+    }
+    load(platform, config, &newest, backups, progress)
+        .map_err(|error| format!("{error}; empty {directory} before you use it again").into())
+}
+
+fn load<P: Platform, R: Read>(
+    platform: &P,
+    config: &NodeConfig,
+    newest: &Manifest,
+    backups: Vec<BackupFile<R>>,
+    progress: impl Fn(u64),
+) -> Result<Counts, Box<dyn Error>> {
+    let opened = control::open(platform, &config.cluster)?;
+    opened.begin_restore()?;
+    let store = Storage::open(platform, config.store)?.0.store;
+    let mut sources = BTreeMap::new();
+    for (file, backup) in backups.iter().enumerate() {
+        for (id, commit) in &backup.manifest.partitions {
+            let source = sources.entry(*id).or_insert((*commit, file));
+            *source = (*commit, file).max(*source);
+        }
+    }
+    let metadata = ClusterMetadata::restored_with_messages(
+        (&newest.metadata, &newest.classes),
+        (opened.replica(), opened.disk(), store.id()),
+        sources.keys().copied(),
+        platform.wall_ms(),
+    )?;
+    let mut loader = Loader {
+        platform,
+        store: &store,
+        metadata: &metadata,
+        classes: Arc::new(newest.classes.clone()),
+        ends: BTreeMap::new(),
+        values_at: Offset(0),
+    };
+    // The progress of groups is loaded last, when the ends of their partitions are known.
+    let (mut group_pages, mut counts) = (Vec::new(), Counts::new(&newest.classes, sources.len()));
+    for (file, BackupFile { name, manifest, mut pages }) in backups.into_iter().enumerate() {
+        for (partition, Position { generation, .. }) in manifest.partitions {
+            let mut has_more = true;
+            while has_more {
+                let page: Page =
+                    read_frame(&mut pages).map_err(|error| format!("can't read {name}: {error}"))?;
+                has_more = page.next.is_some();
+                if sources[&partition].1 != file {
+                    continue;
+                } else if Some(partition.class) == newest.classes.internal_class() {
+                    group_pages.push((partition, generation, page));
+                } else {
+                    counts.add(&newest.classes, partition, &page);
+                    loader.write(partition, generation, page)?;
+                    progress(counts.messages);
+                }
+            }
+        }
+        if pages.read(&mut [0])? > 0 {
+            return Err(format!(
+                "{name} has more data after its backup; list several backups as separate files"
+            )
+            .into());
+        }
+    }
+    for (partition, generation, mut page) in group_pages {
+        page.chunks.iter_mut().for_each(|chunk| loader.move_groups(chunk));
+        loader.write(partition, generation, page)?;
+    }
+    store.flush_journal()?;
+    opened.begin_cluster(platform, &metadata)?;
+    Ok(counts)
+}
+
+/// Writes the pages of backups to the store.
+struct Loader<'a, P> {
+    platform: &'a P,
+    store: &'a MessageStore,
+    metadata: &'a ClusterMetadata,
+    classes: Arc<ClassSet>,
+    /// How far each partition is loaded, as a position in the former cluster.
+    ends: BTreeMap<PartitionId, Position>,
+    /// See [`Page::values_at`], for the partition that is being loaded.
+    values_at: Offset,
+}
+
+impl<P: Platform> Loader<'_, P> {
+    fn write(
+        &mut self,
+        partition: PartitionId,
+        generation: Generation,
+        page: Page,
+    ) -> Result<(), Box<dyn Error>> {
+        let mut changes = Vec::new();
+        let end = self.ends.entry(partition).or_insert_with(|| {
+            changes.push((partition, Change::Reset(self.metadata.records()[&partition].generation)));
+            Position { generation, offset: Offset(0) }
+        });
+        if page.chunks.iter().all(|chunk| chunk.to == Offset(0)) {
+            self.values_at = page.values_at;
+        }
+        for mut chunk in page.chunks {
+            let is_valid = chunk.is_ordered() || (chunk.from == chunk.to && chunk.retained.is_empty());
+            if std::mem::replace(&mut end.offset, chunk.to) != chunk.from || !is_valid {
+                return Err("the pages of the backup are out of order".into());
+            }
+
+            let values = chunk
+                .retained
+                .iter()
+                .filter(|it| it.entry.properties.is_last_value && it.offset > self.values_at);
+            chunk.values.extend(values.map(|it| (it.offset, Arc::clone(&it.entry))));
+            changes.push((partition, Change::Snapshot(Box::new(chunk))));
+        }
+        let clock = Clock { now: self.platform.now(), wall_ms: self.platform.wall_ms() };
+        let context = Context {
+            epoch: self.metadata.epoch(),
+            origin: self.metadata.origin(),
+            classes: Arc::clone(&self.classes),
+            clock,
+        };
+        self.store.write(vec![Write { context, changes, repairs: Vec::new() }])?;
+        if self.store.status().space > Space::Enough {
+            return Err("the volume of the data directory is too small for the backup".into());
+        }
+        if self.store.next_maintenance().is_some_and(|at| at <= clock.now) {
+            self.store.maintain(clock.now)?;
+        }
+        Ok(())
+    }
+
+    /// Moves the progress of groups to the new generations. A group may have got further than the backup of its partition.
+    fn move_groups(&self, chunk: &mut SnapshotChunk) {
+        let moved = |partition, position: Position| match self.ends.get(&partition) {
+            Some(end) if end.generation == position.generation => Position {
+                generation: self.metadata.records()[&partition].generation,
+                offset: position.offset.min(end.offset),
+            },
+            Some(_) | None => position,
+        };
+        let values = chunk.values.iter_mut().map(|(_, value)| value);
+        for entry in values.chain(chunk.retained.iter_mut().map(|it| &mut it.entry)) {
+            move_progress(Arc::<Entry>::make_mut(entry), moved);
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Store thread: takes the writes and reads of the shards, and runs them where they may wait for the disk.
+//!
+//! ```text
+//!  home shards ◄── mailbox ──► StoreTask ──► writer of the journal     one batch at a time, of all writes that have waited
+//!                                        ──► writer of the messages    flushes, sweeps, checkpoints, repairs
+//!                                        ──► readers
+//! ```
+//!
+//! This thread itself never waits for the disk, so a slow sync delays no read and a slow read no sync.
+
+use crate::platform::{LinkThread, Platform, RuntimeMailbox};
+use multibeam_proto::latency::Histogram;
+use multibeam_proto::replication::REPLICA_STALL_MAX;
+use multibeam_proto::store::{ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write};
+use multibeam_proto::{Command, Time};
+use multibeam_store::{Disk, DiskJob, MessageStore, StorageError, StoreMetrics, StoreSettings};
+use multibeam_wire::link::StoreId;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use tokio::sync::{mpsc, oneshot};
+
+/// The files of the message store in the data directory.
+pub const JOURNAL_FILE: &str = "journal";
+pub const MESSAGES_FILE: &str = "messages";
+
+/// The message store of a node, with the files whose threads run its work.
+#[derive(Clone, Debug)]
+pub struct Storage {
+    pub store: Arc<MessageStore>,
+    journal: Arc<dyn Disk>,
+    messages: Arc<dyn Disk>,
+    /// How long each batch took to be written and synced.
+    sync_times: Arc<Mutex<Histogram>>,
+}
+
+impl Storage {
+    /// Opens the store, or creates it. Also returns the replicas that it has.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn open<P: Platform>(
+        platform: &P,
+        settings: StoreSettings,
+    ) -> Result<(Self, Restored), StorageError> {
+        let journal: Arc<dyn Disk> = Arc::new(platform.open_disk(JOURNAL_FILE)?);
+        let messages: Arc<dyn Disk> = Arc::new(platform.open_disk(MESSAGES_FILE)?);
+        let files = (Arc::clone(&journal), Arc::clone(&messages));
+        let (store, restored) = MessageStore::open(files, settings, StoreId(platform.random()))?;
+        Ok((Self { store: Arc::new(store), journal, messages, sync_times: Arc::default() }, restored))
+    }
+
+    /// A view for the metrics, which does not keep the files open.
+    #[must_use]
+    pub fn into_watch(self) -> StorageWatch {
+        StorageWatch { store: Arc::downgrade(&self.store), sync_times: self.sync_times }
+    }
+}
+
+/// Reads the metrics of the message store from any thread.
+#[derive(Clone, Debug, Default)]
+pub struct StorageWatch {
+    store: Weak<MessageStore>,
+    sync_times: Arc<Mutex<Histogram>>,
+}
+
+impl StorageWatch {
+    /// `None` once the node has closed the store.
+    pub(crate) fn store(&self) -> Option<Arc<MessageStore>> {
+        self.store.upgrade()
+    }
+
+    #[must_use]
+    pub fn metrics(&self) -> StoreMetrics {
+        self.store.upgrade().map(|store| store.metrics()).unwrap_or_default()
+    }
+
+    /// How long each batch took to be written and synced, in microseconds.
+    #[must_use]
+    pub fn sync_times(&self) -> Histogram {
+        self.sync_times.lock().unwrap_or_else(PoisonError::into_inner).to_owned()
+    }
+}
+
+/// A job that has ended.
+enum Done {
+    /// The writes of these shards.
+    Written(Vec<usize>),
+    Read {
+        shard: usize,
+        number: u64,
+        result: ReadResult,
+    },
+    Maintained,
+    Closed,
+}
+
+struct StoreTask<M> {
+    storage: Storage,
+    mailbox: M,
+    done: mpsc::UnboundedSender<Result<Done, StorageError>>,
+    /// The writes for the next batch. Each shard has at most one.
+    writes: Vec<(usize, Write)>,
+    /// When the batch that is being written began.
+    writing_since: Option<Time>,
+    is_maintaining: bool,
+    /// The status that each shard has got last.
+    told: Vec<Arc<StoreStatus>>,
+}
+
+/// Runs the store thread until `stop` completes, and then closes the store.
+///
+/// # Errors
+/// The first error of the store. The node has to stop then.
+pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
+    thread: T,
+    mailbox: M,
+    (storage, shards): (Storage, usize),
+    mut stop: oneshot::Receiver<()>,
+) -> Result<(), StorageError> {
+    // The reply slots of the shards bound the number of jobs.
+    let (done, mut results) = mpsc::unbounded_channel();
+    let told = vec![Arc::default(); shards];
+    let mut task = StoreTask {
+        storage,
+        mailbox,
+        done,
+        writes: Vec::new(),
+        writing_since: None,
+        is_maintaining: false,
+        told,
+    };
+    loop {
+        let now = thread.now();
+        let can_wait = task.settle(now);
+        let wake_at = Time::earliest(task.next_maintenance(), task.stalls_at().filter(|at| *at > now));
+        tokio::select! {
+            biased;
+            _ = &mut stop => break,
+            Some(done) = results.recv() => task.handle_done(done?, thread.now()),
+            () = tokio::task::yield_now(), if !can_wait => {}
+            () = task.mailbox.rung(), if can_wait => {}
+            () = thread.sleep(wake_at.unwrap_or(now).since(now)), if wake_at.is_some() => {}
+        }
+    }
+    task.storage.messages.run(task.job(|store| store.flush_journal().map(|()| Done::Closed)));
+    // The channel closes with the last job, which has then released the files.
+    drop(task);
+    while let Some(done) = results.recv().await {
+        done?;
+    }
+    Ok(())
+}
+
+impl<M: RuntimeMailbox> StoreTask<M> {
+    /// Takes the requests of the shards, and starts the jobs that can start. Returns whether the thread may sleep.
+    fn settle(&mut self, now: Time) -> bool {
+        self.mailbox.disarm();
+        while let Some((shard, command)) = self.mailbox.pop() {
+            let Command::ToStore(request) = command else {
+                unreachable!("{command:?} is for another kind of thread")
+            };
+            match *request {
+                StoreRequest::Write(write) => self.writes.push((shard, write)),
+                StoreRequest::Read(number, read) => {
+                    let job = self.job(move |store| {
+                        store.read(&read).map(|result| Done::Read { shard, number, result })
+                    });
+                    self.storage.messages.run_read(job);
+                }
+            }
+        }
+        self.mailbox.drained();
+        if self.writing_since.is_none() && !self.writes.is_empty() && !self.storage.store.has_backlog() {
+            let (shards, writes) = self.writes.drain(..).unzip();
+            self.writing_since = Some(now);
+            self.storage
+                .journal
+                .run(self.job(move |store| store.write(writes).map(|()| Done::Written(shards))));
+        }
+        if self.next_maintenance().is_some_and(|at| at <= now) {
+            self.is_maintaining = true;
+            self.storage.messages.run(self.job(move |store| store.maintain(now).map(|()| Done::Maintained)));
+        }
+        let has_told_all = self.tell_status(now);
+        self.mailbox.flush();
+        self.mailbox.arm();
+        self.mailbox.is_empty() && has_told_all
+    }
+
+    fn stalls_at(&self) -> Option<Time> {
+        self.writing_since.map(|since| since + REPLICA_STALL_MAX)
+    }
+
+    fn next_maintenance(&self) -> Option<Time> {
+        self.storage.store.next_maintenance().filter(|_| !self.is_maintaining)
+    }
+
+    fn job(
+        &self,
+        work: impl FnOnce(&MessageStore) -> Result<Done, StorageError> + Send + 'static,
+    ) -> DiskJob {
+        let (store, done) = (Arc::clone(&self.storage.store), self.done.clone());
+        Box::new(move || {
+            let result = work(&store);
+            drop(store);
+            // The task has ended if another job has failed.
+            drop(done.send(result));
+        })
+    }
+
+    /// Sends the status to the shards that lack it. Returns false if that has to be tried again at once.
+    fn tell_status(&mut self, now: Time) -> bool {
+        let (mut status, mut is_done) = (self.storage.store.status(), true);
+        if self.stalls_at().is_some_and(|at| at <= now) {
+            Arc::make_mut(&mut status).is_stalled = true;
+        }
+        for (shard, told) in self.told.iter_mut().enumerate().filter(|(_, told)| **told != status) {
+            if self.mailbox.free_capacity(shard) > 0 {
+                self.mailbox.push(shard, Command::StoreStatus(Arc::clone(&status)));
+                *told = Arc::clone(&status);
+            } else {
+                is_done &= !self.mailbox.want_capacity(shard);
+            }
+        }
+        is_done
+    }
+
+    fn handle_done(&mut self, done: Done, now: Time) {
+        // A shard learns of a damaged block before it gets the result of the read that has found it.
+        self.tell_status(now);
+        let mut reply = |shard, reply| self.mailbox.push(shard, Command::FromStore(Box::new(reply)));
+        match done {
+            Done::Written(shards) => {
+                shards.into_iter().for_each(|shard| reply(shard, StoreReply::Written));
+                let began = self.writing_since.take().unwrap_or(now);
+                self.storage
+                    .sync_times
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .record(now.0 - began.0);
+            }
+            Done::Read { shard, number, result } => reply(shard, StoreReply::Read(number, result)),
+            Done::Maintained | Done::Closed => self.is_maintaining = false,
+        }
+    }
+}
