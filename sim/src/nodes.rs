@@ -11,6 +11,7 @@ use multibeam_consensus::Settings;
 use multibeam_node::config::NodeConfig;
 use multibeam_node::control::Cluster;
 use multibeam_node::run::RunError;
+use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_testkit::core::metadata::FEATURE_LEVEL;
 use multibeam_testkit::core::{Class, ClassSet, PartitionId, Pattern};
 use multibeam_wire::link::{DiskId, Voters};
@@ -52,6 +53,8 @@ pub struct Node {
     pub cluster: RefCell<Option<Cluster<SimPlatform>>>,
     pub resolver: Cell<Resolver>,
     up: Cell<bool>,
+    /// Whether its disk has ever been emptied.
+    pub(crate) was_wiped: Cell<bool>,
     /// How far its wall clock is ahead.
     pub(crate) wall_error_s: Cell<i64>,
     /// Lets an operator recover the cluster at this node.
@@ -85,6 +88,7 @@ impl Node {
                 cluster: RefCell::new(None),
                 resolver: Cell::new(Resolver::Healthy),
                 up: Cell::new(true),
+                was_wiped: Cell::new(false),
                 wall_error_s: Cell::new(0),
                 recovery: Notify::new(),
                 class_change: Rc::default(),
@@ -109,6 +113,12 @@ impl Node {
     #[must_use]
     pub fn consensus_disk(&self) -> SimDisk {
         self.disk("consensus")
+    }
+
+    /// The files of the consensus and of the message store.
+    #[must_use]
+    pub fn disks(&self) -> [SimDisk; 3] {
+        [self.consensus_disk(), self.disk(JOURNAL_FILE), self.disk(MESSAGES_FILE)]
     }
 
     /// The present incarnation.
@@ -150,6 +160,7 @@ impl Node {
     }
 
     pub(crate) fn wipe(&self) {
+        self.was_wiped.set(true);
         self.disks.borrow().values().for_each(|disk| disk.file.wipe());
         self.seen.set((DiskId::default(), self.seen.get().1));
     }
@@ -220,7 +231,7 @@ async fn change_classes(cluster: Cluster<SimPlatform>, topic: String, change: Rc
             classes.insert(0, Class { pattern, ..current });
         }
         // It may fail because of other faults.
-        let _ = cluster.apply_classes(classes).await;
+        let _ = cluster.apply_classes(classes, true).await;
     }
 }
 

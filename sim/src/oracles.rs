@@ -47,6 +47,7 @@ mod fixture {
             messages: 1,
             bytes: 1 << 20,
             age_ms: None,
+            is_on_disk: false,
             on_connect: false,
         }];
         plan.node.topics_max = 1 << 20;

@@ -7,6 +7,7 @@ mod faults;
 mod http;
 mod lasting;
 mod node;
+mod store;
 pub(crate) mod tokens;
 mod transports;
 
@@ -23,6 +24,7 @@ pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
+pub use store::StoreKnobs;
 pub use tokens::TokenKnobs;
 pub use transports::{TlsKnobs, TransportKind};
 

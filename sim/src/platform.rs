@@ -27,10 +27,10 @@ use crate::nodes::Node;
 use crate::oracles::p7_memory::Memory;
 use crate::random::Random;
 use crate::world::World;
-use multibeam_consensus::OpenMemoryDisk;
 use multibeam_node::platform::{LinkThread, MonotonicClock, Platform, ShardsSetup, Started};
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
+use multibeam_store::OpenMemoryDisk;
 use multibeam_testkit::core::Time;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use multibeam_testkit::sockets::{Caps, Sockets};
@@ -239,6 +239,13 @@ impl Platform for SimPlatform {
 
     fn open_disk(&self, name: &str) -> io::Result<OpenMemoryDisk> {
         let (disk, fails_percent) = (self.node().disk(name), self.world.plan.host.disk_fails_percent);
+        if name != multibeam_node::control::STORE_FILE {
+            disk.set_delay(self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max));
+            // What a failed process has not synced may be lost, whether or not the machine has lost its power.
+            disk.lose_power();
+            self.incarnation.exit_expected.update(|is_expected| is_expected || disk.is_failing());
+            return Ok(disk.open());
+        }
         disk.set_sync_time(Duration::from_millis(self.world.plan.cluster.sync_ms));
         if fails_percent > 0 {
             let fails = self.world.phase.get() == crate::world::Phase::Faults
@@ -283,7 +290,7 @@ impl Platform for SimPlatform {
         Ok(())
     }
 
-    fn spawn_links<F>(&self, mailbox: SimMailbox, serve: F) -> io::Result<()>
+    fn spawn_thread<F>(&self, _: &str, mailbox: SimMailbox, serve: F) -> io::Result<()>
     where
         F: AsyncFnOnce(Self, SimMailbox) + Send + 'static,
     {
@@ -303,7 +310,12 @@ impl Platform for SimPlatform {
         let listener = turmoil::net::TcpListener::bind(setup.listen).await?;
         let listening = listener.local_addr()?;
         let chooser = Rc::clone(&self.incarnation.chooser);
-        let mailboxes = Mailboxes::new(setup.shards + 3, setup.ring_commands, setup.ring_replies, chooser);
+        let mailboxes = Mailboxes::new(
+            setup.shards + multibeam_testkit::core::ShardSetup::OTHER_THREADS,
+            setup.ring_commands,
+            setup.ring_replies,
+            chooser,
+        );
         *self.incarnation.mailboxes.borrow_mut() = Some(Rc::clone(&mailboxes));
         let knobs = &self.world.plan.host;
         let caps = Caps {
@@ -356,7 +368,8 @@ impl Platform for SimPlatform {
         let mailbox = SimMailbox::new(&mailboxes, setup.shards);
         let links_mailbox = SimMailbox::new(&mailboxes, setup.shards + 1);
         let admin_mailbox = SimMailbox::new(&mailboxes, setup.shards + 2);
-        Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, ended })
+        let store_mailbox = SimMailbox::new(&mailboxes, setup.shards + 3);
+        Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended })
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

@@ -129,6 +129,7 @@ impl Scenario {
             messages,
             bytes: 1 << 20,
             age_ms: None,
+            is_on_disk: false,
             on_connect: false,
         };
         let last = node.classes.len() - 1;
@@ -181,7 +182,7 @@ impl Scenario {
 
 /// Runs the story of the plan's scenario, or else the rooms or the journal. The plan's recovery waits for it.
 pub(crate) async fn run_host(world: Rc<World>) {
-    *world.story_awaits.borrow_mut() = Some("the story is not over".to_owned());
+    *world.story_awaits.borrow_mut() = Some("the scenario has not finished".to_owned());
     let random = RefCell::new(Random::new(world.plan.seed, "story"));
     let permits = Arc::new(Semaphore::new(CONNECTS_MAX));
     let stage = Rc::new(Stage {

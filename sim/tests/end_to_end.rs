@@ -121,6 +121,7 @@ fn plan() -> Plan {
         messages: 65_536,
         bytes: 64 << 20,
         age_ms: None,
+        is_on_disk: false,
         on_connect: false,
     }];
     (plan.node.topics_max, plan.node.messages_bytes_max) = (1 << 20, 1 << 30);

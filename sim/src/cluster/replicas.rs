@@ -40,6 +40,10 @@ struct State {
     tail: Vec<Message>,
     leader_epoch: Option<u64>,
     is_ready: bool,
+    /// Whether it is known that its disk has not gone back.
+    is_proven: bool,
+    /// How far its log is synced, if that is known.
+    durable: Option<Offset>,
 }
 
 impl State {
@@ -53,7 +57,8 @@ impl State {
             offset > history.last.0
                 || history.messages.get(&Offset(offset)).is_none_or(|committed| committed == message)
         };
-        self.end() >= history.last && (self.applied.0 + 1..).zip(&self.tail).all(is_same)
+        self.durable.unwrap_or(self.end()) >= history.last
+            && (self.applied.0 + 1..).zip(&self.tail).all(is_same)
     }
 }
 
@@ -73,7 +78,7 @@ impl Replicas {
         let key = (id, replica.own());
         let unknown = State::default();
         let known = self.states.get(&key).unwrap_or(&unknown);
-        let is_same = known.generation == replica.generation();
+        let is_same = known.generation == replica.generation() && known.applied <= replica.applied();
         let state = State {
             generation: replica.generation(),
             applied: replica.applied(),
@@ -81,12 +86,15 @@ impl Replicas {
             tail: replica.tail().map(|entry| (entry.producer, entry.number)).collect(),
             leader_epoch: replica.leader_epoch(),
             is_ready: replica.is_ready(),
+            is_proven: replica.is_proven(),
+            durable: replica.durable(),
         };
         if state == *known && state.compared == replica.polled() {
             return Ok(());
         }
         let history = self.histories.entry((id, state.generation)).or_default();
-        let name = || format!("{id:?} in {:?}, replica of node {:016x}", state.generation, key.1.node.0);
+        let name =
+            || format!("partition {id:?}, {:?}, replica on node {:016x}", state.generation, key.1.node.0);
         if state.applied > history.last {
             match state.leader_epoch {
                 Some(epoch) if epoch >= history.leader_epoch => history.leader_epoch = epoch,
@@ -128,6 +136,12 @@ impl Replicas {
             let is_checked = |replica: &&Replica| history.last > Offset(0) && living.contains(replica);
             for replica in record.in_sync.iter().filter(is_checked) {
                 let state = self.states.get(&(*id, *replica));
+                // It has not read its disk yet, or that may have gone back. The other replicas have to notice.
+                if metadata.is_on_disk(*id)
+                    && state.is_none_or(|state| state.generation == Generation(0) || !state.is_proven)
+                {
+                    continue;
+                }
                 let state = state.filter(|state| state.generation == record.generation);
                 if !state.is_some_and(|state| state.has_all(history)) {
                     let (node, last) = (replica.node.0, history.last);

@@ -101,6 +101,8 @@ const CLUSTERS: &[(Mutation, u64)] = &[
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 182)];
+
 /// A row of one of the tables.
 #[derive(Clone, Copy)]
 struct Listed {
@@ -118,6 +120,7 @@ fn listed() -> Vec<Listed> {
         .chain(rows(TRANSPORTS, |seed| !Plan::is_cluster(seed) && Plan::has_transports(seed)))
         .chain(rows(TOKENS, |seed| !Plan::is_cluster(seed) && Plan::has_tokens(seed)))
         .chain(rows(CLUSTERS, Plan::is_cluster))
+        .chain(rows(STORE, Plan::has_store))
         .chain(rows(JOURNAL, |seed| Plan::is_cluster(seed) && Plan::has_journal(seed)))
         .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
         .collect()

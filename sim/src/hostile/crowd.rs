@@ -88,7 +88,15 @@ async fn forge_link(world: &Rc<World>, node: usize) {
                 epoch: Default::default(),
             };
             let (address, purpose) = ("hostile:1", LinkPurpose::Control);
-            let hello = LinkHello { identity, purpose, address, clients: address, weight: 1, zone: "" };
+            let hello = LinkHello {
+                identity,
+                purpose,
+                address,
+                clients: address,
+                weight: 1,
+                store: Default::default(),
+                zone: "",
+            };
             let mut bytes = Vec::new();
             LinkPayload::Hello(hello).encode(Seq(0), Seq(0), 0, &mut bytes);
             let _ = timeout(CONNECT_MAX, stream.write_all(&bytes)).await;

@@ -146,7 +146,11 @@ fn servable_topics(
         let own = world.nodes[*node].cluster.borrow().as_ref()?.own();
         Some(Replica { node: own.node, incarnation: own.incarnation })
     };
-    let processes: Vec<Replica> = connected.iter().filter_map(process).collect();
+    // A node whose disk hangs serves clients, but it can't hold a copy of a message on disk.
+    let is_on_disk =
+        world.plan.node.classes.iter().any(|class| class.pattern == PROBE_PATTERN && class.is_on_disk);
+    let can_store = |node: &&usize| !is_on_disk || !world.nodes[**node].consensus_disk().is_stalled();
+    let processes: Vec<Replica> = connected.iter().filter(can_store).filter_map(process).collect();
     let Some(classes) = metadata.classes() else { return Vec::new() };
     let names =
         (0..20 * PROBE_PARTITIONS).map(|number| PROBE_PATTERN.replace("{id}", &format!("{node}-{number}")));

@@ -162,9 +162,10 @@ impl<'a> Checker<'a> {
             return Err(format!("topic {topic}, a {}, is in partition {partition:#x}", class.pattern));
         }
         match self.by_position.insert((partition, position), (publish, topic)) {
-            Some(other) if other != (publish, topic) => {
-                Err(format!("{position} of partition {partition} holds {other:?} and {:?}", (publish, topic)))
-            }
+            Some(other) if other != (publish, topic) => Err(format!(
+                "two different messages have the position {position} in partition {partition}: {other:?} and {:?}",
+                (publish, topic)
+            )),
             Some(_) | None => Ok(()),
         }
     }

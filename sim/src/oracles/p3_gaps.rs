@@ -197,7 +197,9 @@ impl SubscriptionLog {
                             continue;
                         }
                         self.begins(known, (*partition, *from), *start, *time_us)?;
-                        if !matches!(self.target, Target::Topic(_)) {
+                        // A subscription to a topic in memory is told at once where its first message is.
+                        if !matches!(self.target, Target::Topic(topic) if !known.plan.class(topic).is_on_disk)
+                        {
                             replays.of_partition.insert(*partition, (head[partition], *start));
                         }
                         last.insert(*partition, *from);

@@ -1,5 +1,6 @@
 //! Topic classes of a plan, with a matcher of their own: oracles must not use the code that they check.
 
+use multibeam_testkit::core::Storage;
 use multibeam_testkit::core::{Class, ClassSet, Overflow, Pattern, Retention};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -19,6 +20,7 @@ pub struct ClassPlan {
     pub age_ms: Option<u64>,
     /// Every session receives its messages.
     pub on_connect: bool,
+    pub is_on_disk: bool,
 }
 
 /// What happens to slow subscribers.
@@ -35,7 +37,7 @@ impl ClassPlan {
     }
 
     fn class(&self) -> Class {
-        let Self { pattern, partitions, overflow, messages, bytes, age_ms, on_connect } = self;
+        let Self { pattern, partitions, overflow, messages, bytes, age_ms, on_connect, is_on_disk } = self;
         Class {
             pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
             partitions: *partitions,
@@ -47,6 +49,7 @@ impl ClassPlan {
             retain: Retention { messages: *messages, bytes: *bytes, age: age_ms.map(Duration::from_millis) },
             on_connect: *on_connect,
             clients_publish: true,
+            storage: if *is_on_disk { Storage::Disk } else { Storage::Memory },
             hide_sender: self.hides_sender(),
             replicas: 3,
             min_in_sync: 2,

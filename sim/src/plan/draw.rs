@@ -69,6 +69,9 @@ impl Plan {
         if Self::has_lasting_faults(seed) {
             plan.add_lasting_faults(&mut Random::new(seed, "lasting faults"));
         }
+        if Self::has_store(seed) {
+            plan.add_store(&mut Random::new(seed, "store"));
+        }
         if plan.cluster.slack_ms() > 0 {
             plan.adapt_to_slow_cluster();
         }
@@ -234,6 +237,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         refusals_max: random.pick(&[1, 4, 256]),
         linger_bytes_max: random.pick(&[16, 65_536, 65_536]),
         tls: None,
+        store: None,
         tokens: None,
         small_fan_out_max: random.pick(&[0, 1, 16]),
     };

@@ -115,6 +115,10 @@ pub enum NodeFault {
     DiskFails { node: usize, for_ms: u64 },
     /// Lets writes to a node's disk wait until the end of the fault. No node may leave the cluster for that.
     DiskStalls { node: usize, for_ms: u64 },
+    /// Lets the volume of a node have no free space.
+    DiskFull { node: usize, for_ms: u64 },
+    /// Flips a bit in some of the blocks of messages on a node's disk, which `seed` chooses.
+    BitsFlip { node: usize, seed: u64 },
     /// Partitions a node from all other nodes.
     CutOff { node: usize, for_ms: u64 },
     /// Partitions two nodes.
@@ -193,6 +197,8 @@ labels! {
         StaleName => "stale name",
         DiskFails => "disk fails",
         DiskStalls => "disk stalls",
+        DiskFull => "disk full",
+        BitsFlip => "bits flip",
         CutOff => "cut off",
         LinkPartition => "link partition",
         LinkOneWay => "link partition one way",
@@ -230,6 +236,8 @@ impl NodeFault {
             | Self::Split { for_ms, .. } => ((0..count).collect(), for_ms),
             Self::NoDescriptors { .. }
             | Self::DiskStalls { .. }
+            | Self::DiskFull { .. }
+            | Self::BitsFlip { .. }
             | Self::Unreachable { .. }
             | Self::Disaster(Disaster::ClockJump { .. } | Disaster::Revoke { .. } | Disaster::Backup)
             | Self::Classes { .. } => (Vec::new(), 0),

@@ -48,6 +48,8 @@ pub struct NodeKnobs {
     pub connections_max: usize,
     pub refusals_max: usize,
     pub linger_bytes_max: usize,
+    /// Set if classes are on disk.
+    pub store: Option<super::StoreKnobs>,
     /// Set if clients use TLS and WebSocket.
     pub tls: Option<TlsKnobs>,
     /// Set if clients have tokens.
@@ -73,6 +75,7 @@ impl NodeKnobs {
         config.listen = at_port(CLIENT_PORT);
         config.admin = at_port(ADMIN_PORT);
         config.shards = self.shards;
+        config.store = self.store.as_ref().map(super::StoreKnobs::settings).unwrap_or_default();
         config.tls = self.tls.as_ref().map(TlsKnobs::settings);
         if self.tokens.is_some() {
             config.auth.policy = tokens::policy();

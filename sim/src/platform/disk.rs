@@ -1,7 +1,7 @@
 //! Simulated disk: a [`MemoryDisk`] whose faults are drawn at random, and whose jobs take simulated time.
 
 use crate::random::Random;
-use multibeam_consensus::{DiskJob, MemoryDisk, OpenMemoryDisk};
+use multibeam_store::{DiskJob, MemoryDisk, OpenMemoryDisk};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc::unbounded_channel;
@@ -21,6 +21,8 @@ struct Faults {
     fails_permille: u64,
     /// Duration of a sync.
     sync_time: Duration,
+    /// Each job waits for a random time up to this before it runs.
+    delay_ms_max: u64,
     /// Whether jobs wait.
     stalled: watch::Sender<bool>,
 }
@@ -29,8 +31,13 @@ impl SimDisk {
     #[must_use]
     pub fn new(random: Random) -> Self {
         let stalled = watch::Sender::new(false);
-        let faults =
-            Arc::new(Mutex::new(Faults { random, fails_permille: 0, sync_time: Duration::ZERO, stalled }));
+        let faults = Arc::new(Mutex::new(Faults {
+            random,
+            fails_permille: 0,
+            sync_time: Duration::ZERO,
+            delay_ms_max: 0,
+            stalled,
+        }));
         let (file, shared) = (MemoryDisk::default(), Arc::clone(&faults));
         file.fail_when(move || {
             let mut faults = shared.lock().unwrap_or_else(PoisonError::into_inner);
@@ -50,6 +57,13 @@ impl SimDisk {
         let (disk, mut stalled) = (self.clone(), self.faults().stalled.subscribe());
         tokio::spawn(async move {
             while let Some(job) = receiver.recv().await {
+                let delay_ms = {
+                    let faults = &mut *disk.faults();
+                    (faults.delay_ms_max > 0).then(|| faults.random.range(0..=faults.delay_ms_max))
+                };
+                if let Some(delay_ms) = delay_ms {
+                    tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+                }
                 if stalled.wait_for(|stalled| !stalled).await.is_ok() {
                     let before = disk.file.syncs();
                     job();
@@ -69,6 +83,29 @@ impl SimDisk {
     /// Sets the duration of each sync of a running node.
     pub fn set_sync_time(&self, sync_time: Duration) {
         self.faults().sync_time = sync_time;
+    }
+
+    pub fn set_delay(&self, ms_max: u64) {
+        self.faults().delay_ms_max = ms_max;
+    }
+
+    /// Flips a bit in about every third block of a file of messages. Returns whether it has found one.
+    #[must_use]
+    pub fn damage_blocks(&self, seed: u64) -> bool {
+        let (bytes, mut random) = (self.file.copy(), Random::new(seed, "bits"));
+        let blocks = multibeam_store::stored_blocks(&bytes).unwrap_or_default();
+        let chosen: Vec<_> = blocks.into_iter().filter(|_| random.chance(33)).collect();
+        for block in &chosen {
+            // A page that was freed may have the same bytes.
+            for (at, _) in bytes
+                .windows(block.len())
+                .enumerate()
+                .filter(|(_, window)| window[0] == block[0] && window == block)
+            {
+                self.file.flip_bit(8 * at + random.length(0..=8 * block.len() - 1));
+            }
+        }
+        !chosen.is_empty()
     }
 
     /// Lets writes of a running node wait, or continue.

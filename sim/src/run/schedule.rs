@@ -9,6 +9,7 @@ use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault};
 use crate::platform::Resolver;
 use crate::world::World;
 use clients::HostFault;
+use multibeam_node::storage::MESSAGES_FILE;
 use multibeam_testkit::Fault;
 use multibeam_testkit::core::NodeId;
 use multibeam_wire::link::Incarnation;
@@ -397,15 +398,23 @@ impl Schedule {
                 true
             }
             NodeFault::DiskFails { node, for_ms } => {
-                self.world.nodes[node].consensus_disk().fail(DISK_FAILS_PERMILLE);
+                self.world.nodes[node].disks().iter().for_each(|disk| disk.fail(DISK_FAILS_PERMILLE));
                 self.world.nodes[node].expect_exit();
                 self.later(now_ms + for_ms, Undo::RepairDisk(node));
                 self.is_up(node)
             }
             NodeFault::DiskStalls { node, for_ms } => {
-                self.world.nodes[node].consensus_disk().stall(true);
+                self.world.nodes[node].disks().iter().for_each(|disk| disk.stall(true));
                 self.later(now_ms + for_ms, Undo::RepairDisk(node));
                 self.is_up(node)
+            }
+            NodeFault::DiskFull { node, for_ms } => {
+                self.world.nodes[node].disk(MESSAGES_FILE).file.set_volume(Some((0, 1 << 30)));
+                self.later(now_ms + for_ms, Undo::RepairDisk(node));
+                self.is_up(node)
+            }
+            NodeFault::BitsFlip { node, seed } => {
+                self.world.nodes[node].disk(MESSAGES_FILE).damage_blocks(seed)
             }
             NodeFault::Classes { node, split } => self.world.nodes[node].change_classes(split),
             NodeFault::Disaster(disaster) => self.begin_disaster(sim, disaster, now_ms),
@@ -506,9 +515,11 @@ impl Schedule {
                 sim.set_link_latency(world.name(a), world.name(b), latency);
             }
             Undo::RepairDisk(node) => {
-                let disk = world.nodes[node].consensus_disk();
-                disk.fail(0);
-                disk.stall(false);
+                for disk in world.nodes[node].disks() {
+                    disk.fail(0);
+                    disk.stall(false);
+                    disk.file.set_volume(None);
+                }
             }
             Undo::Descriptors(node) => {
                 self.descriptors(node, world.plan.kernel_chance(Fault::OutOfDescriptors));

@@ -183,6 +183,7 @@ impl Plan {
             messages,
             bytes: 1 << 20,
             age_ms: None,
+            is_on_disk: false,
             on_connect: false,
         };
         let (node, internal) = (&mut self.node, if self.seed.is_multiple_of(2) { 1 } else { 8 });

@@ -76,6 +76,7 @@ impl Plan {
             messages,
             bytes: 1 << 20,
             age_ms: None,
+            is_on_disk: false,
             on_connect: false,
         };
         let (node, retained) = (&mut self.node, if self.seed.is_multiple_of(4) { 1 } else { 16 });

@@ -73,7 +73,7 @@ impl HttpClient {
 
     /// Fails the run if the request of a well-behaved client is refused for good.
     fn check_status(&self, status: StatusCode, body: &Value) {
-        if !status.is_success() && !TEMPORARY.contains(&status.as_u16()) {
+        if !status.is_success() && !TEMPORARY.contains(&status.as_u16()) && body["code"] != "DISK_FULL" {
             self.world.fail("P9", format!("client {} got the status {status} with {body}", self.index));
         }
     }

@@ -81,6 +81,8 @@ impl Recorder {
             // The disk's state is sampled.
             NodeFault::DiskFails { .. }
             | NodeFault::DiskStalls { .. }
+            | NodeFault::DiskFull { .. }
+            | NodeFault::BitsFlip { .. }
             | NodeFault::Classes { .. }
             | NodeFault::CutOff { .. }
             | NodeFault::LinkPartition { .. }
@@ -202,6 +204,8 @@ fn network_fault(world: &World, fault: NodeFault) -> Option<(Network, String, u6
         | NodeFault::Pause { .. }
         | NodeFault::DiskFails { .. }
         | NodeFault::DiskStalls { .. }
+        | NodeFault::DiskFull { .. }
+        | NodeFault::BitsFlip { .. }
         | NodeFault::NoDescriptors { .. }
         | NodeFault::Disaster(_)
         | NodeFault::Classes { .. } => return None,

@@ -21,7 +21,8 @@ impl Known<'_> {
         let (knobs, class) = (&self.plan.node, self.plan.class(message.1));
         let Some(own) = self.publishes.get(&message.0) else { return false };
         let is_old = class.age_ms.is_some_and(|age_ms| own.invoked_us + age_ms * 1000 <= now_us + COARSE_US);
-        if knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE || is_old {
+        let lacks_memory = knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE;
+        if (lacks_memory && !class.is_on_disk) || is_old {
             return false;
         }
         let sizes: Vec<usize> =

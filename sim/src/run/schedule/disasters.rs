@@ -28,7 +28,7 @@ impl Schedule {
             }
             Disaster::Backup => {
                 let has_formed = self.voters().len() >= 3;
-                let disks = all.map(|node| world.nodes[node].consensus_disk().file.copy());
+                let disks = all.map(|node| world.nodes[node].disks().map(|disk| disk.file.copy()));
                 state.backup_ms.set(now_ms);
                 *state.backup.borrow_mut() = disks.filter(|_| has_formed).collect();
                 has_formed
@@ -87,7 +87,18 @@ impl Schedule {
     fn restore(&mut self, sim: &mut Sim<'_>, node: usize, until_ms: u64) -> bool {
         let Some(copy) = self.world.disasters.backup.borrow().get(node).cloned() else { return false };
         self.kill(sim, node, true, until_ms);
-        self.world.nodes[node].consensus_disk().file.restore(copy);
+        // With a single replica, nothing could tell that the message store has gone back.
+        let files = if self.world.plan.cluster.replicas >= 2 || self.world.plan.node.store.is_none() {
+            copy.len()
+        } else {
+            1
+        };
+        self.world.nodes[node]
+            .disks()
+            .iter()
+            .zip(copy)
+            .take(files)
+            .for_each(|(disk, copy)| disk.file.restore(copy));
         true
     }
 

@@ -106,7 +106,11 @@ impl Reader {
         let events = page["events"].as_array()?;
         self.save(subscription, page["cursor"].as_str()?);
         // The first page of a filter leaves out what its topics have evicted, and does not say where that replay ends.
-        if after.is_some() || matches!(self.target_and_start(subscription).0, Target::Topic(_)) {
+        // So does that of a topic on disk.
+        let plan = &self.client.world.plan;
+        if after.is_some()
+            || matches!(self.target_and_start(subscription).0, Target::Topic(topic) if !plan.class(topic).is_on_disk)
+        {
             events.iter().for_each(|event| self.record(subscription, event));
         }
         page["more"].as_bool()
