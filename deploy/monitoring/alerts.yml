@@ -185,3 +185,41 @@ groups:
           summary: "The certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Replace the certificate files. The node loads them without a restart."
           runbook: docs/operations/runbook.md#multibeamcertificateexpires
+      - alert: MultibeamDiskFillingUp
+        expr: (1 - multibeam_disk_free_bytes / multibeam_disk_volume_bytes) * clamp_max(multibeam_disk_topics, 1) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          description: "Enlarge the volume, or lower the retention of the classes on disk, before publishes are refused."
+          runbook: docs/operations/runbook.md#multibeamdiskfillingup
+      - alert: MultibeamDiskFull
+        expr: multibeam_disk_full * clamp_max(multibeam_disk_topics, 1) == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} refuses publishes because its disk is full"
+          description: "Free some space or enlarge the volume. The node then accepts publishes again without a restart."
+          runbook: docs/operations/runbook.md#multibeamdiskfull
+      - alert: MultibeamSlowDisk
+        expr: rate(multibeam_disk_sync_seconds_sum[5m]) / clamp_min(rate(multibeam_disk_sync_seconds_count[5m]), 0.001) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A sync takes {{ $value | humanizeDuration }} on the disk of {{ $labels.instance }}"
+          description: "Publishes to classes on disk wait for it. Check the volume's limits and its other users, or use a faster disk."
+          runbook: docs/operations/runbook.md#multibeamslowdisk
+      - alert: MultibeamBlocksDamaged
+        expr: multibeam_disk_blocks_damaged + increase(multibeam_disk_blocks_repaired_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has found damaged messages on its disk"
+          description: "The node repairs them from other replicas. Check the disk, and replace it if this happens again."
+          runbook: docs/operations/runbook.md#multibeamblocksdamaged
+      - alert: MultibeamBlocksLost
+        expr: increase(multibeam_disk_blocks_lost_total[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} has lost messages because no replica had an intact copy"
+          description: "Subscribers get a gap for them. The node's log names the partition and the offsets. Replace the disk."
+          runbook: docs/operations/runbook.md#multibeamblockslost
