@@ -71,8 +71,8 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Open { generation: Generation, leader_epoch: u64, commit: Offset, entries: Vec<E> },
     /// Leader → replica: the next entries, and the new commit offset.
     Entries { commit: Offset, entries: Vec<E> },
-    /// Replica → leader: it has all entries up to `last`.
-    Ack { leader_epoch: u64, last: Offset },
+    /// Replica → leader: it has all entries up to `last`. If its disk is stalled, it would hold up the next entry.
+    Ack { leader_epoch: u64, last: Offset, is_disk_stalled: bool },
     /// Replica → leader: it has accepted a later leader.
     Refused { accepted_epoch: u64 },
     /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to delete its messages.
@@ -102,7 +102,9 @@ impl<E> ReplicaMessage<E> {
             Self::Entries { commit, entries } => {
                 ReplicaMessage::Entries { commit, entries: entries.into_iter().map(entry).collect() }
             }
-            Self::Ack { leader_epoch, last } => ReplicaMessage::Ack { leader_epoch, last },
+            Self::Ack { leader_epoch, last, is_disk_stalled } => {
+                ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled }
+            }
             Self::Refused { accepted_epoch } => ReplicaMessage::Refused { accepted_epoch },
         }
     }

@@ -262,10 +262,10 @@ impl Replication {
                 }
                 self.check_proof();
             }
-            ReplicaMessage::Ack { leader_epoch, last } => {
+            ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled } => {
                 let tail = (self.applied, self.end());
                 if let Some(leader) = &mut self.leader {
-                    leader.acked(from, leader_epoch, last, tail, now);
+                    leader.acked(from, leader_epoch, (last, is_disk_stalled), tail, now);
                 }
             }
             ReplicaMessage::Refused { accepted_epoch } => {
@@ -395,7 +395,10 @@ impl Replication {
 
     fn answer_ack(&mut self, to: NodeId) {
         match self.durable() {
-            Some(last) => self.answer(to, ReplicaMessage::Ack { leader_epoch: self.accepted_epoch, last }),
+            Some(last) => {
+                let (leader_epoch, is_disk_stalled) = (self.accepted_epoch, self.is_disk_stalled());
+                self.answer(to, ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled });
+            }
             // The OPEN has made any earlier answer obsolete.
             None => self.answers.retain(|(node, _)| *node != to),
         }

@@ -84,6 +84,8 @@ struct Follower {
     acked: Option<Offset>,
     /// Since when the replica has been behind without making progress.
     behind_since: Option<Time>,
+    /// Whether its last acknowledgement reported a stalled disk. This lets an idle partition drop it before a publish is delayed.
+    is_disk_stalled: bool,
     probe: Option<Probe>,
     /// The result of the last probe, until it is passed to [`SlowReplicas`].
     sample: Option<Sample>,
@@ -98,6 +100,7 @@ impl Follower {
             phase,
             acked: None,
             behind_since: Some(now),
+            is_disk_stalled: false,
             probe: None,
             sample: None,
             slow_until: None,
@@ -105,7 +108,7 @@ impl Follower {
     }
 
     fn is_stalled(&self, now: Time) -> bool {
-        self.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX)
+        self.is_disk_stalled || self.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX)
     }
 }
 
@@ -280,7 +283,7 @@ impl Leader {
         &mut self,
         from: Replica,
         leader_epoch: u64,
-        last: Offset,
+        (last, is_disk_stalled): (Offset, bool),
         (applied, end): (Offset, Offset),
         now: Time,
     ) {
@@ -288,6 +291,7 @@ impl Leader {
             return;
         }
         let Some(follower) = self.follower(from) else { return };
+        follower.is_disk_stalled = is_disk_stalled;
         if follower.acked.is_none_or(|acked| acked < last) {
             follower.acked = Some(last);
             follower.behind_since = Some(now);
@@ -521,9 +525,9 @@ impl Leader {
         };
         !self.info.in_sync.contains(&replica)
             && !self.is_left_out(replica, now)
-            && self
-                .known(replica)
-                .is_some_and(|known| matches!(known.phase, Phase::Open { .. }) && has_all(known))
+            && self.known(replica).is_some_and(|known| {
+                matches!(known.phase, Phase::Open { .. }) && has_all(known) && !known.is_disk_stalled
+            })
     }
 
     /// Whether the record needs no change. Most calls end here, without an allocation.
@@ -773,7 +777,11 @@ mod tests {
             let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
             leader.update(info, now);
             if follows {
-                leader.handle(replica(3), ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0) }, now);
+                leader.handle(
+                    replica(3),
+                    ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0), is_disk_stalled: false },
+                    now,
+                );
             }
             leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };
@@ -786,7 +794,7 @@ mod tests {
     fn leader_commits_during_a_hand_over_while_its_successor_follows() {
         let [own, next] = [1, 2].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
         let (mut leader, mut now) = (Replication::new(own), Time(1_000_000));
-        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last };
+        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last, is_disk_stalled: false };
         leader.update(PartitionInfo::of_two([own, next]), now);
         leader.connected(next);
         leader.poll_message(next.node, |_| unreachable!("it is in sync"));

@@ -114,22 +114,32 @@ impl Replication {
 
     /// The last write is synced.
     pub fn end_write(&mut self) {
-        let has_advanced = self.disk.as_mut().is_some_and(|disk| disk.end_write());
+        if self.disk.as_mut().is_some_and(|disk| disk.end_write()) {
+            self.acknowledge_again();
+        }
+    }
+
+    fn acknowledge_again(&mut self) {
         // An acknowledgement must not replace a HAVE that the leader waits for.
         let is_asked = |to| {
             self.answers
                 .iter()
                 .any(|(node, answer)| *node == to && matches!(answer, ReplicaMessage::Have { .. }))
         };
-        if let Some(source) = self.source.filter(|source| has_advanced && !is_asked(*source)) {
+        if let Some(source) = self.source.filter(|source| !is_asked(*source)) {
             self.answer_ack(source);
         }
     }
 
-    /// While the disk is full, this replica takes no entries of other nodes. While it is stalled, this replica gives up leading.
+    /// While the disk is full, this replica takes no entries of other nodes. While it is stalled, this replica gives up leading,
+    /// and tells its leader so.
     pub(crate) fn set_store_status(&mut self, status: &StoreStatus) {
-        if let Some(disk) = &mut self.disk {
-            (disk.is_disk_full, disk.is_disk_stalled) = (status.space == Space::Full, status.is_stalled);
+        let Some(disk) = &mut self.disk else { return };
+        disk.is_disk_full = status.space == Space::Full;
+        if std::mem::replace(&mut disk.is_disk_stalled, status.is_stalled) != status.is_stalled
+            && self.durable().is_some()
+        {
+            self.acknowledge_again();
         }
     }
 

@@ -367,3 +367,15 @@ fn idle_leader_whose_disk_is_stalled_hands_over() {
     let proposal = leader.poll_proposal(true, &mut SlowReplicas::default(), NOW);
     assert_eq!(proposal.map(|proposal| proposal.leader), Some(NodeId(B as u64)));
 }
+
+#[test]
+fn idle_follower_is_out_of_sync_while_its_disk_is_stalled() {
+    let mut cluster = Cluster::new(&[A, B, C]);
+    let mut wanted = |is_stalled| {
+        cluster.nodes[B].replication.set_store_status(&StoreStatus { is_stalled, ..StoreStatus::default() });
+        cluster.send(B, A);
+        let proposal = cluster.nodes[A].replication.poll_proposal(false, &mut SlowReplicas::default(), NOW);
+        proposal.map(|proposal| proposal.in_sync.len())
+    };
+    assert_eq!((wanted(false), wanted(true)), (None, Some(2)));
+}
