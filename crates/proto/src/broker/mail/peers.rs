@@ -167,7 +167,11 @@ impl Outbox {
             peer.unanswered -= 1;
         }
         messages.bytes.clear();
-        if self.spare_buffers.len() < SPARES_MAX && messages.bytes.capacity() <= 2 * BUFFER_BYTES {
+        if self.spare_buffers.len() < SPARES_MAX {
+            // A snapshot makes all buffers grow, and they would keep that size for good.
+            if messages.bytes.capacity() > BUFFER_BYTES {
+                messages.bytes.shrink_to(BUFFER_BYTES / 2);
+            }
             self.spare_buffers.push(messages);
         }
     }
