@@ -48,6 +48,8 @@ pub struct Liveness {
     answered: u32,
     /// When the node last acknowledged requests. It may read them late, if the client causes much work.
     answered_us: u64,
+    /// The last request before the last new acknowledgement. The node may not read that before it has answered the request.
+    requested_before_ack: u32,
     /// Since when a sent frame has been unacknowledged.
     unacked_since_us: Option<u64>,
     /// When the peer closed its half.
@@ -70,6 +72,7 @@ impl Liveness {
             requested: 0,
             answered: 0,
             answered_us: now_us,
+            requested_before_ack: 0,
             unacked_since_us: None,
             ended_us: None,
         }
@@ -100,7 +103,7 @@ impl Liveness {
         }
         if frame.ack.wrapping_sub(self.acked).cast_signed() > 0 {
             self.ack_pause_us = self.ack_pause_us.max(now_us - self.acked_us);
-            (self.acked, self.acked_us) = (frame.ack, now_us);
+            (self.acked, self.acked_us, self.requested_before_ack) = (frame.ack, now_us, frame.seq);
             self.unacked_since_us = (self.acked != self.sent).then_some(now_us);
         }
     }
@@ -108,6 +111,9 @@ impl Liveness {
     pub const fn sent(&mut self, frame: &Frame, now_us: u64) {
         self.sent = frame.seq;
         if self.answered != frame.ack {
+            if self.requested_before_ack.wrapping_sub(self.answered).cast_signed() > 0 {
+                self.unacked_since_us = None;
+            }
             (self.answered, self.answered_us) = (frame.ack, now_us);
         }
         if self.acked != self.sent && self.unacked_since_us.is_none() {

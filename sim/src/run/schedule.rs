@@ -501,6 +501,11 @@ impl Schedule {
                 if without_power {
                     self.cut_power(sim, node, false);
                 }
+                // A process that has never resolved a name can't dial anybody, which is a fault of all its links.
+                let is_repair = |undo: &Undo| matches!(undo, Undo::RepairResolver(of) if *of == node);
+                if let Some((&(until_ms, _), _)) = self.undo.iter().rfind(|(_, undo)| is_repair(undo)) {
+                    self.others(node).for_each(|other| self.excuse(other, until_ms));
+                }
                 world.log(now_ms, &format!("{} starts", world.name(node)));
                 world.nodes[node].set_up(true);
                 world.disturb();
