@@ -2,14 +2,17 @@
 //!
 //! * [`event_loop`]: a node with the scripted kernel; see `multibeam_testkit::script`.
 //! * [`client_frame`], [`peer_frame`], [`chunked_decoder`], [`compact`]: the codec.
+//! * [`mqtt`](fn@mqtt): the codec of MQTT.
 //! * [`websocket`], [`tls_records`]: the transports.
 
 #![forbid(unsafe_code)]
 
 mod codec;
+mod mqtt;
 mod transport;
 
 pub use codec::{chunked_decoder, client_frame, compact, peer_frame};
+pub use mqtt::mqtt;
 pub use transport::{tls_records, websocket};
 
 /// Runs the bytes as a script.

@@ -52,3 +52,8 @@ fn websocket_corpus() {
 fn tls_records_corpus() {
     replay("tls_records", multibeam_fuzz::tls_records);
 }
+
+#[test]
+fn mqtt_corpus() {
+    replay("mqtt", multibeam_fuzz::mqtt);
+}

@@ -4,6 +4,7 @@
 //! Errors name the key, and the line of the file, the variable or the option.
 
 mod auth;
+mod backend;
 pub mod capacity;
 mod cgroup;
 mod classes;
@@ -22,6 +23,7 @@ mod self_signed;
 mod transports;
 
 pub use auth::Auth;
+pub use backend::Backend;
 pub use cgroup::{Cgroup, installed_bytes};
 pub use classes::{class_settings, overflow_word};
 pub use cluster::{ClusterSettings, LinkTlsFiles, SEEDS_MAX, can_vote, cluster_settings};

@@ -25,6 +25,7 @@ mod health;
 mod identity;
 mod jwks;
 mod leadership;
+mod logins;
 mod metrics;
 mod overview;
 mod queries;
@@ -59,7 +60,7 @@ pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, Parti
 
 use crate::config::{ClusterSettings, CurrentPublisher};
 use crate::control::certificates::Certificates;
-use crate::control::runtime::{Control, Proposals};
+use crate::control::runtime::{Control, FromShards};
 use crate::linux::monitor::Monitor;
 use crate::peer::hex;
 use crate::peer::link_thread::DataLinks;
@@ -292,7 +293,7 @@ impl<P: Platform> Cluster<P> {
     pub async fn spawn(
         &self,
         rpcs_receiver: mpsc::Receiver<Rpc>,
-        proposals: Proposals,
+        FromShards { proposals, logins }: FromShards,
         listener: Option<P::LinkListener>,
     ) -> Result<(), ClusterError> {
         self.read_wall_clock();
@@ -300,6 +301,7 @@ impl<P: Platform> Cluster<P> {
         drive::spawn(self, rpcs_receiver);
         self.inner.platform.spawn(self.clone().watch_files());
         self.inner.platform.spawn(self.clone().refresh_jwks());
+        self.inner.platform.spawn(self.clone().serve_logins(logins));
         self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));
         if let Some(listener) = listener {
             links::accept::spawn(self, listener);

@@ -10,7 +10,7 @@
 
 use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
-use crate::control::runtime::{self, Control, Proposals};
+use crate::control::runtime::{self, Control, FromShards};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::http::{self, Admin, Calls, Console, Exposition};
 use crate::linux::monitor::MonitorSetup;
@@ -136,7 +136,7 @@ pub async fn run<P: Platform>(
     let (stop_store, mut store_ended) = spawn_store(&platform, &config, storage.clone(), store_mailbox)?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
-    let (control, requests, proposals) = runtime::control();
+    let (control, requests, from_shards) = runtime::control();
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
     let shards = control.clone();
     let watched = MonitorSetup {
@@ -158,7 +158,7 @@ pub async fn run<P: Platform>(
         storage: storage.clone().into_watch(),
     };
     let cluster =
-        join(&platform, &config, opened, (links, certificates, proposals), threads, listening).await?;
+        join(&platform, &config, opened, (links, certificates, from_shards), threads, listening).await?;
     let (calls, call_task) = Calls::new(config.shards);
     let admin_state = Admin {
         control: control.clone(),
@@ -357,7 +357,7 @@ async fn join<P: Platform>(
     platform: &P,
     config: &NodeConfig,
     opened: Opened,
-    (links, certificates, proposals): (Option<P::LinkListener>, Certificates, Proposals),
+    (links, certificates, from_shards): (Option<P::LinkListener>, Certificates, FromShards),
     threads: OtherThreads<P::LinkStream>,
     listening: SocketAddr,
 ) -> Result<Cluster<P>, RunError> {
@@ -373,7 +373,7 @@ async fn join<P: Platform>(
     let single_node = !settings.is_configured();
     let started = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await;
     let (cluster, asked) = started?;
-    cluster.spawn(asked, proposals, links).await?;
+    cluster.spawn(asked, from_shards, links).await?;
     let has_started = !single_node
         || tokio::select! {
             biased;

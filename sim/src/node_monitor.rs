@@ -10,6 +10,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+const MQTT_CONNECT: u8 = 0x10;
+
 /// Connections of one incarnation of the node, until all of their output has left.
 #[derive(Default)]
 pub struct NodeMonitor {
@@ -24,6 +26,7 @@ struct Connection {
     to_client: FrameReader,
     liveness: Liveness,
     accepted: bool,
+    has_input: bool,
     /// When the output was last empty at the end of a frame.
     drained_us: u64,
 }
@@ -38,6 +41,7 @@ impl NodeMonitor {
             to_client: FrameReader::default(),
             liveness: Liveness::new(now_us),
             accepted: false,
+            has_input: false,
             drained_us: now_us,
         };
         self.connections.insert(number, connection);
@@ -45,7 +49,13 @@ impl NodeMonitor {
 
     /// The node's host received bytes.
     pub fn node_received(&mut self, number: u64, bytes: &[u8], now_us: u64) {
-        if let Some(Connection { to_node, liveness, .. }) = self.connections.get_mut(&number) {
+        let Some(Connection { to_node, liveness, has_input, .. }) = self.connections.get_mut(&number) else {
+            return;
+        };
+        // An MQTT client chooses its own time-out.
+        if !std::mem::replace(has_input, true) && bytes.first() == Some(&MQTT_CONNECT) {
+            self.close(number);
+        } else {
             to_node.push(bytes, |frame| liveness.received(frame, now_us));
         }
     }

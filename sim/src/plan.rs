@@ -53,6 +53,9 @@ pub struct Plan {
     /// Whether the users of a room with subscription tokens and presence run beside the workload.
     #[serde(default)]
     pub has_rooms: bool,
+    /// Whether MQTT clients run beside the workload.
+    #[serde(default)]
+    pub has_devices: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -184,7 +184,11 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
             }
         });
     }
-    if world.plan.scenario.is_some() || world.plan.has_journal || world.plan.has_rooms {
+    if world.plan.scenario.is_some()
+        || world.plan.has_journal
+        || world.plan.has_rooms
+        || world.plan.has_devices
+    {
         let shared = Rc::clone(world);
         sim.host(scenarios::HOST, move || {
             let world = Rc::clone(&shared);

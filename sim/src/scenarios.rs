@@ -4,9 +4,10 @@
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile. Another one of 39 has the story of the `neighbour`,
 //! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`.
 //!
-//! The story of the `journal` is different: it runs in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
+//! The stories of the `journal` and the `devices` are different: they run in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
 
 mod broadcast;
+mod devices;
 mod groups;
 mod journal;
 mod neighbour;
@@ -180,7 +181,7 @@ impl Scenario {
     }
 }
 
-/// Runs the story of the plan's scenario, or else the rooms or the journal. The plan's recovery waits for it.
+/// Runs the story of the plan's scenario, or else the rooms, the devices or the journal. The plan's recovery waits for it.
 pub(crate) async fn run_host(world: Rc<World>) {
     *world.story_awaits.borrow_mut() = Some("the scenario has not finished".to_owned());
     let random = RefCell::new(Random::new(world.plan.seed, "story"));
@@ -194,6 +195,8 @@ pub(crate) async fn run_host(world: Rc<World>) {
     let Some(scenario) = world.plan.scenario else {
         if world.plan.has_rooms {
             drop(rooms::run(stage).await)
+        } else if world.plan.has_devices {
+            devices::run(stage).await
         } else {
             journal::run(stage).await
         }

@@ -147,6 +147,7 @@ const RETRYABLE: number[] = [
   ErrorCode.VALUES_FULL,
   ErrorCode.DISK_FULL,
   ErrorCode.DISK_TOPICS_MAX,
+  ErrorCode.VALUE_CHANGED,
   ErrorCode.PUBLISH_RATE,
   ErrorCode.USERS_BYTES_MAX,
   ErrorCode.TOKEN_LIMIT,

@@ -7,6 +7,7 @@ use super::progress::Progress;
 use super::{Failure, values};
 use clap::{Args, Subcommand};
 use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::mqtt::Qos;
 use report::Report;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -25,6 +26,7 @@ const MESSAGES_DEFAULT: u64 = 10_000;
 const EXAMPLES: &str = "Examples:
   multibeam bench fanout --subscribers 1000 --messages 10000 --size 128 --rate 5000
   multibeam bench unicast --subscribers 5000 --duration 30s --json
+  multibeam bench fanout --mqtt 1 --server 127.0.0.1:1883
 
 The exit code is 0 only if each subscriber got each of its messages once, in order and unchanged.";
 
@@ -65,6 +67,9 @@ struct LoadArgs {
     /// Messages published per second [default: as fast as they are delivered].
     #[arg(long, value_name = "R", value_parser = values::rate)]
     rate: Option<f64>,
+    /// Speak MQTT 3.1.1 at this QoS, in place of the native protocol. This works with any MQTT broker.
+    #[arg(long, value_name = "QOS", value_parser = clap::value_parser!(u8).range(0..=1))]
+    mqtt: Option<u8>,
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
@@ -113,6 +118,7 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         seed,
     };
     let mut load = LoadGenerator::new(plan, None)?;
+    args.mqtt.and_then(Qos::from_number).into_iter().for_each(|qos| load.use_mqtt(qos));
 
     let progress = Progress::new(true, Some(clients as u64));
     progress.above(&format!("{name}: connecting {clients} clients to {}", args.server.join(", ")));

@@ -23,6 +23,7 @@ pub use verifier::BODY_BYTES_MIN;
 use client::{Client, Context};
 use multibeam_node::linux::os::raise_descriptor_limit;
 use multibeam_wire::ProducerId;
+use multibeam_wire::mqtt::Qos;
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 use rustix::io::Errno;
@@ -180,11 +181,17 @@ impl LoadGenerator {
             traffic: Traffic::new(&plan),
             timers: Timers::new(plan.seed, plan.pattern == Pattern::Idle || plan.has_notices),
             forwarder,
+            mqtt_qos: None,
             has_notices: plan.has_notices,
             notices: Latencies::default(),
         };
         let (scratch, events) = (vec![0; SCRATCH_BYTES], Vec::with_capacity(EVENTS_MAX));
         Ok(Self { plan, epoll, clients: Vec::new(), context, scratch, events })
+    }
+
+    /// Lets the clients speak MQTT, at QoS 0 or 1. This has to be called before any of them connects.
+    pub const fn use_mqtt(&mut self, qos: Qos) {
+        self.context.mqtt_qos = Some(qos);
     }
 
     /// Connects clients until this many are subscribed. `progress` is called with the number of clients that are ready.

@@ -3,6 +3,7 @@
 use super::{Failure, values};
 use clap::Args;
 use multibeam_token::{Audience, Claims, Limits, Manage, SigningKey};
+use multibeam_wire::mqtt::names::{NATIVE_SPELLING, has_mqtt_wildcard};
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::num::{NonZeroU32, NonZeroU64};
@@ -77,6 +78,10 @@ pub fn from_environment() -> Option<String> {
 }
 
 pub(super) fn token(args: TokenArgs) -> Result<(), Failure> {
+    if let Some(filter) = args.publish.iter().chain(&args.subscribe).find(|filter| has_mqtt_wildcard(filter))
+    {
+        return Err(format!("{filter:?} has a wildcard of MQTT; {NATIVE_SPELLING}").into());
+    }
     let failed = |error: &dyn std::fmt::Display| format!("can't sign with {}: {error}", args.key.display());
     let content = read_or_create(&args.key).map_err(|error| failed(&error))?;
     let key = SigningKey::parse(&content).map_err(|error| failed(&error))?;

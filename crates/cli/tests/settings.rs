@@ -60,13 +60,14 @@ fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
         "trusted_proxies" | "admin_proxies" => "['10.0.0.0/8']".to_owned(),
         "connection_events" | "auth.jwks_grants_rights" => "true".to_owned(),
         "auth.authenticated" => "'subscribe news'".to_owned(),
-        "auth.jwks_url" => format!("'{jwks_url}'"),
-        "auth.jwks_ca" => format!("'{}'", secret.replace("secret.key", "tls.pem")),
+        "auth.jwks_url" | "auth.url" => format!("'{jwks_url}'"),
+        "auth.jwks_ca" | "auth.url_ca" => format!("'{}'", secret.replace("secret.key", "tls.pem")),
         "presence" => "['load']".to_owned(),
         "auth.keys" => format!("['{secret}']"),
         "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
         "auth.issuer" | "auth.audience" => "'x'".to_owned(),
         "auth.lifetime_max_ms" | "auth.clock_skew_max_ms" => "60000".to_owned(),
+        "auth.url_cache_ms" => "1000".to_owned(),
         "websocket.origins" => "['https://example.org']".to_owned(),
         _ => (limit.expect(key).value(&NodeConfig::with_data_dir("x".into())) / 10 * 9).to_string(),
     };
@@ -84,7 +85,15 @@ fn each_setting_that_can_change_is_changed_under_load() {
     let mut reloadable: Vec<String> =
         keys().into_iter().filter(|key| key.restart.is_none()).map(|key| key.name).collect();
     // With keys, the admin server needs the right that it has for anonymous callers.
-    let last = ["auth.keys", "auth.jwks_url", "auth.jwks_ca", "auth.authenticated"];
+    let last = [
+        "auth.keys",
+        "auth.jwks_url",
+        "auth.jwks_ca",
+        "auth.authenticated",
+        "auth.url",
+        "auth.url_ca",
+        "auth.url_cache_ms",
+    ];
     reloadable.sort_by_key(|key| last.iter().position(|it| it == key));
     let (stop, stopped) = mpsc::channel::<()>();
     let user = &user;
@@ -105,7 +114,8 @@ fn each_setting_that_can_change_is_changed_under_load() {
                 // Sizes that are not configured follow other settings.
                 let name = change["key"].as_str().unwrap();
                 let is_sized = name.strip_prefix("limits.").is_some_and(|name| SIZED_KEYS.contains(&name));
-                let is_expected = if name == key { applied.insert(key) } else { is_sized };
+                let is_implied = is_sized || (key == "auth.url" && name == "auth.url_cache_ms");
+                let is_expected = if name == key { applied.insert(key) } else { is_implied };
                 assert!(change["restart"].is_null() && is_expected, "{answer}");
             }
         }

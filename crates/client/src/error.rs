@@ -52,6 +52,7 @@ impl RefusalError {
                 | ErrorCode::ValuesFull
                 | ErrorCode::DiskFull
                 | ErrorCode::DiskTopicsMax
+                | ErrorCode::ValueChanged
                 | ErrorCode::PublishRate
                 | ErrorCode::Deadline
                 | ErrorCode::NumberReused

@@ -13,10 +13,11 @@
 //! | `feed` | copies of topic logs on other shards and nodes |
 //! | `clients` | one row for each connection, admission, access, redirects |
 //! | `subscription` | the start and end of cursors, fan-out, gaps and conflation |
-//! | `services` | consumer groups, presence, the readiness probe |
+//! | `services` | consumer groups, the records of MQTT sessions, presence, the readiness probe |
 //! | `interface` | nothing; it is what protocols call |
 //! | `native` | the native wire protocol |
 //! | `sse` | server-sent events |
+//! | `mqtt` | MQTT |
 //! | `internal` | the client through which the services publish and subscribe |
 //! | `api` | the clients that run the requests of the HTTP API |
 //! | `query` | the answers for `why`, `connections` and presence lists |
@@ -34,6 +35,7 @@ mod interface;
 mod internal;
 mod log;
 mod mail;
+mod mqtt;
 mod native;
 mod partition;
 mod query;
@@ -67,6 +69,7 @@ pub use mail::command::{
     Redirect, SpareCapacity, Stored,
 };
 pub use mail::groups::{GroupList, GroupRow, Lag, MemberRow};
+pub use mail::login::{Login, LoginResult};
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
     SubscriptionsRow, UserRow,

@@ -160,6 +160,9 @@ pub(crate) fn is_internal(topic: &str) -> bool {
     topic.starts_with("$.")
 }
 
+/// The end of the internal topics whose values are the records of MQTT sessions.
+pub(crate) const SESSION_SUFFIX: &str = ".session";
+
 /// Pattern of the built-in class for the messages of users.
 pub const USER_PATTERN: &str = "user.{id}.msg";
 

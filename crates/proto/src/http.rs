@@ -314,6 +314,7 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         ErrorCode::DedupExpired
         | ErrorCode::NumberReused
         | ErrorCode::NumberPassed
+        | ErrorCode::ValueChanged
         | ErrorCode::CursorAhead => 409,
         ErrorCode::BodyTooLong => 413,
         ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit => 429,

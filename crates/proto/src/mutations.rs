@@ -408,6 +408,18 @@ mutations! {
     RetentionCountsTail "retention-counts-tail",
     /// A restart loses the sequence numbers of producers (D17).
     NumbersNotRestored "numbers-not-restored",
+    /// A conditional publish is stored although the value has changed, so a former owner of an MQTT session is not fenced.
+    ConditionIgnored "condition-ignored",
+    /// A new connection gets its CONNACK before the will that its predecessor owes is stored.
+    DueWillNotAwaited "due-will-not-awaited",
+    /// Each copy of a will has its own producer.
+    WillNotDeduplicated "will-not-deduplicated",
+    /// The sessions of a node that has left the cluster are never closed.
+    OrphansKept "orphans-kept",
+    /// A resumed MQTT session goes on after the last message that was sent, and not after the last acknowledged one.
+    InFlightForgotten "in-flight-forgotten",
+    /// A PUBLISH at QoS 2 that is repeated on a new connection is stored again.
+    RepeatedPublishStored "repeated-publish-stored",
 }
 
 #[cfg(any(test, feature = "mutations"))]

@@ -55,6 +55,9 @@ const OTHER_CODES: [CloseCode; 4] = [
     CloseCode::WindowExceeded,
 ];
 
+/// `mqtt.rs` causes these.
+const MQTT_CODES: [CloseCode; 3] = [CloseCode::BadMqtt, CloseCode::TakenOver, CloseCode::RequestFailed];
+
 /// `transports.rs` causes these.
 const TRANSPORT_CODES: [CloseCode; 6] = [
     CloseCode::BadTls,
@@ -188,6 +191,7 @@ fn each_close_code_can_be_caused_and_ends_the_stream() {
         !OTHER_CODES.contains(code)
             && !crate::admission::ADMISSION_CODES.contains(code)
             && !TRANSPORT_CODES.contains(code)
+            && !MQTT_CODES.contains(code)
             && !crate::tokens::TOKEN_CODES.contains(code)
     });
     assert!(seen.into_iter().eq(expected));
@@ -320,6 +324,8 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     seen.extend([ErrorCode::TopicsMax, ErrorCode::UsersBytesMax, ErrorCode::TokenLimit]);
     // These need a message store, which the scripted kernel does not have. See `disk.rs` in the tests of the binary.
     seen.extend([ErrorCode::DiskFull, ErrorCode::DiskTopicsMax]);
+    // Only the internal client gets this one, when two connections claim one MQTT session.
+    seen.insert(ErrorCode::ValueChanged);
     // See the tests of rooms.
     seen.extend([
         ErrorCode::TokenInvalid,

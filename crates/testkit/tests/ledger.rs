@@ -57,14 +57,18 @@ fn one_user_takes_nearly_all_memory_and_gives_way_to_others() {
             LoopLimits::default(),
         );
         let mut greedy: Vec<Peer> = (0..8).map(|_| node.client_from(address(GREEDY))).collect();
-        let refused = (1..4000).find_map(|id| {
-            refusal(
+        let mut refused = None;
+        for id in 1..4000 {
+            refused = refusal(
                 &mut node,
                 &mut greedy[id as usize % 8],
                 &subscribe(id, &format!("chat.{id}"), Start::New),
-            )
-        });
-        ensure(node.stat(Stat::Displaced) == 0, "it was displaced although no other user needs space")?;
+            );
+            ensure(node.stat(Stat::Displaced) == 0, "it was displaced although no other user needs space")?;
+            if refused.is_some() {
+                break;
+            }
+        }
         assert_eq!(refused, Some(ErrorCode::UsersBytesMax as u16));
         assert!(node.stat(Stat::UsersBytes) > BUDGET / 8 * 7);
         assert_eq!(arrive(&mut node, GREEDY).err(), Some(CloseCode::UsersBytesMax as u16));

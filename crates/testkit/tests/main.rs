@@ -18,6 +18,7 @@ mod late_answers;
 mod lease;
 mod ledger;
 mod mass_events;
+mod mqtt;
 mod mutations;
 mod out_of_reach;
 mod partitions;

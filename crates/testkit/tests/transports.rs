@@ -165,7 +165,7 @@ fn close_of_the_transport_waits_for_the_frames_before_it() {
 fn close_frame_has_the_code_of_the_bye() {
     let pings = frame(0x89, b"", 0).repeat(33);
     for (bytes, code, status) in [
-        (frame(0x82, b"no frame of the protocol", 1), CloseCode::BadMagic, 4100),
+        (frame(0x82, b"No frame of the protocol", 1), CloseCode::BadMagic, 4100),
         (frame(0x81, b"text", 1), CloseCode::BadWebSocket, 1003),
         (frame(0x80, b"continuation", 1), CloseCode::BadWebSocket, 1002),
         (pings, CloseCode::BadWebSocket, 1008),
@@ -192,7 +192,7 @@ fn refused_client_learns_the_reason() {
         (Settings::default(), origin.as_str(), ["403", "206 ORIGIN_REFUSED: pages of https://evil.example"]),
         (
             Settings::default(),
-            &REQUEST.replace("mb.v1", "mqtt"),
+            &REQUEST.replace("mb.v1", "stomp"),
             ["400", "107 BAD_UPGRADE: the request must offer"],
         ),
         (Settings::default(), "GET / HTTP/1.1\r\n\r\n", ["400", "107 BAD_UPGRADE: this is the client port"]),

@@ -24,6 +24,10 @@ pub struct Policy {
     pub anonymous: Option<Rights>,
     /// What every client with a valid token may do, besides what its token says. The filters may have `${sub}`.
     pub authenticated: Rights,
+    /// A client may present credentials that the application's back end checks, see [`Policy::grant`].
+    pub asks_backend: bool,
+    /// A client may present a certificate.
+    pub accepts_certificates: bool,
     /// If set, `iss` must be this.
     pub issuer: Option<String>,
     /// If set, `aud` must contain this; otherwise a token must have no `aud`.
@@ -40,6 +44,8 @@ impl Default for Policy {
             keys: Vec::new(),
             anonymous: Some(Rights::all_topics().with(Manage::Admin)),
             authenticated: Rights::default(),
+            asks_backend: false,
+            accepts_certificates: false,
             issuer: None,
             audience: None,
             lifetime_max: Duration::from_hours(24),
@@ -66,7 +72,8 @@ pub struct Authorization {
     /// The issuer and the audience that were required when it was verified, see [`Policy::parties`].
     parties: u32,
     subject_id: u64,
-    key: KeyId,
+    /// `None` if it does not come from a token.
+    key: Option<KeyId>,
 }
 
 /// Why a client is not accepted. The text is for the client and for the log.
@@ -88,6 +95,11 @@ pub enum TokenError {
     KeyRemoved(SmolStr),
     #[error("the node now requires a different issuer or audience; reconnect with a new token")]
     PartiesChanged,
+    #[error("the back end has refused the credentials")]
+    Denied,
+    /// The credentials themselves may be good.
+    #[error("the back end at auth.url did not check the credentials: {0}")]
+    Unchecked(String),
     /// The token itself may be good.
     #[error(
         "this node is starting or cut off from its cluster, so it can't check whether tokens are revoked; \
@@ -101,11 +113,11 @@ impl TokenError {
     pub const fn close_code(&self) -> CloseCode {
         match self {
             Self::Missing => CloseCode::TokenMissing,
-            Self::Invalid(_) | Self::UnknownKey(_) => CloseCode::TokenInvalid,
+            Self::Invalid(_) | Self::UnknownKey(_) | Self::Denied => CloseCode::TokenInvalid,
             Self::Expired { .. } => CloseCode::TokenExpired,
             Self::Revoked { .. } | Self::Removed { .. } | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
             Self::PartiesChanged => CloseCode::RightsReduced,
-            Self::NotReady => CloseCode::NotReady,
+            Self::NotReady | Self::Unchecked(_) => CloseCode::NotReady,
         }
     }
 
@@ -113,9 +125,12 @@ impl TokenError {
     #[must_use]
     pub const fn error_code(&self) -> ErrorCode {
         match self {
-            Self::Missing | Self::Invalid(_) | Self::UnknownKey(_) | Self::NotReady => {
-                ErrorCode::TokenInvalid
-            }
+            Self::Missing
+            | Self::Invalid(_)
+            | Self::UnknownKey(_)
+            | Self::Denied
+            | Self::Unchecked(_)
+            | Self::NotReady => ErrorCode::TokenInvalid,
             Self::Expired { .. } => ErrorCode::TokenExpired,
             Self::Revoked { .. } | Self::Removed { .. } | Self::KeyRemoved(_) | Self::PartiesChanged => {
                 ErrorCode::TokenRevoked
@@ -196,6 +211,36 @@ impl Policy {
         Ok(authorization)
     }
 
+    /// The authorization for claims that need no signature, because they come from a client certificate or from the back end. They count
+    /// as a token that was issued at `issued_s`, and that ends at `exp` or after the longest lifetime of a token.
+    ///
+    /// # Errors
+    /// The claims are invalid, expired or revoked.
+    pub fn grant(
+        &self,
+        mut claims: Claims,
+        issued_s: u64,
+        revoked: &Revocations,
+        wall_ms: u64,
+    ) -> Result<Authorization, TokenError> {
+        claims.exp = claims.exp.min(issued_s + self.lifetime_max.as_secs());
+        let lifetime_s = u32::try_from(claims.exp.saturating_sub(issued_s)).unwrap_or(u32::MAX);
+        let authorization = authorization(&claims, None, self.parties(), lifetime_s)?;
+        authorization.check_expiry(wall_ms)?;
+        self.check_revocation(&authorization, revoked)?;
+        Ok(authorization)
+    }
+
+    /// Whether a client without credentials may connect. A node without keys always has anonymous rights, for its admin server. If
+    /// clients have another way to log in, those rights only count if they include topics.
+    #[must_use]
+    pub fn admits_anonymous(&self) -> bool {
+        let has_topics =
+            |rights: &Rights| rights.publish.iter().chain(rights.subscribe.iter()).next().is_some();
+        let has_logins = self.asks_backend || self.accepts_certificates;
+        self.anonymous.as_ref().is_some_and(|rights| !has_logins || has_topics(rights))
+    }
+
     /// As [`Policy::verify`], for the token of a subscription on a connection of `subject`.
     ///
     /// # Errors
@@ -251,7 +296,7 @@ impl Policy {
         let claims = parse(&token.claims).map_err(|error| invalid(format_args!("claims: {error}")))?;
         self.check_recipient(&claims)?;
         let authorization =
-            authorization(&claims, key.id, self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
+            authorization(&claims, Some(key.id), self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
         authorization.check_expiry(wall_ms)?;
         self.check_revocation(&authorization, revoked)?;
         Ok((authorization, claims))
@@ -322,7 +367,7 @@ impl Policy {
             revoked.time_of(authorization.subject_id).filter(|at_s| authorization.issued_s() <= *at_s)
         {
             Err(TokenError::Revoked { subject: subject.clone(), issued_up_to_s })
-        } else if !self.keys.iter().any(|key| key.id == authorization.key) {
+        } else if authorization.key.is_some_and(|id| self.keys.iter().all(|key| key.id != id)) {
             Err(TokenError::KeyRemoved(subject.clone()))
         } else if lifetime_s > self.lifetime_max.as_secs() {
             Err(invalid(
@@ -392,7 +437,7 @@ impl Policy {
 
 fn authorization(
     claims: &Claims,
-    key: KeyId,
+    key: Option<KeyId>,
     parties: u32,
     lifetime_s: u32,
 ) -> Result<Authorization, TokenError> {

@@ -1,5 +1,6 @@
 //! Rights: the topics that a client may publish and subscribe to, and what it may do with the node itself.
 
+use multibeam_wire::mqtt::names::{NATIVE_SPELLING, has_mqtt_wildcard};
 use multibeam_wire::{FilterError, TopicFilter, segment_chars, topic_segment};
 use serde::de::IntoDeserializer;
 use serde::de::value::Error as ValueError;
@@ -58,6 +59,8 @@ pub enum Manage {
 pub enum RightsError {
     #[error("{filter:?} is not a filter: {error}")]
     Filter { filter: String, error: FilterError },
+    #[error("{0:?} has a wildcard of MQTT; {NATIVE_SPELLING}")]
+    MqttWildcard(String),
     #[error("a right has more than {FILTERS_MAX} filters; use wildcards")]
     TooMany,
     #[error(
@@ -117,6 +120,9 @@ impl Rights {
         let mut rights = Self::default();
         for right in text.split(", ") {
             let unknown = || RightsError::Unknown(right.to_owned());
+            if right.split_whitespace().any(has_mqtt_wildcard) {
+                return Err(RightsError::MqttWildcard(right.to_owned()));
+            }
             match right.split_whitespace().collect::<Vec<_>>()[..] {
                 ["all"] => rights = Self { manage: rights.manage, ..Self::all_topics() },
                 ["publish", ref filters @ ..] if rights.publish.0.is_empty() && !filters.is_empty() => {

@@ -1,6 +1,6 @@
 //! Recognises a request for server-sent events, and decides which web pages may send it. The shard parses the rest, and answers.
 
-use crate::transport::End;
+use crate::transport::{End, cookie};
 use crate::websocket::{HEADERS_MAX, Origins, REQUEST_BYTES_MAX};
 use crate::{Decoded, Settings, forwarded_for};
 use multibeam_wire::CloseCode;
@@ -41,7 +41,7 @@ impl EventRequest {
             return None;
         }
         let pairs = request.headers.iter().map(|header| (header.name, header.value));
-        done.forwarded_for = forwarded_for(pairs, &settings.trusted_proxies);
+        done.forwarded_for = forwarded_for(pairs.clone(), &settings.trusted_proxies);
         let (origins, has_origin) = (&settings.origins, values("origin").next().is_some());
         let refusal = if settings.requires_tls && !has_tls {
             Some(End::new(CloseCode::TlsRequired, "this node needs TLS; use https://"))
@@ -52,8 +52,11 @@ impl EventRequest {
         let is_allowed = |host: &[u8]| {
             [&b"http://"[..], b"https://"].iter().any(|scheme| origins.allow(&[scheme, host].concat()))
         };
+        let takes_cookie = !(has_origin && origins.allow_all());
+        done.is_from_foreign_page = !takes_cookie;
+        done.cookie = cookie(pairs).filter(|_| takes_cookie && refusal.is_none());
         Some(Self {
-            takes_cookie: !(has_origin && origins.allow_all()),
+            takes_cookie,
             // With TLS, the browser has checked the name.
             needs_token: settings.is_local && !has_tls && !has_origin && !values("host").all(is_allowed),
             refusal,

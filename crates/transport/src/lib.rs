@@ -1,4 +1,4 @@
-//! Transports of the client port: TLS 1.3 and WebSocket around the frames of the protocol, without I/O.
+//! Transports of the client port: TLS and WebSocket around native frames or MQTT packets, without I/O.
 //!
 //! ```text
 //!  socket ─► sniff ─┬─────────────────────────────────► frames
@@ -10,7 +10,7 @@
 //! After a request for server-sent events, the plain text passes unchanged in both directions, beginning with that request.
 //!
 //! The event loop calls [`sniff`] with the first bytes of a connection, and keeps a [`Transport`] unless they are plain
-//! frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is incomplete.
+//! native frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is incomplete.
 
 #![forbid(unsafe_code)]
 
@@ -28,6 +28,7 @@ pub use forwarded::forwarded_for;
 pub use network::{Network, NetworkError};
 pub use transport::{Decoded, End, HELD_BYTES_MAX, Output, Transport};
 
+use multibeam_wire::mqtt;
 use std::sync::Arc;
 
 /// What the client port accepts.
@@ -52,6 +53,7 @@ pub enum Kind {
     Frames,
     Http,
     Tls,
+    Mqtt,
 }
 
 /// Detects the kind of a stream from its first bytes; `None` if more bytes are needed.
@@ -67,7 +69,7 @@ pub fn sniff(first: &[u8]) -> Option<Kind> {
             return None;
         }
     }
-    Some(Kind::Frames)
+    Some(if mqtt::is_first_byte(*first.first()?) { Kind::Mqtt } else { Kind::Frames })
 }
 
 #[cfg(test)]
@@ -79,8 +81,11 @@ mod tests {
         for partial in [&b""[..], b"G", b"GET", b"\x16"] {
             assert_eq!(sniff(partial), None, "{partial:?}");
         }
-        for frames in [&b"M"[..], b"MB\x01", b"GEX", b"PUT /", b"\x16\x04"] {
+        for frames in [&b"M"[..], b"MB\x01", b"GEX", b"PUT /"] {
             assert_eq!(sniff(frames), Some(Kind::Frames), "{frames:?}");
+        }
+        for mqtt in [&b"\x10"[..], b"\xc0\0", b"\x16\x04"] {
+            assert_eq!(sniff(mqtt), Some(Kind::Mqtt), "{mqtt:?}");
         }
         assert_eq!((sniff(b"GET "), sniff(b"\x16\x03\x01")), (Some(Kind::Http), Some(Kind::Tls)));
     }

@@ -1,20 +1,20 @@
-//! TLS 1.3 on the side of a server, by the unbuffered interface of rustls: settings, certificate, tickets and records.
+//! TLS on the side of a server, by the unbuffered interface of rustls: settings, certificate, tickets and records.
 
 mod certificate;
 mod records;
 mod tickets;
 
-pub use certificate::{Certificate, CertificateError, Validity};
+pub use certificate::{Certificate, CertificateError, ClientCertificate, Validity};
 pub(crate) use records::{HELD_BYTES_MAX, Records};
 pub use tickets::Tickets;
 
 use rustls::ServerConfig;
-use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache};
+use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use std::sync::Arc;
 
-/// Protocols for ALPN, which clients may leave out: plain frames, and the request for WebSocket.
-const ALPN: [&[u8]; 2] = [crate::websocket::SUBPROTOCOL.as_bytes(), b"http/1.1"];
+/// Protocols for ALPN, which clients may leave out: plain frames, the request for WebSocket, and MQTT.
+const ALPN: [&[u8]; 3] = [crate::websocket::SUBPROTOCOL.as_bytes(), b"http/1.1", b"mqtt"];
 
 /// What the protocol lets a client send before WELCOME.
 pub(crate) const EARLY_BYTES_MAX: usize = 4096;
@@ -41,16 +41,22 @@ pub fn server_config(
     resumption: Resumption,
     clock: Arc<dyn TimeProvider>,
 ) -> Arc<ServerConfig> {
+    let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
+    let verifier = certificate.client_verifier.clone();
     let mut config =
         ServerConfig::builder_with_details(Arc::new(rustls::crypto::ring::default_provider()), clock)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("ring has cipher suites for TLS 1.3")
-            .with_no_client_auth()
+            .with_protocol_versions(&versions[..1 + usize::from(certificate.allows_tls12)])
+            .expect("ring has cipher suites for these versions")
+            .with_client_cert_verifier(verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth))
             .with_cert_resolver(certificate);
     config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
     // A client has one connection, and gets a new ticket with each handshake.
     config.send_tls13_tickets = 1;
     match resumption {
+        // rustls does not verify the certificate of a resumed session again, so it could be revoked or expired by then.
+        _ if verifier.is_some() => {
+            (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+        }
         Resumption::Tickets(tickets) => {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.ticketer = tickets;

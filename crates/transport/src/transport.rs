@@ -5,7 +5,7 @@
 //!  after decode   │ frames          │ held plain text │ held records │
 //! ```
 
-use crate::tls::{self, EARLY_BYTES_MAX, Records};
+use crate::tls::{self, ClientCertificate, EARLY_BYTES_MAX, Records};
 use crate::websocket::{
     self, Decoder, Opcode, Origins, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
 };
@@ -20,6 +20,9 @@ use std::sync::Arc;
 pub const HELD_BYTES_MAX: usize = REQUEST_BYTES_MAX + tls::HELD_BYTES_MAX;
 
 const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX && REQUEST_BYTES_MAX <= u16::MAX as usize);
+
+/// The subprotocols of WebSocket. The last one is that of MQTT 3.1.
+const SUBPROTOCOLS: [&str; 3] = [SUBPROTOCOL, "mqtt", "mqttv3.1"];
 
 /// Pongs that may wait for the socket. A client that sends more pings does not read.
 const PONGS_MAX: u8 = 32;
@@ -83,6 +86,12 @@ pub struct Decoded {
     pub is_upgraded: bool,
     /// The client that the HTTP request names. It only counts if the connection comes from a trusted proxy.
     pub forwarded_for: Option<IpAddr>,
+    /// The `Cookie` header of the HTTP request, unless it may come from a page that is not trusted with it.
+    pub cookie: Option<String>,
+    /// The certificate with which the client has just completed its handshake.
+    pub certificate: Option<ClientCertificate>,
+    /// The HTTP request comes from a page that is not trusted with the credentials that a browser sends by itself.
+    pub is_from_foreign_page: bool,
     /// The client asks for server-sent events. What counts as frames begins with its request.
     pub event_request: Option<EventRequest>,
     /// Set if the stream ends after the frames.
@@ -104,7 +113,7 @@ impl End {
 }
 
 impl Transport {
-    /// The transport of a connection that begins with [`Kind::Tls`] or [`Kind::Http`].
+    /// The transport of a connection that begins with anything but [`Kind::Frames`]. For plain MQTT it passes all bytes unchanged.
     #[must_use]
     pub fn new(kind: Kind, settings: &Settings) -> Self {
         let config = settings.tls.as_ref().filter(|_| kind == Kind::Tls);
@@ -128,10 +137,12 @@ impl Transport {
         // Plain text is followed by held records.
         let (mut plain, mut records, mut tls_end) = (input.len(), 0, None);
         if let Some(tls) = &mut self.tls {
-            let held = usize::from(self.held);
+            let (held, was_handshaking) = (usize::from(self.held), tls.is_handshaking());
             let decrypted = tls.decrypt(&mut input[held..], out.scratch, out.bytes);
             (plain, records) = (held + decrypted.plain, decrypted.held);
             (done.pieces, done.handshake, tls_end) = (decrypted.records, decrypted.handshake, decrypted.end);
+            done.certificate =
+                (was_handshaking && !tls.is_handshaking()).then(|| tls.client_certificate()).flatten();
         }
         out.scratch.clear();
         let used = self.unframe(&mut input[..plain], settings, &mut done, out.scratch);
@@ -179,7 +190,7 @@ impl Transport {
                             "TLS is not configured on this node; connect without TLS, or add a [tls] section",
                         ));
                     }
-                    Some(Kind::Frames | Kind::Tls) => self.framing = Framing::Frames,
+                    Some(Kind::Frames | Kind::Tls | Kind::Mqtt) => self.framing = Framing::Frames,
                 },
                 Framing::Frames => {
                     done.frames = if is_early { repeatable_frames(plain) } else { plain.len() };
@@ -236,16 +247,24 @@ impl Transport {
             return Err(End::new(CloseCode::TlsRequired, "this node needs TLS; connect with wss://"));
         }
         done.forwarded_for = forwarded_for(upgrade.headers.iter().copied(), &settings.trusted_proxies);
-        if let Some(origin) = upgrade.origin.filter(|origin| !settings.origins.allow(origin)) {
-            return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
-        }
-        if !upgrade.offers(SUBPROTOCOL) {
+        let Some(subprotocol) = SUBPROTOCOLS.into_iter().find(|name| upgrade.offers(name)) else {
             return Err(End::new(
                 CloseCode::BadUpgrade,
-                format!("the request must offer the subprotocol {SUBPROTOCOL}"),
+                format!("the request must offer the subprotocol {SUBPROTOCOL} or mqtt"),
             ));
+        };
+        // paho-mqtt names the server itself as its origin. A browser always names its user agent, and a page can't prevent that.
+        let is_library = subprotocol != SUBPROTOCOL
+            && !upgrade.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent"));
+        if let Some(origin) = upgrade.origin.filter(|origin| !is_library && !settings.origins.allow(origin)) {
+            return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
         }
-        upgrade.accept(Some(SUBPROTOCOL), answers);
+        let takes_cookie = upgrade
+            .origin
+            .is_none_or(|origin| settings.origins.allow(origin) && !settings.origins.allow_all());
+        done.is_from_foreign_page = !takes_cookie;
+        done.cookie = cookie(upgrade.headers.iter().copied()).filter(|_| takes_cookie);
+        upgrade.accept(Some(subprotocol), answers);
         Ok(Some(upgrade.bytes))
     }
 
@@ -354,4 +373,12 @@ fn repeatable_frames(early: &[u8]) -> usize {
         end = next;
     }
     end
+}
+
+/// The cookies among the headers of a request. A proxy for HTTP/2 may have split them into several headers.
+pub(crate) fn cookie<'a>(headers: impl Iterator<Item = (&'a str, &'a [u8])>) -> Option<String> {
+    let values = headers
+        .filter(|(name, _)| name.eq_ignore_ascii_case("cookie"))
+        .map(|(_, value)| String::from_utf8_lossy(value));
+    Some(values.collect::<Vec<_>>().join("; ")).filter(|cookie| !cookie.is_empty())
 }

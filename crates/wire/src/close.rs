@@ -92,6 +92,8 @@ close_codes! {
     BadUpgrade = 107 "BAD_UPGRADE" Malformed,
     /// A WebSocket frame is invalid, or is a text frame. Send binary frames.
     BadWebSocket = 108 "BAD_WEBSOCKET" Malformed,
+    /// An MQTT packet is malformed, too large, or not allowed at this point. The node's log has the details.
+    BadMqtt = 109 "BAD_MQTT" Malformed,
     /// The protocol version is not supported. Use matching versions of the SDK and the server.
     BadVersion = 200 "BAD_VERSION" Incompatible,
     /// The unit of the flow-control window must be between 16 B and 32 KiB.
@@ -154,6 +156,10 @@ close_codes! {
     /// The node is starting or cut off from its cluster, so it cannot check whether tokens are revoked. Retry with the
     /// same token.
     NotReady = 504 "NOT_READY" Node,
+    /// Another connection has taken over the MQTT session. Give each client its own client id.
+    TakenOver = 505 "TAKEN_OVER" Node,
+    /// A request of an MQTT client failed, and MQTT has no other way to tell the client. The node's log has the details.
+    RequestFailed = 506 "REQUEST_FAILED" Node,
     /// The node accepts only clients with a token. Connect with a token.
     TokenMissing = 600 "TOKEN_MISSING" Token,
     /// The token is malformed, or is not signed by a key that the node trusts.

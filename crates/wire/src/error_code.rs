@@ -127,4 +127,7 @@ error_codes! {
     /// The topic is new, and the node's topics on disk have reached disk_topics_max or this user's share of it. Raise
     /// that setting, or use fewer topics.
     DiskTopicsMax = 33 "DISK_TOPICS_MAX",
+    /// A last value was not replaced, because another writer changed it first. Only the nodes' own writes can get this
+    /// error.
+    ValueChanged = 34 "VALUE_CHANGED",
 }

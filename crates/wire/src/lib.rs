@@ -1,7 +1,7 @@
 //! Codec of the Multibeam protocol: bytes ⇄ frames.
 //!
 //! Owns the header, the payload of each frame type, limits, close codes, error codes and the ids on the
-//! wire. Node, client, simulator and fuzzer all use it; [`link`] has the frames between nodes. It does no
+//! wire. Node, client, simulator and fuzzer all use it; [`link`] has the frames between nodes, and [`mqtt`] the packets of MQTT. It does no
 //! I/O and reads no clock. Decoding never allocates: a decoded frame borrows from the input. Encoding only
 //! allocates when the caller's vector has to grow.
 //!
@@ -29,6 +29,7 @@ mod ids;
 pub mod limits;
 pub mod link;
 mod list;
+pub mod mqtt;
 mod proxy_header;
 mod rejection;
 mod saved_cursor;

@@ -181,6 +181,7 @@ fn every_rejection_has_a_golden() {
         CloseCode::BadTls,
         CloseCode::BadUpgrade,
         CloseCode::BadWebSocket,
+        CloseCode::BadMqtt,
         CloseCode::TlsRequired,
         CloseCode::TlsUnavailable,
         CloseCode::OriginRefused,

@@ -1,7 +1,7 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{ConfigError, Jwks, NodeConfig, read_pem};
+use super::{Backend, ConfigError, Jwks, NodeConfig, read_pem};
 use multibeam_token::{KEYS_MAX, Key, Manage, Policy, Rights};
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
@@ -16,6 +16,9 @@ pub(super) const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
 /// Up to five minutes. After a revocation, its subject gets no usable token for so long.
 pub(super) const CLOCK_SKEW_MS: RangeInclusive<u64> = 0..=300_000;
 
+/// Up to an hour. A password that the back end no longer accepts works for so long.
+pub(super) const URL_CACHE_MS: RangeInclusive<u64> = 0..=3_600_000;
+
 /// Extensions of files with public keys and certificates.
 const PUBLIC_EXTENSIONS: [&str; 5] = ["pub", "pem", "der", "crt", "cer"];
 
@@ -27,6 +30,8 @@ pub struct Auth {
     pub jwks: Option<Jwks>,
     /// The tokens of that provider may have claims with rights, like those of the other keys.
     pub jwks_grants_rights: bool,
+    /// The back end that checks passwords and cookies.
+    pub backend: Option<Backend>,
     /// Programs that embed a node may set keys here. The keys of the files are added to them.
     pub policy: Policy,
 }
@@ -113,6 +118,9 @@ pub(super) struct AuthFile {
     jwks_url: Option<String>,
     jwks_ca: Option<PathBuf>,
     jwks_grants_rights: bool,
+    url: Option<String>,
+    url_ca: Option<PathBuf>,
+    url_cache_ms: Option<u64>,
     issuer: Option<String>,
     audience: Option<String>,
     lifetime_max_ms: Option<u64>,
@@ -139,19 +147,23 @@ impl AuthFile {
         source.check_range("auth.lifetime_max_ms", self.lifetime_max_ms, LIFETIME_MS)?;
         source.check_range("auth.clock_skew_max_ms", self.clock_skew_max_ms, CLOCK_SKEW_MS)?;
         config.auth.key_files = self.keys;
-        if self
-            .jwks_url
-            .as_ref()
-            .is_some_and(|url| !url.starts_with("https://") && !url.starts_with("http://"))
-        {
-            let detail =
-                "auth.jwks_url: expected a URL such as https://login.example.org/.well-known/jwks.json";
-            return Err(source.invalid("auth.jwks_url", detail.to_owned()));
+        source.check_range("auth.url_cache_ms", self.url_cache_ms, URL_CACHE_MS)?;
+        for (key, url, example) in [
+            ("auth.jwks_url", &self.jwks_url, "https://login.example.org/.well-known/jwks.json"),
+            ("auth.url", &self.url, "https://app.example.org/multibeam/login"),
+        ] {
+            if url.as_ref().is_some_and(|url| !url.starts_with("https://") && !url.starts_with("http://")) {
+                return Err(source.invalid(key, format!("{key}: expected a URL such as {example}")));
+            }
         }
+        let cache = self.url_cache_ms.map_or(Backend::CACHE_DEFAULT, Duration::from_millis);
+        config.auth.backend = self.url.map(|url| Backend { url, ca: self.url_ca, cache });
         config.auth.jwks = self.jwks_url.map(|url| Jwks::new(url, self.jwks_ca, &config.data_dir));
         config.auth.jwks_grants_rights = self.jwks_grants_rights;
         let policy = &mut config.auth.policy;
         policy.authenticated = self.authenticated;
+        policy.asks_backend = config.auth.backend.is_some();
+        policy.accepts_certificates = config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
         (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);
         policy.lifetime_max = self.lifetime_max_ms.map_or(policy.lifetime_max, Duration::from_millis);
         policy.clock_skew_max = self.clock_skew_max_ms.map_or(policy.clock_skew_max, Duration::from_millis);
@@ -169,8 +181,10 @@ pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if !config.admin.ip().is_loopback() {
         return Err(ConfigError::AdminNotLoopback(config.admin));
     }
+    let has_logins = config.auth.policy.asks_backend || config.auth.policy.accepts_certificates;
     let anonymous = &mut config.auth.policy.anonymous;
-    let rights = anonymous.take().or_else(|| config.listen.ip().is_loopback().then(Rights::all_topics));
+    let rights = anonymous.take().or(has_logins.then(Rights::default));
+    let rights = rights.or_else(|| config.listen.ip().is_loopback().then(Rights::all_topics));
     *anonymous = Some(rights.ok_or(ConfigError::NoRights(config.listen))?.with(Manage::Admin));
     config.auth.check_api_address(config.api)
 }

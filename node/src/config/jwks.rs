@@ -54,13 +54,8 @@ impl Jwks {
     }
 
     fn fetch(&self) -> Result<Vec<u8>, String> {
-        let roots = self.ca.as_deref().map_or(Ok(RootCerts::WebPki), read_roots)?;
-        let config = ureq::Agent::config_builder()
-            .timeout_global(Some(FETCH_MAX))
-            // A redirect must not lead to a connection without TLS.
-            .https_only(self.url.starts_with("https://"))
-            .tls_config(TlsConfig::builder().root_certs(roots).build());
-        let response = config.build().new_agent().get(&self.url).call();
+        let ca = self.ca.as_deref().map(|ca| ("auth.jwks_ca", ca));
+        let response = agent(&self.url, ca, FETCH_MAX)?.get(&self.url).call();
         let set = response
             .and_then(|response| response.into_body().into_with_config().limit(SET_BYTES_MAX).read_to_vec());
         set.map_err(|error| error.to_string())
@@ -103,14 +98,24 @@ fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
     Ok(keys)
 }
 
-fn read_roots(path: &Path) -> Result<RootCerts, String> {
-    let pem =
-        read_pem(path).map_err(|error| format!("can't read {} (auth.jwks_ca): {error}", path.display()))?;
+/// An HTTP client for a URL. `ca` is a setting and its file, with the certificates to trust in place of the public authorities.
+pub(super) fn agent(url: &str, ca: Option<(&str, &Path)>, timeout: Duration) -> Result<ureq::Agent, String> {
+    let roots = ca.map_or(Ok(RootCerts::WebPki), read_roots)?;
+    let config = ureq::Agent::config_builder()
+        .timeout_global(Some(timeout))
+        // A redirect must not lead to a connection without TLS.
+        .https_only(url.starts_with("https://"))
+        .tls_config(TlsConfig::builder().root_certs(roots).build());
+    Ok(config.build().new_agent())
+}
+
+fn read_roots((key, path): (&str, &Path)) -> Result<RootCerts, String> {
+    let pem = read_pem(path).map_err(|error| format!("can't read {} ({key}): {error}", path.display()))?;
     let certificates: Vec<_> = parse_pem(&pem)
         .filter_map(|item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None })
         .collect();
     if certificates.is_empty() {
-        return Err(format!("{} (auth.jwks_ca) has no certificate in PEM form", path.display()));
+        return Err(format!("{} ({key}) has no certificate in PEM form", path.display()));
     }
     Ok(RootCerts::new_with_certs(&certificates))
 }

@@ -3,7 +3,8 @@
 //! The other sections are documented in the tables that define them. `docs/reference/settings.md` is generated from both.
 
 use super::{
-    ADMIN_DEFAULT, Auth, CertificateSource, KeyHelp, LISTEN_DEFAULT, SHARDS, TlsSettings, auth, transports,
+    ADMIN_DEFAULT, Auth, Backend, CertificateSource, KeyHelp, LISTEN_DEFAULT, SHARDS, TlsSettings, auth,
+    transports,
 };
 use std::fmt::Display;
 use std::ops::RangeInclusive;
@@ -28,7 +29,7 @@ pub fn general_settings() -> Vec<KeyHelp> {
             "listen",
             LISTEN_DEFAULT,
             ADDRESS,
-            "Address of the client port, which accepts TCP, TLS, WebSocket and server-sent events.",
+            "Address of the client port, which accepts TCP, TLS, WebSocket, server-sent events and MQTT.",
         ),
         key(
             "admin",
@@ -106,10 +107,28 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             "Whether the provider's tokens may carry rights, limits and `info`. Otherwise they only identify the user.",
         ),
         key(
+            "url",
+            "none",
+            "a URL",
+            "Endpoint of your back end that checks the passwords of MQTT clients and the cookies of browsers.",
+        ),
+        key(
+            "url_ca",
+            "the public authorities",
+            "a path",
+            "PEM file with the certificates to trust for `url`.",
+        ),
+        key(
+            "url_cache_ms",
+            Backend::CACHE_DEFAULT.as_millis(),
+            range(&auth::URL_CACHE_MS),
+            "For how long a node reuses a positive answer from `url` for the same credentials.",
+        ),
+        key(
             "authenticated",
             "none",
             "rights",
-            "What every client with a valid token may do, besides what its token allows.",
+            "What every client with a valid token, certificate or login may do, besides what its token allows.",
         ),
         key(
             "anonymous",
@@ -157,6 +176,18 @@ pub fn tls_settings() -> Vec<KeyHelp> {
             "PEM file with the private key: RSA, ECDSA or Ed25519. Browsers do not accept Ed25519.",
         ),
         key("required", defaults.is_required, BOOLEAN, "Whether connections without TLS are refused."),
+        key(
+            "allow_tls12",
+            defaults.allows_tls12,
+            BOOLEAN,
+            "Whether clients may use TLS 1.2 as well as TLS 1.3. Many devices need it.",
+        ),
+        key(
+            "client_ca",
+            "none",
+            "a path",
+            "PEM file with the authorities and revocation lists for client certificates. It turns off the resumption of TLS sessions.",
+        ),
         key(
             "early_data",
             defaults.early_data,

@@ -95,6 +95,13 @@ pub fn keys() -> Vec<Key> {
             json!(it.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path))
         }),
         key("auth.jwks_grants_rights", Toml, None, |it| json!(it.auth.jwks_grants_rights)),
+        key("auth.url", Text, None, |it| json!(it.auth.backend.as_ref().map(|backend| &backend.url))),
+        key("auth.url_ca", Text, None, |it| {
+            json!(it.auth.backend.as_ref().and_then(|backend| backend.ca.as_deref()).map(path))
+        }),
+        key("auth.url_cache_ms", Toml, None, |it| {
+            json!(it.auth.backend.as_ref().map(|backend| backend.cache.as_millis()))
+        }),
         key("auth.authenticated", Text, None, |it| {
             json!(Some(rights(&it.auth.policy.authenticated)).filter(|it| !it.is_empty()))
         }),
@@ -106,6 +113,10 @@ pub fn keys() -> Vec<Key> {
         key("tls.certificate", Text, FILES, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
         key("tls.key", Text, FILES, |it| json!(tls_files(it).map(|[_, key]| key))),
         key("tls.required", Toml, LISTENER, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
+        key("tls.allow_tls12", Toml, LISTENER, |it| json!(it.tls.as_ref().map(|tls| tls.allows_tls12))),
+        key("tls.client_ca", Text, FILES, |it| {
+            json!(it.tls.as_ref().and_then(|tls| tls.client_ca.as_deref()).map(path))
+        }),
         key("tls.early_data", Toml, TICKETS, |it| json!(it.tls.as_ref().map(|tls| tls.early_data))),
         key("tls.ticket_rotation_ms", Toml, TICKETS, |it| {
             json!(it.tls.as_ref().map(|tls| tls.ticket_rotation.as_millis()))

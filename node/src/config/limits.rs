@@ -153,6 +153,8 @@ limits! {
     publishes_per_second: 1 to 1_000_000_000 => shard.publishes_per_second;
     /// Time in milliseconds after which the saved progress of a consumer group without members is deleted.
     group_expiry_ms: 60_000 to 4_294_967_295 => shard.group_expiry;
+    /// Longest time in milliseconds for which a persistent MQTT session is kept without a connection.
+    mqtt_session_expiry_max_ms: 1_000 to 4_294_967_295 => shard.session_expiry_max;
     /// Number of recent deliveries that each shard remembers for `multibeam why`. It also remembers a quarter as many
     /// messages and other events, and each entry takes 96 bytes. 0 turns off this history and the latency histograms.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;

@@ -12,7 +12,7 @@ const PEM_BYTES_MAX: u64 = 64 * 1024;
 pub(crate) struct Pem {
     pub(crate) certificate: Vec<u8>,
     pub(crate) key: Vec<u8>,
-    /// Empty for clients.
+    /// For clients, it is empty unless they may present certificates.
     pub(crate) ca: Vec<u8>,
 }
 

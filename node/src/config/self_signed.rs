@@ -1,6 +1,6 @@
 //! Creates a self-signed certificate for trying out TLS.
 
-use super::CertificateSource;
+use super::{CertificateSource, TlsSettings};
 use multibeam_transport::tls::Certificate;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair};
 use std::error::Error;
@@ -27,7 +27,8 @@ pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, 
     let source = CertificateSource::Files { certificate: certificate.clone(), key: key.clone() };
     let now = OffsetDateTime::now_utc();
     let lasts = |found: Certificate| found.validity().until > (now + RENEWED_WITHIN).unix_timestamp();
-    if source.read().and_then(|pem| source.parse(&pem)).is_ok_and(lasts) {
+    let settings = TlsSettings::new(source.clone());
+    if settings.read().and_then(|pem| settings.parse(&pem)).is_ok_and(lasts) {
         return Ok(source);
     }
     let create = || -> Result<(), Box<dyn Error>> {

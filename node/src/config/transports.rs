@@ -22,13 +22,56 @@ pub struct TlsSettings {
     pub early_data: bool,
     /// Age at which the key of new session tickets is replaced.
     pub ticket_rotation: Duration,
+    /// Clients may also use TLS 1.2.
+    pub allows_tls12: bool,
+    /// The file with the authorities for client certificates.
+    pub client_ca: Option<PathBuf>,
 }
 
 impl TlsSettings {
     /// The default settings with that certificate.
     #[must_use]
     pub const fn new(source: CertificateSource) -> Self {
-        Self { source, is_required: true, early_data: false, ticket_rotation: Duration::from_hours(6) }
+        Self {
+            source,
+            is_required: true,
+            early_data: false,
+            ticket_rotation: Duration::from_hours(6),
+            allows_tls12: false,
+            client_ca: None,
+        }
+    }
+
+    pub(crate) fn read(&self) -> Result<Pem, String> {
+        let read = |key: &str, path: &Path| {
+            read_pem(path).map_err(|error| format!("can't read {} (tls.{key}): {error}", path.display()))
+        };
+        let (certificate, key) = match &self.source {
+            CertificateSource::Files { certificate, key } => {
+                (read("certificate", certificate)?, read("key", key)?)
+            }
+            CertificateSource::Text { certificate, key } => {
+                (certificate.as_bytes().to_vec(), key.as_bytes().to_vec())
+            }
+        };
+        let ca = self.client_ca.as_deref().map(|path| read("client_ca", path)).transpose()?;
+        Ok(Pem { certificate, key, ca: ca.unwrap_or_default() })
+    }
+
+    pub(crate) fn parse(&self, Pem { certificate, key, ca }: &Pem) -> Result<Certificate, String> {
+        let own = Certificate::from_pem(certificate, key).map_err(|error| match &self.source {
+            CertificateSource::Files { certificate, key } => {
+                format!("{} and {}: {error}", certificate.display(), key.display())
+            }
+            CertificateSource::Text { .. } => error.to_string(),
+        });
+        let own = own?.with_tls12(self.allows_tls12);
+        match &self.client_ca {
+            Some(path) => own
+                .with_client_authorities(ca)
+                .map_err(|error| format!("{} (tls.client_ca): {error}", path.display())),
+            None => Ok(own),
+        }
     }
 }
 
@@ -46,28 +89,6 @@ pub enum CertificateSource {
     },
 }
 
-impl CertificateSource {
-    pub(crate) fn read(&self) -> Result<Pem, String> {
-        let read = |key: &str, path: &Path| {
-            read_pem(path).map_err(|error| format!("can't read {} (tls.{key}): {error}", path.display()))
-        };
-        let (certificate, key) = match self {
-            Self::Files { certificate, key } => (read("certificate", certificate)?, read("key", key)?),
-            Self::Text { certificate, key } => (certificate.as_bytes().to_vec(), key.as_bytes().to_vec()),
-        };
-        Ok(Pem { certificate, key, ca: Vec::new() })
-    }
-
-    pub(crate) fn parse(&self, Pem { certificate, key, .. }: &Pem) -> Result<Certificate, String> {
-        Certificate::from_pem(certificate, key).map_err(|error| match self {
-            Self::Files { certificate, key } => {
-                format!("{} and {}: {error}", certificate.display(), key.display())
-            }
-            Self::Text { .. } => error.to_string(),
-        })
-    }
-}
-
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct TlsFile {
@@ -76,6 +97,9 @@ pub(super) struct TlsFile {
     required: Option<bool>,
     early_data: Option<bool>,
     ticket_rotation_ms: Option<u64>,
+    #[serde(default)]
+    allow_tls12: bool,
+    client_ca: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -98,6 +122,8 @@ impl TlsFile {
             is_required: self.required.unwrap_or(default.is_required),
             early_data: self.early_data.unwrap_or(default.early_data),
             ticket_rotation: self.ticket_rotation_ms.map_or(default.ticket_rotation, Duration::from_millis),
+            allows_tls12: self.allow_tls12,
+            client_ca: self.client_ca,
             ..default
         })
     }

@@ -245,7 +245,7 @@ mod tests {
             let opened = open(&platform, &settings).unwrap();
             let addresses = Addresses { links: address, clients: "127.0.0.1:7400".to_owned() };
             let (data_links, _new_links) = data_links();
-            let (control, _requests, _proposals) = crate::control::runtime::control();
+            let (control, _requests, _from_shards) = crate::control::runtime::control();
             let config = NodeConfig { cluster: settings, ..NodeConfig::with_data_dir(dir.clone()) };
             let certificates = Certificates::load(&config, platform.certificate_clock()).unwrap();
             let (current, _) = Current::cell(config, Default::default());

@@ -147,9 +147,10 @@ impl Certificates {
     }
 
     fn read(&self, config: &NodeConfig) -> Result<Self, String> {
-        let clients = config.tls.as_ref().map(|tls| {
-            Loaded::new(self.clients.as_ref(), tls.source.read(), |pem| tls.source.parse(pem).map(Arc::new))
-        });
+        let clients = config
+            .tls
+            .as_ref()
+            .map(|tls| Loaded::new(self.clients.as_ref(), tls.read(), |pem| tls.parse(pem).map(Arc::new)));
         let links = config.cluster.tls.as_ref().map(|files| {
             let parse =
                 |pem: &Pem| LinkTls::parse(files, pem, &self.clock).map_err(|error| error.to_string());

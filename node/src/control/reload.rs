@@ -113,6 +113,10 @@ impl<P: Platform> Cluster<P> {
                 next.config.shard.access = access.clone();
                 if let Some((tls, certificate)) = next.transports.tls.as_mut().zip(new_certificate) {
                     Arc::make_mut(tls).cert_resolver = Arc::clone(certificate) as _;
+                    // rustls can't replace the authorities. Such a node resumes no sessions, so new settings lose nothing.
+                    if next.config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) {
+                        next.transports.tls = certificates.transports(&next.config).tls;
+                    }
                 }
             };
             self.publish(change).await;

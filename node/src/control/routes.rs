@@ -1,6 +1,6 @@
 //! Gives the shards what the cluster metadata says about partitions, and proposes the changes that leaders need.
 
-use super::{Cluster, Proposals, requests};
+use super::{Cluster, requests, runtime::Proposals};
 use crate::platform::Platform;
 use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Member, MemberState, Op};

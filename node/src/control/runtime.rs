@@ -12,8 +12,8 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    ClassSet, Command, PartitionId, PublishRefusal, PublishRequest, Redirect, Replica, Routes, ShardId,
-    SpareCapacity, Stored, Time,
+    ClassSet, Command, ConnectionId, Login, LoginResult, PartitionId, PublishRefusal, PublishRequest,
+    Redirect, Replica, Routes, ShardId, SpareCapacity, Stored, Time,
 };
 use multibeam_wire::ProducerId;
 use queries::PendingQuery;
@@ -87,6 +87,17 @@ pub struct Control {
     served: watch::Receiver<u64>,
     slow: watch::Receiver<SlowUntil>,
     stop: mpsc::Sender<()>,
+    login_results: mpsc::UnboundedSender<(usize, Command)>,
+}
+
+/// A login with its shard and its connection. Each shard limits the number of its logins.
+pub type ShardLogin = (usize, Box<(ConnectionId, Login)>);
+
+/// What the shards ask of the cluster tasks.
+#[derive(Debug)]
+pub struct FromShards {
+    pub proposals: Proposals,
+    pub logins: mpsc::UnboundedReceiver<ShardLogin>,
 }
 
 /// For each replica, the time until which a shard considers it slow.
@@ -112,10 +123,14 @@ pub struct Requests {
     slow: watch::Sender<SlowUntil>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     stop: mpsc::Receiver<()>,
+    logins: mpsc::UnboundedSender<ShardLogin>,
+    login_results: mpsc::UnboundedReceiver<(usize, Command)>,
 }
 
 #[must_use]
-pub fn control() -> (Control, Requests, Proposals) {
+pub fn control() -> (Control, Requests, FromShards) {
+    let (logins, logins_out) = mpsc::unbounded_channel();
+    let (login_results, login_results_out) = mpsc::unbounded_channel();
     let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
     let (publishes, publishes_out) = mpsc::channel(PUBLISHES_MAX);
     let (stop, stop_out) = mpsc::channel(1);
@@ -131,6 +146,7 @@ pub fn control() -> (Control, Requests, Proposals) {
         settings_changed: watch::Sender::default(),
         served: served.subscribe(),
         slow: slow.subscribe(),
+        login_results,
         stop,
     };
     let inbox = Requests {
@@ -145,8 +161,10 @@ pub fn control() -> (Control, Requests, Proposals) {
         slow,
         proposals,
         stop: stop_out,
+        logins,
+        login_results: login_results_out,
     };
-    (control, inbox, proposals_out)
+    (control, inbox, FromShards { proposals: proposals_out, logins: logins_out })
 }
 
 impl Control {
@@ -216,6 +234,11 @@ impl Control {
         *self.served.borrow()
     }
 
+    /// Answers a login of a shard.
+    pub fn end_login(&self, shard: usize, connection: ConnectionId, result: LoginResult) {
+        let _ = self.login_results.send((shard, Command::LoginResult(Box::new((connection, result)))));
+    }
+
     /// Makes every shard stop. Repeating the call has no effect.
     pub fn stop(&self) {
         let _ = self.stop.try_send(());
@@ -233,7 +256,7 @@ pub async fn serve_mailbox<P: Platform>(
     platform.entropy(&mut producer);
     let producer = ProducerId(u128::from_le_bytes(producer));
     let mut task = MailboxTask::new(mailbox, shards, producer, inbox.served, inbox.proposals);
-    task.slow = inbox.slow;
+    (task.slow, task.logins) = (inbox.slow, inbox.logins);
     let mut timeout = None;
     loop {
         if !task.settle() {
@@ -261,6 +284,7 @@ pub async fn serve_mailbox<P: Platform>(
         Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
         Ok(()) = inbox.room.changed() => task.tell_all(&Command::SpareCapacity(inbox.room.borrow_and_update().clone())),
         Ok(()) = inbox.settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
+        Some((shard, result)) = inbox.login_results.recv() => task.shards[shard].unsent.push_back(result),
         () = timed_out => task.end_round(),
         Some(publish) = inbox.publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
         request = inbox.requests.recv() => match request {
@@ -287,7 +311,7 @@ struct ShardState {
     in_flight: Option<InFlight>,
     /// The shard answered in this round.
     answered: bool,
-    /// The latest value of each kind, and the pending queries.
+    /// The latest value of each kind, the pending queries, and the results of logins.
     unsent: VecDeque<Command>,
     routes_pending: bool,
     /// The epoch of the metadata that the shard has applied.
@@ -312,6 +336,7 @@ struct MailboxTask<M> {
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+    logins: mpsc::UnboundedSender<ShardLogin>,
     stopping: bool,
     /// Health requests of the current round.
     round: Option<Vec<oneshot::Sender<Health>>>,
@@ -342,6 +367,7 @@ impl<M: Mailbox> MailboxTask<M> {
             served,
             slow: watch::Sender::default(),
             proposals,
+            logins: mpsc::unbounded_channel().0,
             stopping: false,
             round: None,
             waiting: Vec::new(),
@@ -380,6 +406,10 @@ impl<M: Mailbox> MailboxTask<M> {
                 slow.retain(|_, other| *other + PROBATION_MAX > until);
                 slow.entry(replica).and_modify(|value| *value = until.max(*value)).or_insert(until);
             });
+        }
+        if let Command::Login(login) = command {
+            let _ = self.logins.send((from, login));
+            return;
         }
         if let Command::QueryResult(id, result) = command {
             return self.handle_answer(id, *result);

@@ -43,6 +43,11 @@ impl<P: Platform> Cluster<P> {
 
     /// `None` if this node issues no tickets.
     fn ticket_rotation(&self) -> Option<Duration> {
-        self.current().config.tls.as_ref().filter(|tls| !tls.early_data).map(|tls| tls.ticket_rotation)
+        self.current()
+            .config
+            .tls
+            .as_ref()
+            .filter(|tls| !tls.early_data && tls.client_ca.is_none())
+            .map(|tls| tls.ticket_rotation)
     }
 }

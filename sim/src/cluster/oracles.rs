@@ -440,7 +440,9 @@ impl Oracles {
         let within_ms = RECOVERED_WITHIN_MS + 3 * self.world.plan.cluster.slack_ms();
         if now_ms - healed_ms > within_ms {
             let all = self.status_line();
-            let detail = format!("{within_ms} ms after the last fault: {missing}; {all}");
+            // A story that never ends keeps the run going, so it may be the actual cause.
+            let story = self.world.story_awaits.borrow().clone().map(|it| it + "; ").unwrap_or_default();
+            let detail = format!("{within_ms} ms after the last fault: {story}{missing}; {all}");
             self.world.fail("P10", detail);
         }
         self.missing = missing;

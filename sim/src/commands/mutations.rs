@@ -101,7 +101,14 @@ const CLUSTERS: &[(Mutation, u64)] = &[
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 182)];
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 419)];
+
+const DEVICES: &[(Mutation, u64)] = &[
+    (Mutation::WillNotDeduplicated, 67),
+    (Mutation::OrphansKept, 67),
+    (Mutation::InFlightForgotten, 11),
+    (Mutation::RepeatedPublishStored, 11),
+];
 
 /// A row of one of the tables.
 #[derive(Clone, Copy)]
@@ -121,6 +128,7 @@ fn listed() -> Vec<Listed> {
         .chain(rows(TOKENS, |seed| !Plan::is_cluster(seed) && Plan::has_tokens(seed)))
         .chain(rows(CLUSTERS, Plan::is_cluster))
         .chain(rows(STORE, Plan::has_store))
+        .chain(rows(DEVICES, Plan::has_devices))
         .chain(rows(JOURNAL, |seed| Plan::is_cluster(seed) && Plan::has_journal(seed)))
         .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
         .collect()

@@ -20,6 +20,7 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
         HostileKind::RandomBytes => {
             let mut bytes = vec![0; random.pick(&[1, 2, 20, 700, 4000])];
             random.fill(&mut bytes);
+            raw.end.is_unframed = multibeam_wire::mqtt::is_first_byte(bytes[0]);
             garbage(raw, &bytes).await;
         }
         HostileKind::Truncated => truncated(raw, random).await,

@@ -38,6 +38,7 @@ impl Plan {
             scenario: None,
             has_journal: false,
             has_rooms: false,
+            has_devices: false,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
         plan.hostile.extend(flood(&mut Random::new(seed, "flood"), times));
@@ -52,6 +53,9 @@ impl Plan {
         plan.node.users_bytes_max = Random::new(seed, "users").pick(&[USERS_BYTES_SCARCE, 1 << 30]);
         if Self::has_journal(seed) {
             plan.add_journal(&mut Random::new(seed, "ledger"));
+        }
+        if Self::has_devices(seed) {
+            plan.add_devices();
         }
         plan.add_disaster(&mut Random::new(seed, "disaster"));
         if Self::has_transports(seed) {

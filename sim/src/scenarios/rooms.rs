@@ -87,6 +87,7 @@ impl Plan {
         );
         // Its clients and their topics come in addition to those that the limits were drawn for.
         node.connections_max += 4 * USERS;
+        self.host.descriptors += 4 * USERS;
         node.topics_max = node.topics_max.max(256);
         // Hostile clients without a token expect to read all topics, which would include the room.
         self.hostile.clear();

@@ -33,6 +33,7 @@ export const ErrorCode = {
   PRESENCE_UNAVAILABLE: 31,
   DISK_FULL: 32,
   DISK_TOPICS_MAX: 33,
+  VALUE_CHANGED: 34,
 } as const;
 
 /** Whether an error code says that the token lacks a right, which a newer token may have. */
@@ -52,6 +53,7 @@ export enum CloseCode {
   BAD_TLS = 106,
   BAD_UPGRADE = 107,
   BAD_WEBSOCKET = 108,
+  BAD_MQTT = 109,
   BAD_VERSION = 200,
   BAD_WINDOW_UNIT = 201,
   WRONG_CLUSTER = 202,
@@ -80,6 +82,8 @@ export enum CloseCode {
   RIGHTS_REDUCED = 502,
   EXCLUDED = 503,
   NOT_READY = 504,
+  TAKEN_OVER = 505,
+  REQUEST_FAILED = 506,
   TOKEN_MISSING = 600,
   TOKEN_INVALID = 601,
   TOKEN_EXPIRED = 602,

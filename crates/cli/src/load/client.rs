@@ -4,12 +4,15 @@
 //! processed as soon as it is read. Whatever breaks the protocol is an error, which ends the run; deliveries that are
 //! missing, repeated or damaged are counted.
 
+mod mqtt;
+
 use super::counts::{Latencies, Tally};
 use super::timers::Timers;
 use super::traffic::Traffic;
 use super::verifier::{Body, Chain, Fault};
 use super::{Dialect, Forwarder, Stopwatch, machine_ns};
 use multibeam_wire::limits::TOKEN_BYTES_MAX;
+use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{
     ChannelId, Decoder, Delivery, Direction, Encoder, Features, Frame, Gap, GoAwayReason, Hello, Metadata,
     Offset, Payload, Position, ProducerId, Publish, Seq, Start, Step, Subscribe, Subscribed, SubscriptionId,
@@ -48,6 +51,8 @@ pub(super) struct Context {
     pub(super) traffic: Traffic,
     pub(super) timers: Timers,
     pub(super) forwarder: Option<Forwarder>,
+    /// Set if the clients speak MQTT.
+    pub(super) mqtt_qos: Option<Qos>,
     pub(super) has_notices: bool,
     /// Latencies of the messages of `sys.>`.
     pub(super) notices: Latencies,
@@ -196,6 +201,9 @@ impl Client {
 
     /// Sends HELLO and SUBSCRIBE in one segment.
     fn begin_handshake(&mut self, agent: &str, context: &mut Context) {
+        if let Some(qos) = context.mqtt_qos {
+            return self.begin_mqtt(qos, context);
+        }
         if let Some(dialect) = context.dialect() {
             let topic = self.topic.map(|topic| context.traffic.topic_name(topic));
             return (dialect.request)(&topic.unwrap_or_default(), &mut self.unsent);
@@ -229,6 +237,9 @@ impl Client {
         let mut body = Vec::with_capacity(context.traffic.publish_bytes_max() as usize);
         let message = context.traffic.next_message(&mut body);
         let topic = context.traffic.topic_name(message.topic);
+        if let Some(qos) = context.mqtt_qos {
+            return self.put_mqtt_message(qos, &topic, message.body);
+        }
         if let Some(forwarder) = context.forwarder {
             (forwarder.encode)(&message, &topic, &mut self.unsent);
             return self.acknowledged();
@@ -358,6 +369,9 @@ impl Client {
     /// Handles the complete frames and returns their total length.
     fn frames(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize, String> {
         self.heard_ms = context.now_ms;
+        if context.mqtt_qos.is_some() {
+            return self.mqtt_packets(bytes, context);
+        }
         if let Some(dialect) = context.dialect() {
             return self.foreign_frames(dialect, bytes, context);
         }
@@ -375,32 +389,42 @@ impl Client {
         Ok(used)
     }
 
-    /// Like [`Self::frames`], for another broker. Its messages have no positions, so a count is used instead.
+    /// Like [`Self::frames`], for another broker.
     fn foreign_frames(
         &mut self,
         dialect: Dialect,
         bytes: &[u8],
         context: &mut Context,
     ) -> Result<usize, String> {
-        let (channel, mut used) = (ChannelId(0), 0);
+        let mut used = 0;
         if self.phase == Phase::Handshake {
             let Some(length) = (dialect.answer)(bytes) else { return Ok(0) };
-            let chain =
-                |topic| Chain::new(channel, topic, Position::new(1, 0), context.traffic.number_next(topic));
-            (self.phase, self.chain, used) = (Phase::Open, self.topic.map(chain), length);
+            self.open_foreign(context);
+            used = length;
         }
         while let Some(body) = (dialect.body)(&bytes[used..]) {
-            let (prev, end) = (Offset(self.received.0.into()), used + body.end);
-            self.received = self.received.next();
-            let (position, body) = (Position::new(1, prev.0 + 1), &bytes[used + body.start..end]);
-            let metadata = Metadata::default();
-            self.check(
-                &Delivery { channel, position, prev, skipped: false, topic: None, metadata, body },
-                context,
-            )?;
-            used = end;
+            self.check_foreign(&bytes[used + body.start..used + body.end], context)?;
+            used += body.end;
         }
         Ok(used)
+    }
+
+    /// The handshake with another broker is done.
+    fn open_foreign(&mut self, context: &Context) {
+        let chain =
+            |topic| Chain::new(ChannelId(0), topic, Position::new(1, 0), context.traffic.number_next(topic));
+        (self.phase, self.chain) = (Phase::Open, self.topic.map(chain));
+    }
+
+    /// Checks a message that has no position. A count is used instead.
+    fn check_foreign(&mut self, body: &[u8], context: &mut Context) -> Result<(), String> {
+        let (channel, prev, metadata) = (ChannelId(0), Offset(self.received.0.into()), Metadata::default());
+        self.received = self.received.next();
+        let position = Position::new(1, prev.0 + 1);
+        self.check(
+            &Delivery { channel, position, prev, skipped: false, topic: None, metadata, body },
+            context,
+        )
     }
 
     fn frame(&mut self, frame: &Frame<'_>, context: &mut Context) -> Result<(), String> {

@@ -13,6 +13,7 @@
 //! | `ring_queue` | clients that wait for a slot in a ring, by user |
 //! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
+//! | `logins` | client certificates, and credentials that the back end checks |
 //! | `subscription_tokens` | the tokens of single subscriptions |
 //! | `redirect` | asks clients to use another node, and tells all of them that the node stops |
 //! | `dismissals` | clients that have to reconnect, and are closed at the rate of admission |
@@ -27,6 +28,7 @@ mod client;
 pub(crate) mod cursors;
 mod dismissals;
 pub(crate) mod ledger;
+mod logins;
 mod pending;
 mod rates;
 mod redirect;
@@ -63,11 +65,13 @@ use client::Gate;
 use cursors::Sub;
 use dismissals::Dismissals;
 use ledger::Ledger;
+use logins::Logins;
 use multibeam_wire::{CloseCode, ProducerId, Publish};
 use pending::Pending;
 use rates::Rates;
 use requests::Answer;
 use ring_queue::RingQueue;
+use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use subscription_tokens::SubscriptionTokens;
@@ -97,8 +101,9 @@ pub(crate) struct ClientsState {
     rates: Rates,
     checks: AccessChecks,
     subscription_tokens: SubscriptionTokens,
-    /// The user for whom the internal client publishes at the moment.
-    pub(crate) internal_user: UserId,
+    logins: Logins,
+    /// The user for whom the internal client publishes at the moment, and the sender that subscribers see.
+    pub(crate) internal_user: (UserId, SmolStr),
     /// Whether the node is stopping.
     is_stopping: bool,
 }
@@ -183,8 +188,11 @@ impl ClientsState {
     #[inline]
     pub(crate) fn properties<'a>(&'a self, id: ConnectionId, publish: &Publish<'a>) -> PropertiesRef<'a> {
         let client = &self[id.slot];
-        let user = if id.is_internal() { self.internal_user } else { client.user_id() };
-        PropertiesRef::of(publish, client.authorization(), user)
+        if id.is_internal() {
+            PropertiesRef::of(publish, &self.internal_user.1, self.internal_user.0)
+        } else {
+            PropertiesRef::of(publish, client.subject().unwrap_or_default(), client.user_id())
+        }
     }
 
     /// All slots in use are below this.
@@ -285,7 +293,7 @@ impl ClientsState {
     }
 
     /// Ends the stall of a client if it is of this kind. Returns false if it is not, or if the client has left.
-    fn resume(&mut self, id: ConnectionId, stall: Stall) -> bool {
+    pub(crate) fn resume(&mut self, id: ConnectionId, stall: Stall) -> bool {
         let is_resumed =
             self.get_mut(id).is_some_and(|client| client.stalled.take_if(|known| *known == stall).is_some());
         if is_resumed {
@@ -343,6 +351,7 @@ impl ClientsState {
         self.touched = VecDeque::new();
         self.pending = Pending::default();
         self.dismissals = Dismissals::default();
+        self.logins.release_memory();
         self.awaiting_ring.fill_with(RingQueue::default);
     }
 
@@ -383,6 +392,7 @@ impl Clients<'_> {
     /// Removes a client without subscriptions. Returns its row, unless it has neither been a session nor been refused.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
+        self.state.take_proof(id.slot);
         self.state.ledger.remove(id.slot);
         self.state.pending.remove(id.slot);
         self.state.subscription_tokens.remove_client(id.slot);
@@ -431,7 +441,7 @@ impl Clients<'_> {
                 self.turn.stats.add(Stat::TurnFull, 1);
                 self.state.awaiting_turn.push(id);
             }
-            Stall::Requests | Stall::Admission => {}
+            Stall::Requests | Stall::Admission | Stall::Login | Stall::Protocol => {}
         }
         self.state[id.slot].stalled = Some(stall);
         self.state.touch(id.slot);

@@ -1,7 +1,7 @@
 //! [`Broker`]: the interface between a protocol and the rest of a shard.
 //!
-//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native`, `sse`, `api` and
-//! `internal` are protocols. Another one, such as MQTT, goes beside them, with its own state in a column by the slot of the client.
+//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native`, `sse`, `mqtt`, `api`
+//! and `internal` are protocols. Each has its own state in a column by the slot of the client.
 //!
 //! | step | function | result |
 //! | --- | --- | --- |
@@ -21,6 +21,7 @@
 mod class_change;
 mod publish;
 mod rights;
+mod sessions;
 mod sweeps;
 
 pub(crate) use class_change::ClassChange;
@@ -99,7 +100,7 @@ impl<'a> Broker<'a> {
                 // It may have been displaced itself, and must not subscribe then.
                 if self.0.clients[id.slot].accepts_input() { Ok(()) } else { Err(Halted) }
             }
-            Admitted::Later => Err(self.stall(id, Stall::Admission)),
+            Admitted::Later(stall) => Err(self.stall(id, stall)),
             Admitted::No => Err(Halted),
         }
     }
@@ -236,7 +237,7 @@ impl<'a> Broker<'a> {
                 && subs().collect::<BTreeSet<_>>().len() < config.subscriptions_max)
     }
 
-    fn has_subscription(&self, id: ConnectionId, subscription: SubscriptionId) -> bool {
+    pub(crate) fn has_subscription(&self, id: ConnectionId, subscription: SubscriptionId) -> bool {
         self.0.clients[id.slot].cursors.with_id(subscription).next().is_some()
             || self.0.state.is_member(id.slot, subscription)
     }
@@ -337,6 +338,26 @@ impl<'a> Broker<'a> {
     fn deny(&mut self, id: ConnectionId, error: &TokenError) {
         self.close(id, error.close_code());
         self.0.clients.report_denial(id, error);
+    }
+
+    /// Stops the input of a client until its protocol calls [`Broker::resume`].
+    pub(crate) fn pause(&mut self, id: ConnectionId) -> Halted {
+        self.stall(id, Stall::Protocol)
+    }
+
+    pub(crate) fn resume(&mut self, id: ConnectionId) {
+        self.0.clients.resume(id, Stall::Protocol);
+    }
+
+    /// As [`Broker::close_with`], and tells the log.
+    pub(crate) fn close_and_report(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
+        self.0.clients.report_close_with(id, code, detail.clone());
+        self.close_with(id, code, detail);
+    }
+
+    /// Tells the log that a request was refused, unless that has happened to this client before.
+    pub(crate) fn report_refusal(&mut self, id: ConnectionId, code: ErrorCode) {
+        self.0.clients().report_once(id, code, || code.sentence().to_owned());
     }
 
     fn stall(&mut self, id: ConnectionId, stall: Stall) -> Halted {

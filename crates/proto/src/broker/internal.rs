@@ -9,15 +9,17 @@ use crate::broker::base::work;
 use crate::broker::clients::ClientsState;
 use crate::broker::clients::requests::Answer;
 use crate::broker::interface::{Broker, Halted};
+use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::Services;
-use crate::broker::services::topics::{Kind, Task, Watched};
+use crate::broker::services::topics::{Message, Task, Watched};
 use crate::broker::subscription::delivery::Next;
 use crate::class::is_internal;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_random::mix;
-use multibeam_wire::{CloseCode, ErrorCode, GapReason, ProducerId, Publish, Subscribe, SubscriptionId};
-use smol_str::SmolStr;
+use multibeam_wire::{
+    CloseCode, ErrorCode, GapReason, Headers, ProducerId, Publish, Subscribe, SubscriptionId,
+};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The state that [`Internal`] works on.
@@ -30,7 +32,7 @@ pub(crate) struct InternalState {
     /// The sequence number of its last message.
     last_number: u64,
     /// Publishes that are not done, in order.
-    publishes: VecDeque<(RequestNumber, SmolStr)>,
+    publishes: VecDeque<(RequestNumber, Task)>,
     /// The request of each subscription. A refusal refers to it, and may come long after the subscription has started.
     subscriptions: BTreeMap<SubscriptionId, RequestNumber>,
 }
@@ -100,10 +102,10 @@ impl Internal<'_> {
             let out = broker.outgoing(id, now);
             let Some(answer) = out.client.requests.answers().next() else {
                 let done = out.client.requests.done();
-                while let Some((_, topic)) =
+                while let Some((_, task)) =
                     self.state.publishes.pop_front_if(|(request, _)| request.distance(done) >= 0)
                 {
-                    self.services.state.topics().handle_stored(topic);
+                    self.handle_result(task, Ok(()), now);
                 }
                 return;
             };
@@ -118,7 +120,9 @@ impl Internal<'_> {
                         self.services.notify_watch(subscription, None, Some(started.from), now);
                     }
                 }
-                Answer::Refused { request, code, .. } => self.handle_refusal(request, code, now),
+                Answer::Refused { request, code, outcome } => {
+                    self.handle_refusal(request, PublishRefusal { code, outcome }, now)
+                }
                 Answer::Connected { .. }
                 | Answer::Authorized
                 | Answer::SubscriptionAuthorized { .. }
@@ -130,15 +134,25 @@ impl Internal<'_> {
         }
     }
 
-    fn handle_refusal(&mut self, request: RequestNumber, code: ErrorCode, now: Time) {
-        let publish = self.state.publishes.iter().position(|(known, _)| *known == request);
-        if let Some((_, topic)) = publish.and_then(|at| self.state.publishes.remove(at)) {
-            let topics = self.services.state.topics();
-            if code == ErrorCode::ValuesFull || (code == ErrorCode::DiskTopicsMax && is_internal(&topic)) {
+    fn handle_result(&mut self, publish: Task, result: Result<(), PublishRefusal>, now: Time) {
+        let topics = self.services.state.topics();
+        match (publish, result.map_err(|refusal| refusal.code)) {
+            (Task::Send(send), _) => topics.handle_sent(send, result),
+            (Task::Publish(topic), Ok(())) => topics.handle_stored(topic),
+            (Task::Publish(topic), Err(code))
+                if code == ErrorCode::ValuesFull
+                    || (code == ErrorCode::DiskTopicsMax && is_internal(&topic)) =>
+            {
                 topics.handle_full(topic, code)
-            } else {
-                topics.retry(Task::Publish(topic), now)
             }
+            (task, _) => topics.retry(task, now),
+        }
+    }
+
+    fn handle_refusal(&mut self, request: RequestNumber, refusal: PublishRefusal, now: Time) {
+        let publish = self.state.publishes.iter().position(|(known, _)| *known == request);
+        if let Some((_, task)) = publish.and_then(|at| self.state.publishes.remove(at)) {
+            self.handle_result(task, Err(refusal), now);
         } else if let Some((subscription, _)) =
             { self.state.subscriptions.extract_if(.., |_, known| *known == request).next() }
         {
@@ -227,28 +241,13 @@ impl Internal<'_> {
         self.broker().check_request(id, now)?;
         self.services.turn.work += work::FRAME;
         match task {
-            Task::Publish(topic) => {
-                let ((body, kind), number) =
-                    (self.services.state.topics().value(&topic), self.state.last_number + 1);
-                let ttl = match kind {
-                    Kind::Message => None,
-                    Kind::Expiring(ttl) => Some(ttl),
-                    Kind::LastValue(ttl) => ttl,
-                };
-                let ttl_ms = ttl.map(|ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
-                self.services.clients.internal_user = self.services.state.topics().user(&topic);
-                let request = self.broker().publish(
-                    id,
-                    &Publish {
-                        ttl_ms,
-                        is_last_value: matches!(kind, Kind::LastValue(_)),
-                        ..Publish::new(number, &topic, &body)
-                    },
-                    body.len() as u32,
-                    now,
-                )?;
-                self.state.last_number = number;
-                self.state.publishes.push_back((request, topic));
+            Task::Publish(ref topic) => {
+                let message = self.services.state.topics().value(topic);
+                self.publish(id, task, &message, now)?;
+            }
+            Task::Send(send) => {
+                let message = self.services.state.topics().message(send);
+                self.publish(id, task, &message, now)?;
             }
             Task::Subscribe(subscription) => {
                 if let Some((topic, start)) = self.services.state.topics().watched(subscription) {
@@ -263,6 +262,21 @@ impl Internal<'_> {
                 }
             }
         }
+        Ok(())
+    }
+
+    fn publish(&mut self, id: ConnectionId, task: Task, message: &Message, now: Time) -> Result<(), Halted> {
+        let Message { topic, properties, body, producer } = message;
+        let publish = Publish {
+            ttl_ms: Some(properties.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
+            headers: Headers::from_encoded(&properties.headers),
+            is_last_value: properties.is_last_value,
+            ..Publish::new(if producer.is_some() { 1 } else { self.state.last_number + 1 }, topic, body)
+        };
+        self.services.clients.internal_user = (properties.user, properties.sender.as_str().into());
+        let request = self.broker().publish_as(id, *producer, &publish, body.len() as u32, now)?;
+        self.state.last_number += 1;
+        self.state.publishes.push_back((request, task));
         Ok(())
     }
 

@@ -5,6 +5,7 @@
 pub(crate) mod call;
 pub(crate) mod command;
 pub(crate) mod groups;
+pub(crate) mod login;
 pub(crate) mod peer_message;
 mod peers;
 pub(crate) mod query;

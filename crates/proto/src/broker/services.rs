@@ -1,12 +1,14 @@
-//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, and the readiness probe.
+//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, MQTT sessions, presence, connection events, and the readiness probe.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
 //! of partitions, and need no messages of their own between nodes.
 
 mod connection_events;
-mod groups;
+pub(crate) mod groups;
+mod orphans;
 mod presence;
 mod probe;
+pub(crate) mod sessions;
 pub(crate) mod topics;
 
 pub use groups::{move_progress, progress_topics};
@@ -28,8 +30,9 @@ use crate::time::Time;
 use connection_events::ConnectionEvents;
 use groups::Groups;
 use multibeam_wire::{Position, SubscriptionId};
-use presence::{Cleaner, Presence};
+use presence::Presence;
 use probe::Probe;
+use sessions::Sessions;
 use topics::{ServiceTopics, Watched, Watcher};
 
 /// The state that [`Services`] works on.
@@ -38,7 +41,7 @@ pub(crate) struct ServicesState {
     topics: ServiceTopics,
     groups: Groups,
     presence: Presence,
-    presence_cleaner: Cleaner,
+    pub(crate) sessions: Sessions,
     connection_events: ConnectionEvents,
     probe: Option<Probe>,
 }
@@ -66,13 +69,14 @@ impl ServicesState {
         self.connection_events.waiting_bytes()
     }
 
-    pub(crate) fn next_tick(&self) -> Option<Time> {
+    pub(crate) fn next_tick(&self, turn: &Turn) -> Option<Time> {
         [
             self.topics.next_retry(),
             self.groups.next_tick(),
+            self.sessions.next_tick(&self.topics, turn),
             // Without capacity they wait for a result of the internal client, which causes a turn.
             self.presence.next_tick().filter(|_| self.topics.has_capacity()),
-            self.presence_cleaner.next_tick().filter(|_| self.topics.has_capacity()),
+            self.presence.next_cleaning().filter(|_| self.topics.has_capacity()),
             self.connection_events.next_tick().filter(|_| self.topics.has_capacity()),
             self.probe.as_ref().map(Probe::deadline),
         ]
@@ -88,8 +92,8 @@ impl ServicesState {
             self.connection_events.handle_members(turn, routes);
         }
         if routes.epoch != turn.routes().epoch {
-            self.presence.handle_routes(turn.routes(), routes);
-            self.presence_cleaner.handle_routes(turn.routes(), routes, now);
+            self.presence.handle_routes(turn.routes(), routes, now);
+            self.sessions.handle_routes(turn.routes(), routes, now);
         }
     }
 
@@ -162,14 +166,15 @@ impl Services<'_> {
     /// Takes the steps that are due.
     pub(crate) fn advance(&mut self, now: Time) {
         self.advance_groups(now);
-        let ServicesState { topics, presence, presence_cleaner, connection_events, .. } = self.state;
+        let ServicesState { topics, presence, sessions, connection_events, .. } = self.state;
+        sessions.advance(&self.logs.values, topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics);
         // They take one step each, so that none of them gets all the capacity.
         let work_max = self.turn.end_of_share();
         while topics.has_capacity()
             && presence.step(topics, self.turn, now)
-                | presence_cleaner.step(&self.logs.values, topics, self.turn, now)
+                | presence.clean(&self.logs.values, topics, self.turn, now)
                 | connection_events.step(topics, self.turn)
             && self.turn.work < work_max
         {}
@@ -200,6 +205,8 @@ impl Services<'_> {
                     self.state.groups.handle_progress(group, *partition, watched, now)
                 }
                 Watcher::Partitions(group) => self.handle_known_partition(group, watched, now),
+                Watcher::Session(session) => self.state.sessions.handle_read(*session, watched),
+                Watcher::Evictions => self.state.sessions.handle_eviction(watched),
                 Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
             }
         }

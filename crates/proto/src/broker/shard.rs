@@ -36,6 +36,7 @@ use crate::broker::internal::{Internal, InternalState};
 use crate::broker::log::Logs;
 use crate::broker::mail::store::Restored;
 use crate::broker::mail::{Inbox, Outbox};
+use crate::broker::mqtt::{Mqtt, MqttState};
 use crate::broker::native::{Native, NativeState};
 use crate::broker::partition::replication::{Committed, Replication};
 use crate::broker::partition::{Advance, Partitions, PartitionsState};
@@ -49,6 +50,7 @@ use crate::class::PartitionId;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use connections::Protocol;
 use multibeam_wire::Position;
 use multibeam_wire::{Offset, ProducerId};
 use std::sync::Arc;
@@ -66,12 +68,19 @@ pub struct Shard {
     clients: ClientsState,
     subscriptions: SubscriptionsState,
     services: ServicesState,
-    native: NativeState,
-    sse: SseState,
+    protocols: Protocols,
     internal: InternalState,
     api: ApiState,
     queries: QueriesState,
     cut: Cut,
+}
+
+/// The protocols of the clients with a socket. Each such client is known to exactly one of them.
+#[derive(Debug, Default)]
+struct Protocols {
+    native: NativeState,
+    sse: SseState,
+    mqtt: MqttState,
 }
 
 /// Bytes of a shard that depend on what its clients do.
@@ -134,8 +143,7 @@ impl Shard {
             clients: ClientsState::new(threads, turn.setup.seed),
             subscriptions: SubscriptionsState::default(),
             services: ServicesState::default(),
-            native: NativeState::default(),
-            sse: SseState::default(),
+            protocols: Protocols::default(),
             internal: InternalState::default(),
             api: ApiState::default(),
             queries: QueriesState::default(),
@@ -200,6 +208,8 @@ impl Shard {
         }
         self.internal().receive(now);
         self.services().advance(now);
+        self.mqtt().advance();
+        self.clients().send_logins();
         self.queries().advance(now);
         self.internal().send(now);
         self.api().advance(now);
@@ -362,7 +372,7 @@ impl Shard {
             self.clients.next_token_expiry(&self.turn),
             self.internal.next_tick(&self.clients),
             self.api.next_tick(),
-            self.services.next_tick(),
+            self.services.next_tick(&self.turn),
         ];
         ticks.into_iter().flatten().min()
     }
@@ -379,10 +389,13 @@ impl Shard {
         !self.turn.has_lease && self.partitions.has_uncommitted()
     }
 
-    /// Whether requests wait for other nodes: for the record of a partition, or for its leader. For tests.
+    /// Whether requests wait for other nodes: for the record of a partition, for its leader, or for the owner of a session.
+    /// For tests.
     #[must_use]
     pub fn awaits_peers(&self) -> bool {
-        self.partitions.awaits_peers(&self.logs) || self.feeds.awaits_peers(&self.logs)
+        self.partitions.awaits_peers(&self.logs)
+            || self.feeds.awaits_peers(&self.logs)
+            || self.protocols.mqtt.has_setup()
     }
 
     /// Statistics, shared with the event loop. Those of the topic logs are updated by [`Shard::refresh_stats`].
@@ -484,8 +497,9 @@ impl Shard {
         if self.api.clients() == 0 {
             self.clients.release_memory();
         }
-        self.native.release_memory();
-        self.sse.release_memory();
+        self.protocols.native.release_memory();
+        self.protocols.sse.release_memory();
+        self.protocols.mqtt.release_memory();
     }
 
     /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With debug assertions,
@@ -501,9 +515,12 @@ impl Shard {
         self.clients.invariants(&self.turn);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients);
-        let sockets = || self.clients.ids().filter(|id| id.has_socket());
-        self.native.invariants(sockets().filter(|id| self.native.has_session(*id)));
-        self.sse.invariants(sockets().filter(|id| !self.native.has_session(*id)));
+        let sockets = |protocol| {
+            self.clients.ids().filter(move |id| id.has_socket() && self.protocols.of(*id) == protocol)
+        };
+        self.protocols.native.invariants(sockets(Protocol::Native));
+        self.protocols.sse.invariants(sockets(Protocol::Sse));
+        self.protocols.mqtt.invariants(sockets(Protocol::Mqtt));
         self.internal.invariants(&self.clients);
         self.api.invariants(&self.clients);
         self.queries.invariants();
@@ -553,11 +570,15 @@ impl Shard {
 
     #[inline]
     fn native(&mut self) -> Native<'_> {
-        Native { broker: Broker::new(services!(self)), state: &mut self.native }
+        Native { broker: Broker::new(services!(self)), state: &mut self.protocols.native }
     }
 
     fn sse(&mut self) -> Sse<'_> {
-        Sse { broker: Broker::new(services!(self)), state: &mut self.sse }
+        Sse { broker: Broker::new(services!(self)), state: &mut self.protocols.sse }
+    }
+
+    fn mqtt(&mut self) -> Mqtt<'_> {
+        Mqtt { broker: Broker::new(services!(self)), state: &mut self.protocols.mqtt }
     }
 
     fn internal(&mut self) -> Internal<'_> {

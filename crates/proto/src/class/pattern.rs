@@ -1,5 +1,6 @@
 //! Pattern of a topic class.
 
+use multibeam_wire::mqtt::names::{NATIVE_SPELLING, has_mqtt_wildcard};
 use multibeam_wire::{FilterError, PRESENCE_PREFIX, TopicFilter};
 use std::fmt;
 
@@ -22,6 +23,8 @@ pub enum PatternError {
     Keys,
     #[error("key must be a whole segment, such as {{id}}")]
     Braces,
+    #[error("pattern has a wildcard of MQTT; {NATIVE_SPELLING}")]
+    MqttWildcard,
     #[error("{0}")]
     Filter(#[from] FilterError),
 }
@@ -32,6 +35,9 @@ impl Pattern {
     /// # Errors
     /// The first rule that it breaks.
     pub fn new(text: &str) -> Result<Self, PatternError> {
+        if has_mqtt_wildcard(text) {
+            return Err(PatternError::MqttWildcard);
+        }
         let mut key = None;
         let mut segments = Vec::new();
         for (at, segment) in text.split('.').enumerate() {
@@ -164,6 +170,7 @@ mod tests {
             ("a.x{id}", PatternError::Braces),
             ("a.{id", PatternError::Braces),
             ("{a}.{b}", PatternError::Keys),
+            ("home/#", PatternError::MqttWildcard),
             ("a.>.b", PatternError::Filter(FilterError::Wildcard)),
         ] {
             assert_eq!(Pattern::new(bad), Err(error), "{bad}");

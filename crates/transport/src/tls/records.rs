@@ -1,5 +1,6 @@
 //! Records of one TLS connection: runs the handshake, decrypts in place, and encrypts.
 
+use super::ClientCertificate;
 use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
 use rustls::unbuffered::{
     ConnectionState, EncodeError, EncodeTlsData, EncryptError, InsufficientSizeError, UnbufferedStatus,
@@ -47,7 +48,13 @@ impl Records {
     }
 
     fn has_keys(&self) -> bool {
-        self.connection.negotiated_key_exchange_group().is_some()
+        // A session of TLS 1.2 is resumed without a key exchange.
+        self.connection.negotiated_key_exchange_group().is_some() || !self.is_handshaking()
+    }
+
+    /// The certificate of the client, which rustls has verified.
+    pub(crate) fn client_certificate(&self) -> Option<ClientCertificate> {
+        ClientCertificate::of(self.connection.peer_certificates()?.first()?)
     }
 
     /// Decrypts the whole records of `input`, which begins with what was held before. Appends answers to `out`.

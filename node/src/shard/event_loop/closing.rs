@@ -40,7 +40,7 @@ impl<K: Kernel> Loop<K> {
             let is_costly = code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot);
             // A smaller user has got its slot or its memory. Waiting for its client would keep the next user from being accepted.
             let is_full =
-                self.connections.open() > self.limits.connections_max || self.shard.is_over_budget();
+                self.connections.open() > self.limits.connections_max || self.shard.is_short_of_memory();
             let is_in_the_way = matches!(code, CloseCode::ConnectionsMax | CloseCode::UsersBytesMax)
                 && is_full
                 && self.shard.was_admitted(id)

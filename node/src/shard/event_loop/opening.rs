@@ -26,7 +26,7 @@ impl<K: Kernel> Loop<K> {
                 None => Ok(Step::Partial(end + 1)),
                 // An HTTP proxy names the client in its request instead.
                 Some(Kind::Http | Kind::Tls) => Ok(Step::Frame(None, 0)),
-                Some(Kind::Frames) => proxy_header(first),
+                Some(Kind::Frames | Kind::Mqtt) => proxy_header(first),
             };
             match step {
                 Ok(Step::Partial(needed)) => return ControlFlow::Break(Received { used: 0, needed }),
@@ -48,6 +48,11 @@ impl<K: Kernel> Loop<K> {
                 self.refuse(slot, CloseCode::TlsRequired, now)
             }
             Some(Kind::Frames) => {}
+            Some(Kind::Mqtt) if self.transports.requires_tls => {
+                self.connections.set_transport(slot, Transport::new(Kind::Mqtt, &self.transports));
+                self.shard.open_mqtt(self.connections.id(slot), &self.scratch[header..end]);
+                self.refuse(slot, CloseCode::TlsRequired, now);
+            }
             Some(kind) => self.connections.set_transport(slot, Transport::new(kind, &self.transports)),
         }
         if let Some(connection) = self.connections.at_mut(slot) {

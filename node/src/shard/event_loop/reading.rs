@@ -9,6 +9,7 @@ use crate::shard::kernel::{Errno, Kernel, Read};
 use multibeam_proto::ClientAddress;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Received, Stat, Time};
+use multibeam_wire::mqtt;
 use std::ops::{ControlFlow, Range};
 
 /// Whether to go on reading from a connection in this turn.
@@ -198,7 +199,14 @@ impl<K: Kernel> Loop<K> {
             if let Some(id) = partial {
                 self.scratch[..start].copy_from_slice(&self.partial.bytes(id)[..start]);
             }
-            self.shard.received(self.connections.id(slot), &self.scratch[..end], now)
+            let (id, input) = (self.connections.id(slot), &self.scratch[..end]);
+            if has_transport
+                && input.first().copied().is_some_and(mqtt::is_first_byte)
+                && self.shard.awaits_hello(id)
+            {
+                self.shard.open_mqtt(id, input);
+            }
+            self.shard.received(id, input, now)
         };
         if received.used < end && mutations::on(Mutation::HeldInputDropped) {
             held = 0;

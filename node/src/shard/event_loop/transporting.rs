@@ -1,4 +1,4 @@
-//! Passes the bytes of connections with TLS, WebSocket or server-sent events through their transports.
+//! Passes the bytes of connections with TLS, WebSocket, MQTT or server-sent events through their transports.
 //!
 //! Encoding can't be undone. So the frames of such a connection count as sent once they are encoded, and what the
 //! socket does not accept waits in the tail. That is why they are staged in smaller amounts.
@@ -8,6 +8,7 @@ use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Stat, StreamRules, Time};
+use multibeam_transport::tls::ClientCertificate;
 use multibeam_transport::{Decoded, End, EventRequest, Output};
 use multibeam_wire::CloseCode;
 use rustls::HandshakeKind;
@@ -49,6 +50,19 @@ impl<K: Kernel> Loop<K> {
                 || mutations::on(Mutation::ForwardedByAnybody))
         {
             self.shard.set_address(self.connections.id(slot), client.into());
+        }
+        if let Some(cookie) = decoded.cookie.take() {
+            self.shard.set_cookie(self.connections.id(slot), cookie);
+        }
+        if let Some(ClientCertificate { name, validity }) = decoded.certificate.take() {
+            self.shard.set_certificate(
+                self.connections.id(slot),
+                name,
+                validity.until.try_into().unwrap_or(0),
+            );
+        }
+        if decoded.is_from_foreign_page {
+            self.shard.discard_certificate(self.connections.id(slot));
         }
         // A ClientHello may fail only after its key exchange has begun.
         let has_failed = decoded.end.as_ref().is_some_and(|end| end.code == CloseCode::BadTls);

@@ -73,6 +73,8 @@ pub struct ShardConfig {
     pub connection_bytes: usize,
     /// Time after which the progress of a group without members is deleted; at most 49 days.
     pub group_expiry: Duration,
+    /// Longest time for which an MQTT session without a connection is kept; at most 49 days.
+    pub session_expiry_max: Duration,
     /// Number of sends that the delivery history keeps.
     pub history_entries: usize,
     /// Filters of the topics whose users are published.
@@ -134,6 +136,7 @@ impl Default for ShardConfig {
             groups_bytes_max: 18 << 20,
             connection_bytes: 4608,
             group_expiry: Duration::from_secs(7 * 24 * 3600),
+            session_expiry_max: Duration::from_secs(7 * 24 * 3600),
             history_entries: 64 * 1024,
             presence: Arc::default(),
             connection_events: false,

@@ -4,7 +4,8 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::time::Time;
 use foldhash::quality::FixedState;
-use multibeam_token::Authorization;
+use std::num::NonZeroU64;
+
 use multibeam_wire::{Delivery, Headers, Metadata, ProducerId, Publish};
 use smol_str::SmolStr;
 use std::hash::BuildHasher;
@@ -13,6 +14,18 @@ use std::time::Duration;
 
 /// The header of the marker that purges a topic. Clients can't publish a header with such a name.
 const PURGE_HEADER: &str = "$purged";
+
+/// The header of a conditional publish, see [`condition`].
+const CONDITION_HEADER: &str = "$if";
+
+/// The headers of a last value that is only stored if the present value of its topic begins with the eight bytes of `tag`, or if there
+/// is no value and no tag. Repeating such a publish succeeds as long as its body is still the value.
+pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
+    // The length is constant, so that a full budget does not refuse a value of the same size.
+    let (tag, mut headers) = (format!("{:016x}", tag.map_or(0, NonZeroU64::get)), Vec::new());
+    Headers::encode([(CONDITION_HEADER, tag.as_str())], &mut headers);
+    headers
+}
 
 /// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -82,8 +95,12 @@ pub struct Clock {
 impl Clock {
     /// The arrival of a stored message on the monotonic clock, which has started again since if the node has.
     pub(crate) const fn ingress(self, time_ms: u64) -> Ingress {
-        let age_us = self.wall_ms.saturating_sub(time_ms).saturating_mul(1000);
-        Ingress(self.now.0.cast_signed().saturating_sub_unsigned(age_us))
+        // A read can find messages that were stored while it waited. A longer lead means that the wall clock was set back.
+        const LEAD_MS_MAX: u64 = 2000;
+        let (age_us, lead_ms) =
+            (self.wall_ms.saturating_sub(time_ms).saturating_mul(1000), time_ms.saturating_sub(self.wall_ms));
+        let lead_us = if lead_ms <= LEAD_MS_MAX { lead_ms * 1000 } else { 0 };
+        Ingress((self.now.0 + lead_us).cast_signed().saturating_sub_unsigned(age_us))
     }
 }
 
@@ -117,11 +134,10 @@ impl<'a> PropertiesRef<'a> {
         (self.ttl_ms > 0).then_some(self.ttl_ms)
     }
 
-    /// The sender comes from the verified token, so a client can't choose it.
-    pub(crate) fn of(publish: &Publish<'a>, token: Option<&'a Authorization>, user: UserId) -> Self {
-        let (ttl_ms, sender) = (publish.ttl_ms.unwrap_or(0), token.map_or("", |token| &token.subject));
+    /// `sender` is the subject of a verified token or empty, so a client can't choose it.
+    pub(crate) fn of(publish: &Publish<'a>, sender: &'a str, user: UserId) -> Self {
         Self {
-            ttl_ms,
+            ttl_ms: publish.ttl_ms.unwrap_or(0),
             sender,
             headers: publish.headers.as_bytes(),
             is_last_value: publish.is_last_value,
@@ -168,6 +184,12 @@ impl Entry {
     #[inline]
     pub(crate) fn is_purge(&self) -> bool {
         self.properties.is_last_value && self.properties.borrowed().is_purge()
+    }
+
+    /// If it is a conditional publish, the tag that it expects, or 0 if it expects no value.
+    pub(crate) fn expected_tag(&self) -> Option<u64> {
+        let (name, tag) = Headers::from_encoded(&self.properties.headers).iter().next()?;
+        u64::from_str_radix(tag, 16).ok().filter(|_| name == CONDITION_HEADER)
     }
 
     /// When its time to live is over.

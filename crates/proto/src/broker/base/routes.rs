@@ -61,6 +61,14 @@ impl PartitionInfo {
     }
 }
 
+/// One period in which a node is a member of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Membership {
+    pub(crate) node: NodeId,
+    /// The epoch in which it has joined.
+    pub(crate) joined: u64,
+}
+
 /// A change of the partition record, for the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proposal {
@@ -134,6 +142,25 @@ impl Routes {
 
     pub(crate) fn is_member(&self, node: Replica) -> bool {
         self.members.binary_search(&node).is_ok()
+    }
+
+    /// The membership of this node, while it is a member.
+    pub(crate) fn own_membership(&self) -> Option<Membership> {
+        let joined = self.joined.get(&self.own.node).filter(|_| self.is_member(self.own));
+        joined.map(|joined| Membership { node: self.own.node, joined: *joined })
+    }
+
+    /// Whether a membership has ended. Routes that are older than it can't tell.
+    pub(crate) fn has_ended(&self, Membership { node, joined }: Membership) -> bool {
+        self.epoch >= joined && self.joined.get(&node) != Some(&joined)
+    }
+
+    /// Whether this node has joined anew, or a partition has lost its values, since the routes `before`.
+    pub(crate) fn invalidates_values(&self, before: &Self) -> bool {
+        let is_renewed = |(id, record): (_, &PartitionInfo)| {
+            before.record(id).is_none_or(|old| old.generation != record.generation)
+        };
+        self.own_membership() != before.own_membership() || self.iter().any(is_renewed)
     }
 
     pub(crate) fn leader(&self, id: PartitionId) -> Option<NodeId> {

@@ -103,6 +103,18 @@ stats! {
     WebSockets "websockets" Count,
     /// Requests to open a stream of server-sent events.
     EventStreams "event_streams" Count,
+    /// Connections that speak MQTT.
+    MqttConnections "mqtt_connections" Count,
+    /// MQTT connections that were closed because another connection took over their session.
+    MqttTakeovers "mqtt_takeovers" Count,
+    /// Writes of the records of MQTT sessions.
+    MqttSessionWrites "mqtt_session_writes" Count,
+    /// Wills of MQTT clients that were published.
+    MqttWills "mqtt_wills" Count,
+    /// Wills that were not published, because the token was revoked or there was no space for the message.
+    MqttWillsDropped "mqtt_wills_dropped" Count,
+    /// Logins that the node has passed on to auth.url or has answered from its cache.
+    Logins "logins" Count,
     /// TLS handshakes of clients that the node answered.
     TlsHandshakes "tls_handshakes" Count,
     /// TLS handshakes in which the client resumed an earlier TLS session.

@@ -72,6 +72,17 @@ impl ClientsState {
         self.checks.report_close(id, code, code.sentence().to_owned());
     }
 
+    /// As [`ClientsState::report_close`], with a text of its own.
+    pub(crate) fn report_close_with(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
+        self.checks.report_close(id, code, detail);
+    }
+
+    /// Fails unless the shard is known to have all revocations.
+    pub(super) fn check_revocations_known(&self, now: Time) -> Result<(), TokenError> {
+        let is_known = now < self.checks.current_until || mutations::on(Mutation::OldRevocationsBelieved);
+        if is_known { Ok(()) } else { Err(TokenError::NotReady) }
+    }
+
     pub(crate) const fn set_metadata_current_until(&mut self, until: Time) {
         self.checks.current_until = until;
     }
@@ -149,12 +160,18 @@ impl Clients<'_> {
     /// The authorization for the token of a new client, or `None` for an anonymous client.
     pub(super) fn authenticate(
         &mut self,
+        id: ConnectionId,
         token: &str,
         now: Time,
     ) -> Result<Option<Authorization>, TokenError> {
+        if let Some(authorization) = self.end_login(id, now)? {
+            return Ok(Some(authorization));
+        }
         let policy = &self.turn.config.access.policy;
         if token.is_empty() || policy.keys.is_empty() {
-            return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing) };
+            let is_admitted =
+                if id.has_socket() { policy.admits_anonymous() } else { policy.anonymous.is_some() };
+            return if is_admitted { Ok(None) } else { Err(TokenError::Missing) };
         }
         self.verify(token, None, now).map(Some)
     }
@@ -166,9 +183,7 @@ impl Clients<'_> {
         subscriber: Option<ConnectionId>,
         now: Time,
     ) -> Result<Authorization, TokenError> {
-        if now >= self.state.checks.current_until && !mutations::on(Mutation::OldRevocationsBelieved) {
-            return Err(TokenError::NotReady);
-        }
+        self.state.check_revocations_known(now)?;
         let access = &self.turn.config.access;
         self.turn.work += work::of_parsed(token.len());
         let token = Token::parse(token)?;
@@ -371,8 +386,8 @@ impl Clients<'_> {
         }))
     }
 
-    /// Tells the log of the first request of a client that is refused for its rights. Returns `code`.
-    fn report_once(
+    /// Tells the log of the first request of a client that is refused. Returns `code`.
+    pub(crate) fn report_once(
         &mut self,
         id: ConnectionId,
         code: ErrorCode,

@@ -66,7 +66,7 @@ pub(crate) struct Credentials<'a> {
 pub(crate) enum Admitted {
     Yes,
     /// The client is stalled. The handshake has to be repeated when it is resumed.
-    Later,
+    Later(Stall),
     /// The client is closing.
     No,
 }
@@ -237,7 +237,10 @@ impl Clients<'_> {
         if !is_surplus && !self.take_token(id, now) {
             return self.queue(id, credentials.is_returning, now);
         }
-        let authorization = match self.authenticate(credentials.token, now) {
+        if self.begin_login(id, credentials.token) {
+            return Admitted::Later(Stall::Login);
+        }
+        let authorization = match self.authenticate(id, credentials.token, now) {
             Ok(authorization) => authorization.map(Box::new),
             Err(error) => {
                 self.state.begin_close(id.slot, error.close_code());
@@ -306,7 +309,11 @@ impl Clients<'_> {
         if is_returning && self.state.admission.is_lagging(interval_ns) {
             self.borrow_admission();
         }
-        if self.state[id.slot].close_code().is_some() { Admitted::No } else { Admitted::Later }
+        if self.state[id.slot].close_code().is_some() {
+            Admitted::No
+        } else {
+            Admitted::Later(Stall::Admission)
+        }
     }
 
     /// Asks another shard for a token. If that shard has none or its ring is full, the next returning client asks the next one.

@@ -37,6 +37,10 @@ pub enum Stall {
     Turn,
     /// Its handshake waits for the surge control. The client is resumed by a token of the bucket.
     Admission,
+    /// Its handshake waits for the back end, which checks its credentials. The client is resumed by the answer.
+    Login,
+    /// Its protocol has to finish earlier requests first, and resumes the client itself.
+    Protocol,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -164,7 +168,7 @@ impl Client {
         ProducerId(u128::from_ne_bytes(self.producer))
     }
 
-    pub(super) const fn set_producer(&mut self, producer: ProducerId) {
+    pub(crate) const fn set_producer(&mut self, producer: ProducerId) {
         self.producer = producer.0.to_ne_bytes();
     }
 

@@ -375,6 +375,11 @@ impl Ledger {
         }
     }
 
+    /// Whether half of the reserve is taken, including what closing connections still hold.
+    pub(crate) const fn is_short(&self, config: &ShardConfig) -> bool {
+        is_short(self.bytes, config.users_bytes_max)
+    }
+
     /// Whether some user has so many connections that a smaller user could get the slot of one.
     pub(super) fn can_free_slot(&self) -> bool {
         self.can_free_slot_for(1) && !mutations::on(Mutation::LargestUserStays)

@@ -12,7 +12,7 @@ use crate::broker::subscription::prefetch::GROUP;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Publish, TopicName, fill_template, limits};
+use multibeam_wire::{ErrorCode, ProducerId, Publish, TopicName, fill_template, limits};
 use smol_str::SmolStr;
 
 const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
@@ -37,6 +37,24 @@ impl Broker<'_> {
         self.publish_at_rate(id, publish, rate, credit, now)
     }
 
+    /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved names. The message may have
+    /// another producer than its client.
+    pub(crate) fn publish_as(
+        &mut self,
+        id: ConnectionId,
+        producer: Option<ProducerId>,
+        publish: &Publish<'_>,
+        credit: u32,
+        now: Time,
+    ) -> Result<RequestNumber, Halted> {
+        let (rate, own) = (self.0.clients().publish_rate(id), self.0.clients[id.slot].producer());
+        let are_headers_valid = publish.headers.as_bytes().len() <= limits::HEADERS_BYTES_MAX;
+        self.0.clients[id.slot].set_producer(producer.unwrap_or(own));
+        let taken = self.take_or_refuse(id, publish, (are_headers_valid, rate), credit, now);
+        self.0.clients[id.slot].set_producer(own);
+        taken
+    }
+
     /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_at_rate`]
     /// without a rate.
     pub(crate) fn count_batch(&mut self, id: ConnectionId, count: usize, now: Time) -> Result<(), ErrorCode> {
@@ -59,7 +77,24 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
+        let are_headers_valid = publish.headers.is_empty() || publish.headers.check().is_ok();
+        self.take_or_refuse(id, publish, (are_headers_valid, rate), credit, now)
+    }
+
+    #[inline]
+    fn take_or_refuse(
+        &mut self,
+        id: ConnectionId,
+        publish: &Publish<'_>,
+        (are_headers_valid, rate): (bool, Option<u32>),
+        credit: u32,
+        now: Time,
+    ) -> Result<RequestNumber, Halted> {
         let taken = match rate {
+            _ if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX => {
+                Err(ErrorCode::BodyTooLong)
+            }
+            _ if !are_headers_valid => Err(ErrorCode::HeadersInvalid),
             None => self.take_publish(id, publish, credit, now),
             Some(rate) => self.take_within_rate(id, publish, (rate, credit), now),
         };
@@ -87,11 +122,7 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<Taken, ErrorCode> {
-        if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX {
-            Err(ErrorCode::BodyTooLong)
-        } else if !publish.headers.is_empty() && publish.headers.check().is_err() {
-            Err(ErrorCode::HeadersInvalid)
-        } else if publish.keys.is_empty() {
+        if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
             Ok(self.publish_one(id, publish, target, credit, now))
         } else {
@@ -118,7 +149,7 @@ impl Broker<'_> {
     }
 
     /// Where the messages of a topic are stored, if the client may publish to it.
-    fn check_topic(&mut self, id: ConnectionId, topic: &str) -> Result<Target, ErrorCode> {
+    pub(super) fn check_topic(&mut self, id: ConnectionId, topic: &str) -> Result<Target, ErrorCode> {
         let target = match self.0.partitions().known_target(topic) {
             // A known topic has a valid name.
             Some(target) => target,

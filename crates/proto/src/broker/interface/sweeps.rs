@@ -52,7 +52,7 @@ impl Broker<'_> {
 
     /// Closes a client if it is dismissed.
     #[inline]
-    pub(super) fn check_dismissal(&mut self, id: ConnectionId) -> Result<(), Halted> {
+    pub(crate) fn check_dismissal(&mut self, id: ConnectionId) -> Result<(), Halted> {
         let Some(code) = self.0.clients[id.slot].dismissal() else { return Ok(()) };
         self.close_dismissed(id, code);
         Err(Halted)

@@ -39,6 +39,11 @@ impl IndexEntry {
         self.ttl_ms
     }
 
+    /// What is left of its time to live, if it has one.
+    pub(crate) fn time_left(&self, now: Time) -> Option<Duration> {
+        (self.ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms.into())).since(now))
+    }
+
     pub(crate) fn expired(&self, now: Time) -> bool {
         self.ttl_ms > 0 && now >= self.ingress.at_age(Duration::from_millis(self.ttl_ms.into()))
     }

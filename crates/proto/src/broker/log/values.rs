@@ -8,7 +8,7 @@ use super::pages::with_prefix_of;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::shares::Shares;
-use crate::class::{PartitionId, is_internal};
+use crate::class::{PartitionId, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, TopicFilter};
@@ -48,9 +48,9 @@ struct PartitionValues {
     removed_to: Offset,
 }
 
-/// The index of the budget that a value is charged to.
+/// The index of the budget that a value is charged to. There may be a session for each client, so sessions count as values of clients.
 fn budget_of(entry: &Entry) -> usize {
-    usize::from(is_internal(&entry.topic))
+    usize::from(is_internal(&entry.topic) && !entry.topic.ends_with(SESSION_SUFFIX))
 }
 
 fn memory_of(entry: &Entry) -> usize {
@@ -61,7 +61,7 @@ impl Values {
     /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by one that is not larger.
     pub(crate) fn has_capacity(&self, partition: PartitionId, entry: &Entry, bytes_max: usize) -> bool {
         let values = self.partitions.get(&partition);
-        let replaced = values.and_then(|values| values.by_offset.get(values.by_topic.get(&entry.topic)?));
+        let replaced = self.get(partition, &entry.topic);
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
         let bytes_max = [bytes_max, bytes_max / INTERNAL_SHARE][budget_of(entry)];
         let user = entry.properties.user;
@@ -70,6 +70,11 @@ impl Values {
         entry.body.is_empty()
             || growth == 0
             || (has_slot && self.bytes[budget_of(entry)].may_keep(user, growth, bytes_max))
+    }
+
+    pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Arc<Entry>> {
+        let values = self.partitions.get(&partition)?;
+        values.by_offset.get(values.by_topic.get(topic)?)
     }
 
     /// Applies a committed message that sets or deletes the value of its topic.

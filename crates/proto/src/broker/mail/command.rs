@@ -5,7 +5,7 @@
 //! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::ReadPage`], [`Command::Probe`],
 //!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`], [`Command::ToStore`].
 //!   The sender has reserved the slot for the reply. For [`Command::Call`], whose result may take seconds, it has reserved memory
-//!   instead, and the shard keeps the [`Command::CallResult`] until the ring has capacity.
+//!   instead, and the shard keeps the [`Command::CallResult`] until the ring has capacity. [`Command::Login`] works in the same way.
 //! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. These are sent while the ring has capacity. Otherwise the
 //!   reader's cursor stays where it is in the home shard's log. If messages are evicted meanwhile, the reader detects the gap
 //!   from the `prev` of the next message.
@@ -16,6 +16,7 @@
 //!   [`Command::UseShareOf`] is not kept, because the next [`Command::Append`] shows that it still has to be sent.
 
 use super::call::{Call, CallResult};
+use super::login::{Login, LoginResult};
 use super::query::{Query, QueryResult};
 use super::store::{StoreReply, StoreRequest, StoreStatus};
 use crate::broker::base::ClientSlot;
@@ -165,6 +166,10 @@ pub enum Command {
     Call(u64, Box<Call>),
     /// Shard → admin thread: the result of the call with this number.
     CallResult(u64, Box<CallResult>),
+    /// Shard → runtime: credentials that the back end has to check. A shard limits the number of its unanswered logins.
+    Login(Box<(ConnectionId, Login)>),
+    /// Runtime → shard: the answer to [`Command::Login`].
+    LoginResult(Box<(ConnectionId, LoginResult)>),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
 }
@@ -247,6 +252,8 @@ impl Command {
             | Self::QueryResult(..)
             | Self::Call(..)
             | Self::CallResult(..)
+            | Self::Login(_)
+            | Self::LoginResult(_)
             | Self::ToStore(_)
             | Self::StoreStatus(_)
             | Self::Stop => false,

@@ -59,6 +59,10 @@ impl Session {
         }
     }
 
+    pub(crate) const fn received_at(&self) -> Time {
+        self.received_at
+    }
+
     pub(crate) const fn is_bye_sent(&self) -> bool {
         self.is_bye_sent
     }

@@ -20,6 +20,7 @@ use crate::class::{PartitionId, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
@@ -136,6 +137,11 @@ impl Partitions<'_> {
             (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
         }
+        if entry.properties.is_last_value
+            && let Some(expected) = entry.expected_tag()
+        {
+            self.check_condition(partition, &entry, expected, now)?;
+        }
         if self.state.known(partition).replication.is_on_disk() {
             let is_known =
                 || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
@@ -155,6 +161,30 @@ impl Partitions<'_> {
         let Ok(offset) = known.replication.append(entry, now) else { return Ok(None) };
         known.appended(producer, number, offset);
         Ok(Some(offset))
+    }
+
+    /// Compares the tag that a conditional publish expects with the latest value of its topic.
+    #[cold]
+    fn check_condition(
+        &mut self,
+        partition: PartitionId,
+        entry: &Entry,
+        expected: u64,
+        now: Time,
+    ) -> Result<(), ErrorCode> {
+        let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
+        let tail = self.state.known(partition).replication.tail().rev();
+        let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
+        let value = uncommitted.or_else(|| self.logs.values.get(partition, &entry.topic));
+        let present = value.filter(|value| value.expires_at().is_none_or(|at| now < at));
+        let body = present.map_or(&[][..], |value| &value.body);
+        let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
+        match uncommitted {
+            _ if is_met || body == entry.body || mutations::on(Mutation::ConditionIgnored) => Ok(()),
+            // That entry may still be lost, so the writer has to ask again.
+            Some(_) => Err(ErrorCode::Offline),
+            None => Err(ErrorCode::ValueChanged),
+        }
     }
 
     /// Offset of the last message that was committed; `None` if the partition is not open.

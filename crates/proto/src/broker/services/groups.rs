@@ -24,9 +24,9 @@ mod assignment;
 mod claim;
 mod report;
 
-use super::topics::{Kind, Watched, Watcher};
+use super::topics::{Kind, Message, Sender, Watched, Watcher, ttl_ms};
 use super::{Services, ServicesState};
-use crate::broker::base::entry::Entry;
+use crate::broker::base::entry::{Entry, Properties, condition};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
@@ -63,10 +63,13 @@ const PARTITION_BYTES: usize = 1024;
 const SEND_BYTES: usize = 48;
 
 /// Maximum number of groups per client. They share its window.
-const GROUPS_PER_CLIENT_MAX: usize = 16;
+pub(crate) const GROUPS_PER_CLIENT_MAX: usize = 16;
 
 /// Maximum number of members of a group on one shard. They are all listed in the record of the shard.
 const MEMBERS_MAX: usize = 256;
+
+/// No group is begun while the internal client has this many messages to send.
+const BEGINNINGS_MAX: usize = 4096;
 
 /// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are delivered again.
 const SAVE_EACH: Duration = Duration::from_millis(100);
@@ -380,6 +383,37 @@ impl Services<'_> {
         self.clients[connection.slot].is_in_group = true;
         self.clients.answer(connection.slot, Answer::Subscribed { request: Some(request), subscription });
         Ok(())
+    }
+
+    /// See [`crate::broker::interface::Broker::begin_group`]. It stores the first progress of each partition that has none.
+    pub(crate) fn begin_group(
+        &mut self,
+        (connection, subscription): (ConnectionId, SubscriptionId),
+        name: &str,
+        text: &str,
+    ) -> Result<usize, ErrorCode> {
+        let key = key_of(name, text)?;
+        self.clients().check_subscribe((connection, subscription), &right_of(name))?;
+        let (client, before) = (&self.clients[connection.slot], self.state.topics.sending());
+        if before >= BEGINNINGS_MAX {
+            return Err(ErrorCode::Deadline);
+        }
+        let properties = Properties {
+            ttl_ms: ttl_ms(self.turn.config.group_expiry),
+            headers: condition(None),
+            is_last_value: true,
+            user: client.user_id(),
+            ..Properties::default()
+        };
+        for (_, sub) in client.cursors.with_id(subscription) {
+            let partition = self.logs[sub.log].partition;
+            let (topic, body) =
+                (progress_topic(&key, partition), claim::encode_progress(partition, sub.cursor, text));
+            self.turn.work += work::FRAME;
+            let message = Message { topic, properties: properties.clone(), body, producer: None };
+            self.state.topics.send(Sender::Member(connection), message);
+        }
+        Ok(self.state.topics.sending() - before)
     }
 
     /// Records, for the messages just sent to a member, which acknowledgement will cover each position.

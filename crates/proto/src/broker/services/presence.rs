@@ -6,24 +6,24 @@
 //!
 //! So a client gets the exact list like any other state: it replays the values of `$presence.TOPIC.*`, follows their changes, and
 //! begins again after a gap. A user with connections on several shards has several values. The shard publishes all its values
-//! again when a partition has lost its messages, or when the node has joined the cluster anew. [`Cleaner`] deletes the values of nodes
+//! again when a partition has lost its messages, or when the node has joined the cluster anew. The leaders of the partitions delete the values of nodes
 //! that have left it.
 
-mod cleaner;
-
-pub(super) use cleaner::Cleaner;
+use super::orphans::{Orphans, Rules, Scanned};
 
 use super::topics::{Kind, ServiceTopics};
 use crate::broker::base::identity::UserId;
-use crate::broker::base::routes::Routes;
+use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::log::topic_log::TopicLog;
+use crate::broker::log::values::Values;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::digest;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use multibeam_wire::link::NodeId;
 use multibeam_wire::{PRESENCE_PREFIX, SubscriptionId, TopicFilter};
 use serde_json::json;
 use smol_str::{SmolStr, format_smolstr};
@@ -82,12 +82,41 @@ pub(super) struct Presence {
     repeated_to: Option<Key>,
     /// Values that the internal client has not stored yet.
     storing: Vec<(SmolStr, Key)>,
+    orphans: Orphans,
 }
 
 impl Presence {
     pub(super) fn next_tick(&self) -> Option<Time> {
         let is_due = !self.queue.is_empty() || self.repeated_to.is_some();
         if is_due { Some(Time::default()) } else { self.delayed.first().map(|(at, _)| *at) }
+    }
+
+    pub(super) const fn next_cleaning(&self) -> Option<Time> {
+        self.orphans.next_tick()
+    }
+
+    /// Looks at one value, and deletes it if its node has left the cluster. Returns false if no scan is in progress.
+    pub(super) fn clean(
+        &mut self,
+        values: &Values,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+        now: Time,
+    ) -> bool {
+        let rules = Rules {
+            prefix: PRESENCE_PREFIX,
+            owner_of: |value| membership_in(&value.topic),
+            delay: LEAVE_DELAY,
+            unused_pause_max: if turn.config.presence.is_empty() { Duration::ZERO } else { Duration::MAX },
+        };
+        match self.orphans.step(&rules, values, turn, now) {
+            Scanned::Nothing => return false,
+            Scanned::Orphan(value) if !mutations::on(Mutation::GoneNodeKept) => {
+                topics.put_for(value.properties.user, &value.topic, Vec::new(), Kind::LastValue(None));
+            }
+            Scanned::Orphan(_) | Scanned::Kept => {}
+        }
+        true
     }
 
     /// See [`crate::broker::subscription::Observer::handle_presence`]. It may be called again for a subscription that stays.
@@ -157,14 +186,9 @@ impl Presence {
     }
 
     /// The routes are about to change from `before` to `after`.
-    pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes) {
-        let has_lost_values = || {
-            after
-                .iter()
-                .any(|(id, record)| before.record(id).is_none_or(|old| old.generation != record.generation))
-        };
-        if !self.entries.is_empty() && (own_membership(before) != own_membership(after) || has_lost_values())
-        {
+    pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        self.orphans.handle_routes(before, after, now);
+        if !self.entries.is_empty() && after.invalidates_values(before) {
             self.repeated_to = Some(Key::default());
         }
     }
@@ -225,7 +249,9 @@ impl Presence {
             std::mem::take(&mut entry.is_outdated).then(|| entry.body.as_bytes().to_vec())
         };
         // A node that is no member publishes all values when it has joined again.
-        let Some((body, joined)) = body.zip(own_membership(turn.routes())) else { return };
+        let Some((body, Membership { joined, .. })) = body.zip(turn.routes().own_membership()) else {
+            return;
+        };
         let (node, shard) = (turn.routes().own.node.0, turn.setup.id.0);
         // A client without a token may have two addresses for a moment, which other clients must not learn.
         let user = digest(&[
@@ -253,9 +279,11 @@ impl Presence {
     }
 }
 
-/// The epoch in which this node has joined the cluster, while it is a member.
-fn own_membership(routes: &Routes) -> Option<u64> {
-    routes.joined.get(&routes.own.node).copied().filter(|_| routes.is_member(routes.own))
+/// The membership in the name of a value.
+fn membership_in(name: &str) -> Option<Membership> {
+    let source = name.rsplit('.').next().unwrap_or_default();
+    let mut numbers = source.split('-').map_while(|number| u64::from_str_radix(number, 16).ok());
+    Some(Membership { node: NodeId(numbers.next()?), joined: numbers.next()? })
 }
 
 fn has_presence(filters: &[SmolStr], topic: &str) -> bool {

@@ -1,14 +1,20 @@
 //! [`ServiceTopics`]: what the services want published and subscribed. The internal client carries it out.
 //!
-//! There are two operations. *Put* stores the latest value of a topic, and is repeated until it has succeeded. *Watch* delivers the
+//! There are three operations. *Put* stores the latest value of a topic, and is repeated until it has succeeded. *Send* publishes one
+//! message once, and returns the result. *Watch* delivers the
 //! retained and the new messages of a topic or filter, and subscribes again after an error. Each service limits the number of its
 //! topics.
 
 use super::groups::GroupKey;
+use super::sessions::SessionId;
+use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::UserId;
+use crate::broker::mail::command::PublishRefusal;
 use crate::class::PartitionId;
+use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{Cursors, ErrorCode, Generation, Position, Replay, Start, SubscriptionId};
+use multibeam_wire::{Outcome, ProducerId};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,7 +32,31 @@ pub(crate) enum Watcher {
     Progress(GroupKey, PartitionId),
     /// The progress of a group in all partitions, which is read once.
     Partitions(GroupKey),
+    /// The record of a session, which is read once.
+    Session(SessionId),
+    /// The requests to give up a session.
+    Evictions,
     Probe,
+}
+
+/// Who gets the result of a send.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sender {
+    Untracked,
+    Session(SessionId),
+    /// A client that begins a group.
+    Member(ConnectionId),
+}
+
+/// A message for [`ServiceTopics::send`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Message {
+    pub(crate) topic: SmolStr,
+    pub(crate) properties: Properties,
+    #[serde(with = "serde_bytes")]
+    pub(crate) body: Vec<u8>,
+    /// With a producer of its own, the message is stored only once, whichever nodes send it.
+    pub(crate) producer: Option<ProducerId>,
 }
 
 /// What a watcher is told.
@@ -45,6 +75,7 @@ pub(crate) enum Watched<'a> {
 #[derive(Clone, Debug)]
 pub(crate) enum Task {
     Publish(SmolStr),
+    Send(u64),
     Subscribe(SubscriptionId),
     Unsubscribe(SubscriptionId),
 }
@@ -94,6 +125,10 @@ pub(crate) struct ServiceTopics {
     refused: BTreeMap<SmolStr, ErrorCode>,
     watches: BTreeMap<SubscriptionId, Watch>,
     last_watch: u32,
+    /// Messages without a result, by number.
+    sends: BTreeMap<u64, (Sender, Message)>,
+    last_send: u64,
+    results: VecDeque<(Sender, Result<(), PublishRefusal>)>,
     queued: VecDeque<Task>,
     retries: VecDeque<(Time, Task)>,
 }
@@ -109,6 +144,25 @@ impl ServiceTopics {
         if self.values.insert(topic.clone(), Value { user, body, kind, is_newer: true }).is_none() {
             self.queued.push_back(Task::Publish(topic.clone()));
         }
+    }
+
+    pub(super) fn send(&mut self, sender: Sender, message: Message) {
+        self.last_send += 1;
+        self.sends.insert(self.last_send, (sender, message));
+        self.queued.push_back(Task::Send(self.last_send));
+    }
+
+    /// The number of sends without a result.
+    pub(super) fn sending(&self) -> usize {
+        self.sends.len()
+    }
+
+    pub(super) fn has_results(&self) -> bool {
+        !self.results.is_empty()
+    }
+
+    pub(super) fn poll_result(&mut self) -> Option<(Sender, Result<(), PublishRefusal>)> {
+        self.results.pop_front()
     }
 
     /// Whether the last value that was put there is stored.
@@ -168,7 +222,7 @@ impl ServiceTopics {
 impl ServiceTopics {
     /// Whether nothing is put or watched, so that the internal client is not needed.
     pub(crate) fn is_idle(&self) -> bool {
-        self.values.is_empty() && self.watches.is_empty()
+        self.values.is_empty() && self.watches.is_empty() && self.sends.is_empty()
     }
 
     /// The next task. It stays the next one until [`ServiceTopics::begin_task`] is called.
@@ -185,24 +239,35 @@ impl ServiceTopics {
         }
     }
 
-    /// The value that a publish has to store.
-    pub(crate) fn value(&self, topic: &str) -> (Vec<u8>, Kind) {
-        (self.values[topic].body.clone(), self.values[topic].kind)
+    /// The message that stores the value of a topic.
+    pub(crate) fn value(&self, topic: &SmolStr) -> Message {
+        let Value { user, body, kind, .. } = &self.values[topic];
+        let (ttl, is_last_value) = match *kind {
+            Kind::Message => (None, false),
+            Kind::Expiring(ttl) => (Some(ttl), false),
+            Kind::LastValue(ttl) => (ttl, true),
+        };
+        let properties =
+            Properties { ttl_ms: ttl.map_or(0, ttl_ms), is_last_value, user: *user, ..Properties::default() };
+        Message { topic: topic.clone(), properties, body: body.clone(), producer: None }
     }
 
-    /// The user for whom a value is stored.
-    pub(crate) fn user(&self, topic: &str) -> UserId {
-        self.values[topic].user
+    pub(crate) fn message(&self, send: u64) -> Message {
+        self.sends[&send].1.clone()
+    }
+
+    pub(crate) fn handle_sent(&mut self, send: u64, result: Result<(), PublishRefusal>) {
+        self.results.extend(self.sends.remove(&send).map(|(sender, _)| (sender, result)));
     }
 
     /// The topic or filter of a watch and its start, unless it has ended.
     pub(crate) fn watched(&self, id: SubscriptionId) -> Option<(SmolStr, Start<'static>)> {
         let watch = self.watches.get(&id)?;
         let start = match watch.watcher {
-            Watcher::Progress(..) | Watcher::Partitions(_) => {
+            Watcher::Progress(..) | Watcher::Partitions(_) | Watcher::Session(_) => {
                 Start::Replay(Replay::Values, Cursors::new(&[]))
             }
-            Watcher::Members(_) | Watcher::Probe => Start::First,
+            Watcher::Members(_) | Watcher::Evictions | Watcher::Probe => Start::First,
         };
         Some((watch.text.clone(), start))
     }
@@ -252,9 +317,17 @@ impl ServiceTopics {
     /// The internal client was closed, so that all tasks begin anew. Returns the watches.
     pub(crate) fn restart(&mut self) -> Vec<SubscriptionId> {
         self.watches.values_mut().for_each(|watch| watch.progress = Progress::Starting);
+        let unknown = Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown });
+        self.results
+            .extend(std::mem::take(&mut self.sends).into_values().map(|(sender, _)| (sender, unknown)));
         let publishes = self.values.keys().cloned().map(Task::Publish);
         (self.queued, self.retries) =
             (publishes.chain(self.watches.keys().copied().map(Task::Subscribe)).collect(), VecDeque::new());
         self.watches.keys().copied().collect()
     }
+}
+
+/// A time to live in the unit of messages, in which 0 means that there is none.
+pub(crate) fn ttl_ms(ttl: Duration) -> u32 {
+    u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX).max(1)
 }

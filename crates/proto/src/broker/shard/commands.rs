@@ -94,6 +94,7 @@ impl Shard {
             Command::SettingsChanged => {}
             Command::Query(id, query) => self.queries().handle_query(id, query),
             Command::Call(number, call) => self.api().handle_call(number, call, now),
+            Command::LoginResult(result) => self.clients.handle_login_result(result.0, result.1),
             Command::Stop => {
                 self.clients.stop();
                 self.broker().announce_to_api();
@@ -104,6 +105,7 @@ impl Shard {
             | Command::RoutesApplied { .. }
             | Command::QueryResult(..)
             | Command::CallResult(..)
+            | Command::Login(_)
             | Command::SlowReplica { .. }
             | Command::Propose(_)
             | Command::Probed { .. } => unreachable!("{command:?} is for another kind of thread"),

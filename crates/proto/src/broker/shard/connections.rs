@@ -1,11 +1,12 @@
 //! The events of sockets. The event loop may still have the id of a connection that is gone, which these functions ignore.
 //!
-//! A connection speaks the native protocol while it has a native session, and server-sent events otherwise.
+//! A connection begins with the native protocol, and may change to server-sent events or to MQTT with its first bytes.
 
-use super::Shard;
+use super::{Protocols, Shard};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::clients::{Client, Denial, Phase, Stall};
+use crate::broker::mail::login::Login;
 use crate::broker::mail::query::SocketId;
 use crate::broker::native::{FrameRange, Needs, Output, Received, Staged};
 use crate::broker::sse::StreamRules;
@@ -14,9 +15,25 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
 
-enum Protocol {
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
     Native,
     Sse,
+    Mqtt,
+}
+
+impl Protocols {
+    /// The protocol of a client with a socket.
+    #[inline]
+    pub(super) fn of(&self, id: ConnectionId) -> Protocol {
+        if self.native.has_session(id) {
+            Protocol::Native
+        } else if self.mqtt.has_connection(id) {
+            Protocol::Mqtt
+        } else {
+            Protocol::Sse
+        }
+    }
 }
 
 impl Shard {
@@ -29,16 +46,40 @@ impl Shard {
     /// A connection was accepted.
     pub fn opened(&mut self, id: ConnectionId, now: Time) {
         self.clients().open(id, now);
-        self.native.open(id, now);
+        self.protocols.native.open(id, now);
     }
 
     /// The connection asks for server-sent events. Its next input begins with the whole HTTP request. All its output has to be sent
     /// once it is staged.
     pub fn open_stream(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
         if self.exists(id) {
-            self.native.remove(id);
+            self.protocols.native.remove(id);
             self.sse().open(id, rules, now);
         }
+    }
+
+    /// The connection speaks MQTT, and begins with the bytes `first`. All its output has to be sent once it is staged.
+    pub fn open_mqtt(&mut self, id: ConnectionId, first: &[u8]) {
+        if self.protocol(id) == Some(Protocol::Native) {
+            let accepted_at = self.protocols.native[id.slot].received_at();
+            self.protocols.native.remove(id);
+            self.mqtt().open(id, first, accepted_at);
+        }
+    }
+
+    /// The client has presented a valid certificate for this subject, which expires at `expires_s` seconds since 1970.
+    pub fn set_certificate(&mut self, id: ConnectionId, subject: String, expires_s: u64) {
+        self.clients.set_certificate(id, subject, expires_s);
+    }
+
+    /// The certificate of the client does not count, because a browser has presented it on behalf of any page.
+    pub fn discard_certificate(&mut self, id: ConnectionId) {
+        self.clients.discard_certificate(id);
+    }
+
+    /// The HTTP request of the client has this `Cookie` header, and comes from a page that may use it.
+    pub fn set_cookie(&mut self, id: ConnectionId, cookie: String) {
+        self.clients().offer_login(id, Login { cookie: Some(cookie), ..Login::default() });
     }
 
     /// The connection exceeds the limit of the shard, so its HELLO will be refused.
@@ -61,7 +102,7 @@ impl Shard {
     /// Bytes that the protocol keeps for output that it has staged in part. They count as buffers of the connection.
     #[must_use]
     pub fn held_bytes(&self, slot: u32) -> usize {
-        self.sse.held_bytes(slot)
+        self.protocols.sse.held_bytes(slot)
     }
 
     /// Changes the charge for the buffers that the event loop and the kernel hold for a connection. If they have grown beyond what its
@@ -72,10 +113,10 @@ impl Shard {
         }
     }
 
-    /// Whether the memory charged to users exceeds `users_bytes_max`. Buffers are charged after they are allocated, so this can happen.
+    /// Whether the memory charged to users, including connections that are closing, leaves little of the reserve for smaller users.
     #[must_use]
-    pub fn is_over_budget(&self) -> bool {
-        self.clients.ledger.bytes() > self.turn.config.users_bytes_max
+    pub fn is_short_of_memory(&self) -> bool {
+        self.clients.ledger.is_short(&self.turn.config)
     }
 
     /// Records work that the input of a connection has caused, in the units of [`Shard::turn_work`].
@@ -112,6 +153,7 @@ impl Shard {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().handle_input(id, bytes, now),
             Some(Protocol::Sse) => self.sse().handle_input(id, bytes, now),
+            Some(Protocol::Mqtt) => self.mqtt().handle_input(id, bytes, now),
             None => Received { used: bytes.len(), needed: 0 },
         }
     }
@@ -121,6 +163,7 @@ impl Shard {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().handle_end_of_input(id, now),
             Some(Protocol::Sse) => self.sse().handle_end_of_input(id, now),
+            Some(Protocol::Mqtt) => self.mqtt().handle_end_of_input(id, now),
             None => {}
         }
     }
@@ -132,6 +175,7 @@ impl Shard {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().handle_timeout(id, unread, now),
             Some(Protocol::Sse) => self.sse().handle_timeout(id, now),
+            Some(Protocol::Mqtt) => self.mqtt().handle_timeout(id, unread, now),
             None => false,
         }
     }
@@ -152,10 +196,14 @@ impl Shard {
 
     /// The connection is gone.
     pub fn closed(&mut self, id: ConnectionId) {
-        if self.exists(id) {
+        if let Some(protocol) = self.protocol(id) {
+            if protocol == Protocol::Mqtt {
+                let now = self.turn.now;
+                self.mqtt().remove(id, now);
+            }
             self.broker().remove(id);
-            self.native.remove(id);
-            self.sse.remove(id);
+            self.protocols.native.remove(id);
+            self.protocols.sse.remove(id);
             self.queries.remove_socket(id.slot);
         }
     }
@@ -165,6 +213,10 @@ impl Shard {
         loop {
             let id = self.clients.poll_touched()?;
             if id.has_socket() {
+                if self.protocols.of(id) == Protocol::Mqtt {
+                    let now = self.turn.now;
+                    self.mqtt().handle_touched(id, now);
+                }
                 return Some(id);
             } else if id.is_internal() {
                 self.internal.handle_touched();
@@ -193,6 +245,7 @@ impl Shard {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().stage(id, bytes_max, direct, out, staged, now),
             Some(Protocol::Sse) => Output { bytes: self.sse().stage(id, bytes_max, out, now), range: None },
+            Some(Protocol::Mqtt) => Output { bytes: self.mqtt().stage(id, bytes_max, out, now), range: None },
             None => Output::default(),
         }
     }
@@ -208,7 +261,7 @@ impl Shard {
     pub fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().commit(id, taken, staged, now),
-            Some(Protocol::Sse) | None => taken,
+            Some(Protocol::Sse | Protocol::Mqtt) | None => taken,
         }
     }
 
@@ -217,25 +270,24 @@ impl Shard {
     #[inline]
     pub fn needs(&self, id: ConnectionId) -> Needs {
         let (redirects, config) = (self.clients.redirects(), &self.turn.config);
-        match self.clients.get(id) {
-            Some(client) if self.native.has_session(id) => {
-                self.native[id.slot].needs(client, redirects, config)
-            }
-            Some(client) => self.sse[id.slot].needs(client, redirects, config),
-            None => Needs::default(),
+        let Some(client) = self.clients.get(id) else { return Needs::default() };
+        match self.protocols.of(id) {
+            Protocol::Native => self.protocols.native[id.slot].needs(client, redirects, config),
+            Protocol::Sse => self.protocols.sse[id.slot].needs(client, redirects, config),
+            Protocol::Mqtt => self.protocols.mqtt[id.slot].needs(client, config),
         }
     }
 
     /// Whether [`Shard::stage`] would produce output.
     #[must_use]
     pub fn wants_to_send(&self, id: ConnectionId) -> bool {
-        let redirects = self.clients.redirects();
-        match self.clients.get(id) {
-            Some(client) if self.native.has_session(id) => {
-                self.native[id.slot].wants_to_send(client, redirects)
-            }
-            Some(client) => self.sse[id.slot].wants_to_send(client, redirects),
-            None => false,
+        let (Some(client), redirects) = (self.clients.get(id), self.clients.redirects()) else {
+            return false;
+        };
+        match self.protocols.of(id) {
+            Protocol::Native => self.protocols.native[id.slot].wants_to_send(client, redirects),
+            Protocol::Sse => self.protocols.sse[id.slot].wants_to_send(client, redirects),
+            Protocol::Mqtt => self.protocols.mqtt[id.slot].wants_to_send(client),
         }
     }
 
@@ -244,10 +296,10 @@ impl Shard {
     #[inline]
     pub fn has_only_broadcasts(&self, id: ConnectionId) -> bool {
         let (client, redirects) = (&self.clients[id.slot], self.clients.redirects());
-        let has_control_output = if self.native.has_session(id) {
-            self.native[id.slot].has_control_output(client, redirects)
-        } else {
-            self.sse[id.slot].has_control_output(client, redirects)
+        let has_control_output = match self.protocols.of(id) {
+            Protocol::Native => self.protocols.native[id.slot].has_control_output(client, redirects),
+            Protocol::Sse => self.protocols.sse[id.slot].has_control_output(client, redirects),
+            Protocol::Mqtt => self.protocols.mqtt[id.slot].has_control_output(client),
         };
         !has_control_output && SubscriptionsState::has_only_broadcasts(client, &self.logs, &self.turn)
     }
@@ -266,18 +318,20 @@ impl Shard {
     /// Whether the socket has accepted BYE, at least in part. Nothing follows it.
     #[must_use]
     pub fn bye_sent(&self, id: ConnectionId) -> bool {
-        match self.clients.get(id) {
-            Some(_) if self.native.has_session(id) => self.native[id.slot].is_bye_sent(),
-            Some(_) => self.sse[id.slot].is_ended(),
-            None => false,
-        }
+        self.clients.get(id).is_some()
+            && match self.protocols.of(id) {
+                Protocol::Native => self.protocols.native[id.slot].is_bye_sent(),
+                Protocol::Sse => self.protocols.sse[id.slot].is_ended(),
+                Protocol::Mqtt => self.protocols.mqtt[id.slot].is_ended(),
+            }
     }
 
     /// Whether the client has ended its input, and has got the answers to all its requests.
     #[must_use]
     pub fn finished(&self, id: ConnectionId) -> bool {
         self.clients.get(id).is_some_and(|client| {
-            client.phase() == Phase::Ending && (client.requests.is_empty() || !self.native.has_session(id))
+            client.phase() == Phase::Ending
+                && (client.requests.is_empty() || !self.protocols.native.has_session(id))
         }) && !self.wants_to_send(id)
     }
 
@@ -296,7 +350,7 @@ impl Shard {
     /// `None` if the connection is gone.
     #[inline]
     fn protocol(&mut self, id: ConnectionId) -> Option<Protocol> {
-        self.exists(id).then(|| if self.native.has_session(id) { Protocol::Native } else { Protocol::Sse })
+        self.exists(id).then(|| self.protocols.of(id))
     }
 
     #[inline]

@@ -182,6 +182,11 @@ impl Lookahead<'_> {
         }
     }
 
+    /// Whether the messages come from a replay of last values.
+    pub(crate) fn is_replaying_values(&self) -> bool {
+        self.page.is_some_and(|page| page.omits_messages)
+    }
+
     /// The body of the message that [`Lookahead::next`] has returned. The native protocol sends the stored frames of the log instead.
     pub(crate) fn body(&self) -> &[u8] {
         self.log.message(self.next_index).expect("the message is in the log").1.body
@@ -306,6 +311,13 @@ impl<'a> Outgoing<'a> {
             SubState::Active { .. } | SubState::Waiting(_) => log.head(),
         };
         Some(Started { from, head: head.max(from), count, has_gap })
+    }
+
+    /// The last offset of the replay that a subscription has not finished yet.
+    pub(crate) fn replay_end(&self, index: SubIndex) -> Option<Offset> {
+        let sub = &self.client.cursors[index];
+        let replay = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).replay)??;
+        Some(replay.to).filter(|to| sub.cursor.offset < *to)
     }
 
     /// Counts an event, unless this is the internal client.

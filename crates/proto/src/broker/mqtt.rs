@@ -1,0 +1,319 @@
+//! [`Mqtt`]: MQTT 3.1.1 and 5.0, as one user of the [`Broker`] interface. `docs/internals/mqtt.md` explains the design.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `connection` | the state of one connection: replies, deadlines, and what its input waits for |
+//! | `session` | the state that outlives a connection: subscriptions with their cursors, and packets in flight |
+//! | `input` | decodes packets, and handles publishes and acknowledgements |
+//! | `connect` | CONNECT: admission, the claim of the session, and its restore |
+//! | `subscribe` | SUBSCRIBE and UNSUBSCRIBE |
+//! | `output` | replies and deliveries |
+//! | `message` | maps the properties of MQTT 5.0 to headers and back |
+//! | `reasons` | maps close codes and error codes to reason codes |
+//!
+//! A connection always has a transport, so its output counts as sent once it is staged. CONNECT and SUBSCRIBE take several steps. Such a
+//! packet stays in the input, and is handled again after each wait, so later packets always see its effect.
+
+mod connect;
+mod connection;
+mod input;
+mod message;
+mod output;
+mod reasons;
+mod session;
+mod subscribe;
+
+use crate::broker::base::columns::Column;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{ClientSlot, work};
+use crate::broker::clients::requests::Answer;
+use crate::broker::clients::{Client, Phase, Stall};
+use crate::broker::interface::{Broker, Halted};
+use crate::broker::services::sessions::{Ending, News, WILL_GRACE};
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use connection::{Connection, Wait};
+use multibeam_wire::mqtt::{Violation, connect_version, reason};
+use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
+use std::ops::Index;
+use std::time::Duration;
+
+/// Deliveries at QoS 0 that may follow an unacknowledged one. With more, their numbers would wrap around.
+const UNACKNOWLEDGED_MAX: i32 = 1 << 30;
+
+/// The state that [`Mqtt`] works on. Indexing by the slot of a client gives its connection.
+#[derive(Debug, Default)]
+pub(crate) struct MqttState {
+    connections: Column<Box<Connection>>,
+    buffers: Buffers,
+}
+
+/// Memory that is reused for the messages of all connections.
+#[derive(Debug, Default)]
+struct Buffers {
+    topic: String,
+    /// Headers or properties.
+    metadata: Vec<u8>,
+}
+
+/// The MQTT connections of a shard. Its functions panic if the connection is gone.
+pub(crate) struct Mqtt<'a> {
+    pub(crate) state: &'a mut MqttState,
+    pub(crate) broker: Broker<'a>,
+}
+
+impl Index<ClientSlot> for MqttState {
+    type Output = Connection;
+
+    #[track_caller]
+    fn index(&self, slot: ClientSlot) -> &Connection {
+        &self.connections[slot]
+    }
+}
+
+impl MqttState {
+    #[inline]
+    pub(crate) fn has_connection(&self, id: ConnectionId) -> bool {
+        self.connections.at(id.slot).is_some()
+    }
+
+    /// Whether a CONNECT or SUBSCRIBE is in progress. It may wait for any node, and has a deadline.
+    pub(crate) fn has_setup(&self) -> bool {
+        self.connections.iter().any(|(_, connection)| connection.setup.is_some())
+    }
+
+    pub(crate) fn release_memory(&mut self) {
+        self.buffers = Buffers::default();
+    }
+
+    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
+        let slots = self.connections.iter().map(|(slot, _)| slot);
+        assert!(slots.eq(clients.map(|id| id.slot)), "MQTT connections and clients differ");
+        self.connections.iter().for_each(|(_, connection)| connection.session.invariants());
+    }
+}
+
+impl Mqtt<'_> {
+    /// See [`crate::Shard::open_mqtt`].
+    pub(crate) fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
+        self.state.connections.put(id.slot, Box::new(Connection::new(connect_version(first), accepted_at)));
+        self.broker.turn().stats.add(Stat::MqttConnections, 1);
+    }
+
+    #[track_caller]
+    fn connection(&mut self, id: ConnectionId) -> &mut Connection {
+        &mut self.state.connections[id.slot]
+    }
+
+    #[track_caller]
+    fn client(&mut self, id: ConnectionId) -> &Client {
+        self.broker.client(id).expect("the connection exists")
+    }
+
+    /// Closes a connection with a reason code, and tells the log why.
+    #[cold]
+    fn fail(&mut self, id: ConnectionId, code: CloseCode, reason: u8, detail: String) -> Halted {
+        if self.client(id).close_code().is_none() {
+            self.connection(id).close_reason = Some(reason);
+            self.broker.close_and_report(id, code, detail);
+        }
+        Halted
+    }
+
+    fn reject(&mut self, id: ConnectionId, violation: Violation) -> Halted {
+        self.fail(id, CloseCode::BadMqtt, violation.reason, violation.to_string())
+    }
+
+    /// Closes a connection because `what` has failed.
+    fn fail_request(&mut self, id: ConnectionId, what: &str, code: ErrorCode) -> Halted {
+        let detail = format!("{what} failed with {}: {}", code.label(), code.sentence());
+        self.fail(id, CloseCode::RequestFailed, reasons::of_failure(code), detail)
+    }
+
+    /// Lets the packet at the start of the input wait, unless the wait is over already.
+    fn wait(&mut self, id: ConnectionId, wait: Wait) -> Result<(), Halted> {
+        self.handle_answers(id);
+        let client = self.broker.client(id).expect("the connection exists");
+        let connection = &mut self.state.connections[id.slot];
+        if !client.accepts_input() {
+            Err(Halted)
+        } else if connection.is_over(wait, client) {
+            Ok(())
+        } else {
+            connection.wait = wait;
+            Err(self.broker.pause(id))
+        }
+    }
+
+    /// Does what has become possible since the client was last touched.
+    pub(crate) fn handle_touched(&mut self, id: ConnectionId, now: Time) {
+        self.handle_answers(id);
+        self.handle_redirect(id, now);
+        if !self.client(id).accepts_input() {
+            return self.close_session(id, now);
+        }
+        self.settle(id, now);
+        self.resume_if_possible(id);
+    }
+
+    fn resume_if_possible(&mut self, id: ConnectionId) {
+        let (connection, client) =
+            (&self.state.connections[id.slot], self.broker.client(id).expect("the connection exists"));
+        if client.stalled() == Some(Stall::Protocol) && connection.is_over(connection.wait, client) {
+            self.broker.resume(id);
+        }
+    }
+
+    /// Passes on what has changed: acknowledgements, the state that has to be saved, and the memory in use.
+    fn settle(&mut self, id: ConnectionId, now: Time) {
+        let (connection, window) =
+            (&mut self.state.connections[id.slot], &self.broker.outgoing(id, now).client.window);
+        let acknowledged = connection.session.in_flight.acknowledged_up_to().unwrap_or(window.sent());
+        let count = window.acked().distance(acknowledged);
+        let is_far_behind = acknowledged.distance(window.sent()) > UNACKNOWLEDGED_MAX;
+        if count > 0 {
+            self.broker.acknowledge(id, count.cast_unsigned(), 0, now);
+        }
+        if is_far_behind {
+            self.broker.close(id, CloseCode::AckTimeout);
+        }
+        if let Some((claim, version, is_urgent)) = connection.saves.poll(now) {
+            let state = connection.session.encode();
+            self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
+            self.broker.save_session(claim, version, state, is_urgent);
+        }
+        let (released, charged) = connection.update_charge();
+        if released != charged {
+            self.broker.charge_buffers(id, released, charged);
+        }
+    }
+
+    fn handle_answers(&mut self, id: ConnectionId) {
+        let (now, mut has_started) = (self.broker.turn().now, false);
+        while let Some(answer) = { self.client(id).requests.answers().next() } {
+            self.broker.outgoing(id, now).client.requests.answer_sent();
+            match answer {
+                Answer::Refused { request, code, .. } => self.handle_refusal(id, request, code),
+                Answer::Unsubscribed { subscription, code } => {
+                    self.handle_lost_subscription(id, subscription, code)
+                }
+                Answer::Subscribed { request, .. } => has_started |= request.is_none(),
+                Answer::Connected { .. }
+                | Answer::Authorized
+                | Answer::SubscriptionAuthorized { .. }
+                | Answer::Results { .. } => {}
+            }
+        }
+        if has_started {
+            self.track_cursors(id, None, now);
+        }
+        // A publish that has failed must not count as done.
+        if self.client(id).close_code().is_none() {
+            self.state.connections[id.slot]
+                .finish_publishes(&mut self.broker.outgoing(id, now).client.requests);
+        }
+        self.broker.end_output(id, now);
+    }
+
+    fn handle_refusal(&mut self, id: ConnectionId, request: RequestNumber, code: ErrorCode) {
+        let session = &self.state.connections[id.slot].session;
+        self.broker.turn().work += work::of_subscribers(session.subscriptions.len());
+        match session.subscriptions.iter().find_map(|subscription| subscription.source_of(request)) {
+            Some(source) => self.handle_lost_subscription(id, source, code),
+            None => self.handle_refused_publish(id, request, code),
+        }
+    }
+
+    /// Clients of MQTT follow no redirect, so they are closed at the time at which a native client would leave.
+    fn handle_redirect(&mut self, id: ConnectionId, now: Time) {
+        let out = self.broker.outgoing(id, now);
+        if !out.redirects.is_owed(out.client) {
+            return;
+        }
+        let advice = out.redirects.advice(id, out.client, out.turn, now);
+        let leaves_at = now + Duration::from_millis(advice.retry_after_ms.into()).min(advice.deadline);
+        self.state.connections[id.slot].leaves_at =
+            matches!(advice.reason, GoAwayReason::Isolated | GoAwayReason::Drain).then_some(leaves_at);
+        drop(advice);
+        out.redirects.mark_seen(out.client);
+    }
+
+    /// Handles the news about the records of sessions.
+    pub(crate) fn advance(&mut self) {
+        while let Some((id, news)) = self.broker.poll_news() {
+            if !self.broker.client(id).is_some_and(Client::accepts_input) {
+                continue;
+            }
+            self.broker.turn().work += work::FRAME;
+            self.broker.touch(id);
+            match news {
+                News::Claimed { first_claim, resumed } => self.handle_claimed(id, first_claim, resumed),
+                News::Saved(version) => self.connection(id).handle_saved(version),
+                News::GroupBegun(result) => self.handle_group_begun(id, result),
+                News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
+                News::TakenOver => {
+                    self.broker.turn().stats.add(Stat::MqttTakeovers, 1);
+                    let code = CloseCode::TakenOver;
+                    self.fail(id, code, reason::SESSION_TAKEN_OVER, code.sentence().to_owned());
+                }
+            }
+        }
+    }
+
+    /// Gives up the session of a connection that is ending.
+    fn close_session(&mut self, id: ConnectionId, now: Time) {
+        let code = self.client(id).close_code();
+        let connection = self.connection(id);
+        let Some(claim) = connection.saves.end() else { return };
+        // A client that is sent away through no fault of its own is expected back.
+        let is_expected = code.is_some_and(|code| {
+            matches!(code.class(), CloseClass::Node | CloseClass::Token) && code != CloseCode::TakenOver
+        });
+        let will_after = connection.has_will.then_some(if is_expected { WILL_GRACE } else { Duration::ZERO });
+        let state = (connection.is_acknowledged || connection.is_changed).then(|| connection.final_state());
+        let ending = Ending { state, expiry_s: connection.expiry_s, will_after };
+        self.broker.close_session(claim, ending, now);
+    }
+
+    /// See [`crate::Shard::peer_ended`].
+    pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+        if self.client(id).accepts_input() {
+            self.connection(id).received_at = now;
+            self.broker.end_input(id);
+        }
+        self.broker.touch(id);
+    }
+
+    /// See [`crate::Shard::timeout`].
+    pub(crate) fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
+        self.broker.turn().work += work::FRAME / 2;
+        self.broker.expire_requests(id, now);
+        self.broker.touch(id);
+        if self.broker.dismiss_if_expired(id, now).is_err() {
+            return false;
+        }
+        let (connection, out) = (&mut self.state.connections[id.slot], self.broker.outgoing(id, now));
+        let phase = out.client.phase();
+        if is_unread && phase == Phase::Open {
+            connection.received_at = now;
+        }
+        let overdue = connection.deadlines(out.client, &out.turn.config).find(|(at, _)| *at <= now);
+        match (phase, overdue) {
+            (Phase::Ending, _) => return overdue.is_some(),
+            (_, Some((_, CloseCode::RequestFailed))) => {
+                _ = self.fail_request(id, "CONNECT or SUBSCRIBE", ErrorCode::Deadline)
+            }
+            (_, Some((_, code))) => self.broker.time_out(id, code, now),
+            (Phase::Open, None) => self.replay_retained(id, now),
+            (Phase::Connecting | Phase::Closing(_), None) => {}
+        }
+        false
+    }
+
+    /// The connection is gone. This is called before its client is removed.
+    pub(crate) fn remove(&mut self, id: ConnectionId, now: Time) {
+        self.close_session(id, now);
+        self.state.connections.take(id.slot);
+    }
+}

@@ -1,0 +1,204 @@
+//! CONNECT: admits the client, claims its session, restores its subscriptions, and sends CONNACK.
+
+use super::connection::{Content, Saves, Setup, SetupStep, Wait};
+use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
+use super::session::Session;
+use super::{Mqtt, message};
+use crate::broker::base::entry::Properties;
+use crate::broker::base::identity::bound_producer;
+use crate::broker::base::work;
+use crate::broker::clients::{Credentials, Phase};
+use crate::broker::interface::Halted;
+use crate::broker::mail::login::Login;
+use crate::broker::services::sessions::{Request, Will};
+use crate::broker::services::topics::Message;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_token::{Authorization, Token, digest};
+use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Version, Violation, reason};
+use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
+
+/// Packets in flight to a client of MQTT 5.0, however many it allows. They are all listed in the record of its session.
+const IN_FLIGHT_MAX: u32 = 256;
+
+/// Payload and headers of a will, which is part of that record too.
+const WILL_BYTES_MAX: usize = 4096;
+
+/// The length of the shortest CONNACK that accepts a client of MQTT 5.0.
+const CONNACK_BYTES: u32 = 13;
+
+impl Mqtt<'_> {
+    pub(super) fn handle_connect(
+        &mut self,
+        id: ConnectionId,
+        connect: &Connect<'_>,
+        now: Time,
+    ) -> Result<(), Halted> {
+        if self.client(id).phase() == Phase::Connecting {
+            self.admit(id, connect, now)?;
+            self.claim(id, connect, now)?;
+        }
+        self.wait(id, Wait::News)?;
+        self.restore_subscriptions(id, now)?;
+        self.wait(id, Wait::Requests)?;
+        self.acknowledge(id, connect);
+        Ok(())
+    }
+
+    fn admit(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
+        self.connection(id).version = connect.version;
+        if connect.properties.has(Property::AuthenticationMethod) {
+            let detail = "enhanced authentication is not supported; send a token as the password";
+            return Err(self.reject(id, Violation { reason: reason::BAD_AUTHENTICATION_METHOD, detail }));
+        } else if connect
+            .properties
+            .number(Property::MaximumPacketSize)
+            .is_some_and(|max| max < CONNACK_BYTES)
+        {
+            let violation =
+                Violation::protocol("the maximum packet size of the client is smaller than a CONNACK");
+            return Err(self.reject(id, violation.unanswered()));
+        } else if connect.version == Version::V3 && connect.client_id.is_empty() && !connect.is_clean {
+            let detail = "a persistent session needs a client id";
+            return Err(self.reject(id, Violation { reason: reason::CLIENT_IDENTIFIER_NOT_VALID, detail }));
+        }
+        let password = String::from_utf8_lossy(connect.password.unwrap_or_default());
+        let policy = &self.broker.turn().config.access.policy;
+        let is_token = !policy.asks_backend || (!policy.keys.is_empty() && Token::parse(&password).is_ok());
+        if !is_token && (connect.username.is_some() || connect.password.is_some()) {
+            let login = Login {
+                client_id: Some(connect.client_id.to_owned()),
+                username: connect.username.map(str::to_owned),
+                password: connect.password.map(<[u8]>::to_vec),
+                ..Login::default()
+            };
+            self.broker.offer_login(id, login);
+        }
+        let credentials = Credentials {
+            token: if is_token { &password } else { "" },
+            producer: self.random_producer(),
+            is_returning: false,
+            wants_receipts: false,
+            wants_nodes: false,
+        };
+        self.broker.connect(id, &credentials, SystemStart::None, now)
+    }
+
+    fn random_producer(&mut self) -> ProducerId {
+        let random = &mut self.broker.turn().random;
+        ProducerId(u128::from(random.next_u64()) << 64 | u128::from(random.next_u64()))
+    }
+
+    /// The session expiry in seconds that the node grants to a client that asks for this one.
+    pub(super) fn limit_expiry(&mut self, expiry_s: u32) -> u32 {
+        self.broker.turn().config.session_expiry_max.as_secs().min(expiry_s.into()) as u32
+    }
+
+    fn claim(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
+        let number = |property| connect.properties.number(property);
+        let expiry_s = self.limit_expiry(match connect.version {
+            Version::V3 if connect.is_clean => 0,
+            Version::V3 => u32::MAX,
+            Version::V5 => number(Property::SessionExpiry).unwrap_or(0),
+        });
+        let will = connect.will.map(|will| self.will(id, &will, expiry_s)).transpose();
+        let will = will.map_err(|code| self.fail_request(id, "setting the will", code))?;
+        let mut setup = Setup::new(SetupStep::Restoring(0), now);
+        if connect.client_id.is_empty() {
+            setup.assigned_id =
+                Some(format!("auto-{:032x}", digest(&[&self.random_producer().0.to_be_bytes()])));
+        }
+        let client_id = setup.assigned_id.as_deref().unwrap_or(connect.client_id);
+        // The subject is part of the key, so nobody can take over the session of another user.
+        let key = digest(&[self.client(id).subject().unwrap_or_default().as_bytes(), client_id.as_bytes()]);
+        let will_bytes = will.as_ref().map_or(0, |will| will.bytes());
+        // A session without a name, a will or an expiry can't outlive its connection in any way, so it needs no record.
+        if setup.assigned_id.is_none() || will.is_some() || expiry_s > 0 {
+            let request = Request { key, is_clean: connect.is_clean, expiry_s, will };
+            let Some(claim) = self.broker.claim_session(id, request) else {
+                self.broker.close_and_report(
+                    id,
+                    CloseCode::Surge,
+                    "too many MQTT sessions wait to be stored".to_owned(),
+                );
+                return Err(Halted);
+            };
+            (self.connection(id).saves, setup.expected_news) = (Saves::new(claim, expiry_s > 0), 1);
+        }
+        let connection = self.connection(id);
+        (connection.setup, connection.origin, connection.received_at) = (Some(setup), key as u64, now);
+        (connection.keep_alive_s, connection.expiry_s) = (connect.keep_alive_s, expiry_s);
+        connection.will_bytes = will_bytes as u16;
+        if connect.version == Version::V5 {
+            connection.in_flight_max =
+                number(Property::ReceiveMaximum).map_or(IN_FLIGHT_MAX, |max| max.min(IN_FLIGHT_MAX)) as u16;
+            connection.packet_bytes_max = number(Property::MaximumPacketSize).unwrap_or(u32::MAX);
+        }
+        Ok(())
+    }
+
+    fn will(&mut self, id: ConnectionId, will: &Publish<'_>, expiry_s: u32) -> Result<Box<Will>, ErrorCode> {
+        let (mut topic, mut headers) = (String::new(), Vec::new());
+        native_topic(will.topic, &mut topic);
+        message::encode_headers(will, None, &mut headers);
+        self.broker.check_will(id, &topic)?;
+        if headers.len() + will.payload.len() > WILL_BYTES_MAX {
+            return Err(ErrorCode::BodyTooLong);
+        }
+        let (producer, client) = (self.random_producer(), self.client(id));
+        let properties = Properties {
+            ttl_ms: message::ttl_ms(will).unwrap_or(0),
+            sender: client.subject().unwrap_or_default().to_owned(),
+            headers,
+            is_last_value: will.is_retained,
+            user: client.user_id(),
+        };
+        let producer = Some(bound_producer(client.subject(), producer));
+        Ok(Box::new(Will {
+            message: Message { topic: topic.into(), properties, body: will.payload.to_vec(), producer },
+            // The will is published when the session ends, at the latest.
+            delay_s: will.properties.number(Property::WillDelay).unwrap_or(0).min(expiry_s),
+            issued_s: client.authorization().map(Authorization::issued_s),
+        }))
+    }
+
+    pub(super) fn handle_claimed(
+        &mut self,
+        id: ConnectionId,
+        first_claim: u64,
+        resumed: Option<(Vec<u8>, bool)>,
+    ) {
+        let connection = &mut self.state.connections[id.slot];
+        connection.first_claim = first_claim;
+        (connection.setup().expected_news, connection.setup().is_session_present) = (0, resumed.is_some());
+        if let Some((state, is_exact)) = resumed {
+            self.broker.turn().work += work::of_parsed(state.len());
+            connection.session = Session::decode(&state, is_exact);
+        }
+    }
+
+    fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>) {
+        let connection = self.connection(id);
+        let setup = connection.setup.take().expect("the CONNECT is in progress");
+        let (mut properties, mut packet) = (Vec::new(), Vec::new());
+        Property::TopicAliasMaximum.put(Value::Number(ALIASES_MAX.into()), &mut properties);
+        setup
+            .assigned_id
+            .iter()
+            .for_each(|assigned| Property::AssignedClientId.put(Value::Text(assigned), &mut properties));
+        if connect
+            .properties
+            .number(Property::SessionExpiry)
+            .is_some_and(|asked| asked != connection.expiry_s)
+        {
+            Property::SessionExpiry.put(Value::Number(connection.expiry_s), &mut properties);
+        }
+        Property::MaximumPacketSize.put(Value::Number(PACKET_BYTES_MAX as u32), &mut properties);
+        let (is_session_present, properties) =
+            (setup.is_session_present, mqtt::Properties::from_encoded(&properties));
+        Packet::ConnAck { is_session_present, reason: reason::SUCCESS, properties }
+            .encode(connect.version, &mut packet);
+        connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true }, None, 0);
+        connection.is_acknowledged = true;
+    }
+}

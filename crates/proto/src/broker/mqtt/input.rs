@@ -1,0 +1,269 @@
+//! Input: decodes the packets of a client, and handles its publishes and acknowledgements.
+
+use super::connection::{Content, Wait};
+use super::{Mqtt, message, reasons};
+use crate::broker::base::identity::bound_producer;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::work;
+use crate::broker::clients::Phase;
+use crate::broker::interface::Halted;
+use crate::broker::native::Received;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_token::digest;
+use multibeam_wire::limits::{BODY_BYTES_MAX, TOPIC_BYTES_MAX};
+use multibeam_wire::mqtt::{
+    Ack, AckKind, Packet, Properties, Property, Publish, Qos, Version, Violation, decode, names, reason,
+};
+use multibeam_wire::{CloseCode, Direction, ErrorCode, Headers, ProducerId, Step, flow};
+use smol_str::SmolStr;
+
+/// The longest packet of a client.
+pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
+
+/// The longest CONNECT. It bounds what a node buffers for a client that is not admitted yet.
+const CONNECT_BYTES_MAX: usize = 16 * 1024;
+
+/// Topic aliases that a client may use for its publishes.
+pub(super) const ALIASES_MAX: u16 = 10;
+
+/// Replaces `out` by the native form of a topic name. No native name is shorter than a third of the MQTT one, so a longer name is not
+/// translated, and becomes an invalid one.
+pub(super) fn native_topic(topic: &str, out: &mut String) {
+    if topic.len() > 3 * TOPIC_BYTES_MAX { out.clear() } else { names::to_native(topic, out) }
+}
+
+impl Mqtt<'_> {
+    /// See [`crate::Shard::received`].
+    pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+        let mut used = 0;
+        let needed = loop {
+            let (version, client) = (self.state[id.slot].version, self.client(id));
+            let bytes_max =
+                if client.phase() == Phase::Connecting { CONNECT_BYTES_MAX } else { PACKET_BYTES_MAX };
+            if !client.accepts_input() {
+                return Received { used: bytes.len(), needed: 0 };
+            } else if client.stalled().is_some() {
+                break 0;
+            } else if self.broker.check_share(id, used < bytes.len()).is_err() {
+                continue;
+            }
+            match decode(&bytes[used..], version, Direction::ToNode, bytes_max) {
+                Ok(Step::Partial(needed)) => break needed,
+                Ok(Step::Frame(packet, length)) => {
+                    let payload =
+                        if let Packet::Publish(publish) = &packet { publish.payload.len() } else { 0 };
+                    self.broker.turn().work += work::FRAME + work::of_parsed(length - payload);
+                    if self.handle_packet(id, &packet, now).is_ok() {
+                        (used, self.connection(id).received_at) = (used + length, now);
+                    }
+                }
+                Err(violation) => {
+                    if self.client(id).phase() == Phase::Connecting {
+                        self.connection(id).version = multibeam_wire::mqtt::connect_version(bytes);
+                    }
+                    self.reject(id, violation);
+                }
+            }
+        };
+        self.replay_retained(id, now);
+        self.broker.touch(id);
+        Received { used, needed }
+    }
+
+    fn handle_packet(&mut self, id: ConnectionId, packet: &Packet<'_>, now: Time) -> Result<(), Halted> {
+        let client = self.broker.client(id).expect("the connection exists");
+        if !self.state[id.slot].is_over(Wait::Replies, client) {
+            self.wait(id, Wait::Replies)?;
+        }
+        match (packet, self.connection(id).is_acknowledged) {
+            (Packet::Connect(connect), false) => return self.handle_connect(id, connect, now),
+            (Packet::Publish(publish), true) => return self.handle_publish(id, publish, now),
+            (Packet::Subscribe { id: packet_id, properties, filters }, true) => {
+                return self.handle_subscribe(id, *packet_id, (*properties, *filters), now);
+            }
+            (Packet::Unsubscribe { id: packet_id, filters }, true) => {
+                return self.handle_unsubscribe(id, *packet_id, *filters, now);
+            }
+            (Packet::Ack(ack), true) => self.handle_ack(id, *ack, now),
+            (Packet::PingReq, true) => {
+                let connection = self.connection(id);
+                connection.replies.push(Content::PingResp, None, 0);
+                connection.session.in_flight.release_memory();
+                self.broker.handle_idle(id);
+            }
+            (Packet::Disconnect { reason, properties }, true) => {
+                self.handle_disconnect(id, *reason, *properties)
+            }
+            _ => {
+                return Err(self.reject(
+                    id,
+                    Violation::protocol("CONNECT must be the first packet, and come only once"),
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_disconnect(&mut self, id: ConnectionId, reason: u8, properties: Properties<'_>) {
+        if let Some(expiry_s) = properties.number(Property::SessionExpiry) {
+            if expiry_s > 0 && self.connection(id).expiry_s == 0 {
+                self.reject(
+                    id,
+                    Violation::protocol("DISCONNECT sets a session expiry, although CONNECT had none"),
+                );
+                return;
+            }
+            self.connection(id).expiry_s = self.limit_expiry(expiry_s);
+        }
+        // MQTT-3.1.2-8: only a normal disconnection discards the will.
+        self.connection(id).has_will = reason != reason::SUCCESS;
+        self.broker.close(id, CloseCode::Normal);
+    }
+
+    /// PUBREC and PUBREL for an unknown packet are repetitions, and get the same answer as the first time.
+    fn handle_ack(&mut self, id: ConnectionId, ack: Ack, now: Time) {
+        let connection = self.connection(id);
+        let (session, saves) = (&mut connection.session, &mut connection.saves);
+        if ack.kind == AckKind::PubRel {
+            // The client may use the packet id again after PUBCOMP, so that waits until the id is gone from the record.
+            let version = if session.received.has(ack.id) { saves.require() } else { saves.required() };
+            session.received.release(ack.id);
+            connection.replies.push(Content::Ack(Ack::new(AckKind::PubComp, ack.id)), None, version);
+            return;
+        }
+        match session.in_flight.handle_ack(ack, || saves.require()) {
+            Ok(true) => {
+                saves.note_change(now);
+                connection.is_blocked = false;
+            }
+            Ok(false) if ack.kind == AckKind::PubRec && ack.reason < reason::UNSPECIFIED_ERROR => {
+                connection.replies.push(Content::Ack(Ack::new(AckKind::PubRel, ack.id)), None, 0);
+            }
+            Ok(false) => {}
+            Err(violation) => _ = self.reject(id, violation),
+        }
+    }
+
+    fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
+        self.broker.check_request(id, now)?;
+        self.resolve_topic(id, publish)?;
+        let connection = self.connection(id);
+        let is_exact = publish.qos == Qos::ExactlyOnce;
+        if is_exact
+            && (connection.session.received.has(publish.id) || connection.replies.is_receiving(publish.id))
+        {
+            let version = connection.saves.required();
+            connection.replies.push(Content::Ack(Ack::new(AckKind::PubRec, publish.id)), None, version);
+            return Ok(());
+        }
+        let content = (is_exact && connection.saves.is_persistent()).then(|| self.digest_of(publish));
+        let (connection, fingerprint) = (self.connection(id), content.unwrap_or(0) as u32);
+        let refusal = content
+            .filter(|_| publish.is_duplicate)
+            .and_then(|_| connection.session.received.refusal(publish.id, fingerprint));
+        if let Some(reason) = refusal {
+            connection.replies.push(
+                Content::Ack(Ack { kind: AckKind::PubRec, id: publish.id, reason }),
+                None,
+                0,
+            );
+            return Ok(());
+        }
+        let producer = content.map(|content| self.producer_of(id, publish.id, content));
+        let (connection, buffers) = (&mut self.state.connections[id.slot], &mut self.state.buffers);
+        let origin = connection.session.has_no_local().then_some(connection.origin);
+        message::encode_headers(publish, origin, &mut buffers.metadata);
+        let number = if producer.is_some() { 1 } else { connection.last_number + 1 };
+        let native = multibeam_wire::Publish {
+            ttl_ms: message::ttl_ms(publish),
+            headers: Headers::from_encoded(&buffers.metadata),
+            is_last_value: publish.is_retained,
+            ..multibeam_wire::Publish::new(number, &buffers.topic, publish.payload)
+        };
+        let credit =
+            flow::credit((buffers.topic.len() + buffers.metadata.len() + publish.payload.len()) as u32);
+        let request = Some(self.broker.publish_as(id, producer, &native, credit, now)?);
+        connection.last_number += 1;
+        match publish.qos {
+            Qos::AtMostOnce => {}
+            Qos::AtLeastOnce => {
+                connection.replies.push(Content::Ack(Ack::new(AckKind::PubAck, publish.id)), request, 0)
+            }
+            Qos::ExactlyOnce => connection.replies.push(
+                Content::Receiving(Ack::new(AckKind::PubRec, publish.id), fingerprint),
+                request,
+                0,
+            ),
+        }
+        Ok(())
+    }
+
+    /// Puts the native topic of a PUBLISH into the buffer, and sets or uses its topic alias.
+    fn resolve_topic(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<(), Halted> {
+        let (aliases, topic) = (&mut self.state.connections[id.slot].aliases, &mut self.state.buffers.topic);
+        native_topic(publish.topic, topic);
+        let Some(alias) = publish.properties.number(Property::TopicAlias).map(|alias| alias as usize) else {
+            return Ok(());
+        };
+        if alias > ALIASES_MAX.into() {
+            let detail = "a topic alias exceeds the Topic Alias Maximum";
+            return Err(self.reject(id, Violation { reason: reason::TOPIC_ALIAS_INVALID, detail }));
+        }
+        aliases.resize(aliases.len().max(alias), SmolStr::default());
+        match (publish.topic, aliases[alias - 1].as_str()) {
+            ("", "") => {
+                return Err(self.reject(id, Violation::protocol("a topic alias is used before it is set")));
+            }
+            ("", known) => known.clone_into(topic),
+            _ if topic.len() > TOPIC_BYTES_MAX => aliases[alias - 1] = SmolStr::default(),
+            _ => aliases[alias - 1] = topic.as_str().into(),
+        }
+        Ok(())
+    }
+
+    /// A hash of the topic in the buffer and of the payload.
+    fn digest_of(&mut self, publish: &Publish<'_>) -> u128 {
+        self.broker.turn().work += work::FRAME + work::of_parsed(publish.payload.len()) / 2;
+        digest(&[self.state.buffers.topic.as_bytes(), publish.payload])
+    }
+
+    /// The producer of one message at QoS 2 in a persistent session. A message that is stored, but not yet in the record of the session, is
+    /// repeated on the next connection. The client repeats its packets in order (MQTT-4.6.0-1), so each gets the same producer as before,
+    /// and its partition recognises it.
+    fn producer_of(&mut self, id: ConnectionId, packet_id: u16, content: u128) -> ProducerId {
+        let connection = &self.state.connections[id.slot];
+        let mut index = connection.session.received.count + u64::from(connection.replies.receiving);
+        if mutations::on(Mutation::RepeatedPublishStored) {
+            index = self.broker.turn().random.next_u64();
+        }
+        let numbers = [connection.first_claim, index, packet_id.into()].map(u64::to_be_bytes);
+        let hash = digest(&[numbers.as_flattened(), &content.to_be_bytes()]);
+        bound_producer(self.client(id).subject(), ProducerId(hash))
+    }
+
+    /// MQTT 3 can't refuse a publish, and an acknowledgement would claim that it is stored (P1). So the connection is closed.
+    pub(super) fn handle_refused_publish(
+        &mut self,
+        id: ConnectionId,
+        request: RequestNumber,
+        code: ErrorCode,
+    ) {
+        let connection = self.connection(id);
+        // Only a repetition at QoS 2 uses a number again. Its first attempt is stored, with other headers.
+        if code == ErrorCode::NumberReused {
+            return;
+        }
+        let can_refuse = connection.version == Version::V5 && !reasons::is_temporary(code);
+        match connection.replies.waiting_for(request) {
+            Some(ack) if can_refuse => ack.reason = reasons::of_failure(code),
+            Some(_) => {
+                self.fail_request(id, "a publish", code);
+                return;
+            }
+            None => {}
+        }
+        self.broker.report_refusal(id, code);
+    }
+}

@@ -1,0 +1,279 @@
+//! [`Session`]: the state of an MQTT session. It has no messages. For each subscription it has a cursor in each partition, and for each
+//! packet in flight the position of its message. A session that is resumed finds these messages in the topic logs again.
+
+mod in_flight;
+
+pub(super) use in_flight::{InFlight, Packet, Stage};
+
+use crate::broker::base::numbers::RequestNumber;
+use multibeam_wire::mqtt::{Ack, Options, Qos, names, reason};
+use multibeam_wire::{Offset, Position, SubscriptionId};
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+/// The subscription that is told of the gaps in the others.
+pub(super) const GAP_FILTER: &str = "$gap";
+
+/// The size of the subscriptions of a persistent session, see [`Subscription::weight`]. The rest of its record, which has to fit into one
+/// message, is for two wills and the packets in flight.
+pub(super) const WEIGHT_MAX: usize = 32 * 1024;
+
+/// Refused messages at QoS 2 that a session remembers.
+const REFUSED_MAX: usize = 64;
+
+/// An encoded subscription without its filter, and one of its cursors.
+const SUBSCRIPTION_WEIGHT: usize = 12;
+const CURSOR_WEIGHT: usize = 28;
+
+/// The number of a subscription gives two native ids, so it stays below this.
+const NUMBER_LIMIT: u32 = 1 << 30;
+
+#[derive(Debug, Default, Deserialize)]
+pub(super) struct Session {
+    /// Ordered by number.
+    pub(super) subscriptions: Vec<Subscription>,
+    next_number: u32,
+    pub(super) in_flight: InFlight,
+    pub(super) received: Received,
+    /// The sum of the weights of the subscriptions.
+    #[serde(skip)]
+    weight: usize,
+    /// How many subscriptions have the option No Local.
+    #[serde(skip)]
+    no_local: u32,
+    #[serde(skip)]
+    gap_qos: Option<Qos>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Subscription {
+    pub(super) number: u32,
+    /// As the client has written it.
+    pub(super) filter: SmolStr,
+    pub(super) options: Options,
+    /// The Subscription Identifier of MQTT 5.0, or 0.
+    pub(super) identifier: u32,
+    /// Ordered by place. There are none unless the subscription is tracked.
+    pub(super) cursors: Vec<Cursor>,
+    /// The client has subscribed to the same filter again, and has to get the retained messages again.
+    pub(super) owes_retained: bool,
+    /// An upper bound of its encoded size.
+    #[serde(skip)]
+    pub(super) weight: u32,
+    /// It has a persistent session, a QoS above 0 and no group, so it resumes from its cursors.
+    #[serde(skip)]
+    pub(super) is_tracked: bool,
+    /// Its start is not fixed yet, so it is not saved.
+    #[serde(skip)]
+    pub(super) is_starting: bool,
+    /// The requests of its native subscriptions, see [`Subscription::sources`].
+    #[serde(skip)]
+    pub(super) requests: [Option<RequestNumber>; 2],
+}
+
+/// One partition of a native subscription.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Place {
+    pub(super) source: u32,
+    pub(super) partition: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Cursor {
+    pub(super) place: Place,
+    /// The messages up to here were sent. Those that are not acknowledged are in flight.
+    pub(super) sent: Position,
+    /// While retained messages are being sent, the last offset of those.
+    pub(super) replay_to: Option<Offset>,
+}
+
+/// The messages that the client has published at QoS 2.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Received {
+    /// How many have their result.
+    pub(super) count: u64,
+    /// A bit set of the packet ids that the client has not released.
+    unreleased: BTreeMap<u16, u64>,
+    /// The last messages that were refused: packet id, fingerprint and reason. The client repeats one whose PUBREC it has missed, and
+    /// counting that again would change the producers of the later ones.
+    refused: Vec<(u16, u32, u8)>,
+}
+
+/// The number of the subscription that a native one belongs to.
+pub(super) const fn number_of(source: SubscriptionId) -> u32 {
+    source.0 / 2
+}
+
+/// Whether a native subscription is the one for the parent level of a `#`.
+pub(super) const fn is_parent(source: SubscriptionId) -> bool {
+    source.0 % 2 == 1
+}
+
+/// The weight of a subscription with this many cursors.
+pub(super) const fn weight_of(filter: &str, cursors: usize) -> usize {
+    SUBSCRIPTION_WEIGHT + filter.len() + cursors * CURSOR_WEIGHT
+}
+
+impl Subscription {
+    /// The native name of its group, if it is shared.
+    pub(super) fn group(&self) -> Option<String> {
+        let (name, mut native) = (names::split_shared(&self.filter).0?, String::new());
+        names::to_native(name, &mut native);
+        Some(native)
+    }
+
+    /// Its native subscriptions with their topics or filters. `a/#` has two: `a.>` and `a`.
+    pub(super) fn sources(&self) -> Vec<(SubscriptionId, String)> {
+        let mut text = String::new();
+        names::to_native(names::split_shared(&self.filter).1, &mut text);
+        let parent = text.strip_suffix(".>").map(str::to_owned);
+        let texts = (self.filter != GAP_FILTER).then_some(text).into_iter().chain(parent);
+        (2 * self.number..).map(SubscriptionId).zip(texts).collect()
+    }
+
+    /// The native subscription that was made with this request.
+    pub(super) fn source_of(&self, request: RequestNumber) -> Option<SubscriptionId> {
+        let index = self.requests.iter().position(|known| *known == Some(request))?;
+        Some(SubscriptionId(2 * self.number + index as u32))
+    }
+
+    pub(super) fn cursor(&mut self, place: Place) -> Option<&mut Cursor> {
+        let index = self.cursors.binary_search_by_key(&place, |cursor| cursor.place).ok()?;
+        Some(&mut self.cursors[index])
+    }
+
+    /// Adds a cursor, unless there is one at its place.
+    pub(super) fn add_cursor(&mut self, cursor: Cursor) {
+        if let Err(index) = self.cursors.binary_search_by_key(&cursor.place, |known| known.place) {
+            self.cursors.insert(index, cursor);
+        }
+    }
+}
+
+impl Cursor {
+    pub(super) fn advance(&mut self, to: Position) {
+        if to > self.sent {
+            self.replay_to.take_if(|end| to.generation != self.sent.generation || to.offset >= *end);
+            self.sent = to;
+        }
+    }
+}
+
+impl Received {
+    pub(super) fn has(&self, id: u16) -> bool {
+        self.unreleased.get(&(id / 64)).is_some_and(|bits| bits >> (id % 64) & 1 == 1)
+    }
+
+    /// The reason for which this message was refused.
+    pub(super) fn refusal(&self, id: u16, fingerprint: u32) -> Option<u8> {
+        self.refused
+            .iter()
+            .find(|refused| (refused.0, refused.1) == (id, fingerprint))
+            .map(|refused| refused.2)
+    }
+
+    /// Counts a message whose PUBREC is `ack`.
+    pub(super) fn add(&mut self, ack: Ack, fingerprint: u32) {
+        self.count += 1;
+        self.refused.retain(|(id, ..)| *id != ack.id);
+        if ack.reason == reason::SUCCESS {
+            *self.unreleased.entry(ack.id / 64).or_default() |= 1 << (ack.id % 64);
+        } else {
+            self.refused.drain(..self.refused.len().saturating_sub(REFUSED_MAX - 1));
+            self.refused.push((ack.id, fingerprint, ack.reason));
+        }
+    }
+
+    pub(super) fn release(&mut self, id: u16) {
+        self.unreleased.entry(id / 64).and_modify(|bits| *bits &= !(1 << (id % 64)));
+        if self.unreleased.get(&(id / 64)) == Some(&0) {
+            self.unreleased.remove(&(id / 64));
+        }
+    }
+}
+
+impl Session {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let started: Vec<_> =
+            self.subscriptions.iter().filter(|subscription| !subscription.is_starting).collect();
+        postcard::to_allocvec(&(started, self.next_number, &self.in_flight, &self.received))
+            .unwrap_or_default()
+    }
+
+    /// The subscriptions of the result still need [`Session::configure`]. If the state is not exact, the client may have got packets
+    /// that it does not list.
+    pub(super) fn decode(state: &[u8], is_exact: bool) -> Self {
+        let mut session: Self = postcard::from_bytes(state).unwrap_or_default();
+        session.in_flight.resume(is_exact);
+        session
+    }
+
+    pub(super) fn index_of(&self, number: u32) -> Option<usize> {
+        self.subscriptions.binary_search_by_key(&number, |subscription| subscription.number).ok()
+    }
+
+    pub(super) const fn weight(&self) -> usize {
+        self.weight
+    }
+
+    pub(super) const fn has_no_local(&self) -> bool {
+        self.no_local > 0
+    }
+
+    /// The QoS at which the client is told of gaps, if it has asked for that.
+    pub(super) const fn gap_qos(&self) -> Option<Qos> {
+        self.gap_qos
+    }
+
+    /// Appends a subscription that still needs [`Session::configure`], and returns its index.
+    pub(super) fn add(&mut self, filter: &str) -> Option<usize> {
+        let number = Some(self.next_number).filter(|number| *number < NUMBER_LIMIT)?;
+        self.next_number += 1;
+        // Most devices have one or two subscriptions.
+        self.subscriptions.reserve_exact(usize::from(self.subscriptions.len() < 2));
+        self.subscriptions.push(Subscription {
+            number,
+            filter: filter.into(),
+            is_starting: true,
+            ..Subscription::default()
+        });
+        Some(self.subscriptions.len() - 1)
+    }
+
+    /// Sets the options and the weight of a subscription. With the weight 0 it does not count.
+    pub(super) fn configure(&mut self, index: usize, options: Options, weight: usize) {
+        let subscription = &mut self.subscriptions[index];
+        self.no_local -= u32::from(subscription.weight > 0 && subscription.options.is_no_local());
+        self.no_local += u32::from(weight > 0 && options.is_no_local());
+        self.weight = self.weight - subscription.weight as usize + weight;
+        (subscription.options, subscription.weight) = (options, weight as u32);
+        if subscription.filter == GAP_FILTER {
+            self.gap_qos = (weight > 0).then(|| options.qos());
+        }
+    }
+
+    pub(super) fn remove(&mut self, index: usize) -> Subscription {
+        self.configure(index, Options::default(), 0);
+        let subscription = self.subscriptions.remove(index);
+        self.in_flight.give_up(|packet| packet.place.source / 2 == subscription.number);
+        subscription
+    }
+
+    /// Its memory. The weight stands for filters and cursors, and for their copies in the record.
+    pub(super) fn bytes(&self) -> usize {
+        let (subscriptions, words) = (self.subscriptions.capacity(), self.received.unreleased.len());
+        subscriptions * size_of::<Subscription>()
+            + 4 * self.weight
+            + 2 * self.in_flight.bytes()
+            + 48 * words
+            + 8 * self.received.refused.capacity()
+    }
+
+    pub(super) fn invariants(&self) {
+        let all = || self.subscriptions.iter();
+        assert!(all().is_sorted_by_key(|subscription| subscription.number));
+        assert_eq!(all().map(|subscription| subscription.weight as usize).sum::<usize>(), self.weight);
+        self.in_flight.invariants();
+    }
+}

@@ -1,0 +1,233 @@
+//! [`InFlight`]: the PUBLISH packets at QoS 1 and 2 that the client has not acknowledged.
+//!
+//! ```text
+//!  QoS 1:                     Sent ──PUBACK──► done
+//!  QoS 2:  Reserved ──saved─► Sent ──PUBREC──► Received ──saved─► Released ──PUBCOMP──► done
+//! ```
+//!
+//! In a persistent session, the packet id of a message at QoS 2 is saved before the PUBLISH is sent, and its PUBREC before the PUBREL. So
+//! after a crash the message is never sent under another id, and never again after it was released.
+
+use super::{Cursor, Place};
+use crate::broker::base::numbers::DeliveryNumber;
+use crate::mutations::{self, Mutation};
+use multibeam_wire::mqtt::Violation;
+use multibeam_wire::mqtt::{Ack, AckKind, Qos, reason};
+use multibeam_wire::{Offset, Position};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+/// Packet ids that may be used beyond the last one that is saved. A session that resumes from an inexact state skips as many, so that a
+/// late acknowledgement can't be taken for that of another message.
+const UNSAVED_IDS_MAX: u16 = 8192;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(in super::super) struct InFlight {
+    /// In the order in which they got their ids.
+    packets: VecDeque<Packet>,
+    last_id: u16,
+    #[serde(skip)]
+    unsaved_ids: u16,
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(in super::super) struct Packet {
+    pub(in super::super) id: u16,
+    pub(in super::super) qos: Qos,
+    pub(in super::super) stage: Stage,
+    pub(in super::super) place: Place,
+    /// The position just before its message, or the beginning of the gap that it reports.
+    pub(in super::super) after: Position,
+    /// Set if the message was sent as a retained one, see [`Cursor::replay_to`].
+    pub(in super::super) replay_to: Option<Offset>,
+    pub(in super::super) is_gap: bool,
+    /// In the stages that wait for a save, the version of that save.
+    #[serde(skip)]
+    pub(in super::super) version: u32,
+    /// Its number among the deliveries of this connection, once it is sent.
+    #[serde(skip)]
+    pub(in super::super) delivery: DeliveryNumber,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in super::super) enum Stage {
+    Reserved,
+    /// An earlier connection may have sent it. It is sent again when its subscription comes to its message.
+    Restored,
+    Sent,
+    Received,
+    Released,
+}
+
+impl Packet {
+    const fn is_unsent(&self) -> bool {
+        matches!(self.stage, Stage::Reserved | Stage::Restored)
+    }
+
+    /// Whether a session that resumes needs its message.
+    const fn needs_message(&self) -> bool {
+        !matches!(self.stage, Stage::Received | Stage::Released)
+    }
+}
+
+impl InFlight {
+    pub(in super::super) fn len(&self) -> usize {
+        self.packets.len()
+    }
+
+    /// How many count against the client's Receive Maximum.
+    pub(in super::super) fn sent(&self) -> usize {
+        self.packets.iter().filter(|packet| !packet.is_unsent()).count()
+    }
+
+    pub(in super::super) fn are_all_restored(&self) -> bool {
+        self.packets.iter().all(|packet| packet.stage == Stage::Restored)
+    }
+
+    pub(in super::super) fn has_unsent(&self) -> bool {
+        self.packets.iter().any(Packet::is_unsent)
+    }
+
+    /// Whether a session that resumes would need a message for which `matches` holds.
+    pub(in super::super) fn needs_message(&self, matches: impl Fn(&Packet) -> bool) -> bool {
+        self.packets.iter().any(|packet| packet.needs_message() && matches(packet))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.packets.capacity() * size_of::<Packet>()
+    }
+
+    pub(in super::super) fn release_memory(&mut self) {
+        if self.packets.is_empty() {
+            self.packets = VecDeque::new();
+        }
+    }
+
+    /// Prepares a decoded state for a new connection.
+    pub(super) fn resume(&mut self, is_exact: bool) {
+        for packet in &mut self.packets {
+            packet.stage = if packet.needs_message() { Stage::Restored } else { Stage::Received };
+        }
+        if !is_exact {
+            (self.last_id, self.unsaved_ids) = (self.last_id.wrapping_add(UNSAVED_IDS_MAX), UNSAVED_IDS_MAX);
+        }
+    }
+
+    /// Where a subscription resumes: before its first message that is in flight.
+    pub(in super::super) fn resume_point(&self, cursor: &Cursor) -> (Position, Option<Offset>) {
+        let own = self.packets.iter().filter(|packet| packet.place == cursor.place && packet.needs_message());
+        let first =
+            own.min_by_key(|packet| packet.after).filter(|_| !mutations::on(Mutation::InFlightForgotten));
+        let first = first.filter(|packet| packet.after < cursor.sent);
+        first.map_or((cursor.sent, cursor.replay_to), |packet| (packet.after, packet.replay_to))
+    }
+
+    /// Whether no further id may be used before a save.
+    pub(in super::super) const fn needs_save(&self) -> bool {
+        self.unsaved_ids >= UNSAVED_IDS_MAX
+    }
+
+    /// A state was saved that has the last id.
+    pub(in super::super) const fn handle_ids_saved(&mut self) {
+        self.unsaved_ids = 0;
+    }
+
+    /// Adds a packet with the next free id, and returns it.
+    pub(in super::super) fn push(&mut self, mut packet: Packet) -> &mut Packet {
+        while {
+            self.last_id = self.last_id.wrapping_add(1);
+            self.last_id == 0 || self.packets.iter().any(|known| known.id == self.last_id)
+        } {}
+        (packet.id, self.unsaved_ids) = (self.last_id, self.unsaved_ids.saturating_add(1));
+        self.packets.push_back(packet);
+        self.packets.back_mut().expect("a packet was added")
+    }
+
+    /// The packet that has an id for the message after a position, and is not sent yet.
+    pub(in super::super) fn find_unsent(&mut self, place: Place, after: Position) -> Option<&mut Packet> {
+        let matches = |packet: &&mut Packet| (packet.place, packet.after) == (place, after) && !packet.is_gap;
+        self.packets.iter_mut().filter(|packet| packet.is_unsent()).find(matches)
+    }
+
+    /// Gives up unsent packets, whose messages will not be found again. The client may still have the id of one at QoS 2, so that is
+    /// released. Returns whether there were any.
+    pub(in super::super) fn give_up(&mut self, matches: impl Fn(&Packet) -> bool) -> bool {
+        let mut has_found = false;
+        self.packets.retain_mut(|packet| {
+            if !packet.is_unsent() || !matches(packet) {
+                return true;
+            }
+            let is_released = (packet.stage, packet.qos) == (Stage::Restored, Qos::ExactlyOnce);
+            (has_found, packet.stage) = (true, Stage::Received);
+            is_released
+        });
+        has_found
+    }
+
+    /// Handles PUBACK, PUBREC or PUBCOMP. A PUBREL waits for the save whose version `save` returns. Returns false if no packet with this
+    /// id is in flight. A client may acknowledge a packet of an earlier connection before it gets it again.
+    ///
+    /// # Errors
+    /// The packet in flight expects another kind of acknowledgement.
+    pub(in super::super) fn handle_ack(
+        &mut self,
+        ack: Ack,
+        save: impl FnOnce() -> u32,
+    ) -> Result<bool, Violation> {
+        let Some(index) = self.packets.iter().position(|packet| packet.id == ack.id) else {
+            return Ok(false);
+        };
+        let packet = &mut self.packets[index];
+        match (ack.kind, packet.qos, packet.stage) {
+            (_, _, Stage::Reserved) => return Ok(false),
+            // Its subscription may not have passed the message yet, and would then take it for a new one. It is sent again under its id.
+            (AckKind::PubRec, Qos::ExactlyOnce, Stage::Restored) => {}
+            (AckKind::PubAck, Qos::AtLeastOnce, _)
+            | (AckKind::PubComp, _, Stage::Received | Stage::Released) => {
+                self.packets.remove(index);
+            }
+            (AckKind::PubRec, Qos::ExactlyOnce, _) if ack.reason >= reason::UNSPECIFIED_ERROR => {
+                _ = self.packets.remove(index)
+            }
+            (AckKind::PubRec, Qos::ExactlyOnce, _) => {
+                (packet.stage, packet.version) = (Stage::Received, save())
+            }
+            _ => {
+                return Err(Violation::protocol(
+                    "an acknowledgement is of another kind than its packet needs",
+                ));
+            }
+        }
+        Ok(true)
+    }
+
+    /// Whether a PUBREL can be sent once the saves up to a version are done.
+    pub(in super::super) fn has_release(&self, saved: u32) -> bool {
+        self.packets.iter().any(|packet| packet.stage == Stage::Received && packet.version <= saved)
+    }
+
+    /// Marks these packets as released, and returns their ids.
+    pub(in super::super) fn release(&mut self, saved: u32) -> impl Iterator<Item = u16> {
+        let due = self
+            .packets
+            .iter_mut()
+            .filter(move |packet| packet.stage == Stage::Received && packet.version <= saved);
+        due.map(|packet| {
+            packet.stage = Stage::Released;
+            packet.id
+        })
+    }
+
+    /// The last delivery up to which all are acknowledged. `None` if all are.
+    pub(in super::super) fn acknowledged_up_to(&self) -> Option<DeliveryNumber> {
+        let sent =
+            self.packets.iter().filter(|packet| packet.stage == Stage::Sent).map(|packet| packet.delivery);
+        let first = sent.reduce(|first, other| if first.distance(other) < 0 { other } else { first })?;
+        Some(DeliveryNumber(first.0.wrapping_sub(1)))
+    }
+
+    pub(super) fn invariants(&self) {
+        let ids: std::collections::BTreeSet<u16> = self.packets.iter().map(|packet| packet.id).collect();
+        assert_eq!(ids.len(), self.packets.len(), "two packets in flight have the same id");
+    }
+}

@@ -1,0 +1,470 @@
+//! SUBSCRIBE and UNSUBSCRIBE, and the subscriptions of a session that is resumed.
+//!
+//! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of a consumer
+//! group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
+
+use super::connection::{Content, Setup, SetupStep, Wait};
+use super::session::{Cursor, GAP_FILTER, Place, Subscription, WEIGHT_MAX, is_parent, number_of, weight_of};
+use super::{Mqtt, reasons};
+use crate::broker::base::work;
+use crate::broker::interface::Halted;
+use crate::broker::services::groups::GROUPS_PER_CLIENT_MAX;
+use crate::broker::subscription::partitions_of;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use multibeam_wire::mqtt::{Filters, Options, Packet, Properties, Property, Qos, names, reason};
+use multibeam_wire::{
+    CloseCode, Cursors, ErrorCode, Offset, Position, Replay, Start, Subscribe, SubscriptionId,
+};
+use std::time::Duration;
+
+/// Interval at which a subscription that is owed its retained messages is checked.
+const REPLAY_EACH: Duration = Duration::from_millis(50);
+
+/// Begins with the retained messages, or goes on from the cursors that come with it.
+const VALUES: Start<'static> = Start::Replay(Replay::Values, Cursors::new(&[]));
+
+/// Other brokers publish their statistics below this. Tools subscribe to it as a matter of course, so that is granted.
+const SYS_PREFIX: &str = "$SYS.";
+
+fn is_shared(filter: &str) -> bool {
+    names::split_shared(filter).0.is_some()
+}
+
+impl Mqtt<'_> {
+    fn subscription(&mut self, id: ConnectionId, index: usize) -> &mut Subscription {
+        &mut self.connection(id).session.subscriptions[index]
+    }
+
+    /// The native subscriptions for a subscription. The parent level of a `#` is left out if the client has no right to it, because the
+    /// right `a.>` is meant to allow `a/#`.
+    fn sources(&mut self, id: ConnectionId, index: usize) -> Vec<(SubscriptionId, String)> {
+        let mut sources = self.subscription(id, index).sources();
+        sources.retain(|(source, text)| {
+            let is_dispensable = is_parent(*source)
+                && (text.starts_with('$') || !self.broker.may_subscribe(id, *source, text));
+            !is_dispensable && !text.starts_with(SYS_PREFIX)
+        });
+        sources
+    }
+
+    fn subscribe(
+        &mut self,
+        id: ConnectionId,
+        index: usize,
+        (subscription, topic): (SubscriptionId, &str),
+        (start, cursors): (Start<'_>, &[multibeam_wire::Cursor]),
+    ) {
+        self.broker.turn().work += work::FRAME;
+        let request = self.broker.subscribe(id, &Subscribe { subscription, topic, start }, cursors);
+        self.subscription(id, index).requests[usize::from(is_parent(subscription))] = Some(request);
+    }
+
+    fn unsubscribe(&mut self, id: ConnectionId, number: u32) {
+        for source in [2 * number, 2 * number + 1].map(SubscriptionId) {
+            self.broker.turn().work += work::of_subscribers(self.client(id).cursors.end() as usize);
+            if self.broker.has_subscription(id, source) {
+                self.broker.unsubscribe(id, source);
+            }
+        }
+    }
+
+    fn remove_subscription(&mut self, id: ConnectionId, index: usize) {
+        let number = self.connection(id).session.remove(index).number;
+        self.unsubscribe(id, number);
+    }
+
+    /// Sets the options of a subscription, and returns the QoS that is granted.
+    fn configure(&mut self, id: ConnectionId, index: usize, mut options: Options) -> Result<Qos, ErrorCode> {
+        let (sources, connection) = (self.sources(id, index), &mut self.state.connections[id.slot]);
+        let (session, is_persistent) = (&mut connection.session, connection.saves.is_persistent());
+        let subscription = &session.subscriptions[index];
+        let is_shared = is_shared(&subscription.filter);
+        if is_shared || subscription.filter == GAP_FILTER {
+            options = options.limited_to(Qos::AtLeastOnce);
+        }
+        // A session that ends with this connection still needs the cursors that it was resumed with.
+        let is_tracked = (is_persistent || !subscription.cursors.is_empty())
+            && !is_shared
+            && options.qos() > Qos::AtMostOnce;
+        let mut cursors = 0;
+        for (_, text) in &sources {
+            cursors += partitions_of(&self.broker.turn().config.classes, text)?.len();
+        }
+        let weight = weight_of(&subscription.filter, if is_tracked { cursors } else { 0 });
+        if is_persistent && session.weight() - subscription.weight as usize + weight > WEIGHT_MAX {
+            return Err(ErrorCode::SubscriptionsMax);
+        }
+        session.configure(index, options, weight);
+        let subscription = &mut session.subscriptions[index];
+        subscription.is_tracked = is_tracked;
+        if !is_tracked {
+            subscription.cursors = Vec::new();
+        }
+        Ok(options.qos())
+    }
+
+    pub(super) fn handle_subscribe(
+        &mut self,
+        id: ConnectionId,
+        packet_id: u16,
+        (properties, filters): (Properties<'_>, Filters<'_>),
+        now: Time,
+    ) -> Result<(), Halted> {
+        self.broker.check_expiry(id, now)?;
+        self.broker.check_dismissal(id)?;
+        if self.connection(id).setup.is_none() {
+            // A retained message that the client has just published must be found.
+            self.wait(id, Wait::Requests)?;
+            self.connection(id).setup = Some(Setup::new(SetupStep::Adding, now));
+        }
+        if self.connection(id).setup().step == SetupStep::Adding {
+            let identifier = properties.number(Property::SubscriptionId).unwrap_or(0);
+            let done = self.connection(id).setup().reasons.len();
+            for (index, (filter, options)) in filters.iter().skip(done).enumerate() {
+                self.broker.check_share(id, index > 0)?;
+                self.add_filter(id, filter, options, identifier, now)?;
+            }
+            self.wait(id, Wait::Starts)?;
+            self.begin_groups(id)?;
+        }
+        if self.connection(id).setup().step == SetupStep::BeginningGroups {
+            self.wait(id, Wait::News)?;
+            self.join_groups(id);
+        }
+        self.wait(id, Wait::Requests)?;
+        self.track_cursors(id, None, now);
+        let connection = self.connection(id);
+        connection.session.subscriptions.iter_mut().for_each(|subscription| subscription.is_starting = false);
+        let reasons: Vec<u8> = connection.setup().reasons.iter().map(|(reason, _)| *reason).collect();
+        self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons });
+        Ok(())
+    }
+
+    /// Ends the setup with a SUBACK or UNSUBACK, which waits until the session is saved.
+    fn reply(&mut self, id: ConnectionId, reply: &Packet<'_>) {
+        let (connection, mut packet) = (self.connection(id), Vec::new());
+        reply.encode(connection.version, &mut packet);
+        let content =
+            Content::Encoded { packet: packet.into(), is_barrier: matches!(reply, Packet::SubAck { .. }) };
+        let version = connection.saves.require();
+        connection.replies.push(content, None, version);
+        (connection.setup, connection.is_blocked) = (None, false);
+    }
+
+    fn find(&mut self, id: ConnectionId, filter: &str) -> Option<usize> {
+        let subscriptions = &self.state.connections[id.slot].session.subscriptions;
+        self.broker.turn().work += work::FRAME + work::of_subscribers(subscriptions.len());
+        subscriptions.iter().position(|subscription| subscription.filter == filter)
+    }
+
+    /// Adds a subscription or replaces the options of one, and notes the reason for SUBACK.
+    fn add_filter(
+        &mut self,
+        id: ConnectionId,
+        filter: &str,
+        options: Options,
+        identifier: u32,
+        now: Time,
+    ) -> Result<(), Halted> {
+        let (known, subscriptions_max) = (self.find(id, filter), self.broker.turn().config.subscriptions_max);
+        let session = &mut self.connection(id).session;
+        let index = match known {
+            Some(index) => Ok(index),
+            None if filter.len() > 4 * TOPIC_BYTES_MAX => Err(ErrorCode::FilterInvalid),
+            None if session.subscriptions.len() >= subscriptions_max => Err(ErrorCode::SubscriptionsMax),
+            None if is_shared(filter)
+                && session.subscriptions.iter().filter(|it| is_shared(&it.filter)).count()
+                    >= GROUPS_PER_CLIENT_MAX =>
+            {
+                Err(ErrorCode::GroupsMax)
+            }
+            None => session.add(filter).ok_or(ErrorCode::SubscriptionsMax),
+        };
+        let (index, qos) = match index.and_then(|index| Ok((index, self.configure(id, index, options)?))) {
+            Ok(granted) => granted,
+            Err(code) => {
+                index
+                    .into_iter()
+                    .filter(|_| known.is_none())
+                    .for_each(|index| self.remove_subscription(id, index));
+                let connection = self.connection(id);
+                let reason = reasons::of_subscription(code, connection.version);
+                connection.setup().reasons.push((reason, None));
+                self.broker.report_refusal(id, code);
+                return Ok(());
+            }
+        };
+        let subscription = self.subscription(id, index);
+        let wants_retained = options.wants_retained(known.is_none()) && subscription.group().is_none();
+        subscription.identifier = identifier;
+        subscription.owes_retained |= wants_retained && !subscription.is_starting;
+        let (number, owes_retained) = (subscription.number, subscription.owes_retained);
+        let connection = self.connection(id);
+        connection.setup().reasons.push((qos as u8, Some(number)));
+        connection.replay_at = connection.replay_at.or(owes_retained.then_some(now));
+        for (source, text) in self.sources(id, index).iter().filter(|_| known.is_none()) {
+            self.subscribe(
+                id,
+                index,
+                (*source, text),
+                (if wants_retained { VALUES } else { Start::New }, &[]),
+            );
+        }
+        if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
+    }
+
+    /// The indexes of the new shared subscriptions, each with its group.
+    fn new_members(&mut self, id: ConnectionId) -> Vec<(usize, String)> {
+        let subscriptions = self.connection(id).session.subscriptions.iter().enumerate();
+        subscriptions
+            .filter(|(_, it)| it.is_starting)
+            .filter_map(|(index, it)| Some((index, it.group()?)))
+            .collect()
+    }
+
+    /// A shared subscription starts as an ordinary one. The positions of that become the first progress of its group, so that a new group
+    /// gets exactly the messages from SUBACK on.
+    fn begin_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        self.connection(id).setup().step = SetupStep::BeginningGroups;
+        // A refusal removes its subscription, which moves the later ones.
+        for (index, group) in self.new_members(id).into_iter().rev() {
+            let (sources, number) = (self.sources(id, index), self.subscription(id, index).number);
+            for (source, text) in sources {
+                match self.broker.begin_group(id, source, (&group, &text)) {
+                    Ok(news) => self.connection(id).setup().expected_news += news,
+                    Err(code) => {
+                        self.handle_lost_subscription(id, SubscriptionId(2 * number), code);
+                        break;
+                    }
+                }
+            }
+            self.unsubscribe(id, number);
+        }
+        if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
+    }
+
+    pub(super) fn handle_group_begun(&mut self, id: ConnectionId, result: Result<(), ErrorCode>) {
+        match result {
+            Ok(()) => self.connection(id).setup().expected_news -= 1,
+            Err(code) => _ = self.fail_request(id, "a shared subscription", code),
+        }
+    }
+
+    fn join_groups(&mut self, id: ConnectionId) {
+        self.connection(id).setup().step = SetupStep::JoiningGroups;
+        for (index, _) in self.new_members(id) {
+            self.resume(id, index);
+        }
+    }
+
+    /// A native subscription was refused, or has lost its right.
+    pub(super) fn handle_lost_subscription(
+        &mut self,
+        id: ConnectionId,
+        source: SubscriptionId,
+        code: ErrorCode,
+    ) {
+        let connection = self.connection(id);
+        let Some(index) = connection.session.index_of(number_of(source)) else { return };
+        let is_restoring = !connection.is_acknowledged;
+        let subscription = &mut connection.session.subscriptions[index];
+        if is_parent(source) && reasons::is_lack_of_rights(code) {
+            connection.session.in_flight.give_up(|packet| packet.place.source == source.0);
+        } else if subscription.is_starting && !reasons::is_temporary(code) {
+            let (number, refused) =
+                (Some(subscription.number), reasons::of_subscription(code, connection.version));
+            let reasons = connection.setup().reasons.iter_mut();
+            reasons.filter(|(_, of)| *of == number).for_each(|(reason, _)| *reason = refused);
+            self.remove_subscription(id, index);
+            self.broker.report_refusal(id, code);
+        } else if reasons::is_lack_of_rights(code) {
+            // MQTT can't end a single subscription. A client that subscribes again after its reconnect gets the refusal.
+            self.remove_subscription(id, index);
+            self.broker.report_refusal(id, code);
+            if !is_restoring {
+                self.broker.close(id, CloseCode::RightsReduced);
+            }
+        } else {
+            if code == ErrorCode::CursorAhead {
+                // The next connection resumes from the very beginning, and so gets a gap.
+                subscription
+                    .cursors
+                    .iter_mut()
+                    .for_each(|cursor| *cursor = Cursor { place: cursor.place, ..Cursor::default() });
+                connection.session.in_flight.give_up(|packet| packet.place.source / 2 == number_of(source));
+                connection.is_changed = true;
+            }
+            self.fail_request(id, "a subscription", code);
+        }
+    }
+
+    pub(super) fn handle_unsubscribe(
+        &mut self,
+        id: ConnectionId,
+        packet_id: u16,
+        filters: Filters<'_>,
+        now: Time,
+    ) -> Result<(), Halted> {
+        if self.connection(id).setup.is_none() {
+            self.connection(id).setup = Some(Setup::new(SetupStep::Adding, now));
+        }
+        let done = self.connection(id).setup().reasons.len();
+        for (index, (filter, _)) in filters.iter().skip(done).enumerate() {
+            self.broker.check_share(id, index > 0)?;
+            let known = self.find(id, filter);
+            known.into_iter().for_each(|index| self.remove_subscription(id, index));
+            let reason = if known.is_some() { reason::SUCCESS } else { reason::NO_SUBSCRIPTION_EXISTED };
+            self.connection(id).setup().reasons.push((reason, None));
+        }
+        let reasons: Vec<u8> =
+            self.connection(id).setup().reasons.iter().map(|(reason, _)| *reason).collect();
+        self.reply(id, &Packet::UnsubAck { id: packet_id, reasons: &reasons });
+        Ok(())
+    }
+
+    /// Subscribes again for each subscription of a resumed session. Their rights are checked anew.
+    pub(super) fn restore_subscriptions(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
+        // Each attempt restores at least one, however small the share of the connection is.
+        let mut has_progress = false;
+        while let SetupStep::Restoring(number) = self.connection(id).setup().step {
+            let connection = self.connection(id);
+            let index =
+                connection.session.subscriptions.partition_point(|subscription| subscription.number < number);
+            let Some(subscription) = connection.session.subscriptions.get(index) else { break };
+            let (next, options) = (subscription.number + 1, subscription.options);
+            connection.replay_at = connection.replay_at.or(subscription.owes_retained.then_some(now));
+            self.broker.check_share(id, std::mem::replace(&mut has_progress, true))?;
+            self.broker.check_dismissal(id)?;
+            self.connection(id).setup().step = SetupStep::Restoring(next);
+            match self.configure(id, index, options) {
+                Ok(_) => self.resume(id, index),
+                // The classes have changed, so that it has more partitions than fit into the record.
+                Err(code) => {
+                    self.remove_subscription(id, index);
+                    self.broker.report_refusal(id, code);
+                }
+            }
+            if !self.client(id).accepts_input() {
+                return Err(Halted);
+            }
+        }
+        // The messages of the other packets can't be found again: a group delivers them anew, and the rest was unsubscribed.
+        let session = &mut self.connection(id).session;
+        let subscriptions = &session.subscriptions;
+        session.in_flight.give_up(|packet| {
+            let index = subscriptions
+                .binary_search_by_key(&(packet.place.source / 2), |subscription| subscription.number);
+            !index.is_ok_and(|index| {
+                subscriptions[index].cursors.iter().any(|cursor| cursor.place == packet.place)
+            })
+        });
+        Ok(())
+    }
+
+    /// Makes the native subscriptions for a subscription that has started before.
+    fn resume(&mut self, id: ConnectionId, index: usize) {
+        let (sources, subscription) = (self.sources(id, index), self.subscription(id, index));
+        let (group, is_tracked) = (subscription.group(), subscription.is_tracked);
+        let known = std::mem::take(&mut subscription.cursors);
+        for (source, text) in sources {
+            if !self.client(id).accepts_input() {
+                self.subscription(id, index).cursors = known;
+                return;
+            } else if !is_tracked {
+                self.subscribe(
+                    id,
+                    index,
+                    (source, &text),
+                    (group.as_deref().map_or(Start::New, Start::Group), &[]),
+                );
+                continue;
+            }
+            let (session, mut cursors) = (&mut self.state.connections[id.slot].session, Vec::new());
+            for partition in partitions_of(&self.broker.turn().config.classes, &text).unwrap_or_default() {
+                // A partition without a cursor comes from a change of the classes, and begins with a gap.
+                let place = Place { source: source.0, partition: partition.number() };
+                let found = known.binary_search_by_key(&place, |cursor| cursor.place);
+                let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| known[at]);
+                let (position, replay_to) = session.in_flight.resume_point(&cursor);
+                self.broker.turn().work += work::of_subscribers(session.in_flight.len());
+                session.subscriptions[index].add_cursor(cursor);
+                cursors.push(multibeam_wire::Cursor { partition: place.partition, position, replay_to });
+            }
+            self.subscribe(id, index, (source, &text), (VALUES, &cursors));
+        }
+    }
+
+    /// Notes the positions at which partitions have started, for the tracked subscriptions and for the one with the index `also`.
+    pub(super) fn track_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
+        let (session, out) = (&mut self.state.connections[id.slot].session, self.broker.outgoing(id, now));
+        out.turn.work += u64::from(out.client.cursors.end());
+        for (at, sub) in out.client.cursors.iter().filter(|(_, sub)| !sub.is_waiting()) {
+            let index = session.index_of(number_of(sub.id));
+            let Some(index) =
+                index.filter(|index| session.subscriptions[*index].is_tracked || also == Some(*index))
+            else {
+                continue;
+            };
+            let place = Place { source: sub.id.0, partition: out.logs[sub.log].partition.number() };
+            session.subscriptions[index].add_cursor(Cursor {
+                place,
+                sent: sub.cursor,
+                replay_to: out.replay_end(at),
+            });
+        }
+    }
+
+    /// Sends the retained messages again to the subscriptions that the client has repeated (MQTT-3.8.4-4). Each of them starts anew with a
+    /// replay up to its cursors, so that it loses none of the messages after them. A tracked one first waits for its acknowledgements.
+    pub(super) fn replay_retained(&mut self, id: ConnectionId, now: Time) {
+        let connection = self.connection(id);
+        if connection.setup.is_some() || connection.replay_at.take().is_none() {
+            return;
+        }
+        let work_max = self.broker.turn().end_of_share();
+        for index in 0..self.connection(id).session.subscriptions.len() {
+            let client = self.broker.client(id).expect("the connection exists");
+            let session = &self.state.connections[id.slot].session;
+            let Subscription { number, is_tracked, owes_retained, .. } = session.subscriptions[index];
+            if !owes_retained || !client.accepts_input() || client.dismissal().is_some() {
+                continue;
+            }
+            let is_busy = (is_tracked
+                && session.in_flight.needs_message(|packet| packet.place.source / 2 == number))
+                || client.cursors.iter().any(|(_, sub)| number_of(sub.id) == number && sub.is_waiting());
+            self.broker.turn().work += work::of_subscribers(self.client(id).cursors.end() as usize);
+            if is_busy || self.broker.turn().work >= work_max {
+                self.connection(id).replay_at = Some(now + REPLAY_EACH);
+            } else {
+                self.restart_with_retained(id, index, now);
+            }
+            if self.broker.turn().work >= work_max {
+                self.connection(id).replay_at = Some(now);
+                return;
+            }
+        }
+    }
+
+    fn restart_with_retained(&mut self, id: ConnectionId, index: usize, now: Time) {
+        self.track_cursors(id, Some(index), now);
+        let subscription = self.subscription(id, index);
+        for cursor in &mut subscription.cursors {
+            cursor.replay_to = cursor.replay_to.or(Some(cursor.sent.offset)).filter(|end| *end > Offset(0));
+            cursor.sent = Position { offset: Offset(0), ..cursor.sent };
+        }
+        subscription.owes_retained = false;
+        let (number, is_tracked) =
+            (subscription.number, std::mem::replace(&mut subscription.is_tracked, true));
+        self.unsubscribe(id, number);
+        self.resume(id, index);
+        let connection = self.connection(id);
+        let subscription = &mut connection.session.subscriptions[index];
+        if !is_tracked {
+            (subscription.is_tracked, subscription.cursors) = (false, Vec::new());
+        }
+        connection.is_blocked = false;
+        connection.saves.note_change(now);
+    }
+}

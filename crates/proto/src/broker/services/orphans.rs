@@ -1,0 +1,109 @@
+//! [`Orphans`]: finds the last values that belong to nodes that have left the cluster, in the partitions that this shard leads.
+//!
+//! It scans the values after each change of the members or the leaders. A publish of such a node may still be on its way, so the scan is
+//! repeated after growing pauses. The values of a node are spared for a while, so that its clients can move to another node first.
+
+use crate::broker::base::entry::Entry;
+use crate::broker::base::routes::{Membership, Routes};
+use crate::broker::base::{Turn, work};
+use crate::broker::log::values::Values;
+use crate::class::PartitionId;
+use crate::time::Time;
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(64);
+
+/// Which values are scanned.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rules {
+    /// The beginning of their topics.
+    pub(super) prefix: &'static str,
+    pub(super) owner_of: fn(&Entry) -> Option<Membership>,
+    /// Time for which they are spared after the first of them was found.
+    pub(super) delay: Duration,
+    /// If no value has an owner, the scans end once their pause has reached this.
+    pub(super) unused_pause_max: Duration,
+}
+
+/// The result of one step of a scan.
+pub(super) enum Scanned<'a> {
+    /// No scan is in progress.
+    Nothing,
+    Kept,
+    Orphan(&'a Entry),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Orphans {
+    /// When the present or the next scan begins.
+    due_at: Option<Time>,
+    /// The pause after that scan.
+    pause: Duration,
+    /// The last value that the present scan has looked at.
+    scanned_to: Option<(PartitionId, SmolStr)>,
+    has_found_owner: bool,
+    /// The former members that have values, each with the time until which these are spared, and whether the present scan has found any.
+    spared: BTreeMap<Membership, (Time, bool)>,
+    /// The earliest of these times at which the present scan has spared a value.
+    spared_until: Option<Time>,
+}
+
+impl Orphans {
+    pub(super) const fn next_tick(&self) -> Option<Time> {
+        self.due_at
+    }
+
+    /// The routes are about to change from `before` to `after`, and with them perhaps the members or the leaders of partitions.
+    pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        if before.joined != after.joined || after.iter().any(|(id, _)| before.leader(id) != after.leader(id))
+        {
+            (self.due_at, self.pause) = (Some(now), PAUSE_MIN);
+        }
+    }
+
+    /// Looks at one value.
+    pub(super) fn step<'a>(
+        &mut self,
+        rules: &Rules,
+        values: &'a Values,
+        turn: &mut Turn,
+        now: Time,
+    ) -> Scanned<'a> {
+        if self.due_at.is_none_or(|at| now < at) {
+            return Scanned::Nothing;
+        }
+        let after = self.scanned_to.take().unwrap_or_default();
+        let next = values.with_prefix(rules.prefix, &after).next();
+        let Some((partition, value)) =
+            next.and_then(|(partition, value)| Some((partition, values.get(partition, &value.topic)?)))
+        else {
+            self.end_scan(rules, now);
+            return Scanned::Nothing;
+        };
+        turn.work += work::SUBSCRIPTION;
+        self.scanned_to = Some((partition, value.topic.clone()));
+        let (owner, routes) = ((rules.owner_of)(value), turn.routes());
+        self.has_found_owner |= owner.is_some();
+        let Some(former) = owner.filter(|owner| routes.has_ended(*owner)) else { return Scanned::Kept };
+        let (until, is_found) = self.spared.entry(former).or_insert((now + rules.delay, true));
+        *is_found = true;
+        if now < *until {
+            self.spared_until = Time::earliest(self.spared_until, Some(*until));
+            Scanned::Kept
+        } else if routes.leader(partition) == Some(routes.own.node) {
+            Scanned::Orphan(value)
+        } else {
+            Scanned::Kept
+        }
+    }
+
+    fn end_scan(&mut self, rules: &Rules, now: Time) {
+        let is_used = std::mem::take(&mut self.has_found_owner) || self.pause < rules.unused_pause_max;
+        self.spared.retain(|_, (_, is_found)| std::mem::take(is_found));
+        self.due_at = Time::earliest(is_used.then(|| now + self.pause), self.spared_until.take());
+        self.pause = PAUSE_MAX.min(2 * self.pause);
+    }
+}

@@ -1,0 +1,260 @@
+//! MQTT clients of one shard, packet by packet.
+
+use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_node::config::LoopLimits;
+use multibeam_proto::{ShardConfig, Stat};
+use multibeam_testkit::sockets::Caps;
+use multibeam_wire::mqtt::{
+    Ack, AckKind, Connect, Filters, Options, Packet, Properties, Publish, Qos, Version, decode, reason,
+};
+use multibeam_wire::{Direction, Start, Step};
+use std::time::Duration;
+
+fn node() -> Node {
+    Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default())
+}
+
+struct Device {
+    peer: Peer,
+    version: Version,
+}
+
+fn session(client_id: &str) -> Connect<'_> {
+    Connect { client_id, ..Connect::default() }
+}
+
+fn clean(client_id: &str) -> Connect<'_> {
+    Connect { version: Version::V5, is_clean: true, ..session(client_id) }
+}
+
+fn message<'a>(topic: &'a str, payload: &'a str, qos: Qos) -> Publish<'a> {
+    Publish {
+        topic,
+        payload: payload.as_bytes(),
+        qos,
+        id: u16::from(qos != Qos::AtMostOnce),
+        ..Publish::default()
+    }
+}
+
+impl Device {
+    /// Returns the device, and all that it has received.
+    fn connect(node: &mut Node, connect: Connect<'_>) -> (Self, Vec<String>) {
+        let mut device = Self { peer: node.connect(), version: connect.version };
+        let received = device.ask(node, &Packet::Connect(connect));
+        (device, received)
+    }
+
+    fn subscribed(node: &mut Node, connect: Connect<'_>, filter: &str, qos: Qos) -> Self {
+        let (mut device, _) = Self::connect(node, connect);
+        assert_eq!(device.subscribe(node, filter, qos), [format!("SUBACK [{}]", qos as u8)]);
+        device
+    }
+
+    fn subscribe(&mut self, node: &mut Node, filter: &str, qos: Qos) -> Vec<String> {
+        let mut buffer = Vec::new();
+        let filters = Filters::encode(&[(filter, Some(Options(qos as u8)))], &mut buffer);
+        self.ask(node, &Packet::Subscribe { id: 9, properties: Properties::NONE, filters })
+    }
+
+    fn publish(&mut self, node: &mut Node, publish: Publish<'_>) -> Vec<String> {
+        self.ask(node, &Packet::Publish(publish))
+    }
+
+    fn acknowledge(&mut self, node: &mut Node, kind: AckKind, id: u16) -> Vec<String> {
+        self.ask(node, &Packet::Ack(Ack::new(kind, id)))
+    }
+
+    fn ask(&mut self, node: &mut Node, packet: &Packet<'_>) -> Vec<String> {
+        let mut bytes = Vec::new();
+        packet.encode(self.version, &mut bytes);
+        self.peer.send_raw(node, &bytes);
+        self.receive(node)
+    }
+
+    fn receive(&mut self, node: &mut Node) -> Vec<String> {
+        node.advance(Duration::from_millis(100));
+        let bytes = node.sockets.borrow_mut().pull(self.peer.socket, usize::MAX);
+        let (mut rest, mut received) = (&bytes[..], Vec::new());
+        while let Step::Frame(packet, length) =
+            decode(rest, self.version, Direction::ToClient, usize::MAX).unwrap()
+        {
+            received.push(describe(&packet));
+            rest = &rest[length..];
+        }
+        received
+    }
+
+    fn vanish(self, node: &mut Node) {
+        node.sockets.borrow_mut().reset(self.peer.socket);
+        node.advance(Duration::from_millis(100));
+    }
+}
+
+fn describe(packet: &Packet<'_>) -> String {
+    let flag = |is_set, name| if is_set { name } else { "" };
+    if let Packet::Publish(Publish { is_duplicate, qos, is_retained, topic, id, payload, .. }) = *packet {
+        let (flags, payload) =
+            ([flag(is_duplicate, " dup"), flag(is_retained, " retained")], String::from_utf8_lossy(payload));
+        format!("{topic} {payload} q{} #{id}{}", qos as u8, flags.concat())
+    } else if let Packet::ConnAck { is_session_present, reason, .. } = *packet {
+        format!("CONNACK {reason:#x}{}", flag(is_session_present, " present"))
+    } else if let Packet::Ack(Ack { kind, id, reason }) = *packet {
+        format!("{kind:?} #{id} {reason:#x}")
+    } else if let Packet::SubAck { reasons, .. } = *packet {
+        format!("SUBACK {reasons:?}")
+    } else if let Packet::Disconnect { reason, .. } = *packet {
+        format!("DISCONNECT {reason:#x}")
+    } else {
+        format!("{packet:?}")
+    }
+}
+
+const NOTHING: [&str; 0] = [];
+
+#[test]
+fn native_and_mqtt_clients_share_their_topics() {
+    let node = &mut node();
+    let (mut device, mut native) =
+        (Device::subscribed(node, clean("a"), "plant/#", Qos::AtMostOnce), node.client());
+    native.send(node, &subscribe(1, "plant.v1~2E2", Start::New));
+    native.send(node, &publish(1, "plant.oven", b"native"));
+    assert_eq!(device.receive(node), ["plant/oven native q0 #0"]);
+    native.receive(node);
+    assert_eq!(device.publish(node, message("plant/v1.2", "x", Qos::AtMostOnce)), ["plant/v1.2 x q0 #0"]);
+    assert!(native.receive(node).iter().any(|frame| frame.contains("body: [120]")));
+}
+
+#[test]
+fn delivery_has_the_lower_qos_and_the_retained_message_comes_first() {
+    let node = &mut node();
+    let (mut publisher, _) = Device::connect(node, clean("a"));
+    let retained = Publish { is_retained: true, ..message("plant/oven", "old", Qos::AtLeastOnce) };
+    assert_eq!(publisher.publish(node, retained), ["PubAck #1 0x0"]);
+    let (mut device, _) = Device::connect(node, clean("b"));
+    assert_eq!(
+        device.subscribe(node, "plant/+", Qos::ExactlyOnce),
+        ["SUBACK [2]", "plant/oven old q1 #1 retained"]
+    );
+    publisher.publish(node, message("plant/oven", "new", Qos::AtMostOnce));
+    assert_eq!(device.receive(node), ["plant/oven new q0 #0"]);
+}
+
+#[test]
+fn session_gets_what_was_in_flight_and_what_it_has_missed() {
+    let node = &mut node();
+    let (mut publisher, _) = Device::connect(node, clean("a"));
+    let mut device = Device::subscribed(node, session("b"), "plant/+", Qos::AtLeastOnce);
+    for payload in ["1", "2"] {
+        publisher.publish(node, message("plant/oven", payload, Qos::AtLeastOnce));
+    }
+    assert_eq!(device.acknowledge(node, AckKind::PubAck, 1), ["plant/oven 1 q1 #1", "plant/oven 2 q1 #2"]);
+    device.vanish(node);
+    publisher.publish(node, message("plant/oven", "3", Qos::AtLeastOnce));
+    let (_, received) = Device::connect(node, session("b"));
+    assert_eq!(received, ["CONNACK 0x0 present", "plant/oven 2 q1 #2 dup", "plant/oven 3 q1 #3"]);
+    assert_eq!(Device::connect(node, clean("b")).1, ["CONNACK 0x0"]);
+}
+
+#[test]
+fn publish_at_qos_2_is_stored_once_although_it_is_repeated_on_another_connection() {
+    let node = &mut node();
+    let mut device = Device::subscribed(node, clean("a"), "plant/oven", Qos::AtMostOnce);
+    let (mut publisher, _) = Device::connect(node, session("b"));
+    let once = message("plant/oven", "x", Qos::ExactlyOnce);
+    assert_eq!(publisher.publish(node, once), ["PubRec #1 0x0"]);
+    publisher.vanish(node);
+    let (mut publisher, _) = Device::connect(node, session("b"));
+    assert_eq!(publisher.publish(node, Publish { is_duplicate: true, ..once }), ["PubRec #1 0x0"]);
+    assert_eq!(publisher.acknowledge(node, AckKind::PubRel, 1), ["PubComp #1 0x0"]);
+    assert_eq!(device.receive(node).len(), 1);
+    publisher.publish(node, once);
+    assert_eq!(device.receive(node).len(), 1, "after PUBREL the same packet id is a new message");
+}
+
+#[test]
+fn delivery_at_qos_2_keeps_its_packet_id_after_an_early_pubrec() {
+    let node = &mut node();
+    let mut device = Device::subscribed(node, session("a"), "plant/oven", Qos::ExactlyOnce);
+    Device::connect(node, clean("b")).0.publish(node, message("plant/oven", "x", Qos::ExactlyOnce));
+    assert_eq!(device.receive(node), ["plant/oven x q2 #1"]);
+    device.vanish(node);
+    let (mut device, mut bytes) = (Device { peer: node.connect(), version: Version::V3 }, Vec::new());
+    Packet::Connect(session("a")).encode(Version::V3, &mut bytes);
+    device.peer.push(node, &bytes);
+    assert_eq!(
+        device.acknowledge(node, AckKind::PubRec, 1),
+        ["CONNACK 0x0 present", "plant/oven x q2 #1 dup"]
+    );
+    assert_eq!(device.acknowledge(node, AckKind::PubRec, 1), ["PubRel #1 0x0"]);
+}
+
+#[test]
+fn repeated_pubrel_causes_no_write() {
+    let node = &mut node();
+    let (mut device, _) = Device::connect(node, session("a"));
+    let writes = node.stat(Stat::MqttSessionWrites);
+    assert_eq!(device.acknowledge(node, AckKind::PubRel, 1), ["PubComp #1 0x0"]);
+    assert_eq!(node.stat(Stat::MqttSessionWrites), writes);
+}
+
+#[test]
+fn repeated_subscription_gets_the_retained_message_again() {
+    let node = &mut node();
+    let mut device = Device::subscribed(node, session("a"), "plant/+", Qos::AtMostOnce);
+    device.publish(node, Publish { is_retained: true, ..message("plant/oven", "x", Qos::AtMostOnce) });
+    assert_eq!(
+        device.subscribe(node, "plant/+", Qos::AtMostOnce),
+        ["SUBACK [0]", "plant/oven x q0 #0 retained"]
+    );
+}
+
+#[test]
+fn will_is_published_unless_the_client_disconnects() {
+    let node = &mut node();
+    let mut watcher = Device::subscribed(node, clean("a"), "status/+", Qos::AtMostOnce);
+    let with_will = || Connect { will: Some(message("status/b", "gone", Qos::AtMostOnce)), ..clean("b") };
+    Device::connect(node, with_will())
+        .0
+        .ask(node, &Packet::Disconnect { reason: reason::SUCCESS, properties: Properties::NONE });
+    assert_eq!(watcher.receive(node), NOTHING);
+    Device::connect(node, with_will()).0.vanish(node);
+    assert_eq!(watcher.receive(node), ["status/b gone q0 #0"]);
+}
+
+#[test]
+fn second_connection_takes_the_session_over() {
+    let node = &mut node();
+    let (mut first, _) = Device::connect(node, clean("a"));
+    assert_eq!(Device::connect(node, clean("a")).1, ["CONNACK 0x0"]);
+    assert_eq!(first.receive(node), ["DISCONNECT 0x8e"]);
+    assert!(first.peer.ended(node));
+}
+
+#[test]
+fn refused_publish_gets_a_reason_code_or_ends_the_connection() {
+    let node = &mut node();
+    let reserved = message("$presence/room", "x", Qos::AtLeastOnce);
+    assert_eq!(Device::connect(node, clean("a")).0.publish(node, reserved), ["PubAck #1 0x87"]);
+    let (mut old, _) = Device::connect(node, session("b"));
+    assert_eq!(old.publish(node, reserved), NOTHING);
+    assert!(old.peer.ended(node));
+}
+
+#[test]
+fn acknowledgement_of_the_wrong_kind_is_a_protocol_error() {
+    let node = &mut node();
+    let mut device = Device::subscribed(node, clean("a"), "plant/oven", Qos::AtLeastOnce);
+    device.publish(node, message("plant/oven", "x", Qos::AtLeastOnce));
+    assert_eq!(device.acknowledge(node, AckKind::PubRec, 1), ["DISCONNECT 0x82"]);
+}
+
+#[test]
+fn silent_client_is_closed_after_one_and_a_half_keep_alive_intervals() {
+    let node = &mut node();
+    let (mut device, _) = Device::connect(node, Connect { keep_alive_s: 10, ..clean("a") });
+    node.advance(Duration::from_secs(14));
+    assert_eq!(device.receive(node), NOTHING);
+    node.advance(Duration::from_secs(2));
+    assert_eq!(device.receive(node), ["DISCONNECT 0x8d"]);
+}

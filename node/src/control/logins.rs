@@ -1,0 +1,114 @@
+//! Asks the application's back end about the credentials that clients present in place of a token, and caches its positive answers.
+
+use super::Cluster;
+use super::runtime::ShardLogin;
+use crate::config::Backend;
+use crate::platform::Platform;
+use multibeam_proto::{Login, LoginResult, Time};
+use multibeam_token::digest;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use tokio::sync::{Semaphore, mpsc};
+
+/// Calls in progress. Each has a thread.
+const CALLS_MAX: usize = 64;
+
+/// Memory of the cache. The oldest answers are dropped first.
+const CACHE_BYTES_MAX: usize = 16 << 20;
+
+/// Memory of a cached answer without its claims.
+const ENTRY_BYTES: usize = 160;
+
+/// The back end of one version of the settings.
+struct Checker {
+    backend: Backend,
+    agent: ureq::Agent,
+    cache: RefCell<Cache>,
+}
+
+/// Positive answers, by a cryptographic hash of their request.
+#[derive(Default)]
+struct Cache {
+    answers: BTreeMap<u128, LoginResult>,
+    /// The key of each answer with its end and its size, oldest first.
+    order: VecDeque<(u128, Time, usize)>,
+    bytes: usize,
+}
+
+impl Cache {
+    fn get(&mut self, key: u128, now: Time) -> Option<LoginResult> {
+        self.trim(now);
+        self.answers.get(&key).cloned()
+    }
+
+    fn insert(&mut self, key: u128, result: &LoginResult, until: Time) {
+        if let LoginResult::Accepted { claims, .. } = result
+            && self.answers.insert(key, result.clone()).is_none()
+        {
+            self.order.push_back((key, until, ENTRY_BYTES + claims.len()));
+            self.bytes += ENTRY_BYTES + claims.len();
+        }
+    }
+
+    fn trim(&mut self, now: Time) {
+        while let Some((key, _, bytes)) =
+            self.order.pop_front_if(|(_, until, _)| *until <= now || self.bytes > CACHE_BYTES_MAX)
+        {
+            self.answers.remove(&key);
+            self.bytes -= bytes;
+        }
+    }
+}
+
+impl<P: Platform> Cluster<P> {
+    /// Runs as long as the node.
+    pub(super) async fn serve_logins(self, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
+        let (mut checker, calls) = (None, Rc::new(Semaphore::new(CALLS_MAX)));
+        while let Some((shard, login)) = logins.recv().await {
+            let (cluster, checker, calls) =
+                (self.clone(), self.update_checker(&mut checker).await, Rc::clone(&calls));
+            self.inner.platform.spawn(async move {
+                let result = match checker {
+                    Ok(checker) => cluster.check_login(&checker, &calls, &login.1).await,
+                    Err(error) => LoginResult::Failed(error),
+                };
+                cluster.inner.control.end_login(shard, login.0, result);
+            });
+        }
+    }
+
+    /// Returns the checker for the present settings.
+    async fn update_checker(&self, known: &mut Option<Rc<Checker>>) -> Result<Rc<Checker>, String> {
+        let backend = self.current().config.auth.backend.clone().ok_or("the setting was removed")?;
+        if let Some(checker) = known.as_ref().filter(|checker| checker.backend == backend) {
+            return Ok(Rc::clone(checker));
+        }
+        let made =
+            self.inner.platform.run_blocking("login", move || backend.agent().map(|agent| (backend, agent)));
+        let (backend, agent) = made.await.map_err(|error| error.to_string()).flatten()?;
+        Ok(Rc::clone(known.insert(Rc::new(Checker { backend, agent, cache: RefCell::default() }))))
+    }
+
+    async fn check_login(&self, checker: &Checker, calls: &Semaphore, login: &Login) -> LoginResult {
+        let request = Backend::request(login);
+        let key = digest(&[request.as_bytes()]);
+        if let Some(result) = checker.cache.borrow_mut().get(key, self.now()) {
+            return result;
+        }
+        let _call = calls.acquire().await;
+        let (backend, agent, issued_s) =
+            (checker.backend.clone(), checker.agent.clone(), self.inner.platform.wall_ms() / 1000);
+        let result = self
+            .inner
+            .platform
+            .run_blocking("login", move || backend.check(&agent, &request, issued_s))
+            .await;
+        let result =
+            result.unwrap_or_else(|error| LoginResult::Failed(format!("can't start a thread: {error}")));
+        if checker.backend.may_cache(&result) {
+            checker.cache.borrow_mut().insert(key, &result, self.now() + checker.backend.cache);
+        }
+        result
+    }
+}
