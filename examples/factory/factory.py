@@ -39,9 +39,9 @@ class Factory(ExitStack):
                 return
         raise RuntimeError("the node exited before it was ready")
 
-    def start_gateway(self, name: str) -> subprocess.Popen[str]:
+    def start_gateway(self, name: str, script: str = "gateway.py") -> subprocess.Popen[str]:
         token = self.token(name, publish=["telemetry.${sub}"], subscribe=["command.${sub}"])
-        return self.start([sys.executable, "-u", HERE / "gateway.py", self.server, name], token)
+        return self.start([sys.executable, "-u", HERE / script, self.server, name], token)
 
     def start_worker(self, name: str, stdout: IO[str] | None = None) -> subprocess.Popen[str]:
         token = self.token(name, publish=["command.*"], subscribe=["telemetry.*", "$group.workers"])
@@ -65,8 +65,9 @@ def main() -> None:
     with suppress(KeyboardInterrupt), tempfile.TemporaryDirectory() as folder, Factory(Path(folder)) as factory:
         factory.start_node()
         workers = [factory.start_worker(f"worker-{number}") for number in (1, 2, 3)]
-        for name in ("press", "lathe", "oven", "mill"):
+        for name in ("press", "lathe", "oven"):
             factory.start_gateway(name)
+        factory.start_gateway("mill", "mqtt_gateway.py")
         print(f"The readings are stored in {factory.database}. Ctrl-C stops everything.")
         print(f"To see the other workers take over from worker-1, run: kill -9 {workers[0].pid}", flush=True)
         signal.pause()

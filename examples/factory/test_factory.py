@@ -57,10 +57,11 @@ async def test_other_workers_handle_the_rest_when_one_is_killed(tmp_path: Path) 
         assert [worker.poll() for worker in others] == [None, None]
 
 
-def test_hot_machine_gets_a_command_and_the_factory_stops_cleanly() -> None:
+def test_hot_machines_get_commands_and_the_factory_stops_cleanly() -> None:
     with subprocess.Popen([sys.executable, HERE / "factory.py"], stdout=subprocess.PIPE, text=True) as factory:
         try:
-            assert factory.stdout and any("cooling on, as worker-" in line for line in factory.stdout)
+            for report in ("cooling on, as worker-", "mill: cooling on, by MQTT"):
+                assert factory.stdout and any(report in line for line in factory.stdout)
         finally:
             factory.terminate()
         # The output ends only when all processes have exited.
