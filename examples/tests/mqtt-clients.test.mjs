@@ -172,6 +172,13 @@ describe("MQTT.js", { timeout: 240_000 }, () => {
     }
   });
 
+  it("ignores a certificate that a browser sends for a foreign page", async () => {
+    const identity = { username: undefined, password: undefined, cert: read("device.pem"), key: read("device.key") };
+    const from = (origin) => connect({ ...identity, wsOptions: { headers: { origin } } }, "wss");
+    await echo(await from("https://app.example.org"), "test/oven");
+    await assert.rejects(from("https://evil.example.org"), { code: 0x87 });
+  });
+
   it("keeps the sessions of two users apart", async () => {
     const bob = await connect({ clientId: "same" });
     await connect({ clientId: "same", password: "secret" });

@@ -24,6 +24,7 @@ pub(super) struct ConnectionsArgs {
     #[arg(long)]
     state: Option<String>,
     /// Only this client: the subject of its token, its IP address, or its id.
+    /// An MQTT client can also be named by its client id, as SUBJECT/CLIENT-ID if it has a subject.
     #[arg(long)]
     client: Option<String>,
     /// Only connections from this peer address, which may be that of a load balancer.

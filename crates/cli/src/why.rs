@@ -17,6 +17,7 @@ const EXAMPLES: &str = "Examples:
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
     /// The client to look for: the subject of its token, its IP address, or its id as 'multibeam presence' prints it.
+    /// An MQTT client can also be named by its client id, as SUBJECT/CLIENT-ID if it has a subject.
     #[arg(required_unless_present_any = ["message", "slowest"], requires = "topic")]
     client: Option<String>,
     /// The topic whose messages the client should have received.

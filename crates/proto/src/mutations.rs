@@ -420,6 +420,10 @@ mutations! {
     InFlightForgotten "in-flight-forgotten",
     /// A PUBLISH at QoS 2 that is repeated on a new connection is stored again.
     RepeatedPublishStored "repeated-publish-stored",
+    /// A transient MQTT session stays open when another connection announces its client id.
+    AnnouncementIgnored "announcement-ignored",
+    /// A shard that has missed announcements does not check whether it still holds its client ids.
+    RemindersOmitted "reminders-omitted",
 }
 
 #[cfg(any(test, feature = "mutations"))]

@@ -229,6 +229,42 @@ fn second_connection_takes_the_session_over() {
     assert_eq!(Device::connect(node, clean("a")).1, ["CONNACK 0x0"]);
     assert_eq!(first.receive(node), ["DISCONNECT 0x8e"]);
     assert!(first.peer.ended(node));
+    assert_eq!(node.stat(Stat::MqttSessionWrites), 0, "transient sessions have no record");
+}
+
+#[test]
+fn transient_and_persistent_sessions_replace_each_other() {
+    let node = &mut node();
+    let (mut transient, _) = Device::connect(node, clean("a"));
+    let mut persistent = Device::subscribed(node, session("a"), "plant/+", Qos::AtLeastOnce);
+    assert_eq!(transient.receive(node), ["DISCONNECT 0x8e"]);
+    let (mut transient, received) = Device::connect(node, clean("a"));
+    assert_eq!(received, ["CONNACK 0x0"]);
+    assert!(persistent.receive(node).is_empty() && persistent.peer.ended(node));
+    assert_eq!(transient.receive(node), NOTHING);
+    transient.vanish(node);
+    assert_eq!(
+        Device::connect(node, session("a")).1,
+        ["CONNACK 0x0"],
+        "the clean session has ended the stored one"
+    );
+}
+
+#[test]
+fn connection_without_an_expiry_resumes_a_stored_session() {
+    let node = &mut node();
+    Device::subscribed(node, session("a"), "plant/+", Qos::AtLeastOnce).vanish(node);
+    Device::connect(node, clean("b")).0.publish(node, message("plant/oven", "x", Qos::AtLeastOnce));
+    let (_, received) = Device::connect(node, Connect { is_clean: false, ..clean("a") });
+    assert_eq!(received, ["CONNACK 0x0 present", "plant/oven x q1 #1"]);
+}
+
+#[test]
+fn transient_sessions_leave_no_topics_behind() {
+    let node = &mut node();
+    let _devices: Vec<_> =
+        (0..50).map(|number| Device::connect(node, clean(&format!("d{number}")))).collect();
+    assert!(node.stat(Stat::Topics) < 25, "{} topic logs", node.stat(Stat::Topics));
 }
 
 #[test]

@@ -108,6 +108,7 @@ const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::OrphansKept, 67),
     (Mutation::InFlightForgotten, 11),
     (Mutation::RepeatedPublishStored, 11),
+    (Mutation::AnnouncementIgnored, 11),
 ];
 
 /// A row of one of the tables.

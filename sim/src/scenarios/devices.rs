@@ -1,14 +1,17 @@
 //! Devices: MQTT clients with persistent sessions, in ordinary plans and under their faults.
 //!
 //! Each device publishes, subscribes to all that is published, and keeps changing its connection: it disconnects, vanishes, or connects
-//! again while the old connection is still open. Sensors connect once with a will, and never return.
+//! again while the old connection is still open. Sensors connect once with a will, and never return. Pairs of
+//! clients with clean sessions use the same client id.
 //!
 //! - A connection that was replaced can't change its session.
+//! - Of a pair, the first client is closed, and the second one stays.
 //! - A device gets every acknowledged message, unless it is told of a gap or of the loss of its session.
 //! - At QoS 2 it gets none twice.
 //! - The will of each sensor arrives once. A device's will never arrives after the device has announced a later connection.
 
 mod link;
+mod pairs;
 
 use super::Stage;
 use crate::plan::{ClassPlan, FaultEvent, NodeFault, OverflowPlan, Plan};
@@ -67,6 +70,8 @@ struct Ledger {
     sent: BTreeMap<String, Sent>,
     /// Publishes without an acknowledgement, and sensors that are connected.
     open: usize,
+    /// The client id that two connections have at present.
+    shared_id: Option<String>,
 }
 
 /// The part of a session that the client keeps.
@@ -106,7 +111,7 @@ impl Plan {
         // With one partition for the sessions, the devices notice when those of the sensors are lost.
         node.classes.splice(last..last, [class(OWN_PATTERN, 1, 1), class("plant.{device}.*", 2, retained)]);
         // Its clients come in addition to those that the limits were drawn for. Exactly once only holds while producers are remembered.
-        let connections = 4 * (DEVICES.len() + SENSORS);
+        let connections = 4 * (DEVICES.len() + SENSORS + 1);
         (node.connections_max, node.users_bytes_max) = (node.connections_max + connections, 1 << 30);
         (node.topics_max, node.dedup_bytes_max) =
             (node.topics_max.max(1024), node.dedup_bytes_max.max(4 << 20));
@@ -127,6 +132,7 @@ pub(super) async fn run(stage: Rc<Stage>) {
     let run = Run { stage, ledger: Rc::default() };
     (0..DEVICES.len()).for_each(|index| drop(spawn_local(run.clone().device(index))));
     (0..SENSORS).for_each(|index| drop(spawn_local(run.clone().sensors(index))));
+    drop(spawn_local(run.clone().pairs()));
     loop {
         run.stage.pause(100..=100).await;
         let awaited =
@@ -152,7 +158,9 @@ impl Ledger {
     }
 
     fn awaited(&self) -> Option<String> {
-        if self.open > 0 || self.views.iter().any(|view| !view.is_subscribed) {
+        if let Some(id) = &self.shared_id {
+            return Some(format!("two MQTT connections have the client id {id}"));
+        } else if self.open > 0 || self.views.iter().any(|view| !view.is_subscribed) {
             return Some(format!(
                 "MQTT clients wait for {} acknowledgements, with {:?}",
                 self.open, self.views
@@ -218,13 +226,17 @@ impl Run {
         client_id: &str,
         version: Version,
         is_clean: bool,
-        will: &str,
+        will: Option<&str>,
     ) -> Option<(Link, bool)> {
         self.stage.pause(0..=300).await;
         let node = self.stage.draw(0..=self.world().plan.cluster.nodes as u64 - 1) as usize;
         let topic = format!("plant/{client_id}/status");
-        let will =
-            Publish { qos: Qos::ExactlyOnce, topic: &topic, payload: will.as_bytes(), ..Publish::default() };
+        let will = will.map(|will| Publish {
+            qos: Qos::ExactlyOnce,
+            topic: &topic,
+            payload: will.as_bytes(),
+            ..Publish::default()
+        });
         Link::connect(&self.stage, node, (client_id, version, is_clean), will).await
     }
 
@@ -235,7 +247,7 @@ impl Run {
             self.ledger.borrow_mut().add(&will, None);
             self.ledger.borrow_mut().open += 1;
             if let Some((mut link, _)) =
-                self.connect(&format!("s{index}-{number}"), Version::V3, true, &will).await
+                self.connect(&format!("s{index}-{number}"), Version::V3, true, Some(&will)).await
             {
                 self.ledger.borrow_mut().set_due(&will);
                 let until = Instant::now() + Duration::from_millis(self.stage.draw(200..=4_000));
@@ -251,7 +263,8 @@ impl Run {
             device.connections += 1;
             let (name, will) = (format!("d{index}"), format!("will {index} {}", device.connections));
             self.ledger.borrow_mut().add(&will, Some(index));
-            let Some((mut link, is_present)) = self.connect(&name, DEVICES[index].0, false, &will).await
+            let Some((mut link, is_present)) =
+                self.connect(&name, DEVICES[index].0, false, Some(&will)).await
             else {
                 // The node may take this attempt after a later one, so the order of its will is not defined.
                 self.ledger.borrow_mut().sent.entry(will).and_modify(|sent| sent.is_ordered = false);

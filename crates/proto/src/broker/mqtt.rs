@@ -2,7 +2,9 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `connection` | the state of one connection: replies, deadlines, and what its input waits for |
+//! | `connection` | the state of one connection: its deadlines, and what its input waits for |
+//! | `replies` | the packets that answer those of the client, in their order |
+//! | `ownership` | the claim of a connection on the record of its session, and when that is saved |
 //! | `session` | the state that outlives a connection: subscriptions with their cursors, and packets in flight |
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
 //! | `connect` | CONNECT: admission, the claim of the session, and its restore |
@@ -19,7 +21,9 @@ mod connection;
 mod input;
 mod message;
 mod output;
+mod ownership;
 mod reasons;
+mod replies;
 mod session;
 mod subscribe;
 
@@ -30,7 +34,7 @@ use crate::broker::base::{ClientSlot, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, Phase, Stall};
 use crate::broker::interface::{Broker, Halted};
-use crate::broker::services::sessions::{Ending, News, WILL_GRACE};
+use crate::broker::services::sessions::{News, WILL_GRACE};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use connection::{Connection, Wait};
@@ -97,7 +101,9 @@ impl MqttState {
 impl Mqtt<'_> {
     /// See [`crate::Shard::open_mqtt`].
     pub(crate) fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
-        self.state.connections.put(id.slot, Box::new(Connection::new(connect_version(first), accepted_at)));
+        let connection =
+            Connection::new(connect_version(first), self.broker.turn().random.next_u64(), accepted_at);
+        self.state.connections.put(id.slot, Box::new(connection));
         self.broker.turn().stats.add(Stat::MqttConnections, 1);
     }
 
@@ -178,7 +184,7 @@ impl Mqtt<'_> {
         if is_far_behind {
             self.broker.close(id, CloseCode::AckTimeout);
         }
-        if let Some((claim, version, is_urgent)) = connection.saves.poll(now) {
+        if let Some((claim, version, is_urgent)) = connection.ownership.poll_save(now) {
             let state = connection.session.encode();
             self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
             self.broker.save_session(claim, version, state, is_urgent);
@@ -249,6 +255,7 @@ impl Mqtt<'_> {
             self.broker.touch(id);
             match news {
                 News::Claimed { first_claim, resumed } => self.handle_claimed(id, first_claim, resumed),
+                News::RecordFound => self.handle_record_found(id),
                 News::Saved(version) => self.connection(id).handle_saved(version),
                 News::GroupBegun(result) => self.handle_group_begun(id, result),
                 News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
@@ -264,16 +271,16 @@ impl Mqtt<'_> {
     /// Gives up the session of a connection that is ending.
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
-        let connection = self.connection(id);
-        let Some(claim) = connection.saves.end() else { return };
+        self.broker.release_client_id(id);
         // A client that is sent away through no fault of its own is expected back.
         let is_expected = code.is_some_and(|code| {
             matches!(code.class(), CloseClass::Node | CloseClass::Token) && code != CloseCode::TakenOver
         });
-        let will_after = connection.has_will.then_some(if is_expected { WILL_GRACE } else { Duration::ZERO });
-        let state = (connection.is_acknowledged || connection.is_changed).then(|| connection.final_state());
-        let ending = Ending { state, expiry_s: connection.expiry_s, will_after };
-        self.broker.close_session(claim, ending, now);
+        let Connection { ownership, session, .. } = self.connection(id);
+        let will_after = if is_expected { WILL_GRACE } else { Duration::ZERO };
+        if let Some((claim, ending)) = ownership.end(|| session.encode(), will_after) {
+            self.broker.close_session(claim, ending, now);
+        }
     }
 
     /// See [`crate::Shard::peer_ended`].

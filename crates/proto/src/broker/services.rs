@@ -3,6 +3,7 @@
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
 //! of partitions, and need no messages of their own between nodes.
 
+mod client_ids;
 mod connection_events;
 pub(crate) mod groups;
 mod orphans;
@@ -27,13 +28,14 @@ use crate::broker::subscription::{Observer, Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use client_ids::ClientIds;
 use connection_events::ConnectionEvents;
 use groups::Groups;
 use multibeam_wire::{Position, SubscriptionId};
 use presence::Presence;
 use probe::Probe;
 use sessions::Sessions;
-use topics::{ServiceTopics, Watched, Watcher};
+use topics::{Sender, ServiceTopics, Watched, Watcher};
 
 /// The state that [`Services`] works on.
 #[derive(Debug, Default)]
@@ -42,6 +44,7 @@ pub(crate) struct ServicesState {
     groups: Groups,
     presence: Presence,
     pub(crate) sessions: Sessions,
+    pub(crate) client_ids: ClientIds,
     connection_events: ConnectionEvents,
     probe: Option<Probe>,
 }
@@ -73,7 +76,9 @@ impl ServicesState {
         [
             self.topics.next_retry(),
             self.groups.next_tick(),
-            self.sessions.next_tick(&self.topics, turn),
+            self.topics.has_results().then(Time::default),
+            self.sessions.next_tick(turn),
+            self.client_ids.next_tick(&self.topics),
             // Without capacity they wait for a result of the internal client, which causes a turn.
             self.presence.next_tick().filter(|_| self.topics.has_capacity()),
             self.presence.next_cleaning().filter(|_| self.topics.has_capacity()),
@@ -99,6 +104,7 @@ impl ServicesState {
 
     pub(crate) fn invariants(&self, clients: &ClientsState) {
         self.presence.invariants();
+        self.client_ids.invariants();
         self.groups.invariants(clients);
     }
 }
@@ -166,8 +172,10 @@ impl Services<'_> {
     /// Takes the steps that are due.
     pub(crate) fn advance(&mut self, now: Time) {
         self.advance_groups(now);
-        let ServicesState { topics, presence, sessions, connection_events, .. } = self.state;
-        sessions.advance(&self.logs.values, topics, self.turn, now);
+        self.handle_results(now);
+        let ServicesState { topics, presence, sessions, client_ids, connection_events, .. } = self.state;
+        sessions.advance(&self.logs.values, (topics, client_ids), self.turn, now);
+        client_ids.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics);
         // They take one step each, so that none of them gets all the capacity.
@@ -178,6 +186,21 @@ impl Services<'_> {
                 | connection_events.step(topics, self.turn)
             && self.turn.work < work_max
         {}
+    }
+
+    /// Passes the result of each send to its sender.
+    fn handle_results(&mut self, now: Time) {
+        let ServicesState { topics, sessions, client_ids, .. } = self.state;
+        while let Some((sender, result)) = topics.poll_result() {
+            let code = result.map_err(|refusal| refusal.code);
+            match sender {
+                Sender::Session(id) => sessions.handle_result(id, result, client_ids, self.turn, now),
+                Sender::Eviction => sessions.handle_eviction_sent(),
+                Sender::Member(connection) => sessions.handle_group_begun(connection, code),
+                Sender::Announcements => client_ids.handle_sent(code, now),
+                Sender::Check(connection) => client_ids.handle_checked(connection, code, now),
+            }
+        }
     }
 
     /// A client has been admitted, or is about to be removed.
@@ -207,6 +230,7 @@ impl Services<'_> {
                 Watcher::Partitions(group) => self.handle_known_partition(group, watched, now),
                 Watcher::Session(session) => self.state.sessions.handle_read(*session, watched),
                 Watcher::Evictions => self.state.sessions.handle_eviction(watched),
+                Watcher::Announcements => self.state.client_ids.handle_watched(watched, self.turn),
                 Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
             }
         }

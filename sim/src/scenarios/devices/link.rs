@@ -31,7 +31,7 @@ impl Link {
         stage: &Stage,
         node: usize,
         (client_id, version, is_clean): (&str, Version, bool),
-        will: Publish<'_>,
+        will: Option<Publish<'_>>,
     ) -> Option<(Self, bool)> {
         let permit = stage.permits.acquire().await.ok()?;
         let stream = timeout(SILENCE_MAX, TcpStream::connect((stage.world.name(node), CLIENT_PORT)))
@@ -41,9 +41,9 @@ impl Link {
         drop(permit);
         let (mut encoded, now) = (Vec::new(), Instant::now());
         let mut link = Self { stream, version, input: Vec::new(), pinged_at: now, heard_at: now };
-        Property::SessionExpiry.put(Value::Number(3600), &mut encoded);
+        Property::SessionExpiry.put(Value::Number(if is_clean { 0 } else { 3600 }), &mut encoded);
         Property::ReceiveMaximum.put(Value::Number(stage.draw(2..=40) as u32), &mut encoded);
-        let (properties, will) = (Properties::from_encoded(&encoded), Some(will));
+        let properties = Properties::from_encoded(&encoded);
         let connect = Connect {
             version,
             is_clean,

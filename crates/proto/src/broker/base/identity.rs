@@ -13,6 +13,9 @@ use std::num::NonZeroU64;
 /// Prefix that marks an IPv4 address. No IPv6 network in use has this prefix.
 const V4: u64 = 0xffff_0000_0000;
 
+/// Slashes in a [`ClientName`] that are tried as the end of a subject.
+const SLASHES_MAX: usize = 8;
+
 /// An IPv4 address, or the /64 network of an IPv6 address, because a host can choose any address in that network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientAddress(NonZeroU64);
@@ -94,6 +97,11 @@ pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerI
     owned(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()]))
 }
 
+/// What an MQTT client presents in place of a producer, so that its public id follows from its client id. Its messages have other producers.
+pub(crate) fn producer_of_mqtt_client(client_id: &str) -> ProducerId {
+    ProducerId(digest(&[client_id.as_bytes()]))
+}
+
 /// The producer for an idempotency key of the HTTP API. A key belongs to a subject, or without a token to an address. The digest has
 /// one more part than that of [`bound_producer`], so no id that a client presents leads to this producer.
 pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
@@ -143,11 +151,13 @@ pub struct ClientInfo {
     pub address: ClientAddress,
 }
 
-/// How an operator refers to a client: by the subject of its token, by its id, or by its address.
+/// How an operator refers to a client: by the subject of its token, by its id, or by its address. An MQTT client can also be named
+/// by its client id, as `SUBJECT/CLIENT-ID` if it has a subject.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClientName {
     subject: SmolStr,
-    id: Option<ClientId>,
+    /// The ids that the name may stand for.
+    ids: Vec<ClientId>,
     address: Option<ClientAddress>,
 }
 
@@ -155,12 +165,19 @@ impl ClientName {
     #[must_use]
     pub fn new(text: &str) -> Self {
         let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(ClientId);
-        Self { subject: text.into(), id, address: text.parse::<IpAddr>().ok().map(ClientAddress::from) }
+        // A subject may itself contain a slash.
+        let with_subject = text.match_indices('/').map(|(at, _)| (Some(&text[..at]), &text[at + 1..]));
+        let of_mqtt = with_subject
+            .take(SLASHES_MAX)
+            .chain([(None, text)])
+            .map(|(subject, client_id)| bound_producer(subject, producer_of_mqtt_client(client_id)).into());
+        let ids = of_mqtt.chain(id).collect();
+        Self { subject: text.into(), ids, address: text.parse::<IpAddr>().ok().map(ClientAddress::from) }
     }
 
     pub(crate) fn matches(&self, client: &ClientInfo) -> bool {
         client.subject.as_ref() == Some(&self.subject)
-            || self.id == Some(client.id)
+            || self.ids.contains(&client.id)
             || self.address == Some(client.address)
     }
 }
@@ -169,6 +186,21 @@ impl ClientName {
 mod tests {
     use super::*;
     use std::str::FromStr;
+
+    #[test]
+    fn mqtt_client_is_found_by_its_client_id() {
+        let client = |subject: Option<&str>| ClientInfo {
+            id: bound_producer(subject, producer_of_mqtt_client("a/1")).into(),
+            subject: subject.map(SmolStr::from),
+            address: ClientAddress::UNKNOWN,
+        };
+        let found =
+            |name| [None, Some("plant/7")].map(|subject| ClientName::new(name).matches(&client(subject)));
+        assert_eq!(
+            ["a/1", "plant/7/a/1", "plant/7/a/2"].map(found),
+            [[true, false], [false, true], [false, false]]
+        );
+    }
 
     #[test]
     fn addresses_that_one_client_can_have_are_equal() {

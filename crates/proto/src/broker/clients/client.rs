@@ -9,7 +9,9 @@ use super::cursors::Cursors;
 use super::requests::Requests;
 use super::window::Window;
 use crate::broker::base::config::ShardConfig;
-use crate::broker::base::identity::{ClientAddress, ClientInfo, UserId, bound_producer, producer_of_key};
+use crate::broker::base::identity::{
+    ClientAddress, ClientId, ClientInfo, UserId, bound_producer, producer_of_key,
+};
 use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
 use crate::ids::ShardId;
@@ -186,9 +188,13 @@ impl Client {
         self.authorization().map(|authorization| authorization.subject.as_str())
     }
 
+    pub(crate) fn public_id(&self) -> ClientId {
+        self.producer().into()
+    }
+
     pub(crate) fn info(&self) -> ClientInfo {
         let subject = self.authorization().map(|authorization| authorization.subject.clone());
-        ClientInfo { id: self.producer().into(), subject, address: self.address }
+        ClientInfo { id: self.public_id(), subject, address: self.address }
     }
 
     /// Whether its input is still handled.

@@ -3,7 +3,7 @@
 
 use super::Broker;
 use crate::broker::mail::login::Login;
-use crate::broker::services::sessions::{Ending, News, Request, SessionId};
+use crate::broker::services::sessions::{Ending, News, Request, SessionId, SessionKey};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, SubscriptionId};
@@ -36,6 +36,16 @@ impl Broker<'_> {
         self.0.state.sessions.claim(id, user, request, self.0.turn)
     }
 
+    /// Begins to give a client id to a client whose session needs no record. It later gets [`News::Claimed`] or [`News::RecordFound`].
+    pub(crate) fn claim_client_id(&mut self, id: ConnectionId, key: SessionKey) {
+        self.0.state.client_ids.claim(id, key, self.0.turn);
+    }
+
+    /// Undoes [`Broker::claim_client_id`], if that was called for the client.
+    pub(crate) fn release_client_id(&mut self, id: ConnectionId) {
+        self.0.state.client_ids.release(id.slot);
+    }
+
     /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one. Saves that no client waits for are
     /// not `is_urgent`.
     pub(crate) fn save_session(&mut self, session: SessionId, version: u32, state: Vec<u8>, is_urgent: bool) {
@@ -49,7 +59,7 @@ impl Broker<'_> {
 
     /// The next news for a client. The client may have gone meanwhile.
     pub(crate) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
-        self.0.state.sessions.poll_news()
+        self.0.state.sessions.poll_news().or_else(|| self.0.state.client_ids.poll_news())
     }
 
     /// Makes the group `name` begin at the cursors of an ordinary subscription to the same topic or filter, unless the group exists.

@@ -1,27 +1,27 @@
 //! CONNECT: admits the client, claims its session, restores its subscriptions, and sends CONNACK.
 
-use super::connection::{Content, Saves, Setup, SetupStep, Wait};
-use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
+use super::connection::{ALIASES_MAX, Setup, SetupStep, Terms, Wait};
+use super::input::{PACKET_BYTES_MAX, native_topic};
+use super::ownership::Ownership;
+use super::replies::Content;
 use super::session::Session;
 use super::{Mqtt, message};
 use crate::broker::base::entry::Properties;
-use crate::broker::base::identity::bound_producer;
+use crate::broker::base::identity::{bound_producer, producer_of_mqtt_client};
 use crate::broker::base::work;
 use crate::broker::clients::{Credentials, Phase};
 use crate::broker::interface::Halted;
 use crate::broker::mail::login::Login;
-use crate::broker::services::sessions::{Request, Will};
+use crate::broker::services::sessions::{Request, SessionKey, Will};
 use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::{Authorization, Token, digest};
 use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Version, Violation, reason};
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
+use std::borrow::Cow;
 
-/// Packets in flight to a client of MQTT 5.0, however many it allows. They are all listed in the record of its session.
-const IN_FLIGHT_MAX: u32 = 256;
-
-/// Payload and headers of a will, which is part of that record too.
+/// Payload and headers of a will, which is part of the record of its session.
 const WILL_BYTES_MAX: usize = 4096;
 
 /// The length of the shortest CONNACK that accepts a client of MQTT 5.0.
@@ -46,7 +46,7 @@ impl Mqtt<'_> {
     }
 
     fn admit(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
-        self.connection(id).version = connect.version;
+        self.connection(id).terms.version = connect.version;
         if connect.properties.has(Property::AuthenticationMethod) {
             let detail = "enhanced authentication is not supported; send a token as the password";
             return Err(self.reject(id, Violation { reason: reason::BAD_AUTHENTICATION_METHOD, detail }));
@@ -76,12 +76,22 @@ impl Mqtt<'_> {
         }
         let credentials = Credentials {
             token: if is_token { &password } else { "" },
-            producer: self.random_producer(),
+            producer: producer_of_mqtt_client(&self.client_id(id, connect)),
             is_returning: false,
             wants_receipts: false,
             wants_nodes: false,
         };
         self.broker.connect(id, &credentials, SystemStart::None, now)
+    }
+
+    /// The id that the client has sent, or the one that the node assigns to it.
+    fn client_id<'c>(&self, id: ConnectionId, connect: &Connect<'c>) -> Cow<'c, str> {
+        match connect.client_id {
+            "" => {
+                format!("auto-{:032x}", digest(&[&self.state[id.slot].producer.nonce.to_be_bytes()])).into()
+            }
+            client_id => client_id.into(),
+        }
     }
 
     fn random_producer(&mut self) -> ProducerId {
@@ -103,38 +113,43 @@ impl Mqtt<'_> {
         });
         let will = connect.will.map(|will| self.will(id, &will, expiry_s)).transpose();
         let will = will.map_err(|code| self.fail_request(id, "setting the will", code))?;
-        let mut setup = Setup::new(SetupStep::Restoring(0), now);
-        if connect.client_id.is_empty() {
-            setup.assigned_id =
-                Some(format!("auto-{:032x}", digest(&[&self.random_producer().0.to_be_bytes()])));
+        let client_id = self.client_id(id, connect);
+        let key = SessionKey::new(self.client(id).subject(), &client_id);
+        let (request, connection) =
+            (Request { key, is_clean: connect.is_clean, expiry_s, will }, self.connection(id));
+        (connection.terms, connection.received_at) = (Terms::of(connect), now);
+        let setup = connection.setup.insert(Setup::new(SetupStep::Restoring(0), now));
+        if request.will.is_some() || expiry_s > 0 {
+            return self.claim_record(id, request);
         }
-        let client_id = setup.assigned_id.as_deref().unwrap_or(connect.client_id);
-        // The subject is part of the key, so nobody can take over the session of another user.
-        let key = digest(&[self.client(id).subject().unwrap_or_default().as_bytes(), client_id.as_bytes()]);
-        let will_bytes = will.as_ref().map_or(0, |will| will.bytes());
-        // A session without a name, a will or an expiry can't outlive its connection in any way, so it needs no record.
-        if setup.assigned_id.is_none() || will.is_some() || expiry_s > 0 {
-            let request = Request { key, is_clean: connect.is_clean, expiry_s, will };
-            let Some(claim) = self.broker.claim_session(id, request) else {
-                self.broker.close_and_report(
-                    id,
-                    CloseCode::Surge,
-                    "too many MQTT sessions wait to be stored".to_owned(),
-                );
-                return Err(Halted);
-            };
-            (self.connection(id).saves, setup.expected_news) = (Saves::new(claim, expiry_s > 0), 1);
-        }
-        let connection = self.connection(id);
-        (connection.setup, connection.origin, connection.received_at) = (Some(setup), key as u64, now);
-        (connection.keep_alive_s, connection.expiry_s) = (connect.keep_alive_s, expiry_s);
-        connection.will_bytes = will_bytes as u16;
-        if connect.version == Version::V5 {
-            connection.in_flight_max =
-                number(Property::ReceiveMaximum).map_or(IN_FLIGHT_MAX, |max| max.min(IN_FLIGHT_MAX)) as u16;
-            connection.packet_bytes_max = number(Property::MaximumPacketSize).unwrap_or(u32::MAX);
+        // The session is transient. If the node has chosen its client id, no other connection can have that yet.
+        if !connect.client_id.is_empty() {
+            (setup.request, setup.expected_news) = (Some(request), 1);
+            self.broker.claim_client_id(id, key);
         }
         Ok(())
+    }
+
+    fn claim_record(&mut self, id: ConnectionId, request: Request) -> Result<(), Halted> {
+        let (expiry_s, will_bytes) = (request.expiry_s, request.will.as_ref().map_or(0, |will| will.bytes()));
+        let Some(claim) = self.broker.claim_session(id, request) else {
+            self.broker.close_and_report(
+                id,
+                CloseCode::Surge,
+                "too many MQTT sessions wait to be stored".to_owned(),
+            );
+            return Err(Halted);
+        };
+        let connection = self.connection(id);
+        (connection.ownership, connection.setup().expected_news) =
+            (Ownership::new(claim, expiry_s, will_bytes), 1);
+        Ok(())
+    }
+
+    /// The client id of a transient session has a record, so the connection has to resume or replace that.
+    pub(super) fn handle_record_found(&mut self, id: ConnectionId) {
+        let request = self.connection(id).setup().request.take().expect("the session is transient");
+        _ = self.claim_record(id, request);
     }
 
     fn will(&mut self, id: ConnectionId, will: &Publish<'_>, expiry_s: u32) -> Result<Box<Will>, ErrorCode> {
@@ -169,7 +184,7 @@ impl Mqtt<'_> {
         resumed: Option<(Vec<u8>, bool)>,
     ) {
         let connection = &mut self.state.connections[id.slot];
-        connection.first_claim = first_claim;
+        connection.ownership.handle_claimed(first_claim);
         (connection.setup().expected_news, connection.setup().is_session_present) = (0, resumed.is_some());
         if let Some((state, is_exact)) = resumed {
             self.broker.turn().work += work::of_parsed(state.len());
@@ -178,20 +193,20 @@ impl Mqtt<'_> {
     }
 
     fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>) {
+        let assigned_id = connect.client_id.is_empty().then(|| self.client_id(id, connect));
         let connection = self.connection(id);
         let setup = connection.setup.take().expect("the CONNECT is in progress");
         let (mut properties, mut packet) = (Vec::new(), Vec::new());
         Property::TopicAliasMaximum.put(Value::Number(ALIASES_MAX.into()), &mut properties);
-        setup
-            .assigned_id
+        assigned_id
             .iter()
             .for_each(|assigned| Property::AssignedClientId.put(Value::Text(assigned), &mut properties));
         if connect
             .properties
             .number(Property::SessionExpiry)
-            .is_some_and(|asked| asked != connection.expiry_s)
+            .is_some_and(|asked| asked != connection.ownership.expiry_s())
         {
-            Property::SessionExpiry.put(Value::Number(connection.expiry_s), &mut properties);
+            Property::SessionExpiry.put(Value::Number(connection.ownership.expiry_s()), &mut properties);
         }
         Property::MaximumPacketSize.put(Value::Number(PACKET_BYTES_MAX as u32), &mut properties);
         let (is_session_present, properties) =
@@ -200,5 +215,6 @@ impl Mqtt<'_> {
             .encode(connect.version, &mut packet);
         connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true }, None, 0);
         connection.is_acknowledged = true;
+        connection.ownership.note_use();
     }
 }

@@ -1,6 +1,7 @@
 //! Input: decodes the packets of a client, and handles its publishes and acknowledgements.
 
-use super::connection::{Content, Wait};
+use super::connection::{ALIASES_MAX, Wait};
+use super::replies::Content;
 use super::{Mqtt, message, reasons};
 use crate::broker::base::identity::bound_producer;
 use crate::broker::base::numbers::RequestNumber;
@@ -25,9 +26,6 @@ pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
 /// The longest CONNECT. It bounds what a node buffers for a client that is not admitted yet.
 const CONNECT_BYTES_MAX: usize = 16 * 1024;
 
-/// Topic aliases that a client may use for its publishes.
-pub(super) const ALIASES_MAX: u16 = 10;
-
 /// Replaces `out` by the native form of a topic name. No native name is shorter than a third of the MQTT one, so a longer name is not
 /// translated, and becomes an invalid one.
 pub(super) fn native_topic(topic: &str, out: &mut String) {
@@ -39,7 +37,7 @@ impl Mqtt<'_> {
     pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
         let needed = loop {
-            let (version, client) = (self.state[id.slot].version, self.client(id));
+            let (version, client) = (self.state[id.slot].terms.version, self.client(id));
             let bytes_max =
                 if client.phase() == Phase::Connecting { CONNECT_BYTES_MAX } else { PACKET_BYTES_MAX };
             if !client.accepts_input() {
@@ -61,7 +59,7 @@ impl Mqtt<'_> {
                 }
                 Err(violation) => {
                     if self.client(id).phase() == Phase::Connecting {
-                        self.connection(id).version = multibeam_wire::mqtt::connect_version(bytes);
+                        self.connection(id).terms.version = multibeam_wire::mqtt::connect_version(bytes);
                     }
                     self.reject(id, violation);
                 }
@@ -107,35 +105,37 @@ impl Mqtt<'_> {
     }
 
     fn handle_disconnect(&mut self, id: ConnectionId, reason: u8, properties: Properties<'_>) {
-        if let Some(expiry_s) = properties.number(Property::SessionExpiry) {
-            if expiry_s > 0 && self.connection(id).expiry_s == 0 {
-                self.reject(
-                    id,
-                    Violation::protocol("DISCONNECT sets a session expiry, although CONNECT had none"),
-                );
-                return;
-            }
-            self.connection(id).expiry_s = self.limit_expiry(expiry_s);
+        let granted_s = self.connection(id).ownership.expiry_s();
+        let expiry_s = properties
+            .number(Property::SessionExpiry)
+            .map_or(granted_s, |asked_s| self.limit_expiry(asked_s));
+        if expiry_s > 0 && granted_s == 0 {
+            self.reject(
+                id,
+                Violation::protocol("DISCONNECT sets a session expiry, although CONNECT had none"),
+            );
+            return;
         }
         // MQTT-3.1.2-8: only a normal disconnection discards the will.
-        self.connection(id).has_will = reason != reason::SUCCESS;
+        self.connection(id).ownership.handle_disconnect(expiry_s, reason != reason::SUCCESS);
         self.broker.close(id, CloseCode::Normal);
     }
 
     /// PUBREC and PUBREL for an unknown packet are repetitions, and get the same answer as the first time.
     fn handle_ack(&mut self, id: ConnectionId, ack: Ack, now: Time) {
         let connection = self.connection(id);
-        let (session, saves) = (&mut connection.session, &mut connection.saves);
+        let (session, ownership) = (&mut connection.session, &mut connection.ownership);
         if ack.kind == AckKind::PubRel {
             // The client may use the packet id again after PUBCOMP, so that waits until the id is gone from the record.
-            let version = if session.received.has(ack.id) { saves.require() } else { saves.required() };
-            session.received.release(ack.id);
+            let version =
+                if session.has_received(ack.id) { ownership.require_save() } else { ownership.required() };
+            session.received.iter_mut().for_each(|received| received.release(ack.id));
             connection.replies.push(Content::Ack(Ack::new(AckKind::PubComp, ack.id)), None, version);
             return;
         }
-        match session.in_flight.handle_ack(ack, || saves.require()) {
+        match session.in_flight.handle_ack(ack, || ownership.require_save()) {
             Ok(true) => {
-                saves.note_change(now);
+                ownership.note_change(now);
                 connection.is_blocked = false;
             }
             Ok(false) if ack.kind == AckKind::PubRec && ack.reason < reason::UNSPECIFIED_ERROR => {
@@ -152,17 +152,17 @@ impl Mqtt<'_> {
         let connection = self.connection(id);
         let is_exact = publish.qos == Qos::ExactlyOnce;
         if is_exact
-            && (connection.session.received.has(publish.id) || connection.replies.is_receiving(publish.id))
+            && (connection.session.has_received(publish.id) || connection.replies.is_receiving(publish.id))
         {
-            let version = connection.saves.required();
+            let version = connection.ownership.required();
             connection.replies.push(Content::Ack(Ack::new(AckKind::PubRec, publish.id)), None, version);
             return Ok(());
         }
-        let content = (is_exact && connection.saves.is_persistent()).then(|| self.digest_of(publish));
+        let content = (is_exact && connection.ownership.is_persistent()).then(|| self.digest_of(publish));
         let (connection, fingerprint) = (self.connection(id), content.unwrap_or(0) as u32);
         let refusal = content
             .filter(|_| publish.is_duplicate)
-            .and_then(|_| connection.session.received.refusal(publish.id, fingerprint));
+            .and_then(|_| connection.session.received.as_ref()?.refusal(publish.id, fingerprint));
         if let Some(reason) = refusal {
             connection.replies.push(
                 Content::Ack(Ack { kind: AckKind::PubRec, id: publish.id, reason }),
@@ -173,9 +173,11 @@ impl Mqtt<'_> {
         }
         let producer = content.map(|content| self.producer_of(id, publish.id, content));
         let (connection, buffers) = (&mut self.state.connections[id.slot], &mut self.state.buffers);
-        let origin = connection.session.has_no_local().then_some(connection.origin);
+        let client = self.broker.client(id).expect("the connection exists");
+        let origin = connection.session.has_no_local().then(|| client.public_id());
         message::encode_headers(publish, origin, &mut buffers.metadata);
-        let number = if producer.is_some() { 1 } else { connection.last_number + 1 };
+        let own = (connection.producer.id(client), connection.producer.last_number + 1);
+        let (producer, number) = producer.map_or(own, |producer| (producer, 1));
         let native = multibeam_wire::Publish {
             ttl_ms: message::ttl_ms(publish),
             headers: Headers::from_encoded(&buffers.metadata),
@@ -184,8 +186,8 @@ impl Mqtt<'_> {
         };
         let credit =
             flow::credit((buffers.topic.len() + buffers.metadata.len() + publish.payload.len()) as u32);
-        let request = Some(self.broker.publish_as(id, producer, &native, credit, now)?);
-        connection.last_number += 1;
+        let request = Some(self.broker.publish_as(id, Some(producer), &native, credit, now)?);
+        connection.producer.last_number += 1;
         match publish.qos {
             Qos::AtMostOnce => {}
             Qos::AtLeastOnce => {
@@ -211,7 +213,7 @@ impl Mqtt<'_> {
             let detail = "a topic alias exceeds the Topic Alias Maximum";
             return Err(self.reject(id, Violation { reason: reason::TOPIC_ALIAS_INVALID, detail }));
         }
-        aliases.resize(aliases.len().max(alias), SmolStr::default());
+        let aliases = aliases.get_or_insert_default();
         match (publish.topic, aliases[alias - 1].as_str()) {
             ("", "") => {
                 return Err(self.reject(id, Violation::protocol("a topic alias is used before it is set")));
@@ -234,11 +236,12 @@ impl Mqtt<'_> {
     /// and its partition recognises it.
     fn producer_of(&mut self, id: ConnectionId, packet_id: u16, content: u128) -> ProducerId {
         let connection = &self.state.connections[id.slot];
-        let mut index = connection.session.received.count + u64::from(connection.replies.receiving);
+        let mut index = connection.session.received.as_ref().map_or(0, |received| received.count)
+            + u64::from(connection.replies.receiving);
         if mutations::on(Mutation::RepeatedPublishStored) {
             index = self.broker.turn().random.next_u64();
         }
-        let numbers = [connection.first_claim, index, packet_id.into()].map(u64::to_be_bytes);
+        let numbers = [connection.ownership.first_claim(), index, packet_id.into()].map(u64::to_be_bytes);
         let hash = digest(&[numbers.as_flattened(), &content.to_be_bytes()]);
         bound_producer(self.client(id).subject(), ProducerId(hash))
     }
@@ -255,7 +258,7 @@ impl Mqtt<'_> {
         if code == ErrorCode::NumberReused {
             return;
         }
-        let can_refuse = connection.version == Version::V5 && !reasons::is_temporary(code);
+        let can_refuse = connection.terms.version == Version::V5 && !reasons::is_temporary(code);
         match connection.replies.waiting_for(request) {
             Some(ack) if can_refuse => ack.reason = reasons::of_failure(code),
             Some(_) => {

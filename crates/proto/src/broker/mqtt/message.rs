@@ -9,8 +9,9 @@
 //! | a user property | a header of that name, or `$user-N` if the name is repeated or not valid for a header |
 //! | Message Expiry Interval | none; it is the time to live |
 //!
-//! A client with a No Local subscription also marks its messages with `$origin`.
+//! A client with a No Local subscription also marks its messages with its public id in `$origin`.
 
+use crate::broker::base::identity::ClientId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_wire::Headers;
@@ -33,7 +34,7 @@ const USER_PREFIX: &str = "$user-";
 const NAMED_MAX: usize = 32;
 
 /// Replaces `out` by the headers of a message. It stops once they are longer than a message may have.
-pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<u64>, out: &mut Vec<u8>) {
+pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<ClientId>, out: &mut Vec<u8>) {
     out.clear();
     let mut put = |name: &str, value: &str| Headers::encode([(name, value)], out).as_bytes().len();
     match publish.qos {
@@ -41,7 +42,7 @@ pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<u64>, out: &m
         Qos::AtLeastOnce => {}
         Qos::ExactlyOnce => _ = put(QOS, "2"),
     }
-    origin.into_iter().for_each(|origin| _ = put(ORIGIN, &format!("{origin:x}")));
+    origin.into_iter().for_each(|origin| _ = put(ORIGIN, &origin.to_string()));
     let mut named = SmallVec::<[&str; NAMED_MAX]>::new();
     for (index, property) in publish.properties.iter().enumerate() {
         let length = match property {
@@ -95,8 +96,11 @@ pub(super) fn qos_of(headers: Headers<'_>) -> Qos {
     }
 }
 
-pub(super) fn is_from(headers: Headers<'_>, origin: u64) -> bool {
-    headers.iter().take(2).any(|(name, value)| name == ORIGIN && u64::from_str_radix(value, 16) == Ok(origin))
+pub(super) fn is_from(headers: Headers<'_>, origin: ClientId) -> bool {
+    headers
+        .iter()
+        .take(2)
+        .any(|(name, value)| name == ORIGIN && u64::from_str_radix(value, 16) == Ok(origin.0))
 }
 
 /// Appends the properties that stand for the headers of a message.
@@ -138,10 +142,13 @@ mod tests {
         Property::ContentType.put(Value::Text("text/plain"), &mut properties);
         let publish = Publish { properties: Properties::from_encoded(&properties), ..Publish::default() };
         let (mut headers, mut back) = (Vec::new(), Vec::new());
-        encode_headers(&publish, Some(7), &mut headers);
+        encode_headers(&publish, Some(ClientId(7)), &mut headers);
         let headers = Headers::from_encoded(&headers);
         encode_properties(headers, &mut back);
-        assert_eq!((back, qos_of(headers), is_from(headers, 7)), (properties, Qos::AtMostOnce, true));
+        assert_eq!(
+            (back, qos_of(headers), is_from(headers, ClientId(7))),
+            (properties, Qos::AtMostOnce, true)
+        );
         let plain: Vec<_> = headers.iter().filter(|(name, _)| !name.starts_with('$')).collect();
         assert_eq!(plain, [("unit", "K"), ("content-type", "text/plain")]);
     }

@@ -1,6 +1,7 @@
 //! Output: writes replies and deliveries, and moves the cursors at once.
 
-use super::connection::{Connection, Content};
+use super::connection::{Connection, Terms};
+use super::replies::Content;
 use super::session::{GAP_FILTER, Packet, Place, Stage, number_of};
 use super::{Buffers, Mqtt, message, reasons};
 use crate::broker::base::stats::Stat;
@@ -88,7 +89,7 @@ impl Writer<'_> {
         if self.connection.is_ended || matches!(phase, Phase::Connecting | Phase::Ending) {
             return Stop::Exhausted;
         }
-        let (version, saved) = (self.connection.version, self.connection.saves.saved());
+        let (version, saved) = (self.connection.terms.version, self.connection.ownership.saved());
         while let Some(content) = self.connection.replies.pop(saved) {
             self.from.turn.work += 1;
             match content {
@@ -117,7 +118,7 @@ impl Writer<'_> {
 
     /// Writes the CONNACK that refuses the connection, or the DISCONNECT that ends it.
     fn write_end(&mut self, code: CloseCode) {
-        let Connection { version, close_reason, is_acknowledged, .. } = *self.connection;
+        let Connection { terms: Terms { version, .. }, close_reason, is_acknowledged, .. } = *self.connection;
         let mut text = Vec::new();
         // The reason code is enough for a client with a bug, or one that is replaced.
         if !matches!(code, CloseCode::BadMqtt | CloseCode::TakenOver | CloseCode::HeartbeatTimeout)
@@ -126,7 +127,7 @@ impl Writer<'_> {
             Property::ReasonString.put(Value::Text(detail), &mut text);
         }
         let properties =
-            Properties::from_encoded(if text.len() + 8 > self.connection.packet_bytes_max as usize {
+            Properties::from_encoded(if text.len() + 8 > self.connection.terms.packet_bytes_max as usize {
                 &[]
             } else {
                 &text
@@ -161,7 +162,8 @@ impl Writer<'_> {
                         self.from.requeue(sub, true);
                     }
                     if !self.has_unsent
-                        && self.connection.session.in_flight.len() >= self.connection.in_flight_max.into()
+                        && self.connection.session.in_flight.len()
+                            >= self.connection.terms.in_flight_max.into()
                     {
                         break;
                     }
@@ -220,7 +222,7 @@ impl Writer<'_> {
         let session = &mut self.connection.session;
         if let Some(cursor) = session.subscriptions[source.index].cursor(source.place) {
             cursor.advance(to);
-            self.connection.saves.note_change(self.from.now);
+            self.connection.ownership.note_change(self.from.now);
         }
         self.has_freed |= self.has_unsent
             && session.in_flight.give_up(|packet| packet.place == source.place && packet.after < to);
@@ -235,7 +237,7 @@ impl Writer<'_> {
 
     /// Adds a packet in flight, unless it has to wait.
     fn add_packet(&mut self, source: Source, after: Position, qos: Qos) -> Result<&mut Packet, Stop> {
-        let Connection { session, saves, in_flight_max, .. } = &mut *self.connection;
+        let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
         let subscription = &mut session.subscriptions[source.index];
         let (number, is_draining) =
             (subscription.number, subscription.owes_retained && subscription.is_tracked);
@@ -244,8 +246,8 @@ impl Writer<'_> {
         // No acknowledgement will come for restored packets, and their subscriptions may first have to send something else.
         if is_full && !session.in_flight.are_all_restored() {
             return Err(Stop::Blocked);
-        } else if saves.is_persistent() && session.in_flight.needs_save() {
-            saves.require_for_ids();
+        } else if ownership.is_persistent() && session.in_flight.needs_save() {
+            ownership.require_save_for_ids();
             return Err(Stop::Blocked);
         }
         let replay_to = subscription
@@ -299,7 +301,9 @@ impl Writer<'_> {
         let mut payload = Vec::new();
         Event::Gap { topic, partition, from, to, reason: reason.label() }.write(&mut payload);
         let mut publish = Publish { qos, topic: GAP_FILTER, payload: &payload, ..Publish::default() };
-        if publish.encoded_len(self.connection.version) > self.connection.packet_bytes_max as usize {
+        if publish.encoded_len(self.connection.terms.version)
+            > self.connection.terms.packet_bytes_max as usize
+        {
             return Ok(());
         }
         if qos != Qos::AtMostOnce {
@@ -307,7 +311,7 @@ impl Writer<'_> {
             packet.is_gap = true;
             publish.id = packet.id;
         }
-        publish.encode(self.connection.version, self.out);
+        publish.encode(self.connection.terms.version, self.out);
         Ok(())
     }
 
@@ -322,12 +326,12 @@ impl Writer<'_> {
         let (subscription, buffers) =
             (&self.connection.session.subscriptions[source.index], &mut *self.buffers);
         let options = subscription.options;
-        if options.is_no_local() && message::is_from(metadata.headers, self.connection.origin) {
+        if options.is_no_local() && message::is_from(metadata.headers, self.from.client.public_id()) {
             return None;
         }
         names::from_native(topic.unwrap_or(&ahead.log.text), &mut buffers.topic);
         buffers.metadata.clear();
-        if self.connection.version == Version::V5 {
+        if self.connection.terms.version == Version::V5 {
             if subscription.identifier > 0 {
                 Property::SubscriptionId.put(Value::Number(subscription.identifier), &mut buffers.metadata);
             }
@@ -346,13 +350,13 @@ impl Writer<'_> {
     }
 
     fn write_message(&mut self, source: Source, ahead: &mut Lookahead<'_>, index: u64) -> Result<(), Stop> {
-        let (log, version) = (ahead.log, self.connection.version);
+        let (log, version) = (ahead.log, self.connection.terms.version);
         let (entry, delivery) = log.message(index).expect("the message is in the log");
         let (position, after) = (log.position(entry.offset), log.position(Offset(entry.offset.0 - 1)));
         if let Some(flags) = self.prepare(source, ahead, (entry, &delivery)) {
             let (topic, properties) = (&self.buffers.topic, Properties::from_encoded(&self.buffers.metadata));
             if (Publish { topic, properties, payload: delivery.body, ..flags }).encoded_len(version)
-                > self.connection.packet_bytes_max as usize
+                > self.connection.terms.packet_bytes_max as usize
             {
                 // MQTT-3.1.2-25: the client gets nothing that is larger than it allows.
                 if !self.was_sent(source, position) {
@@ -379,12 +383,12 @@ impl Writer<'_> {
         (after, position): (Position, Position),
         ahead: &mut Lookahead<'_>,
     ) -> Result<Option<Publish<'static>>, Stop> {
-        let Connection { session, saves, in_flight_max, .. } = &mut *self.connection;
+        let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
         let has_quota = self.has_unsent && session.in_flight.sent() < usize::from(*in_flight_max);
         if let Some(packet) =
             self.has_unsent.then(|| session.in_flight.find_unsent(source.place, after)).flatten()
         {
-            if !has_quota || packet.version > saves.saved() {
+            if !has_quota || packet.version > ownership.saved() {
                 return Err(Stop::Blocked);
             }
             let is_duplicate = std::mem::replace(&mut packet.stage, Stage::Sent) == Stage::Restored;
@@ -394,7 +398,7 @@ impl Writer<'_> {
         match flags.qos {
             _ if self.was_sent(source, position) => Ok(None),
             Qos::AtMostOnce => Ok(Some(flags)),
-            Qos::ExactlyOnce if self.connection.saves.is_persistent() => {
+            Qos::ExactlyOnce if self.connection.ownership.is_persistent() => {
                 Err(self.reserve(source, after, ahead))
             }
             qos @ (Qos::AtLeastOnce | Qos::ExactlyOnce) => {
@@ -407,7 +411,7 @@ impl Writer<'_> {
     fn reserve(&mut self, source: Source, mut after: Position, ahead: &mut Lookahead<'_>) -> Stop {
         while let Ok(packet) = self.add_packet(source, after, Qos::ExactlyOnce) {
             packet.stage = Stage::Reserved;
-            let version = self.connection.saves.require();
+            let version = self.connection.ownership.require_save();
             self.connection
                 .session
                 .in_flight

@@ -35,10 +35,11 @@ pub(super) struct Session {
     pub(super) subscriptions: Vec<Subscription>,
     next_number: u32,
     pub(super) in_flight: InFlight,
-    pub(super) received: Received,
+    /// `None` until the client publishes at QoS 2.
+    pub(super) received: Option<Box<Received>>,
     /// The sum of the weights of the subscriptions.
     #[serde(skip)]
-    weight: usize,
+    weight: u32,
     /// How many subscriptions have the option No Local.
     #[serde(skip)]
     no_local: u32,
@@ -161,7 +162,11 @@ impl Cursor {
 }
 
 impl Received {
-    pub(super) fn has(&self, id: u16) -> bool {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + 48 * self.unreleased.len() + 8 * self.refused.capacity()
+    }
+
+    fn has(&self, id: u16) -> bool {
         self.unreleased.get(&(id / 64)).is_some_and(|bits| bits >> (id % 64) & 1 == 1)
     }
 
@@ -214,7 +219,12 @@ impl Session {
     }
 
     pub(super) const fn weight(&self) -> usize {
-        self.weight
+        self.weight as usize
+    }
+
+    /// Whether the client has published a message at QoS 2 with this packet id, and has not released it.
+    pub(super) fn has_received(&self, id: u16) -> bool {
+        self.received.as_ref().is_some_and(|received| received.has(id))
     }
 
     pub(super) const fn has_no_local(&self) -> bool {
@@ -246,7 +256,7 @@ impl Session {
         let subscription = &mut self.subscriptions[index];
         self.no_local -= u32::from(subscription.weight > 0 && subscription.options.is_no_local());
         self.no_local += u32::from(weight > 0 && options.is_no_local());
-        self.weight = self.weight - subscription.weight as usize + weight;
+        self.weight = self.weight - subscription.weight + weight as u32;
         (subscription.options, subscription.weight) = (options, weight as u32);
         if subscription.filter == GAP_FILTER {
             self.gap_qos = (weight > 0).then(|| options.qos());
@@ -262,18 +272,16 @@ impl Session {
 
     /// Its memory. The weight stands for filters and cursors, and for their copies in the record.
     pub(super) fn bytes(&self) -> usize {
-        let (subscriptions, words) = (self.subscriptions.capacity(), self.received.unreleased.len());
-        subscriptions * size_of::<Subscription>()
-            + 4 * self.weight
+        self.subscriptions.capacity() * size_of::<Subscription>()
+            + 4 * self.weight()
             + 2 * self.in_flight.bytes()
-            + 48 * words
-            + 8 * self.received.refused.capacity()
+            + self.received.as_deref().map_or(0, Received::bytes)
     }
 
     pub(super) fn invariants(&self) {
         let all = || self.subscriptions.iter();
         assert!(all().is_sorted_by_key(|subscription| subscription.number));
-        assert_eq!(all().map(|subscription| subscription.weight as usize).sum::<usize>(), self.weight);
+        assert_eq!(all().map(|subscription| subscription.weight).sum::<u32>(), self.weight);
         self.in_flight.invariants();
     }
 }

@@ -3,7 +3,8 @@
 //! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of a consumer
 //! group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
 
-use super::connection::{Content, Setup, SetupStep, Wait};
+use super::connection::{Setup, SetupStep, Wait};
+use super::replies::Content;
 use super::session::{Cursor, GAP_FILTER, Place, Subscription, WEIGHT_MAX, is_parent, number_of, weight_of};
 use super::{Mqtt, reasons};
 use crate::broker::base::work;
@@ -78,7 +79,7 @@ impl Mqtt<'_> {
     /// Sets the options of a subscription, and returns the QoS that is granted.
     fn configure(&mut self, id: ConnectionId, index: usize, mut options: Options) -> Result<Qos, ErrorCode> {
         let (sources, connection) = (self.sources(id, index), &mut self.state.connections[id.slot]);
-        let (session, is_persistent) = (&mut connection.session, connection.saves.is_persistent());
+        let (session, is_persistent) = (&mut connection.session, connection.ownership.is_persistent());
         let subscription = &session.subscriptions[index];
         let is_shared = is_shared(&subscription.filter);
         if is_shared || subscription.filter == GAP_FILTER {
@@ -145,10 +146,10 @@ impl Mqtt<'_> {
     /// Ends the setup with a SUBACK or UNSUBACK, which waits until the session is saved.
     fn reply(&mut self, id: ConnectionId, reply: &Packet<'_>) {
         let (connection, mut packet) = (self.connection(id), Vec::new());
-        reply.encode(connection.version, &mut packet);
+        reply.encode(connection.terms.version, &mut packet);
         let content =
             Content::Encoded { packet: packet.into(), is_barrier: matches!(reply, Packet::SubAck { .. }) };
-        let version = connection.saves.require();
+        let version = connection.ownership.require_save();
         connection.replies.push(content, None, version);
         (connection.setup, connection.is_blocked) = (None, false);
     }
@@ -190,7 +191,7 @@ impl Mqtt<'_> {
                     .filter(|_| known.is_none())
                     .for_each(|index| self.remove_subscription(id, index));
                 let connection = self.connection(id);
-                let reason = reasons::of_subscription(code, connection.version);
+                let reason = reasons::of_subscription(code, connection.terms.version);
                 connection.setup().reasons.push((reason, None));
                 self.broker.report_refusal(id, code);
                 return Ok(());
@@ -274,7 +275,7 @@ impl Mqtt<'_> {
             connection.session.in_flight.give_up(|packet| packet.place.source == source.0);
         } else if subscription.is_starting && !reasons::is_temporary(code) {
             let (number, refused) =
-                (Some(subscription.number), reasons::of_subscription(code, connection.version));
+                (Some(subscription.number), reasons::of_subscription(code, connection.terms.version));
             let reasons = connection.setup().reasons.iter_mut();
             reasons.filter(|(_, of)| *of == number).for_each(|(reason, _)| *reason = refused);
             self.remove_subscription(id, index);
@@ -294,7 +295,7 @@ impl Mqtt<'_> {
                     .iter_mut()
                     .for_each(|cursor| *cursor = Cursor { place: cursor.place, ..Cursor::default() });
                 connection.session.in_flight.give_up(|packet| packet.place.source / 2 == number_of(source));
-                connection.is_changed = true;
+                connection.ownership.note_use();
             }
             self.fail_request(id, "a subscription", code);
         }
@@ -465,6 +466,6 @@ impl Mqtt<'_> {
             (subscription.is_tracked, subscription.cursors) = (false, Vec::new());
         }
         connection.is_blocked = false;
-        connection.saves.note_change(now);
+        connection.ownership.note_change(now);
     }
 }

@@ -140,7 +140,12 @@ impl Partitions<'_> {
         if entry.properties.is_last_value
             && let Some(expected) = entry.expected_tag()
         {
-            self.check_condition(partition, &entry, expected, now)?;
+            let is_unchanged = self.check_condition(partition, &entry, expected, now)?;
+            let replication = &self.state.known(partition).replication;
+            // With a lease, no other node can have changed the value. The publish succeeds when the present tail is committed.
+            if is_unchanged && self.turn.has_lease && replication.is_ready() {
+                return Ok(Some(replication.end()));
+            }
         }
         if self.state.known(partition).replication.is_on_disk() {
             let is_known =
@@ -163,7 +168,8 @@ impl Partitions<'_> {
         Ok(Some(offset))
     }
 
-    /// Compares the tag that a conditional publish expects with the latest value of its topic.
+    /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave that
+    /// value as it is.
     #[cold]
     fn check_condition(
         &mut self,
@@ -171,7 +177,7 @@ impl Partitions<'_> {
         entry: &Entry,
         expected: u64,
         now: Time,
-    ) -> Result<(), ErrorCode> {
+    ) -> Result<bool, ErrorCode> {
         let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
         let tail = self.state.known(partition).replication.tail().rev();
         let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
@@ -180,7 +186,9 @@ impl Partitions<'_> {
         let body = present.map_or(&[][..], |value| &value.body);
         let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
         match uncommitted {
-            _ if is_met || body == entry.body || mutations::on(Mutation::ConditionIgnored) => Ok(()),
+            _ if is_met || body == entry.body || mutations::on(Mutation::ConditionIgnored) => {
+                Ok(body == entry.body)
+            }
             // That entry may still be lost, so the writer has to ask again.
             Some(_) => Err(ErrorCode::Offline),
             None => Err(ErrorCode::ValueChanged),

@@ -1,4 +1,4 @@
-//! [`Sessions`]: the MQTT sessions that this shard owns. `docs/internals/mqtt.md` explains the design.
+//! [`Sessions`]: the MQTT sessions with a record that this shard owns. `docs/internals/mqtt.md` explains the design.
 //!
 //! ```text
 //!  $.KEY.session                    the record of a session, as a last value; KEY is a hash of subject and client id
@@ -13,8 +13,9 @@ mod claim;
 mod record;
 
 pub(crate) use claim::News;
-pub(crate) use record::Will;
+pub(crate) use record::{SessionKey, Will};
 
+use super::client_ids::{ClientIds, Stamp};
 use super::orphans::{Orphans, Rules, Scanned};
 use super::topics::{Message, Sender, ServiceTopics, Watched, Watcher, ttl_ms};
 use crate::broker::base::entry::{Entry, Properties, condition};
@@ -44,7 +45,7 @@ pub(crate) const WILL_GRACE: Duration = Duration::from_secs(10);
 /// Memory of a session on its shard, without its will and its state. The nodes of a B-tree are at least half full.
 pub(crate) const SESSION_BYTES: usize = 2 * size_of::<(SessionId, Session)>();
 
-/// Operations in progress. This leaves half of the requests of the internal client to the other services.
+/// Operations in progress. This is half of the requests that the internal client may have.
 const OPERATIONS_MAX: usize = 128;
 
 /// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them while a partition is offline.
@@ -86,8 +87,7 @@ pub(crate) struct SessionId(u64);
 /// What a new connection asks for.
 #[derive(Debug)]
 pub(crate) struct Request {
-    /// A cryptographic hash of subject and client id.
-    pub(crate) key: u128,
+    pub(crate) key: SessionKey,
     pub(crate) is_clean: bool,
     pub(crate) expiry_s: u32,
     pub(crate) will: Option<Box<Will>>,
@@ -106,8 +106,9 @@ pub(crate) struct Ending {
 #[derive(Debug)]
 struct Session {
     claim: Claim,
-    /// An array, because a `u128` would raise the alignment.
-    key: [u8; 16],
+    key: SessionKey,
+    /// Its announcement to the transient sessions, once it owns the record.
+    stamp: Option<Stamp>,
     user: UserId,
     queue: UserKey,
     /// `None` once the connection has ended.
@@ -210,9 +211,8 @@ impl Sessions {
 }
 
 impl Sessions {
-    pub(super) fn next_tick(&self, topics: &ServiceTopics, turn: &Turn) -> Option<Time> {
-        let is_due = topics.has_results()
-            || !(self.finished_reads.is_empty() && self.evictions.is_empty() && self.news.is_empty())
+    pub(super) fn next_tick(&self, turn: &Turn) -> Option<Time> {
+        let is_due = !(self.finished_reads.is_empty() && self.evictions.is_empty() && self.news.is_empty())
             || (self.may_begin(turn) && self.queues.iter().any(|queue| !queue.is_empty()))
             || (self.verified_to.is_some() && self.has_idle_capacity());
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
@@ -263,13 +263,10 @@ impl Sessions {
     pub(super) fn advance(
         &mut self,
         values: &Values,
-        topics: &mut ServiceTopics,
+        (topics, client_ids): (&mut ServiceTopics, &mut ClientIds),
         turn: &mut Turn,
         now: Time,
     ) {
-        while let Some((sender, result)) = topics.poll_result() {
-            self.handle_result(sender, result, turn, now);
-        }
         for id in std::mem::take(&mut self.finished_reads) {
             let Some(Read { found, .. }) = self.end_read(id, topics) else { continue };
             let has_ended = |membership| turn.routes().has_ended(membership);
@@ -281,7 +278,7 @@ impl Sessions {
             || self.run_timer(topics, now)
                 | self.verify_next()
                 | self.adopt_next(values, turn, now)
-                | self.begin_next(topics, turn, now))
+                | self.begin_next(topics, client_ids, turn, now))
             && turn.work < work_max
         {
             turn.work += work::SUBSCRIPTION;
@@ -293,13 +290,14 @@ impl Sessions {
         &mut self,
         id: SessionId,
         claim: Claim,
-        key: u128,
+        key: SessionKey,
         (user, queue): (UserId, UserKey),
         connection: Option<ConnectionId>,
     ) {
         let session = Session {
             claim,
-            key: key.to_be_bytes(),
+            key,
+            stamp: None,
             user,
             queue,
             connection,
@@ -342,33 +340,40 @@ impl Sessions {
         self.enqueue(id, is_urgent);
     }
 
-    fn handle_result(
+    /// An eviction has its result.
+    pub(super) const fn handle_eviction_sent(&mut self) {
+        self.sending -= 1;
+    }
+
+    /// Handles the result of the write with which a client begins a group.
+    pub(super) fn handle_group_begun(&mut self, connection: ConnectionId, result: Result<(), ErrorCode>) {
+        let result = if result == Err(ErrorCode::ValueChanged) { Ok(()) } else { result };
+        self.news.push_back((connection, News::GroupBegun(result)));
+    }
+
+    /// Handles the result of a write or of a will.
+    pub(super) fn handle_result(
         &mut self,
-        sender: Sender,
+        id: SessionId,
         result: Result<(), PublishRefusal>,
+        client_ids: &mut ClientIds,
         turn: &mut Turn,
         now: Time,
     ) {
         let code = result.map_err(|refusal| refusal.code);
-        self.sending -= usize::from(!matches!(sender, Sender::Member(_)));
-        match sender {
-            Sender::Untracked => {}
-            Sender::Member(connection) => {
-                let result = if code == Err(ErrorCode::ValueChanged) { Ok(()) } else { code };
-                self.news.push_back((connection, News::GroupBegun(result)));
-            }
-            Sender::Session(id) => {
-                let session = self.all.get_mut(&id).expect("a session with an operation is kept");
-                if std::mem::take(&mut session.is_publishing_will) {
-                    turn.stats.add(Stat::MqttWills, code.is_ok().into());
-                    turn.stats.add(Stat::MqttWillsDropped, code.is_err_and(is_lack_of_capacity).into());
-                }
-                session.repeats = if code.is_ok() { 0 } else { session.repeats };
-                let is_urgent = session.connection.is_some();
-                self.update(id, is_urgent, |claim, events| claim.handle_result(result, events));
-                self.pause_if_repeating(id, now);
-            }
+        self.sending -= 1;
+        let session = self.all.get_mut(&id).expect("a session with an operation is kept");
+        if std::mem::take(&mut session.is_publishing_will) {
+            turn.stats.add(Stat::MqttWills, code.is_ok().into());
+            turn.stats.add(Stat::MqttWillsDropped, code.is_err_and(is_lack_of_capacity).into());
         }
+        session.repeats = if code.is_ok() { 0 } else { session.repeats };
+        let is_urgent = session.connection.is_some();
+        if code.is_ok() && is_urgent {
+            session.stamp.get_or_insert_with(|| client_ids.announce_record(session.key, turn));
+        }
+        self.update(id, is_urgent, |claim, events| claim.handle_result(result, events));
+        self.pause_if_repeating(id, now);
     }
 
     /// The first read comes at once.
@@ -408,7 +413,7 @@ impl Sessions {
             producer: None,
         };
         self.sending += 1;
-        topics.send(Sender::Untracked, message);
+        topics.send(Sender::Eviction, message);
         true
     }
 
@@ -460,7 +465,7 @@ impl Sessions {
     }
 
     fn adopt(&mut self, value: &Entry, turn: &mut Turn, now: Time) {
-        let key = value.topic.split('.').nth(1).and_then(|key| u128::from_str_radix(key, 16).ok());
+        let key = SessionKey::of_topic(&value.topic);
         let Some((key, (tag, record))) = key.zip(Record::decode(&value.body)) else { return };
         turn.work += work::FRAME + work::of_bytes(value.body.len());
         let delay = record.will.as_ref().map(|will| Duration::from_secs(will.delay_s.into()));
@@ -482,7 +487,13 @@ impl Sessions {
     }
 
     /// Begins the operation of the next queued session, or removes that session if it is done.
-    fn begin_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) -> bool {
+    fn begin_next(
+        &mut self,
+        topics: &mut ServiceTopics,
+        client_ids: &mut ClientIds,
+        turn: &mut Turn,
+        now: Time,
+    ) -> bool {
         let Some(membership) = turn.routes().own_membership().filter(|_| self.may_begin(turn)) else {
             return false;
         };
@@ -494,6 +505,7 @@ impl Sessions {
         session.is_queued[usize::from(is_urgent)] = false;
         if session.claim.is_done() {
             self.timers.remove(&(session.will_at, id, Timer::Will));
+            session.stamp.into_iter().for_each(|stamp| client_ids.withdraw(stamp));
             self.all.remove(&id);
             self.taking.remove(&id);
             self.end_read(id, topics);
@@ -514,7 +526,7 @@ impl Sessions {
         let session = self.all.get_mut(&id).expect("the session exists");
         let Some(operation) = session.claim.poll(own, turn.setup.id.0) else { return };
         turn.work += work::FRAME;
-        let topic = format_smolstr!("$.{:032x}{SESSION_SUFFIX}", u128::from_be_bytes(session.key));
+        let topic = session.key.topic();
         match operation {
             Operation::Read => {
                 let (watch, deadline) = (topics.watch(topic, Watcher::Session(id)), now + READ_MAX);

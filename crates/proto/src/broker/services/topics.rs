@@ -36,14 +36,20 @@ pub(crate) enum Watcher {
     Session(SessionId),
     /// The requests to give up a session.
     Evictions,
+    /// The client ids that connections have taken.
+    Announcements,
     Probe,
 }
 
 /// Who gets the result of a send.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Sender {
-    Untracked,
     Session(SessionId),
+    /// A request to give up a session.
+    Eviction,
+    Announcements,
+    /// A client with a transient session, which checks that there is no record.
+    Check(ConnectionId),
     /// A client that begins a group.
     Member(ConnectionId),
 }
@@ -268,6 +274,7 @@ impl ServiceTopics {
                 Start::Replay(Replay::Values, Cursors::new(&[]))
             }
             Watcher::Members(_) | Watcher::Evictions | Watcher::Probe => Start::First,
+            Watcher::Announcements => Start::New,
         };
         Some((watch.text.clone(), start))
     }

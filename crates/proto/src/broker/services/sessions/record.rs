@@ -2,8 +2,17 @@
 
 use crate::broker::base::routes::Membership;
 use crate::broker::services::topics::Message;
+use crate::class::SESSION_SUFFIX;
+use multibeam_random::mix;
+use multibeam_token::digest;
 use serde::{Deserialize, Serialize};
+use smol_str::{SmolStr, format_smolstr};
 use std::num::NonZeroU64;
+
+/// A cryptographic hash of the subject and the client id, so that nobody can take over the session of another user. It is an array, because
+/// a `u128` would raise the alignment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SessionKey([u8; 16]);
 
 /// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional publish can refer to it.
 pub(super) type Tag = NonZeroU64;
@@ -44,6 +53,26 @@ pub(crate) struct Will {
     pub(crate) delay_s: u32,
     /// When the client's token was issued, in seconds since 1970. A revocation of that token also covers the will.
     pub(crate) issued_s: Option<u64>,
+}
+
+impl SessionKey {
+    pub(crate) fn new(subject: Option<&str>, client_id: &str) -> Self {
+        Self(digest(&[subject.unwrap_or_default().as_bytes(), client_id.as_bytes()]).to_be_bytes())
+    }
+
+    /// The key of the record in a topic.
+    pub(super) fn of_topic(topic: &str) -> Option<Self> {
+        Some(Self(u128::from_str_radix(topic.split('.').nth(1)?, 16).ok()?.to_be_bytes()))
+    }
+
+    /// The topic whose last value is the record.
+    pub(crate) fn topic(self) -> SmolStr {
+        format_smolstr!("$.{:032x}{SESSION_SUFFIX}", u128::from_be_bytes(self.0))
+    }
+
+    pub(crate) const fn hash(self, secret: u64) -> u64 {
+        mix(u128::from_be_bytes(self.0) as u64 ^ secret)
+    }
 }
 
 impl Will {

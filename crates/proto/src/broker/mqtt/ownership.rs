@@ -1,0 +1,157 @@
+//! [`Ownership`]: what a connection knows about the record of its session, and when it saves its state there.
+
+use crate::broker::services::sessions::{Ending, SESSION_BYTES, SessionId};
+use crate::time::Time;
+use std::time::Duration;
+
+/// Cursors that have moved are saved after this time. If the node fails, the messages since the last save are delivered again.
+const SAVE_DELAY: Duration = Duration::from_secs(5);
+
+/// Each save has a version, and version 0 is always saved. A session without a record has the default, in which nothing waits for a save.
+#[derive(Debug, Default)]
+pub(super) struct Ownership(Option<Box<Owned>>);
+
+#[derive(Debug)]
+struct Owned {
+    /// `None` once the connection has ended.
+    claim: Option<SessionId>,
+    /// The id of the claim that created the session.
+    first_claim: u64,
+    /// For how many seconds the session outlives the connection.
+    expiry_s: u32,
+    will_bytes: usize,
+    /// Whether the will is published when the connection ends.
+    has_will: bool,
+    /// The session had an expiry when the client connected. Without this, nothing is saved.
+    is_persistent: bool,
+    /// The state of the connection may differ from that in the record.
+    is_used: bool,
+    is_required: bool,
+    begun: u32,
+    saved: u32,
+    due_at: Option<Time>,
+    /// The save that deliveries wait for, because too many packet ids were used since the last one.
+    for_ids: Option<u32>,
+}
+
+impl Ownership {
+    pub(super) fn new(claim: SessionId, expiry_s: u32, will_bytes: usize) -> Self {
+        Self(Some(Box::new(Owned {
+            claim: Some(claim),
+            first_claim: 0,
+            expiry_s,
+            will_bytes,
+            has_will: true,
+            is_persistent: expiry_s > 0,
+            is_used: false,
+            is_required: false,
+            begun: 0,
+            saved: 0,
+            due_at: None,
+            for_ids: None,
+        })))
+    }
+
+    fn read<T: Default>(&self, field: impl FnOnce(&Owned) -> T) -> T {
+        self.0.as_deref().map(field).unwrap_or_default()
+    }
+
+    fn change<T: Default>(&mut self, change: impl FnOnce(&mut Owned) -> T) -> T {
+        self.0.as_deref_mut().map(change).unwrap_or_default()
+    }
+
+    pub(super) fn is_persistent(&self) -> bool {
+        self.read(|owned| owned.is_persistent)
+    }
+
+    pub(super) fn expiry_s(&self) -> u32 {
+        self.read(|owned| owned.expiry_s)
+    }
+
+    pub(super) fn first_claim(&self) -> u64 {
+        self.read(|owned| owned.first_claim)
+    }
+
+    /// The memory of the ownership, here and in the shard's table of sessions.
+    pub(super) fn bytes(&self) -> usize {
+        self.read(|owned| size_of::<Owned>() + SESSION_BYTES + owned.will_bytes)
+    }
+
+    pub(super) fn handle_claimed(&mut self, first_claim: u64) {
+        self.change(|owned| owned.first_claim = first_claim);
+    }
+
+    /// Takes what the client has said in its DISCONNECT.
+    pub(super) fn handle_disconnect(&mut self, expiry_s: u32, has_will: bool) {
+        self.change(|owned| (owned.expiry_s, owned.has_will) = (expiry_s, has_will));
+    }
+
+    /// From now on, the state is saved when the connection ends.
+    pub(super) fn note_use(&mut self) {
+        self.change(|owned| owned.is_used = true);
+    }
+
+    /// The state has changed in a way that nothing waits for.
+    pub(super) fn note_change(&mut self, now: Time) {
+        self.change(|owned| owned.due_at = owned.due_at.or(owned.is_persistent.then(|| now + SAVE_DELAY)));
+    }
+
+    /// When the save for [`Ownership::note_change`] has to begin.
+    pub(super) fn save_due_at(&self) -> Option<Time> {
+        self.read(|owned| owned.due_at)
+    }
+
+    /// The version up to which all saves are done.
+    pub(super) fn saved(&self) -> u32 {
+        self.read(|owned| owned.saved)
+    }
+
+    /// Asks for a save of the present state at once, and returns its version.
+    pub(super) fn require_save(&mut self) -> u32 {
+        self.change(|owned| owned.is_required = owned.is_persistent);
+        self.required()
+    }
+
+    /// The version that has all changes for which a save was required.
+    pub(super) fn required(&self) -> u32 {
+        self.read(|owned| owned.begun + u32::from(owned.is_required))
+    }
+
+    /// Asks for the save that allows further packet ids.
+    pub(super) fn require_save_for_ids(&mut self) {
+        if self.read(|owned| owned.for_ids).is_none() {
+            let version = self.require_save();
+            self.change(|owned| owned.for_ids = Some(version));
+        }
+    }
+
+    /// The version of the save that has to begin now, and whether it is urgent.
+    pub(super) fn poll_save(&mut self, now: Time) -> Option<(SessionId, u32, bool)> {
+        let owned = self.0.as_deref_mut()?;
+        let claim = owned.claim.filter(|_| owned.is_required || owned.due_at.is_some_and(|at| at <= now))?;
+        (owned.begun, owned.due_at) = (owned.begun + 1, None);
+        Some((claim, owned.begun, std::mem::take(&mut owned.is_required)))
+    }
+
+    /// Returns whether this save allows further packet ids.
+    pub(super) fn handle_saved(&mut self, version: u32) -> bool {
+        self.change(|owned| {
+            owned.saved = version;
+            owned.for_ids.take_if(|awaited| *awaited <= version).is_some()
+        })
+    }
+
+    /// Ends all saves. The first time, it returns how the session goes on without the connection. A will is delayed by at least
+    /// `will_after`.
+    pub(super) fn end(
+        &mut self,
+        state: impl FnOnce() -> Vec<u8>,
+        will_after: Duration,
+    ) -> Option<(SessionId, Ending)> {
+        let owned = self.0.as_deref_mut()?;
+        owned.due_at = None;
+        let (claim, expiry_s) = (owned.claim.take()?, owned.expiry_s);
+        let state = owned.is_used.then(|| if expiry_s > 0 { state() } else { Vec::new() });
+        Some((claim, Ending { state, expiry_s, will_after: owned.has_will.then_some(will_after) }))
+    }
+}

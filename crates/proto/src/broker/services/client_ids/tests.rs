@@ -1,0 +1,215 @@
+//! A model in which connections with one client id race on three shards, while messages are delayed, fail or are missed.
+
+use super::super::topics::Task;
+use super::*;
+use crate::broker::base::ShardSetup;
+use crate::broker::base::config::ShardConfig;
+use crate::broker::mail::command::PublishRefusal;
+use crate::ids::ShardId;
+use multibeam_random::Random;
+use multibeam_wire::{Outcome, Position};
+
+const SHARDS: usize = 3;
+
+struct Shard {
+    ids: ClientIds,
+    topics: ServiceTopics,
+    turn: Turn,
+    /// The index of the next message for its watch.
+    cursor: Option<usize>,
+    /// The results of its sends, which it has not got yet.
+    results: VecDeque<(u64, Result<(), ErrorCode>)>,
+}
+
+struct Model {
+    shards: Vec<Shard>,
+    log: Vec<Vec<u8>>,
+    has_record: bool,
+    now: Time,
+    connections: u32,
+    /// The slots of the connections that have got their CONNACK and are still open. Each slot is used once.
+    open: BTreeSet<ClientSlot>,
+}
+
+fn key() -> SessionKey {
+    SessionKey::new(None, "device")
+}
+
+impl Model {
+    fn new() -> Self {
+        let shard = |index| {
+            let setup = ShardSetup {
+                id: ShardId(index as u16),
+                shards: SHARDS as u16,
+                routes: Default::default(),
+                seed: 1,
+            };
+            let turn = Turn::new(ShardConfig::default(), setup);
+            Shard {
+                ids: Default::default(),
+                topics: Default::default(),
+                turn,
+                cursor: None,
+                results: VecDeque::new(),
+            }
+        };
+        let shards = (0..SHARDS).map(shard).collect();
+        Self {
+            shards,
+            log: Vec::new(),
+            has_record: false,
+            now: Time(0),
+            connections: 0,
+            open: BTreeSet::new(),
+        }
+    }
+
+    fn shard(&mut self, at: usize) -> &mut Shard {
+        self.now = self.now + RETRY;
+        self.shards[at].turn.now = self.now;
+        &mut self.shards[at]
+    }
+
+    fn connect(&mut self, at: usize) {
+        self.connections += 1;
+        let id = ConnectionId { slot: self.connections, generation: 0 };
+        let Shard { ids, turn, .. } = self.shard(at);
+        ids.claim(id, key(), turn);
+    }
+
+    fn write_record(&mut self, at: usize) {
+        self.has_record = true;
+        let Shard { ids, turn, .. } = self.shard(at);
+        ids.announce_record(key(), turn);
+    }
+
+    /// One turn of a shard, in which it gets the results of its sends.
+    fn advance(&mut self, at: usize) {
+        let Shard { ids, topics, turn, results, .. } = self.shard(at);
+        for (send, result) in results.drain(..) {
+            topics
+                .handle_sent(send, result.map_err(|code| PublishRefusal { code, outcome: Outcome::Unknown }));
+            match topics.poll_result().unwrap().0 {
+                Sender::Check(id) => ids.handle_checked(id, result, turn.now),
+                Sender::Announcements => ids.handle_sent(result, turn.now),
+                other @ (Sender::Session(_) | Sender::Eviction | Sender::Member(_)) => panic!("{other:?}"),
+            }
+        }
+        // Without a pending timer, a shard would sleep.
+        while ids.news.is_empty() && ids.next_tick(topics).is_some_and(|at| at <= turn.now) {
+            ids.advance(topics, turn, turn.now);
+        }
+        ids.invariants();
+        while let Some((id, news)) = self.shards[at].ids.poll_news() {
+            if matches!(news, News::Claimed { .. }) {
+                self.open.insert(id.slot)
+            } else {
+                self.open.remove(&id.slot)
+            };
+        }
+    }
+
+    /// Carries out the next task of a shard. A send may have no effect, and may be reported as failed although it had one.
+    fn run_task(&mut self, at: usize, is_run: bool, is_confirmed: bool) {
+        let shard = &mut self.shards[at];
+        let Some(task) = shard.topics.next_task(self.now) else { return };
+        shard.topics.begin_task();
+        match task {
+            Task::Subscribe(id) if shard.topics.watched(id).is_some() => {
+                shard.topics.handle_started(id, Position::default());
+                shard.topics.advance(id, Position::default());
+                shard.cursor = Some(self.log.len());
+            }
+            Task::Unsubscribe(_) => shard.cursor = None,
+            Task::Send(send) => {
+                let Message { properties, body, .. } = shard.topics.message(send);
+                let result = if properties.is_last_value && self.has_record {
+                    Err(ErrorCode::ValueChanged)
+                } else {
+                    Ok(())
+                };
+                self.log.extend((is_run && !properties.is_last_value).then_some(body));
+                shard.results.push_back((
+                    send,
+                    if is_run && is_confirmed { result } else { Err(ErrorCode::Deadline) },
+                ));
+            }
+            Task::Subscribe(_) | Task::Publish(_) => {}
+        }
+    }
+
+    fn deliver(&mut self, at: usize, is_missed: bool) {
+        let Shard { ids, topics, turn, cursor, .. } = &mut self.shards[at];
+        let is_watching = ids.watch.as_ref().is_some_and(|watch| topics.is_current(watch.id));
+        if let Some(cursor) = cursor.as_mut().filter(|cursor| is_watching && **cursor < self.log.len()) {
+            ids.handle_watched(
+                if is_missed { Watched::Skipped } else { Watched::Message(&self.log[*cursor]) },
+                turn,
+            );
+            *cursor += 1;
+        }
+    }
+
+    fn settle(&mut self) {
+        for at in (0..SHARDS).cycle().take(40 * SHARDS) {
+            self.advance(at);
+            self.run_task(at, true, true);
+            self.deliver(at, false);
+        }
+        assert!(
+            self.shards.iter().all(|shard| shard.ids.next_tick(&shard.topics).is_none()),
+            "a shard stays busy"
+        );
+    }
+}
+
+/// Follows random paths, and checks that the client id has one connection in the end.
+fn race() {
+    for seed in 0..500 {
+        let (mut model, mut random) = (Model::new(), Random::new(seed));
+        for _ in 0..120 {
+            let at = random.below(SHARDS as u64) as usize;
+            match random.below(40) {
+                0..2 => model.connect(at),
+                2 if seed % 3 == 0 && !model.has_record => model.write_record(at),
+                2..16 => model.advance(at),
+                16..30 => model.run_task(at, random.below(10) > 0, random.below(10) > 0),
+                _ => model.deliver(at, random.below(4) == 0),
+            }
+        }
+        model.settle();
+        assert!(model.open.len() + usize::from(model.has_record) <= 1, "seed {seed} leaves {:?}", model.open);
+        let sessions = model.shards.iter().flat_map(|shard| shard.ids.sessions.iter());
+        assert_eq!(sessions.count(), model.open.len(), "in seed {seed}, a connection gets no answer");
+    }
+}
+
+#[test]
+fn client_id_has_one_connection_after_any_race() {
+    race();
+}
+
+#[test]
+fn model_detects_ignored_announcements_and_missing_reminders() {
+    for mutation in [Mutation::AnnouncementIgnored, Mutation::RemindersOmitted] {
+        mutations::activate(Some(mutation));
+        assert!(std::panic::catch_unwind(race).is_err(), "{} is not detected", mutation.name());
+    }
+}
+
+#[test]
+fn later_connection_stays_although_the_earlier_shard_has_missed_its_announcement() {
+    let mut model = Model::new();
+    model.connect(0);
+    model.settle();
+    model.connect(1);
+    for _ in 0..10 {
+        model.advance(1);
+        model.run_task(1, true, true);
+        model.deliver(1, false);
+    }
+    model.deliver(0, true);
+    assert_eq!(model.open, [1, 2].into());
+    model.settle();
+    assert_eq!(model.open, [2].into());
+}
