@@ -239,8 +239,11 @@ impl Mqtt<'_> {
         }
         let advice = out.redirects.advice(id, out.client, out.turn, now);
         let leaves_at = now + Duration::from_millis(advice.retry_after_ms.into()).min(advice.deadline);
-        self.state.connections[id.slot].leaves_at =
-            matches!(advice.reason, GoAwayReason::Isolated | GoAwayReason::Drain).then_some(leaves_at);
+        let must_leave = matches!(advice.reason, GoAwayReason::Isolated | GoAwayReason::Drain);
+        let extras = &mut self.state.connections[id.slot].extras;
+        if must_leave || extras.is_some() {
+            extras.get_or_insert_default().leaves_at = must_leave.then_some(leaves_at);
+        }
         drop(advice);
         out.redirects.mark_seen(out.client);
     }

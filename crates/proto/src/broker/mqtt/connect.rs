@@ -1,7 +1,7 @@
 //! CONNECT: admits the client, claims its session, restores its subscriptions, and sends CONNACK.
 
-use super::connection::{ALIASES_MAX, Setup, SetupStep, Terms, Wait};
-use super::input::{PACKET_BYTES_MAX, native_topic};
+use super::connection::{Setup, SetupStep, Terms, Wait};
+use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
 use super::ownership::Ownership;
 use super::replies::Content;
 use super::session::Session;

@@ -26,9 +26,6 @@ const DEFAULT_IN_FLIGHT: u16 = 32;
 /// Packets in flight to a client of MQTT 5.0, however many it allows. They are all listed in the record of its session.
 const IN_FLIGHT_MAX: u32 = 256;
 
-/// Topic aliases that a client may use for its publishes.
-pub(super) const ALIASES_MAX: u16 = 10;
-
 /// Its size determines the memory per idle connection, so what only some connections need is behind a pointer.
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -38,8 +35,7 @@ pub(crate) struct Connection {
     pub(super) ownership: Ownership,
     pub(super) replies: Replies,
     pub(super) setup: Option<Box<Setup>>,
-    /// The native topics of the aliases from 1 on.
-    pub(super) aliases: Option<Box<[SmolStr; ALIASES_MAX as usize]>>,
+    pub(super) extras: Option<Box<Extras>>,
     /// The CONNACK that accepts the connection is queued or sent.
     pub(super) is_acknowledged: bool,
     /// The last packet is written.
@@ -52,11 +48,18 @@ pub(crate) struct Connection {
     pub(super) wait: Wait,
     /// When the last packet was received, or the connection was accepted.
     pub(super) received_at: Time,
-    /// When it is closed because the node drains or is cut off.
+    charged: u32,
+}
+
+/// The state that most connections never have.
+#[derive(Debug, Default)]
+pub(super) struct Extras {
+    /// The native topics of the aliases from 1 on.
+    pub(super) aliases: Vec<SmolStr>,
+    /// When the connection is closed because the node drains or is cut off.
     pub(super) leaves_at: Option<Time>,
     /// When to check whether subscriptions can get their retained messages again.
     pub(super) replay_at: Option<Time>,
-    charged: u32,
 }
 
 /// What the client has stated in its CONNECT.
@@ -163,15 +166,14 @@ impl Connection {
             ownership: Ownership::default(),
             replies: Replies::default(),
             setup: None,
-            aliases: None,
+            extras: None,
             is_acknowledged: false,
             is_ended: false,
             is_blocked: false,
             close_reason: None,
             wait: Wait::Requests,
             received_at: accepted_at,
-            leaves_at: None,
-            replay_at: None,
+
             charged: 0,
         }
     }
@@ -185,6 +187,12 @@ impl Connection {
         self.setup.as_mut().expect("a CONNECT or SUBSCRIBE is in progress")
     }
 
+    /// Asks for a check whether subscriptions can get their retained messages again.
+    pub(super) fn replay_by(&mut self, at: Time) {
+        let extras = self.extras.get_or_insert_default();
+        extras.replay_at = Time::earliest(extras.replay_at, Some(at));
+    }
+
     pub(crate) fn needs(&self, client: &Client, config: &ShardConfig) -> Needs {
         let own = self.deadlines(client, config).map(|(at, _)| at).min();
         let others = [
@@ -192,7 +200,7 @@ impl Connection {
             client.requests.next_deadline(),
             self.ownership.save_due_at(),
             // The end of a setup is followed by a check anyway.
-            self.replay_at.filter(|_| self.setup.is_none()),
+            self.extras.as_ref().and_then(|extras| extras.replay_at).filter(|_| self.setup.is_none()),
         ];
         let others = others.into_iter().flatten().min().filter(|_| client.phase() == Phase::Open);
         Needs {
@@ -221,7 +229,10 @@ impl Connection {
                     (self.terms.keep_alive_s > 0)
                         .then(|| (self.received_at + silence, CloseCode::HeartbeatTimeout)),
                     self.setup.as_ref().map(|setup| (setup.deadline, CloseCode::RequestFailed)),
-                    self.leaves_at.map(|at| (at, CloseCode::Excluded)),
+                    self.extras
+                        .as_ref()
+                        .and_then(|extras| extras.leaves_at)
+                        .map(|at| (at, CloseCode::Excluded)),
                     // The other members of a group wait for this one.
                     client
                         .ack_deadline(config)
@@ -291,13 +302,11 @@ impl Connection {
 
     /// Returns the bytes that were charged for the connection, and those that have to be charged now.
     pub(super) fn update_charge(&mut self) -> (usize, usize) {
-        let aliases =
-            self.aliases.as_ref().map_or(0, |all| all.len() * (size_of::<SmolStr>() + TOPIC_BYTES_MAX));
-        let bytes = size_of::<Self>()
-            + self.ownership.bytes()
-            + self.replies.bytes()
-            + aliases
-            + self.session.bytes();
+        let alias = size_of::<SmolStr>() + TOPIC_BYTES_MAX;
+        let extras =
+            self.extras.as_ref().map_or(0, |extras| size_of::<Extras>() + extras.aliases.len() * alias);
+        let bytes =
+            size_of::<Self>() + self.ownership.bytes() + self.replies.bytes() + extras + self.session.bytes();
         (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)
     }
 }

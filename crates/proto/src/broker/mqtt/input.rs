@@ -1,6 +1,6 @@
 //! Input: decodes the packets of a client, and handles its publishes and acknowledgements.
 
-use super::connection::{ALIASES_MAX, Wait};
+use super::connection::Wait;
 use super::replies::Content;
 use super::{Mqtt, message, reasons};
 use crate::broker::base::identity::bound_producer;
@@ -25,6 +25,9 @@ pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
 
 /// The longest CONNECT. It bounds what a node buffers for a client that is not admitted yet.
 const CONNECT_BYTES_MAX: usize = 16 * 1024;
+
+/// Topic aliases that a client may use for its publishes.
+pub(super) const ALIASES_MAX: u16 = 10;
 
 /// Replaces `out` by the native form of a topic name. No native name is shorter than a third of the MQTT one, so a longer name is not
 /// translated, and becomes an invalid one.
@@ -204,7 +207,7 @@ impl Mqtt<'_> {
 
     /// Puts the native topic of a PUBLISH into the buffer, and sets or uses its topic alias.
     fn resolve_topic(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<(), Halted> {
-        let (aliases, topic) = (&mut self.state.connections[id.slot].aliases, &mut self.state.buffers.topic);
+        let (extras, topic) = (&mut self.state.connections[id.slot].extras, &mut self.state.buffers.topic);
         native_topic(publish.topic, topic);
         let Some(alias) = publish.properties.number(Property::TopicAlias).map(|alias| alias as usize) else {
             return Ok(());
@@ -213,7 +216,8 @@ impl Mqtt<'_> {
             let detail = "a topic alias exceeds the Topic Alias Maximum";
             return Err(self.reject(id, Violation { reason: reason::TOPIC_ALIAS_INVALID, detail }));
         }
-        let aliases = aliases.get_or_insert_default();
+        let aliases = &mut extras.get_or_insert_default().aliases;
+        aliases.resize(aliases.len().max(alias), SmolStr::default());
         match (publish.topic, aliases[alias - 1].as_str()) {
             ("", "") => {
                 return Err(self.reject(id, Violation::protocol("a topic alias is used before it is set")));

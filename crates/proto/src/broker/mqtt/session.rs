@@ -56,7 +56,7 @@ pub(super) struct Subscription {
     /// The Subscription Identifier of MQTT 5.0, or 0.
     pub(super) identifier: u32,
     /// Ordered by place. There are none unless the subscription is tracked.
-    pub(super) cursors: Vec<Cursor>,
+    pub(super) cursors: Box<[Cursor]>,
     /// The client has subscribed to the same filter again, and has to get the retained messages again.
     pub(super) owes_retained: bool,
     /// An upper bound of its encoded size.
@@ -147,7 +147,7 @@ impl Subscription {
     /// Adds a cursor, unless there is one at its place.
     pub(super) fn add_cursor(&mut self, cursor: Cursor) {
         if let Err(index) = self.cursors.binary_search_by_key(&cursor.place, |known| known.place) {
-            self.cursors.insert(index, cursor);
+            self.cursors = [&self.cursors[..index], &[cursor], &self.cursors[index..]].concat().into();
         }
     }
 }

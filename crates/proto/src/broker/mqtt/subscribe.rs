@@ -101,7 +101,7 @@ impl Mqtt<'_> {
         let subscription = &mut session.subscriptions[index];
         subscription.is_tracked = is_tracked;
         if !is_tracked {
-            subscription.cursors = Vec::new();
+            subscription.cursors = Box::default();
         }
         Ok(options.qos())
     }
@@ -204,7 +204,9 @@ impl Mqtt<'_> {
         let (number, owes_retained) = (subscription.number, subscription.owes_retained);
         let connection = self.connection(id);
         connection.setup().reasons.push((qos as u8, Some(number)));
-        connection.replay_at = connection.replay_at.or(owes_retained.then_some(now));
+        if owes_retained {
+            connection.replay_by(now);
+        }
         for (source, text) in self.sources(id, index).iter().filter(|_| known.is_none()) {
             self.subscribe(
                 id,
@@ -335,7 +337,9 @@ impl Mqtt<'_> {
                 connection.session.subscriptions.partition_point(|subscription| subscription.number < number);
             let Some(subscription) = connection.session.subscriptions.get(index) else { break };
             let (next, options) = (subscription.number + 1, subscription.options);
-            connection.replay_at = connection.replay_at.or(subscription.owes_retained.then_some(now));
+            if subscription.owes_retained {
+                connection.replay_by(now);
+            }
             self.broker.check_share(id, std::mem::replace(&mut has_progress, true))?;
             self.broker.check_dismissal(id)?;
             self.connection(id).setup().step = SetupStep::Restoring(next);
@@ -421,7 +425,9 @@ impl Mqtt<'_> {
     /// replay up to its cursors, so that it loses none of the messages after them. A tracked one first waits for its acknowledgements.
     pub(super) fn replay_retained(&mut self, id: ConnectionId, now: Time) {
         let connection = self.connection(id);
-        if connection.setup.is_some() || connection.replay_at.take().is_none() {
+        if connection.setup.is_some()
+            || connection.extras.as_mut().and_then(|extras| extras.replay_at.take()).is_none()
+        {
             return;
         }
         let work_max = self.broker.turn().end_of_share();
@@ -437,12 +443,12 @@ impl Mqtt<'_> {
                 || client.cursors.iter().any(|(_, sub)| number_of(sub.id) == number && sub.is_waiting());
             self.broker.turn().work += work::of_subscribers(self.client(id).cursors.end() as usize);
             if is_busy || self.broker.turn().work >= work_max {
-                self.connection(id).replay_at = Some(now + REPLAY_EACH);
+                self.connection(id).replay_by(now + REPLAY_EACH);
             } else {
                 self.restart_with_retained(id, index, now);
             }
             if self.broker.turn().work >= work_max {
-                self.connection(id).replay_at = Some(now);
+                self.connection(id).replay_by(now);
                 return;
             }
         }
@@ -463,7 +469,7 @@ impl Mqtt<'_> {
         let connection = self.connection(id);
         let subscription = &mut connection.session.subscriptions[index];
         if !is_tracked {
-            (subscription.is_tracked, subscription.cursors) = (false, Vec::new());
+            (subscription.is_tracked, subscription.cursors) = (false, Box::default());
         }
         connection.is_blocked = false;
         connection.ownership.note_change(now);
