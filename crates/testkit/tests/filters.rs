@@ -290,6 +290,19 @@ fn evictions_that_a_replay_has_passed_are_no_gap() {
 }
 
 #[test]
+fn long_page_does_not_hold_up_the_catch_up_of_another_subscription() {
+    let mut world = World::new(vec![class("price.*", 1, Overflow::Gap, 1000)], 4096);
+    world.publish(["price.gold"; 500]);
+    world.publish(["alarm.fire"]);
+    let mut slow = Subscriber::new(&mut world.node, "price.*");
+    slow.peer.raw.window = 16;
+    slow.peer.send(&mut world.node, &subscribe(1, "price.*", Start::First));
+    let pages = world.node.stat(Stat::Pages);
+    slow.peer.send(&mut world.node, &subscribe(2, "alarm.*", Start::First));
+    assert_eq!((pages, world.node.stat(Stat::Pages)), (1, 2));
+}
+
+#[test]
 fn subscribers_at_the_same_position_share_their_pages() {
     let mut world = World::new(vec![class("price.*", 1, Overflow::Conflate, 1)], 4096);
     let mut subscribers: Vec<Subscriber> = (0..50).map(|_| world.read("price.*", Start::New)).collect();

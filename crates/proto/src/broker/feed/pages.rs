@@ -106,7 +106,10 @@ impl Feeds<'_> {
             request.after.offset = request.after.offset.max(older_to);
         }
         let wants_values = request.replay.is_some_and(|replay| replay.kind == ReplayKind::Values);
-        if self.turn.is_on_disk(request.name.partition.class) && !wants_values {
+        let needs_disk = self.turn.is_on_disk(request.name.partition.class) && !wants_values;
+        if needs_disk && self.partitions.is_disk_stalled() {
+            self.return_page(address, None);
+        } else if needs_disk {
             let pages = &mut self.state.pages;
             pages.last_forwarded += 1;
             pages.reading.insert(pages.last_forwarded, address);
@@ -122,6 +125,17 @@ impl Feeds<'_> {
         self.turn.stats.add(Stat::DiskPages, 1);
         if let Some(address) = self.state.pages.reading.remove(&number) {
             self.return_page(address, page);
+        }
+    }
+
+    /// Answers the requests that wait for a stalled disk with `None`. They are then repeated, perhaps at another replica, and do not hold
+    /// up the other requests of their shards meanwhile.
+    pub(crate) fn fail_stalled_reads(&mut self) {
+        if self.partitions.is_disk_stalled() {
+            self.partitions.cancel_queued_pages();
+            std::mem::take(&mut self.state.pages.reading)
+                .into_values()
+                .for_each(|address| self.return_page(address, None));
         }
     }
 

@@ -79,7 +79,10 @@ impl Shard {
                     self.feeds().handle_stored_page(number, page);
                 }
             }
-            Command::StoreStatus(status) => self.partitions.set_store_status(status),
+            Command::StoreStatus(status) => {
+                self.partitions.set_store_status(status);
+                self.feeds().fail_stalled_reads();
+            }
             Command::Routes(routes) => {
                 self.set_routes(routes, now);
                 self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });

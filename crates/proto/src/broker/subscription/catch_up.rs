@@ -7,8 +7,8 @@
 //!  Idle ─► Queued ─────────────────────► Requested ─► Held ─► sent to the client ─► Idle, or back to the log of the filter
 //! ```
 //!
-//! The subscription stays a subscriber of the filter's log all the time. Clients take turns with their requests, and a client gets no
-//! further page while it has one that is not sent. So pages are read as fast as the client takes them, and no faster. Subscriptions
+//! The subscription stays a subscriber of the filter's log all the time. Clients take turns with their requests, and a client has only a
+//! few pages that are requested or not sent yet. So pages are read as fast as the client takes them, and no faster. Subscriptions
 //! to the same filter that are at the same position share a request and its page.
 
 use super::Subscriptions;
@@ -28,8 +28,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of unanswered requests of one client. A filter has one subscription in each partition, and they catch up in parallel.
-const CLIENT_REQUESTS_MAX: usize = 8;
+/// Pages of one client that are requested or not sent yet. Its subscriptions catch up in parallel, so that on a slow connection one long
+/// page does not hold up all the others.
+const CLIENT_PAGES_MAX: usize = 8;
 
 /// Pause before a request is repeated that no replica could serve.
 const RETRY: Duration = Duration::from_millis(50);
@@ -97,7 +98,7 @@ struct ClientPages {
 
 impl ClientPages {
     fn may_request(&self) -> bool {
-        !self.queued.is_empty() && self.held == 0 && self.requests < CLIENT_REQUESTS_MAX
+        !self.queued.is_empty() && self.requests + self.held < CLIENT_PAGES_MAX
     }
 }
 

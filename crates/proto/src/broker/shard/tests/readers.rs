@@ -4,6 +4,7 @@ use super::*;
 use crate::broker::feed::lagging::HEAD_MAX;
 use crate::broker::feed::shared_entries::SharedEntries;
 use crate::broker::mail::command::PublishRequest;
+use crate::broker::mail::store::{StoreReply, StoreStatus};
 
 fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, Command) {
     (READER, Command::Follow { topic_log: copy(slot), name, client, user_bytes: 0 })
@@ -147,4 +148,36 @@ fn filters_at_different_messages_share_the_entries_for_their_readers() {
     }
     let copies: std::collections::BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
     assert_eq!(copies.len(), 2);
+}
+
+#[test]
+fn requests_for_pages_are_answered_while_the_disk_is_stalled() {
+    let on_disk = |class| crate::Class { storage: crate::Storage::Disk, ..class };
+    let classes = Arc::new(ClassSet::complete(crate::built_in().into_iter().map(on_disk).collect()).unwrap());
+    let mut shard = alone(ShardConfig { classes, ..ShardConfig::default() });
+    let store_thread = shard.turn.setup.store_thread();
+    let mut run = |commands| {
+        shard.set_quota(store_thread, 8);
+        store(&mut shard, entry(&topic(), 1), NOW);
+        turn(&mut shard, commands, 8, NOW)
+    };
+    // The store confirms the first writes, and then hangs.
+    let mut sent = run(Vec::new());
+    while sent.iter().any(|(to, _)| *to == store_thread) {
+        sent = run(vec![(store_thread, Command::FromStore(Box::new(StoreReply::Written)))]);
+    }
+    let request =
+        PageRequest { name: name(&topic(), partition().0), after: Position::new(1, 0), replay: None };
+    let read = |number| (READER, Command::ReadPage(number, Box::new(request.clone())));
+    let mut refused = |commands| {
+        let answers = run(commands).into_iter();
+        answers
+            .filter_map(
+                |(_, command)| if let Command::Page(number, None) = command { Some(number) } else { None },
+            )
+            .collect::<Vec<_>>()
+    };
+    assert!(refused(vec![read(7)]).is_empty());
+    let stalled = Command::StoreStatus(Arc::new(StoreStatus { is_stalled: true, ..StoreStatus::default() }));
+    assert_eq!(refused(vec![(store_thread, stalled), read(8)]), [7, 8]);
 }
