@@ -258,7 +258,7 @@ impl Mqtt<'_> {
             self.broker.touch(id);
             match news {
                 News::Claimed { first_claim, resumed } => self.handle_claimed(id, first_claim, resumed),
-                News::RecordFound => self.handle_record_found(id),
+                News::NeedsRecord => self.handle_needs_record(id),
                 News::Saved(version) => self.connection(id).handle_saved(version),
                 News::GroupBegun(result) => self.handle_group_begun(id, result),
                 News::Refused(code) => _ = self.fail_request(id, "storing the session", code),

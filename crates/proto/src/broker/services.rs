@@ -3,7 +3,7 @@
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
 //! of partitions, and need no messages of their own between nodes.
 
-mod client_ids;
+pub(crate) mod client_ids;
 mod connection_events;
 pub(crate) mod groups;
 mod orphans;
@@ -174,7 +174,7 @@ impl Services<'_> {
         self.advance_groups(now);
         self.handle_results(now);
         let ServicesState { topics, presence, sessions, client_ids, connection_events, .. } = self.state;
-        sessions.advance(&self.logs.values, (topics, client_ids), self.turn, now);
+        sessions.advance(&self.logs.values, topics, self.turn, now);
         client_ids.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics);
@@ -198,7 +198,7 @@ impl Services<'_> {
                 Sender::Eviction => sessions.handle_eviction_sent(),
                 Sender::Member(connection) => sessions.handle_group_begun(connection, code),
                 Sender::Announcements => client_ids.handle_sent(code, now),
-                Sender::Check(connection) => client_ids.handle_checked(connection, code, now),
+                Sender::Check(check) => client_ids.handle_checked(check, code, self.turn),
             }
         }
     }

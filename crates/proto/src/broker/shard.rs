@@ -367,6 +367,7 @@ impl Shard {
             self.partitions.next_tick(),
             self.logs.next_expiry(),
             self.subscriptions.next_tick(),
+            self.feeds.next_tick(&self.partitions),
             self.next_admission(),
             self.clients.next_dismissal(&self.turn),
             self.clients.next_token_expiry(&self.turn),

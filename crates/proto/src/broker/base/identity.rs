@@ -126,7 +126,8 @@ pub(crate) const fn owner_of(producer: ProducerId) -> u64 {
 }
 
 /// Public id of a client, which stays the same across reconnects. It is made from the result of [`bound_producer`], so a client can't
-/// choose it, and it does not reveal the id that the client has presented.
+/// choose it, and it does not reveal the id that the client has presented. That of an MQTT client is a hash of its subject and
+/// its client id, so it does not hide a client id that can be guessed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 

@@ -12,11 +12,17 @@ use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest};
 use crate::broker::mail::command::Command;
 use crate::broker::mail::peer_message::PeerMessage;
+use crate::broker::partition::PartitionsState;
 use crate::class::PartitionId;
 use crate::ids::ShardId;
+use crate::time::Time;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// While writes are stalled, a read that takes this long is given up. Other reads go on, because a slow sync does not delay them.
+const STALLED_READ_MAX: Duration = Duration::from_millis(500);
 
 /// The sender of a request for a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,8 +41,10 @@ pub(super) struct PageRequests {
     queued: VecDeque<(Requester, u64, Box<PageRequest>)>,
     /// Requests that were passed on to a node, by the number that they have got for that.
     forwarded: BTreeMap<u64, (NodeId, ReturnAddress)>,
-    /// Requests that the store works on. They share the numbers with the forwarded ones.
-    reading: BTreeMap<u64, ReturnAddress>,
+    /// Requests that the store works on, each with the time at which it began. They share the numbers with the forwarded ones.
+    reading: BTreeMap<u64, (Time, ReturnAddress)>,
+    /// Reads that were given up because the disk hangs, until the store answers them.
+    overdue: BTreeSet<u64>,
     last_forwarded: u64,
     /// Answers to the requests of this shard.
     answers: VecDeque<(u64, Option<Box<Page>>)>,
@@ -58,6 +66,12 @@ impl FeedsState {
         self.pages.queued.push_back((from, number, request));
     }
 
+    /// When the oldest read from a stalled disk has to be given up.
+    pub(crate) fn next_tick(&self, partitions: &PartitionsState) -> Option<Time> {
+        let (began_at, _) = self.pages.reading.values().next().filter(|_| partitions.is_disk_stalled())?;
+        Some(*began_at + STALLED_READ_MAX)
+    }
+
     /// The next answer to a request of this shard for a page of one of its own partitions.
     pub(crate) fn poll_page(&mut self) -> Option<(u64, Option<Box<Page>>)> {
         self.pages.answers.pop_front()
@@ -67,6 +81,7 @@ impl FeedsState {
 impl Feeds<'_> {
     /// Handles queued requests for a share of the turn. Called after the commits of the turn.
     pub(crate) fn answer_page_requests(&mut self) {
+        self.fail_overdue_reads();
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
             && let Some((from, number, request)) = self.state.pages.queued.pop_front()
@@ -107,12 +122,12 @@ impl Feeds<'_> {
         }
         let wants_values = request.replay.is_some_and(|replay| replay.kind == ReplayKind::Values);
         let needs_disk = self.turn.is_on_disk(request.name.partition.class) && !wants_values;
-        if needs_disk && self.partitions.is_disk_stalled() {
+        if needs_disk && !self.state.pages.overdue.is_empty() && self.partitions.is_disk_stalled() {
             self.return_page(address, None);
         } else if needs_disk {
             let pages = &mut self.state.pages;
             pages.last_forwarded += 1;
-            pages.reading.insert(pages.last_forwarded, address);
+            pages.reading.insert(pages.last_forwarded, (self.turn.now, address));
             self.partitions.read_page(pages.last_forwarded, request, end.offset);
         } else {
             let page = self.read_page(&request, end.offset);
@@ -123,19 +138,20 @@ impl Feeds<'_> {
     /// Passes on a page that the store has read, unless the node that has asked for it is gone.
     pub(crate) fn handle_stored_page(&mut self, number: u64, page: Option<Box<Page>>) {
         self.turn.stats.add(Stat::DiskPages, 1);
-        if let Some(address) = self.state.pages.reading.remove(&number) {
+        self.state.pages.overdue.remove(&number);
+        if let Some((_, address)) = self.state.pages.reading.remove(&number) {
             self.return_page(address, page);
         }
     }
 
-    /// Answers the requests that wait for a stalled disk with `None`. They are then repeated, perhaps at another replica, and do not hold
+    /// Answers the requests that wait for a disk that hangs with `None`. They are then repeated, perhaps at another replica, and do not hold
     /// up the other requests of their shards meanwhile.
-    pub(crate) fn fail_stalled_reads(&mut self) {
-        if self.partitions.is_disk_stalled() {
-            self.partitions.cancel_queued_pages();
-            std::mem::take(&mut self.state.pages.reading)
-                .into_values()
-                .for_each(|address| self.return_page(address, None));
+    fn fail_overdue_reads(&mut self) {
+        while self.state.next_tick(self.partitions).is_some_and(|at| at <= self.turn.now)
+            && let Some((number, (_, address))) = self.state.pages.reading.pop_first()
+        {
+            self.state.pages.overdue.insert(number);
+            self.return_page(address, None);
         }
     }
 
@@ -177,7 +193,7 @@ impl Feeds<'_> {
     /// The link to a node has ended. Its requests are dropped, and it will not answer those that it has got.
     pub(super) fn end_page_requests_of(&mut self, node: NodeId) {
         self.state.pages.queued.retain(|(from, ..)| *from != Requester::Node(node));
-        self.state.pages.reading.retain(|_, (from, ..)| *from != Requester::Node(node));
+        self.state.pages.reading.retain(|_, (_, (from, ..))| *from != Requester::Node(node));
         self.fail_forwarded(|to, _| to == node);
     }
 

@@ -33,17 +33,21 @@ impl Broker<'_> {
     /// has too many claims in progress.
     pub(crate) fn claim_session(&mut self, id: ConnectionId, request: Request) -> Option<SessionId> {
         let user = (self.0.clients[id.slot].user_id(), self.0.clients.ledger.user_key(id.slot));
-        self.0.state.sessions.claim(id, user, request, self.0.turn)
+        self.0
+            .state
+            .client_ids
+            .has_capacity()
+            .then(|| self.0.state.sessions.claim(id, user, request, self.0.turn))?
     }
 
-    /// Begins to give a client id to a client whose session needs no record. It later gets [`News::Claimed`] or [`News::RecordFound`].
+    /// Begins to give a client id to a client whose session needs no record. It later gets [`News::Claimed`] or [`News::NeedsRecord`].
     pub(crate) fn claim_client_id(&mut self, id: ConnectionId, key: SessionKey) {
-        self.0.state.client_ids.claim(id, key, self.0.turn);
+        self.0.state.client_ids.claim(id, self.0.clients.ledger.user_key(id.slot), key, self.0.turn);
     }
 
     /// Undoes [`Broker::claim_client_id`], if that was called for the client.
     pub(crate) fn release_client_id(&mut self, id: ConnectionId) {
-        self.0.state.client_ids.release(id.slot);
+        self.0.state.client_ids.release(id.slot, self.0.turn);
     }
 
     /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one. Saves that no client waits for are

@@ -122,8 +122,8 @@ impl Mqtt<'_> {
         if request.will.is_some() || expiry_s > 0 {
             return self.claim_record(id, request);
         }
-        // The session is transient. If the node has chosen its client id, no other connection can have that yet.
-        if !connect.client_id.is_empty() {
+        // The session is transient. A client of MQTT 3 does not learn the id that the node assigns, so nobody can use that again.
+        if !connect.client_id.is_empty() || connect.version == Version::V5 {
             (setup.request, setup.expected_news) = (Some(request), 1);
             self.broker.claim_client_id(id, key);
         }
@@ -146,8 +146,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
-    /// The client id of a transient session has a record, so the connection has to resume or replace that.
-    pub(super) fn handle_record_found(&mut self, id: ConnectionId) {
+    /// The client id of a transient session may have a record, so the connection has to resume or replace that.
+    pub(super) fn handle_needs_record(&mut self, id: ConnectionId) {
         let request = self.connection(id).setup().request.take().expect("the session is transient");
         _ = self.claim_record(id, request);
     }

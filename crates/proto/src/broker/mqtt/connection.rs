@@ -4,7 +4,6 @@ use super::ownership::Ownership;
 use super::replies::Replies;
 use super::session::{Session, number_of};
 use crate::broker::base::config::ShardConfig;
-
 use crate::broker::clients::requests::Requests;
 use crate::broker::clients::{Client, Phase};
 use crate::broker::native::Needs;
@@ -14,7 +13,6 @@ use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::mqtt::{Connect, Property, Version};
 use multibeam_wire::{CloseCode, ProducerId};
 use smol_str::SmolStr;
-
 use std::time::Duration;
 
 /// Time for a CONNECT or SUBSCRIBE. It includes the failover of a partition, and the takeover of a session.
@@ -173,7 +171,6 @@ impl Connection {
             close_reason: None,
             wait: Wait::Requests,
             received_at: accepted_at,
-
             charged: 0,
         }
     }

@@ -1,5 +1,6 @@
 //! [`Ownership`]: what a connection knows about the record of its session, and when it saves its state there.
 
+use crate::broker::services::client_ids::TRANSIENT_BYTES;
 use crate::broker::services::sessions::{Ending, SESSION_BYTES, SessionId};
 use crate::time::Time;
 use std::time::Duration;
@@ -72,9 +73,9 @@ impl Ownership {
         self.read(|owned| owned.first_claim)
     }
 
-    /// The memory of the ownership, here and in the shard's table of sessions.
+    /// The memory of the ownership, here and in the shard's tables of sessions.
     pub(super) fn bytes(&self) -> usize {
-        self.read(|owned| size_of::<Owned>() + SESSION_BYTES + owned.will_bytes)
+        self.0.as_ref().map_or(TRANSIENT_BYTES, |owned| size_of::<Owned>() + SESSION_BYTES + owned.will_bytes)
     }
 
     pub(super) fn handle_claimed(&mut self, first_claim: u64) {

@@ -144,11 +144,14 @@ impl Subscription {
         Some(&mut self.cursors[index])
     }
 
-    /// Adds a cursor, unless there is one at its place.
-    pub(super) fn add_cursor(&mut self, cursor: Cursor) {
-        if let Err(index) = self.cursors.binary_search_by_key(&cursor.place, |known| known.place) {
-            self.cursors = [&self.cursors[..index], &[cursor], &self.cursors[index..]].concat().into();
-        }
+    /// Adds the cursors at whose places there is none yet.
+    pub(super) fn add_cursors(&mut self, added: impl Iterator<Item = Cursor>) {
+        let mut cursors = std::mem::take(&mut self.cursors).into_vec();
+        cursors.extend(added);
+        // The sort is stable, so a known cursor comes before a new one at its place.
+        cursors.sort_by_key(|cursor| cursor.place);
+        cursors.dedup_by_key(|cursor| cursor.place);
+        self.cursors = cursors.into();
     }
 }
 

@@ -386,7 +386,8 @@ impl Mqtt<'_> {
                 );
                 continue;
             }
-            let (session, mut cursors) = (&mut self.state.connections[id.slot].session, Vec::new());
+            let (session, mut cursors, mut own) =
+                (&mut self.state.connections[id.slot].session, Vec::new(), Vec::new());
             for partition in partitions_of(&self.broker.turn().config.classes, &text).unwrap_or_default() {
                 // A partition without a cursor comes from a change of the classes, and begins with a gap.
                 let place = Place { source: source.0, partition: partition.number() };
@@ -394,9 +395,10 @@ impl Mqtt<'_> {
                 let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| known[at]);
                 let (position, replay_to) = session.in_flight.resume_point(&cursor);
                 self.broker.turn().work += work::of_subscribers(session.in_flight.len());
-                session.subscriptions[index].add_cursor(cursor);
+                own.push(cursor);
                 cursors.push(multibeam_wire::Cursor { partition: place.partition, position, replay_to });
             }
+            session.subscriptions[index].add_cursors(own.into_iter());
             self.subscribe(id, index, (source, &text), (VALUES, &cursors));
         }
     }
@@ -405,6 +407,7 @@ impl Mqtt<'_> {
     pub(super) fn track_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
         let (session, out) = (&mut self.state.connections[id.slot].session, self.broker.outgoing(id, now));
         out.turn.work += u64::from(out.client.cursors.end());
+        let mut started = Vec::new();
         for (at, sub) in out.client.cursors.iter().filter(|(_, sub)| !sub.is_waiting()) {
             let index = session.index_of(number_of(sub.id));
             let Some(index) =
@@ -413,11 +416,13 @@ impl Mqtt<'_> {
                 continue;
             };
             let place = Place { source: sub.id.0, partition: out.logs[sub.log].partition.number() };
-            session.subscriptions[index].add_cursor(Cursor {
-                place,
-                sent: sub.cursor,
-                replay_to: out.replay_end(at),
-            });
+            if session.subscriptions[index].cursor(place).is_none() {
+                started.push((index, Cursor { place, sent: sub.cursor, replay_to: out.replay_end(at) }));
+            }
+        }
+        started.sort_by_key(|(index, _)| *index);
+        for own in started.chunk_by(|a, b| a.0 == b.0) {
+            session.subscriptions[own[0].0].add_cursors(own.iter().map(|(_, cursor)| *cursor));
         }
     }
 

@@ -142,9 +142,9 @@ impl Partitions<'_> {
         {
             let is_unchanged = self.check_condition(partition, &entry, expected, now)?;
             let replication = &self.state.known(partition).replication;
-            // With a lease, no other node can have changed the value. The publish succeeds when the present tail is committed.
+            // With a lease, no other node can have changed the value.
             if is_unchanged && self.turn.has_lease && replication.is_ready() {
-                return Ok(Some(replication.end()));
+                return Ok(replication.acked());
             }
         }
         if self.state.known(partition).replication.is_on_disk() {
@@ -168,8 +168,8 @@ impl Partitions<'_> {
         Ok(Some(offset))
     }
 
-    /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave that
-    /// value as it is.
+    /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the
+    /// committed value as it is.
     #[cold]
     fn check_condition(
         &mut self,
@@ -187,7 +187,7 @@ impl Partitions<'_> {
         let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
         match uncommitted {
             _ if is_met || body == entry.body || mutations::on(Mutation::ConditionIgnored) => {
-                Ok(body == entry.body)
+                Ok(body == entry.body && uncommitted.is_none())
             }
             // That entry may still be lost, so the writer has to ask again.
             Some(_) => Err(ErrorCode::Offline),

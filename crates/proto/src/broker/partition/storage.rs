@@ -228,14 +228,9 @@ impl PartitionsState {
         );
     }
 
-    /// Whether a write has been waiting for the disk for so long that reads will probably hang too.
+    /// Whether a write has been waiting for the disk for longer than a replica may.
     pub(crate) fn is_disk_stalled(&self) -> bool {
         self.storage.status.is_stalled
-    }
-
-    /// Drops the reads of pages that the store has not got yet.
-    pub(crate) fn cancel_queued_pages(&mut self) {
-        self.storage.queued.retain(|queued| !matches!(queued.reader, Reader::Page(_)));
     }
 
     pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>) {

@@ -15,95 +15,58 @@
 //! A shard that has missed announcements sends a *reminder* for each id that it holds, and checks again that there is no record. Of two
 //! holders of an id, the one that connected first is closed.
 
+mod checks;
+mod outgoing;
+#[cfg(test)]
+mod tests;
+
 use super::sessions::{News, SessionKey};
 use super::topics::{Message, Sender, ServiceTopics, Watched, Watcher};
 use crate::broker::base::columns::Column;
 use crate::broker::base::entry::{Properties, condition};
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use checks::Checks;
 use multibeam_random::mix;
 use multibeam_wire::{ErrorCode, SubscriptionId};
-use serde::{Deserialize, Serialize};
-use smol_str::{SmolStr, format_smolstr};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
+use outgoing::{Announcement, AnnouncementId, Kind, Outgoing, TOPIC_PREFIX};
+use smol_str::SmolStr;
+use std::collections::VecDeque;
+use std::ops::Range;
 
-/// The topics of the announcements. They have the same key, and so the same partition.
-const PREFIX: &str = "$.mqtt.live.";
+pub(crate) use checks::Check;
 
-/// These topics retain only their last message, so a shard uses this many in turn. A watch that moves to another replica then finds the
-/// messages that it has missed.
-const TOPICS_PER_SHARD: u8 = 16;
-
-/// Announcements in one message, which take about 26 bytes each. A shard has one such message in flight.
-const BATCH_MAX: usize = 512;
-
-/// Checks for a record that are in progress.
-const CHECKS_MAX: usize = 64;
-
-/// The pause before a message or a check that has failed is repeated.
-const RETRY: Duration = Duration::from_millis(100);
-
-/// The low bits of a [`Stamp`] are random.
-const RANDOM_BITS: u32 = 20;
-
-/// Identifies an announcement. Its high bits are the wall clock in milliseconds. Only reminders compare the clocks of two nodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Stamp(u64);
-
-#[derive(Debug, Serialize, Deserialize)]
-struct Announcement {
-    key: SessionKey,
-    stamp: Stamp,
-    is_reminder: bool,
-}
-
-/// Why a shard sends an announcement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
-    /// The client in this slot has connected with a transient session.
-    Transient(ClientSlot),
-    /// A session has written its record.
-    Recorded,
-    Reminder,
-}
+/// Memory of a transient session, with its entry in the index.
+pub(crate) const TRANSIENT_BYTES: usize = size_of::<Option<Transient>>() + 2 * size_of::<ClientSlot>();
 
 /// The transient session of a connection.
 #[derive(Clone, Copy, Debug)]
 struct Transient {
     key: SessionKey,
-    stamp: Stamp,
+    announcement: AnnouncementId,
     generation: u32,
     step: Step,
 }
 
+/// A session holds its id in all steps but the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Announcing,
-    /// It holds the id from this step on.
     Checking,
     Accepted,
-}
-
-/// The announcements of this shard that are not done.
-#[derive(Debug, Default)]
-struct Outgoing {
-    queued: BTreeMap<Stamp, (SessionKey, Cause)>,
-    /// Those of the message in flight, and those of transient sessions that the watch has not delivered yet.
-    sent: BTreeMap<Stamp, (SessionKey, Cause)>,
-    is_sending: bool,
-    paused_until: Time,
-    last_stamp: Stamp,
-    last_topic: u8,
 }
 
 #[derive(Debug)]
 struct Watch {
     id: SubscriptionId,
     has_gap: bool,
+    /// After a gap: the slots that still need a reminder. A further gap adds a second pass, so that the high slots get their turn too.
+    to_remind: Range<ClientSlot>,
+    owes_pass: bool,
 }
 
 /// See the module's documentation.
@@ -112,102 +75,46 @@ pub(crate) struct ClientIds {
     sessions: Column<Transient>,
     /// The slots of the sessions that hold their id, by key.
     holders: SlotIndex,
-    /// Key of the hash for `holders`, secret because clients choose their ids.
-    secret: u64,
     outgoing: Outgoing,
-    /// It exists while there are sessions.
+    checks: Checks,
+    /// The shard watches the announcements while it has transient sessions.
     watch: Option<Watch>,
-    /// The checks that have to begin, each with its earliest time. Their connections may have gone.
-    checks: BTreeSet<(Time, ConnectionId)>,
-    checking: usize,
-    /// After a gap: the next slot that needs a reminder.
-    reminded_to: Option<ClientSlot>,
     news: VecDeque<(ConnectionId, News)>,
 }
 
-impl Outgoing {
-    fn add(&mut self, key: SessionKey, cause: Cause, turn: &mut Turn) -> Stamp {
-        let stamp = turn.wall_ms(turn.now) << RANDOM_BITS | turn.random.below(1 << RANDOM_BITS);
-        self.last_stamp = Stamp(stamp.max(self.last_stamp.0 + 1));
-        self.queued.insert(self.last_stamp, (key, cause));
-        self.last_stamp
-    }
-
-    fn remove(&mut self, stamp: Stamp) {
-        self.queued.remove(&stamp);
-        self.sent.remove(&stamp);
-    }
-
-    /// The slot of the transient session that waits for this announcement.
-    fn awaiting(&self, Announcement { key, stamp, .. }: &Announcement) -> Option<ClientSlot> {
-        match self.sent.get(stamp).or_else(|| self.queued.get(stamp))? {
-            (own, Cause::Transient(slot)) => (own == key).then_some(*slot),
-            (_, Cause::Recorded | Cause::Reminder) => None,
-        }
-    }
-
-    fn next_send(&self) -> Option<Time> {
-        (!self.is_sending && !self.queued.is_empty()).then_some(self.paused_until)
-    }
-
-    fn send(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
-        let mut batch = Vec::new();
-        while batch.len() < BATCH_MAX
-            && let Some((stamp, (key, cause))) = self.queued.pop_first()
-        {
-            batch.push(Announcement { key, stamp, is_reminder: cause == Cause::Reminder });
-            self.sent.insert(stamp, (key, cause));
-        }
-        turn.work += work::FRAME + work::MATCH * batch.len() as u64;
-        (self.is_sending, self.last_topic) = (true, (self.last_topic + 1) % TOPICS_PER_SHARD);
-        let (node, shard) = (turn.routes().own.node.0, turn.setup.id.0);
-        let topic = format_smolstr!("{PREFIX}{node:x}-{shard}-{}", self.last_topic);
-        let body = postcard::to_allocvec(&batch).unwrap_or_default();
-        topics.send(Sender::Announcements, Message { topic, body, ..Message::default() });
-    }
-
-    fn handle_result(&mut self, is_stored: bool, now: Time) {
-        self.is_sending = false;
-        if is_stored {
-            self.sent.retain(|_, (_, cause)| matches!(cause, Cause::Transient(_)));
-        } else {
-            self.repeat();
-            self.paused_until = now + RETRY;
-        }
-    }
-
-    fn repeat(&mut self) {
-        self.queued.extend(std::mem::take(&mut self.sent));
+impl Watch {
+    fn owes_reminders(&self) -> bool {
+        self.owes_pass || !self.to_remind.is_empty()
     }
 }
 
 /// For the protocol, and for the sessions that have a record.
 impl ClientIds {
-    /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::RecordFound`], and may get [`News::TakenOver`]
+    /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and may get [`News::TakenOver`]
     /// at any time.
-    pub(crate) fn claim(&mut self, id: ConnectionId, key: SessionKey, turn: &mut Turn) {
-        self.secret = mix(turn.setup.seed);
-        let stamp = self.outgoing.add(key, Cause::Transient(id.slot), turn);
+    pub(crate) fn claim(&mut self, id: ConnectionId, user: UserKey, key: SessionKey, turn: &mut Turn) {
+        let announcement = self.outgoing.announce(key, Some((id.slot, user)), turn);
         self.sessions
-            .put(id.slot, Transient { key, stamp, generation: id.generation, step: Step::Announcing });
+            .put(id.slot, Transient { key, announcement, generation: id.generation, step: Step::Announcing });
     }
 
     /// Ends the transient session of a client, if it has one.
-    pub(crate) fn release(&mut self, slot: ClientSlot) {
+    pub(crate) fn release(&mut self, slot: ClientSlot, turn: &Turn) {
         let Some(session) = self.sessions.at(slot).copied() else { return };
-        self.holders.remove(session.key.hash(self.secret), slot, rehash(self.secret, &self.sessions));
-        self.outgoing.remove(session.stamp);
+        self.holders.remove(hash(session.key, turn), slot, |slot| hash(self.sessions[*slot].key, turn));
+        self.outgoing.remove(session.announcement);
+        self.checks.remove(self.connection(slot));
         self.sessions.take(slot);
     }
 
-    /// Closes any transient session with the key of a record that was just written.
-    pub(super) fn announce_record(&mut self, key: SessionKey, turn: &mut Turn) -> Stamp {
-        self.outgoing.add(key, Cause::Recorded, turn)
+    /// Queues the announcement of a record that was just written. A transient session with that key then finds the record.
+    pub(super) fn announce_record(&mut self, key: SessionKey, turn: &mut Turn) {
+        self.outgoing.announce(key, None, turn);
     }
 
-    /// The session with a record has ended. If its announcement is still queued, that would only close a later connection.
-    pub(super) fn withdraw(&mut self, stamp: Stamp) {
-        self.outgoing.remove(stamp);
+    /// Whether further sessions with a record may begin. Their announcements outlive their connections, so they need a limit.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.outgoing.has_capacity()
     }
 
     pub(crate) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
@@ -219,11 +126,12 @@ impl ClientIds {
     pub(super) fn next_tick(&self, topics: &ServiceTopics) -> Option<Time> {
         let is_due = !self.news.is_empty()
             || self.has_sessions() != self.watch.is_some()
-            || (self.reminded_to.is_some() && self.may_remind())
-            || self.watch.as_ref().is_some_and(|watch| watch.has_gap && topics.is_current(watch.id));
-        let check = self.checks.first().map(|(at, _)| *at).filter(|_| self.checking < CHECKS_MAX);
+            || self.watch.as_ref().is_some_and(|watch| {
+                (watch.has_gap && topics.is_current(watch.id))
+                    || (watch.owes_reminders() && self.outgoing.may_remind())
+            });
         let send = self.outgoing.next_send().filter(|_| self.may_send(topics));
-        Time::earliest(is_due.then(Time::default), Time::earliest(check, send))
+        Time::earliest(is_due.then(Time::default), Time::earliest(self.checks.next_tick(), send))
     }
 
     /// Handles what the watch on the announcements has received.
@@ -232,29 +140,42 @@ impl ClientIds {
             Watched::Message(body) => {
                 let batch: Vec<Announcement> = postcard::from_bytes(body).unwrap_or_default();
                 turn.work += work::MATCH * batch.len() as u64;
-                batch.iter().for_each(|announcement| self.handle_announcement(announcement, turn.now));
+                batch.into_iter().for_each(|announcement| self.handle_announcement(announcement, turn));
             }
             Watched::Current => {}
             Watched::Skipped | Watched::Lost => self.watch.iter_mut().for_each(|watch| watch.has_gap = true),
         }
     }
 
-    fn handle_announcement(&mut self, announcement: &Announcement, now: Time) {
-        let hash = announcement.key.hash(self.secret);
-        if let Some(slot) = self.holders.find(hash, |slot| self.sessions[*slot].key == announcement.key) {
-            let Transient { key, stamp, .. } = self.sessions[slot];
-            if announcement.is_reminder && announcement.stamp < stamp {
-                self.outgoing.queued.insert(stamp, (key, Cause::Reminder));
-            } else if announcement.stamp != stamp && !mutations::on(Mutation::AnnouncementIgnored) {
-                self.end(slot, News::TakenOver);
+    fn handle_announcement(&mut self, announcement: Announcement, turn: &Turn) {
+        let key = announcement.key;
+        let holder = self.holders.find(hash(key, turn), |slot| self.sessions[*slot].key == key);
+        let has_stayed = holder.is_some_and(|slot| self.contest(slot, announcement, turn));
+        match self.outgoing.take_awaited(announcement) {
+            None => {}
+            Some((slot, _)) if has_stayed && !mutations::on(Mutation::AnnouncementIgnored) => {
+                self.end(slot, News::TakenOver, turn)
+            }
+            Some((slot, user)) => {
+                self.holders.insert(hash(key, turn), slot, |slot| hash(self.sessions[*slot].key, turn));
+                self.sessions[slot].step = Step::Checking;
+                self.checks.add_first(user, self.connection(slot));
             }
         }
-        if let Some(slot) = self.outgoing.awaiting(announcement) {
-            self.outgoing.remove(announcement.stamp);
-            self.holders.insert(hash, slot, rehash(self.secret, &self.sessions));
-            self.sessions[slot].step = Step::Checking;
-            self.checks.insert((now, self.connection(slot)));
+    }
+
+    /// Applies an announcement to the session that holds its id. Returns whether that session stays.
+    fn contest(&mut self, slot: ClientSlot, other: Announcement, turn: &Turn) -> bool {
+        let own = self.sessions[slot];
+        if other.kind == Kind::Record {
+            // The announcement may be late, so only the record itself can tell.
+            self.checks.add_repeated(self.connection(slot));
+        } else if other.is_older_than(own.announcement) {
+            self.outgoing.remind(own.announcement, own.key);
+        } else if other.id != own.announcement && !mutations::on(Mutation::AnnouncementIgnored) {
+            self.end(slot, News::TakenOver, turn);
         }
+        self.sessions.at(slot).is_some()
     }
 
     /// Handles the result of a message with announcements.
@@ -263,8 +184,9 @@ impl ClientIds {
     }
 
     /// Handles the result of the check for a record.
-    pub(super) fn handle_checked(&mut self, id: ConnectionId, result: Result<(), ErrorCode>, now: Time) {
-        self.checking -= 1;
+    pub(super) fn handle_checked(&mut self, check: Check, result: Result<(), ErrorCode>, turn: &Turn) {
+        self.checks.handle_done(check);
+        let id = check.connection;
         let Some(Transient { step, .. }) = self.session(id) else { return };
         match (result, step == Step::Accepted) {
             (Ok(()), true) => {}
@@ -272,9 +194,10 @@ impl ClientIds {
                 self.sessions[id.slot].step = Step::Accepted;
                 self.news.push_back((id, News::Claimed { first_claim: 0, resumed: None }));
             }
-            (Err(ErrorCode::ValueChanged), true) => self.end(id.slot, News::TakenOver),
-            (Err(ErrorCode::ValueChanged), false) => self.end(id.slot, News::RecordFound),
-            (Err(_), _) => _ = self.checks.insert((now + RETRY, id)),
+            // If the check has no answer, the claim of the record finds out, with its own retries.
+            (Err(_), false) => self.end(id.slot, News::NeedsRecord, turn),
+            (Err(ErrorCode::ValueChanged), true) => self.end(id.slot, News::TakenOver, turn),
+            (Err(_), true) => self.checks.retry(id, turn.now),
         }
     }
 
@@ -282,7 +205,7 @@ impl ClientIds {
     pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
         self.update_watch(topics);
         let work_max = turn.end_of_share();
-        while self.check_next(topics, turn, now) | self.remind_next(now) && turn.work < work_max {
+        while self.check_next(topics, turn, now) | self.remind_next() && turn.work < work_max {
             turn.work += work::MATCH;
         }
         if self.may_send(topics) && self.outgoing.next_send().is_some_and(|at| at <= now) {
@@ -302,25 +225,25 @@ impl ClientIds {
         ConnectionId { slot, generation: self.sessions[slot].generation }
     }
 
-    fn end(&mut self, slot: ClientSlot, news: News) {
+    fn end(&mut self, slot: ClientSlot, news: News, turn: &Turn) {
         self.news.push_back((self.connection(slot), news));
-        self.release(slot);
+        self.release(slot, turn);
     }
 
     fn update_watch(&mut self, topics: &mut ServiceTopics) {
         match (self.has_sessions(), &mut self.watch) {
             (true, None) => {
-                let id = topics.watch(SmolStr::from_iter([PREFIX, "*"]), Watcher::Announcements);
-                self.watch = Some(Watch { id, has_gap: false });
+                let id = topics.watch(SmolStr::from_iter([TOPIC_PREFIX, "*"]), Watcher::Announcements);
+                self.watch = Some(Watch { id, has_gap: false, to_remind: 0..0, owes_pass: false });
             }
             (true, Some(watch)) if watch.has_gap && topics.is_current(watch.id) => {
                 watch.has_gap = false;
+                watch.owes_pass = !mutations::on(Mutation::RemindersOmitted);
                 self.outgoing.repeat();
-                self.reminded_to = (!mutations::on(Mutation::RemindersOmitted)).then_some(0);
             }
             (false, Some(watch)) => {
                 topics.unwatch(watch.id);
-                (self.watch, self.reminded_to) = (None, None);
+                self.watch = None;
             }
             (true, Some(_)) | (false, None) => {}
         }
@@ -333,56 +256,49 @@ impl ClientIds {
 
     /// Begins the next check. It deletes the record on the condition that there is none, which the leader answers without a write.
     fn check_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) -> bool {
-        let Some((at, id)) =
-            self.checks.first().copied().filter(|(at, _)| *at <= now && self.checking < CHECKS_MAX)
-        else {
-            return false;
+        let Some(check) = self.checks.begin_next(now) else { return false };
+        let Some(session) = self.session(check.connection) else {
+            self.checks.handle_done(check);
+            return true;
         };
-        self.checks.remove(&(at, id));
-        if let Some(session) = self.session(id) {
-            let properties =
-                Properties { headers: condition(None), is_last_value: true, ..Properties::default() };
-            turn.work += work::FRAME;
-            self.checking += 1;
-            topics.send(
-                Sender::Check(id),
-                Message { topic: session.key.topic(), properties, ..Message::default() },
-            );
-        }
+        let properties =
+            Properties { headers: condition(None), is_last_value: true, ..Properties::default() };
+        turn.work += work::FRAME;
+        topics.send(
+            Sender::Check(check),
+            Message { topic: session.key.topic(), properties, ..Message::default() },
+        );
         true
     }
 
-    /// Reminders leave most of the capacity to new connections.
-    fn may_remind(&self) -> bool {
-        self.outgoing.queued.len() < CHECKS_MAX && self.checks.len() < CHECKS_MAX
-    }
-
-    fn remind_next(&mut self, now: Time) -> bool {
-        let Some(slot) = self.reminded_to.filter(|_| self.may_remind()) else { return false };
-        self.reminded_to = Some(slot + 1).filter(|next| *next < self.sessions.slots());
+    fn remind_next(&mut self) -> bool {
+        let Some(watch) =
+            self.watch.as_mut().filter(|watch| watch.owes_reminders() && self.outgoing.may_remind())
+        else {
+            return false;
+        };
+        let Some(slot) = watch.to_remind.next() else {
+            (watch.to_remind, watch.owes_pass) = (0..self.sessions.slots(), false);
+            return true;
+        };
         if let Some(session) = self.sessions.at(slot).filter(|session| session.step != Step::Announcing) {
-            self.outgoing.queued.insert(session.stamp, (session.key, Cause::Reminder));
-            self.checks.insert((now, self.connection(slot)));
+            self.outgoing.remind(session.announcement, session.key);
+            self.checks.add_repeated(self.connection(slot));
         }
         true
     }
 
     pub(super) fn invariants(&self) {
         let announcing = self.sessions.iter().filter(|(_, session)| session.step == Step::Announcing);
-        let is_announced =
-            |stamp| self.outgoing.queued.contains_key(stamp) || self.outgoing.sent.contains_key(stamp);
         assert!(
-            announcing.clone().all(|(_, session)| is_announced(&session.stamp)),
+            announcing.clone().all(|(_, session)| self.outgoing.has(session.announcement)),
             "a session is never announced"
         );
         assert_eq!(announcing.count() + self.holders.len(), self.sessions.iter().count());
     }
 }
 
-/// Returns a function that hashes the key of the session in a slot.
-fn rehash(secret: u64, sessions: &Column<Transient>) -> impl Fn(&ClientSlot) -> u64 + '_ {
-    move |slot| sessions[*slot].key.hash(secret)
+/// The hash depends on a secret, because clients choose their ids.
+const fn hash(key: SessionKey, turn: &Turn) -> u64 {
+    key.hash(mix(turn.setup.seed))
 }
-
-#[cfg(test)]
-mod tests;

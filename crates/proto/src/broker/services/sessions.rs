@@ -15,7 +15,7 @@ mod record;
 pub(crate) use claim::News;
 pub(crate) use record::{SessionKey, Will};
 
-use super::client_ids::{ClientIds, Stamp};
+use super::client_ids::ClientIds;
 use super::orphans::{Orphans, Rules, Scanned};
 use super::topics::{Message, Sender, ServiceTopics, Watched, Watcher, ttl_ms};
 use crate::broker::base::entry::{Entry, Properties, condition};
@@ -107,8 +107,7 @@ pub(crate) struct Ending {
 struct Session {
     claim: Claim,
     key: SessionKey,
-    /// Its announcement to the transient sessions, once it owns the record.
-    stamp: Option<Stamp>,
+
     user: UserId,
     queue: UserKey,
     /// `None` once the connection has ended.
@@ -263,7 +262,7 @@ impl Sessions {
     pub(super) fn advance(
         &mut self,
         values: &Values,
-        (topics, client_ids): (&mut ServiceTopics, &mut ClientIds),
+        topics: &mut ServiceTopics,
         turn: &mut Turn,
         now: Time,
     ) {
@@ -278,7 +277,7 @@ impl Sessions {
             || self.run_timer(topics, now)
                 | self.verify_next()
                 | self.adopt_next(values, turn, now)
-                | self.begin_next(topics, client_ids, turn, now))
+                | self.begin_next(topics, turn, now))
             && turn.work < work_max
         {
             turn.work += work::SUBSCRIPTION;
@@ -297,7 +296,7 @@ impl Sessions {
         let session = Session {
             claim,
             key,
-            stamp: None,
+
             user,
             queue,
             connection,
@@ -369,8 +368,8 @@ impl Sessions {
         }
         session.repeats = if code.is_ok() { 0 } else { session.repeats };
         let is_urgent = session.connection.is_some();
-        if code.is_ok() && is_urgent {
-            session.stamp.get_or_insert_with(|| client_ids.announce_record(session.key, turn));
+        if code.is_ok() && !session.claim.is_owner() && session.queue != ADOPTER {
+            client_ids.announce_record(session.key, turn);
         }
         self.update(id, is_urgent, |claim, events| claim.handle_result(result, events));
         self.pause_if_repeating(id, now);
@@ -487,13 +486,7 @@ impl Sessions {
     }
 
     /// Begins the operation of the next queued session, or removes that session if it is done.
-    fn begin_next(
-        &mut self,
-        topics: &mut ServiceTopics,
-        client_ids: &mut ClientIds,
-        turn: &mut Turn,
-        now: Time,
-    ) -> bool {
+    fn begin_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) -> bool {
         let Some(membership) = turn.routes().own_membership().filter(|_| self.may_begin(turn)) else {
             return false;
         };
@@ -505,7 +498,7 @@ impl Sessions {
         session.is_queued[usize::from(is_urgent)] = false;
         if session.claim.is_done() {
             self.timers.remove(&(session.will_at, id, Timer::Will));
-            session.stamp.into_iter().for_each(|stamp| client_ids.withdraw(stamp));
+
             self.all.remove(&id);
             self.taking.remove(&id);
             self.end_read(id, topics);

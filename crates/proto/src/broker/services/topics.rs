@@ -5,6 +5,7 @@
 //! retained and the new messages of a topic or filter, and subscribes again after an error. Each service limits the number of its
 //! topics.
 
+use super::client_ids::Check;
 use super::groups::GroupKey;
 use super::sessions::SessionId;
 use crate::broker::base::entry::Properties;
@@ -49,7 +50,7 @@ pub(crate) enum Sender {
     Eviction,
     Announcements,
     /// A client with a transient session, which checks that there is no record.
-    Check(ConnectionId),
+    Check(Check),
     /// A client that begins a group.
     Member(ConnectionId),
 }

@@ -79,10 +79,7 @@ impl Shard {
                     self.feeds().handle_stored_page(number, page);
                 }
             }
-            Command::StoreStatus(status) => {
-                self.partitions.set_store_status(status);
-                self.feeds().fail_stalled_reads();
-            }
+            Command::StoreStatus(status) => self.partitions.set_store_status(status),
             Command::Routes(routes) => {
                 self.set_routes(routes, now);
                 self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });

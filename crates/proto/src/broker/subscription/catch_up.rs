@@ -93,12 +93,16 @@ struct ClientPages {
     last_served: SubIndex,
     requests: usize,
     held: usize,
+    /// The memory for pages was scarce when it got its last one. A further page might then only displace one that is not sent yet.
+    is_memory_scarce: bool,
     has_turn: bool,
 }
 
 impl ClientPages {
     fn may_request(&self) -> bool {
-        !self.queued.is_empty() && self.requests + self.held < CLIENT_PAGES_MAX
+        !self.queued.is_empty()
+            && self.requests + self.held < CLIENT_PAGES_MAX
+            && (self.held == 0 || !self.is_memory_scarce)
     }
 }
 
@@ -407,11 +411,14 @@ impl Subscriptions<'_> {
         }
         // A request with a replay is not shared.
         catch_ups.all.entry(first).and_modify(|catch_up| catch_up.replay = page.replay);
+        let bytes_max = ShardConfig::pages_bytes_max(self.turn.config.messages_bytes_max);
+        let is_scarce = catch_ups.held_bytes + held.memory() > bytes_max / 2;
         for subscriber in subscribers {
+            catch_ups.clients.entry(subscriber.client).or_default().is_memory_scarce = is_scarce;
             catch_ups.set_phase(subscriber, Phase::Held(number, Arc::clone(&held)));
             self.clients.wake(subscriber);
         }
-        while catch_ups.held_bytes > ShardConfig::pages_bytes_max(self.turn.config.messages_bytes_max)
+        while catch_ups.held_bytes > bytes_max
             && let Some(holder) = catch_ups.held.values().next().and_then(BTreeSet::first).copied()
         {
             // It is still pending, so it asks again as soon as its client can take more.

@@ -8,6 +8,8 @@ use crate::broker::mail::command::PublishRefusal;
 use crate::ids::ShardId;
 use multibeam_random::Random;
 use multibeam_wire::{Outcome, Position};
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 const SHARDS: usize = 3;
 
@@ -25,6 +27,8 @@ struct Model {
     shards: Vec<Shard>,
     log: Vec<Vec<u8>>,
     has_record: bool,
+    /// A connection has gone on to claim a record, which the model does not follow.
+    has_fallen_back: bool,
     now: Time,
     connections: u32,
     /// The slots of the connections that have got their CONNACK and are still open. Each slot is used once.
@@ -58,6 +62,7 @@ impl Model {
             shards,
             log: Vec::new(),
             has_record: false,
+            has_fallen_back: false,
             now: Time(0),
             connections: 0,
             open: BTreeSet::new(),
@@ -65,7 +70,7 @@ impl Model {
     }
 
     fn shard(&mut self, at: usize) -> &mut Shard {
-        self.now = self.now + RETRY;
+        self.now = self.now + Duration::from_millis(100);
         self.shards[at].turn.now = self.now;
         &mut self.shards[at]
     }
@@ -74,7 +79,7 @@ impl Model {
         self.connections += 1;
         let id = ConnectionId { slot: self.connections, generation: 0 };
         let Shard { ids, turn, .. } = self.shard(at);
-        ids.claim(id, key(), turn);
+        ids.claim(id, UserKey(0), key(), turn);
     }
 
     fn write_record(&mut self, at: usize) {
@@ -90,7 +95,7 @@ impl Model {
             topics
                 .handle_sent(send, result.map_err(|code| PublishRefusal { code, outcome: Outcome::Unknown }));
             match topics.poll_result().unwrap().0 {
-                Sender::Check(id) => ids.handle_checked(id, result, turn.now),
+                Sender::Check(check) => ids.handle_checked(check, result, turn),
                 Sender::Announcements => ids.handle_sent(result, turn.now),
                 other @ (Sender::Session(_) | Sender::Eviction | Sender::Member(_)) => panic!("{other:?}"),
             }
@@ -101,6 +106,7 @@ impl Model {
         }
         ids.invariants();
         while let Some((id, news)) = self.shards[at].ids.poll_news() {
+            self.has_fallen_back |= news == News::NeedsRecord;
             if matches!(news, News::Claimed { .. }) {
                 self.open.insert(id.slot)
             } else {
@@ -150,12 +156,16 @@ impl Model {
         }
     }
 
-    fn settle(&mut self) {
-        for at in (0..SHARDS).cycle().take(40 * SHARDS) {
+    fn settle_shard(&mut self, at: usize) {
+        for _ in 0..10 {
             self.advance(at);
             self.run_task(at, true, true);
             self.deliver(at, false);
         }
+    }
+
+    fn settle(&mut self) {
+        (0..SHARDS).cycle().take(10 * SHARDS).for_each(|at| self.settle_shard(at));
         assert!(
             self.shards.iter().all(|shard| shard.ids.next_tick(&shard.topics).is_none()),
             "a shard stays busy"
@@ -167,10 +177,15 @@ impl Model {
 fn race() {
     for seed in 0..500 {
         let (mut model, mut random) = (Model::new(), Random::new(seed));
+        // Clients that connect at almost the same time may both be closed, and then connect again.
+        let pause = Duration::from_secs(if seed % 2 == 0 { 3 } else { 0 });
         for _ in 0..120 {
             let at = random.below(SHARDS as u64) as usize;
             match random.below(40) {
-                0..2 => model.connect(at),
+                0..2 => {
+                    model.now = model.now + pause;
+                    model.connect(at);
+                }
                 2 if seed % 3 == 0 && !model.has_record => model.write_record(at),
                 2..16 => model.advance(at),
                 16..30 => model.run_task(at, random.below(10) > 0, random.below(10) > 0),
@@ -179,6 +194,11 @@ fn race() {
         }
         model.settle();
         assert!(model.open.len() + usize::from(model.has_record) <= 1, "seed {seed} leaves {:?}", model.open);
+        let is_transient = model.connections > 0 && !model.has_record && !model.has_fallen_back;
+        assert!(
+            !is_transient || pause.is_zero() || model.open.contains(&model.connections),
+            "seed {seed} closes the last connection"
+        );
         let sessions = model.shards.iter().flat_map(|shard| shard.ids.sessions.iter());
         assert_eq!(sessions.count(), model.open.len(), "in seed {seed}, a connection gets no answer");
     }
@@ -203,13 +223,26 @@ fn later_connection_stays_although_the_earlier_shard_has_missed_its_announcement
     model.connect(0);
     model.settle();
     model.connect(1);
-    for _ in 0..10 {
-        model.advance(1);
-        model.run_task(1, true, true);
-        model.deliver(1, false);
-    }
+    model.settle_shard(1);
     model.deliver(0, true);
     assert_eq!(model.open, [1, 2].into());
     model.settle();
     assert_eq!(model.open, [2].into());
+}
+
+#[test]
+fn late_announcement_of_an_abandoned_attempt_closes_nothing() {
+    let mut model = Model::new();
+    model.connect(0);
+    // The watch starts, and the announcement is on its way when the client gives up.
+    model.advance(0);
+    model.run_task(0, true, true);
+    model.advance(0);
+    let Shard { ids, turn, .. } = &mut model.shards[0];
+    ids.release(1, turn);
+    model.now = model.now + Duration::from_secs(5);
+    model.connect(1);
+    model.settle_shard(1);
+    model.settle();
+    assert_eq!((model.log.len(), model.open), (3, [2].into()));
 }

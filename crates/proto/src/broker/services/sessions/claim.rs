@@ -56,8 +56,8 @@ pub(crate) enum News {
         /// The state of an earlier connection, and whether it is exact. `None` for a new session.
         resumed: Option<(Vec<u8>, bool)>,
     },
-    /// A transient session has a record from an earlier connection, which has to be claimed.
-    RecordFound,
+    /// The client id of a transient session may have a record from an earlier connection, which has to be claimed.
+    NeedsRecord,
     /// The state with this version is stored.
     Saved(u32),
     /// Another connection wants or has the session.

@@ -151,33 +151,39 @@ fn filters_at_different_messages_share_the_entries_for_their_readers() {
 }
 
 #[test]
-fn requests_for_pages_are_answered_while_the_disk_is_stalled() {
+fn requests_for_pages_are_answered_while_the_disk_hangs() {
     let on_disk = |class| crate::Class { storage: crate::Storage::Disk, ..class };
     let classes = Arc::new(ClassSet::complete(crate::built_in().into_iter().map(on_disk).collect()).unwrap());
-    let mut shard = alone(ShardConfig { classes, ..ShardConfig::default() });
+    let mut routes = Routes::alone(replica(1), Generation(1));
+    routes.classes = Some(Arc::clone(&classes));
+    let mut shard = shard(ShardConfig { classes, ..ShardConfig::default() }, Arc::new(routes));
     let store_thread = shard.turn.setup.store_thread();
-    let mut run = |commands| {
+    store(&mut shard, entry(&topic(), 1), NOW);
+    let mut run = |commands, now| {
         shard.set_quota(store_thread, 8);
-        store(&mut shard, entry(&topic(), 1), NOW);
-        turn(&mut shard, commands, 8, NOW)
+        turn(&mut shard, commands, 8, now)
     };
     // The store confirms the first writes, and then hangs.
-    let mut sent = run(Vec::new());
+    let mut sent = run(Vec::new(), NOW);
     while sent.iter().any(|(to, _)| *to == store_thread) {
-        sent = run(vec![(store_thread, Command::FromStore(Box::new(StoreReply::Written)))]);
+        sent = run(vec![(store_thread, Command::FromStore(Box::new(StoreReply::Written)))], NOW);
     }
     let request =
         PageRequest { name: name(&topic(), partition().0), after: Position::new(1, 0), replay: None };
     let read = |number| (READER, Command::ReadPage(number, Box::new(request.clone())));
-    let mut refused = |commands| {
-        let answers = run(commands).into_iter();
+    let mut refused = |commands, ms| {
+        let answers = run(commands, NOW + Duration::from_millis(ms)).into_iter();
         answers
             .filter_map(
                 |(_, command)| if let Command::Page(number, None) = command { Some(number) } else { None },
             )
             .collect::<Vec<_>>()
     };
-    assert!(refused(vec![read(7)]).is_empty());
+
     let stalled = Command::StoreStatus(Arc::new(StoreStatus { is_stalled: true, ..StoreStatus::default() }));
-    assert_eq!(refused(vec![(store_thread, stalled), read(8)]), [7, 8]);
+    assert!(
+        refused(vec![(store_thread, stalled), read(7)], 0).is_empty(),
+        "a slow sync alone delays no read"
+    );
+    assert_eq!((refused(Vec::new(), 600), refused(vec![read(8)], 600)), (vec![7], vec![8]));
 }
