@@ -17,4 +17,5 @@ follow("docs/guide/mqtt.md", { examples: "mqtt" }, async (reader) => {
 
   await reader.run("--will-topic", { status: 137, isShown: false });
   await subscriber.shows();
+  await reader.run("multibeam why", { isShown: false });
 });

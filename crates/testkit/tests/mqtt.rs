@@ -260,6 +260,27 @@ fn connection_without_an_expiry_resumes_a_stored_session() {
 }
 
 #[test]
+fn one_of_many_simultaneous_connections_gets_the_session_at_once() {
+    let (node, mut bytes) = (&mut node(), Vec::new());
+    Packet::Connect(session("a")).encode(Version::V3, &mut bytes);
+    let mut devices: Vec<_> =
+        (0..30).map(|_| Device { peer: node.connect(), version: Version::V3 }).collect();
+    devices.iter_mut().for_each(|device| device.peer.push(node, &bytes));
+    node.advance(Duration::from_secs(1));
+    let states = devices.iter_mut().map(|device| (device.receive(node).len(), device.peer.ended(node)));
+    assert_eq!(states.filter(|(_, has_ended)| !has_ended).collect::<Vec<_>>(), [(1, false)]);
+    assert!(node.stat(Stat::MqttSessionWrites) < 100, "{} writes", node.stat(Stat::MqttSessionWrites));
+}
+
+#[test]
+fn new_session_is_saved_once_although_it_has_no_subscription() {
+    let node = &mut node();
+    let _device = Device::connect(node, session("a"));
+    node.advance(Duration::from_secs(20));
+    assert_eq!(node.stat(Stat::MqttSessionWrites), 2);
+}
+
+#[test]
 fn transient_sessions_leave_no_topics_behind() {
     let node = &mut node();
     let _devices: Vec<_> =

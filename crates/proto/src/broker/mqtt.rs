@@ -262,6 +262,10 @@ impl Mqtt<'_> {
                 News::Saved(version) => self.connection(id).handle_saved(version),
                 News::GroupBegun(result) => self.handle_group_begun(id, result),
                 News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
+                News::Lost => {
+                    let detail = "the session was closed while this node was out of reach, or another connection has it now";
+                    self.fail(id, CloseCode::RequestFailed, reason::UNSPECIFIED_ERROR, detail.to_owned());
+                }
                 News::TakenOver => {
                     self.broker.turn().stats.add(Stat::MqttTakeovers, 1);
                     let code = CloseCode::TakenOver;

@@ -62,6 +62,8 @@ pub(crate) enum News {
     Saved(u32),
     /// Another connection wants or has the session.
     TakenOver,
+    /// The record has changed. Another connection has it, or the cluster has closed the session or has lost it.
+    Lost,
     /// There is no capacity for the record.
     Refused(ErrorCode),
     /// One partition of a group has its first progress, see [`crate::broker::interface::Broker::begin_group`].
@@ -96,6 +98,8 @@ pub(super) struct Claim {
     is_clean: bool,
     /// How many more times a connected owner is evicted before the record is taken from it.
     evictions_left: u8,
+    /// The id of the claim that it has evicted.
+    evicted: Option<u64>,
     /// One of its writes was stored.
     is_owner: bool,
     /// The owner whose record is being taken, if its node is a member of the cluster.
@@ -127,6 +131,7 @@ impl Claim {
             phase: Phase::Taking,
             is_clean,
             evictions_left,
+            evicted: None,
             is_owner: false,
             former: None,
             resumed: None,
@@ -208,8 +213,14 @@ impl Claim {
         }
         let (tag, found) = found.map_or_else(Default::default, |(tag, record)| (Some(tag), record));
         let former = found.owner.filter(|owner| !has_ended(owner.membership));
-        if let Some(former) = former.filter(|_| found.is_connected && self.evictions_left > 0) {
-            self.evictions_left -= 1;
+        let connected = former.filter(|_| found.is_connected);
+        // Another connection has won the race for the session. If each loser evicted the winner in turn, none might be left.
+        if connected.zip(self.evicted).is_some_and(|(owner, evicted)| owner.claim != evicted) {
+            self.phase = Phase::Done;
+            return events.push(Event::News(News::TakenOver));
+        }
+        if let Some(former) = connected.filter(|_| self.evictions_left > 0) {
+            (self.evictions_left, self.evicted) = (self.evictions_left - 1, Some(former.claim));
             return events.push(Event::Evict(former));
         }
         // The will is cancelled if the client returns within its delay, or after its node has failed or disconnected it.
@@ -248,8 +259,8 @@ impl Claim {
             // With a doubt, the claim may have been stored and replaced already, and its successor may have published its will.
             self.phase = Phase::Reading;
         } else if code == ErrorCode::ValueChanged {
+            events.push(Event::News(if self.is_owner { News::Lost } else { News::TakenOver }));
             self.phase = Phase::Done;
-            events.push(Event::News(News::TakenOver));
         } else if is_closed && !self.is_owner && !pending.is_in_doubt {
             self.phase = Phase::Done;
         } else if is_full && !is_closed {

@@ -405,3 +405,15 @@ fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
     }
     assert_eq!((claim.is_done(), events), (true, vec![Event::News(News::TakenOver)]));
 }
+
+#[test]
+fn owner_whose_record_has_changed_does_not_report_a_takeover() {
+    let (mut claim, mut events) = (Claim::new(0, false, 60, None, 1), Vec::new());
+    for result in [Ok(()), Err(PublishRefusal { code: ErrorCode::ValueChanged, outcome: Outcome::NotStored })]
+    {
+        claim.verify();
+        assert!(claim.poll(membership(0), 0).is_some());
+        claim.handle_result(result, &mut events);
+    }
+    assert_eq!(events.last(), Some(&Event::News(News::Lost)));
+}
