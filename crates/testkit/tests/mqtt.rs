@@ -275,9 +275,21 @@ fn one_of_many_simultaneous_connections_gets_the_session_at_once() {
 #[test]
 fn new_session_is_saved_once_although_it_has_no_subscription() {
     let node = &mut node();
-    let _device = Device::connect(node, session("a"));
+    let (mut device, _) = Device::connect(node, session("a"));
+    device.ask(node, &Packet::PingReq);
     node.advance(Duration::from_secs(20));
     assert_eq!(node.stat(Stat::MqttSessionWrites), 2);
+}
+
+#[test]
+fn new_session_is_present_only_after_its_client_has_answered_the_connack() {
+    let node = &mut node();
+    Device::connect(node, session("a")).0.vanish(node);
+    let (mut device, received) = Device::connect(node, session("a"));
+    assert_eq!(received, ["CONNACK 0x0"]);
+    device.ask(node, &Packet::PingReq);
+    device.vanish(node);
+    assert_eq!(Device::connect(node, session("a")).1, ["CONNACK 0x0 present"]);
 }
 
 #[test]

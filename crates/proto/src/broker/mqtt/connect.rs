@@ -41,7 +41,7 @@ impl Mqtt<'_> {
         self.wait(id, Wait::News)?;
         self.restore_subscriptions(id, now)?;
         self.wait(id, Wait::Requests)?;
-        self.acknowledge(id, connect, now);
+        self.acknowledge(id, connect);
         Ok(())
     }
 
@@ -192,7 +192,7 @@ impl Mqtt<'_> {
         }
     }
 
-    fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) {
+    fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>) {
         let assigned_id = connect.client_id.is_empty().then(|| self.client_id(id, connect));
         let connection = self.connection(id);
         let setup = connection.setup.take().expect("the CONNECT is in progress");
@@ -215,10 +215,8 @@ impl Mqtt<'_> {
             .encode(connect.version, &mut packet);
         connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true }, None, 0);
         connection.is_acknowledged = true;
-        connection.ownership.note_use();
-        // A new session counts as present only once it has a state, even if the client never subscribes.
-        if !is_session_present {
-            connection.ownership.note_change(now);
+        if is_session_present {
+            connection.ownership.note_use();
         }
     }
 }

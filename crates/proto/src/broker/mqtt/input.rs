@@ -78,7 +78,11 @@ impl Mqtt<'_> {
         if !self.state[id.slot].is_over(Wait::Replies, client) {
             self.wait(id, Wait::Replies)?;
         }
-        match (packet, self.connection(id).is_acknowledged) {
+        let connection = self.connection(id);
+        if connection.is_acknowledged {
+            connection.ownership.handle_packet(now);
+        }
+        match (packet, connection.is_acknowledged) {
             (Packet::Connect(connect), false) => return self.handle_connect(id, connect, now),
             (Packet::Publish(publish), true) => return self.handle_publish(id, publish, now),
             (Packet::Subscribe { id: packet_id, properties, filters }, true) => {

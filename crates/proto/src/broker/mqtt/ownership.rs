@@ -92,6 +92,15 @@ impl Ownership {
         self.change(|owned| owned.is_used = true);
     }
 
+    /// The client has sent a packet after its CONNECT. Only then does a new session get a state, and so count as present. A client that
+    /// has missed its CONNACK would otherwise never learn that an earlier session is lost.
+    pub(super) fn handle_packet(&mut self, now: Time) {
+        if self.read(|owned| !owned.is_used) {
+            self.note_use();
+            self.note_change(now);
+        }
+    }
+
     /// The state has changed in a way that nothing waits for.
     pub(super) fn note_change(&mut self, now: Time) {
         self.change(|owned| owned.due_at = owned.due_at.or(owned.is_persistent.then(|| now + SAVE_DELAY)));

@@ -228,7 +228,7 @@ impl Claim {
             if will.delay_s > 0 { self.is_clean } else { found.is_connected && former.is_some() }
         };
         self.record.due = found.due.or(found.will.filter(|will| is_due(will)));
-        // A record without a state may come from a connection that was never accepted. Its client may not know that an older one is lost.
+        // A record without a state comes from a client that may have missed its CONNACK, and so may not know that an older one is lost.
         self.resumed =
             (!self.is_clean && found.expiry_s > 0 && !found.state.is_empty()).then_some(found.is_exact);
         (self.record.first_claim, self.record.state) =
