@@ -231,6 +231,11 @@ impl Services<'_> {
                 Watcher::Session(session) => self.state.sessions.handle_read(*session, watched),
                 Watcher::Evictions => self.state.sessions.handle_eviction(watched),
                 Watcher::Announcements => self.state.client_ids.handle_watched(watched, self.turn),
+                Watcher::Probe
+                    if reached.is_some() && matches!(watched, Watched::Skipped | Watched::Lost) =>
+                {
+                    self.state.probe.iter_mut().for_each(|probe| probe.handle_gap(id))
+                }
                 Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
             }
         }

@@ -1,13 +1,13 @@
 //! Readiness probe: checks that a message which this shard publishes comes back to it, through its own node and through others.
 
 use super::Services;
-use super::topics::{Watched, Watcher};
+use super::topics::{ServiceTopics, Watched, Watcher};
 use crate::broker::base::work;
 use crate::broker::mail::query::Probed;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::SubscriptionId;
-use smol_str::format_smolstr;
+use smol_str::{SmolStr, format_smolstr};
 use std::time::Duration;
 
 /// Time for the message of a probe to arrive. A publish waits as long during a failover.
@@ -32,9 +32,19 @@ pub(super) struct Probe {
 struct Path {
     /// This node leads its partition.
     is_local: bool,
+    topic: SmolStr,
     watch: SubscriptionId,
+    /// The watch has reported a gap, which may stand for the message.
+    has_gap: bool,
     /// Differs from all earlier messages of the topic. `None` once it has arrived.
     body: Option<Vec<u8>>,
+}
+
+impl Path {
+    /// Under memory pressure, a message may be evicted as soon as it is stored. The gap then shows that the path works.
+    fn works(&self, topics: &ServiceTopics) -> bool {
+        self.body.is_none() || (self.has_gap && topics.is_stored(&self.topic))
+    }
 }
 
 impl Probe {
@@ -49,10 +59,14 @@ impl Probe {
         }
     }
 
-    /// Whether it has paths of this kind, and no message has arrived on any of them.
-    fn has_failed(&self, is_local: bool) -> bool {
+    pub(super) fn handle_gap(&mut self, watch: SubscriptionId) {
+        self.paths.iter_mut().for_each(|path| path.has_gap |= path.watch == watch);
+    }
+
+    /// Whether it has paths of this kind, and none of them has worked.
+    fn has_failed(&self, is_local: bool, topics: &ServiceTopics) -> bool {
         let mut paths = self.paths.iter().filter(|path| path.is_local == is_local).peekable();
-        paths.peek().is_some() && paths.all(|path| path.body.is_some())
+        paths.peek().is_some() && !paths.any(|path| path.works(topics))
     }
 }
 
@@ -83,7 +97,9 @@ impl Services<'_> {
                 self.state.topics.put(&topic, body.clone());
                 paths.push(Path {
                     is_local,
-                    watch: self.state.topics.watch(topic, Watcher::Probe),
+                    watch: self.state.topics.watch(topic.clone(), Watcher::Probe),
+                    topic,
+                    has_gap: false,
                     body: Some(body),
                 });
             }
@@ -100,12 +116,13 @@ impl Services<'_> {
     /// The number of the query and the result, once the probe is over.
     pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Probed)> {
         let probe = self.state.probe.as_ref()?;
-        let probed = match (probe.has_failed(true), probe.has_failed(false)) {
-            (false, false) => Probed::Delivered,
-            _ if now < probe.deadline => return None,
-            (true, _) => Probed::NotThroughOwn,
-            (false, true) => Probed::NotThroughOthers,
-        };
+        let probed =
+            match (probe.has_failed(true, &self.state.topics), probe.has_failed(false, &self.state.topics)) {
+                (false, false) => Probed::Delivered,
+                _ if now < probe.deadline => return None,
+                (true, _) => Probed::NotThroughOwn,
+                (false, true) => Probed::NotThroughOthers,
+            };
         let id = probe.id;
         self.end_probe();
         Some((id, probed))
@@ -115,5 +132,24 @@ impl Services<'_> {
         for path in self.state.probe.take().into_iter().flat_map(|probe| probe.paths) {
             self.state.topics.unwatch(path.watch);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_counts_for_the_message_once_that_is_stored() {
+        let (topic, watch, mut topics) =
+            (SmolStr::new("$.probe0.live.a"), SubscriptionId(1), ServiceTopics::default());
+        topics.put(&topic, vec![1]);
+        let path = Path { is_local: true, topic: topic.clone(), watch, has_gap: false, body: Some(vec![1]) };
+        let mut probe = Probe { id: 1, deadline: Time(0), paths: vec![path] };
+        probe.handle_gap(watch);
+        assert!(probe.has_failed(true, &topics));
+        topics.begin_task();
+        topics.handle_stored(topic);
+        assert!(!probe.has_failed(true, &topics));
     }
 }
