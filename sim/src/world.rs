@@ -120,6 +120,7 @@ pub struct World {
     pub(crate) service_check: ServiceCheck,
     pub hostile_deliveries: Cell<u64>,
     pub deliveries: Cell<u64>,
+    pub delivered_at_us: Cell<Option<u64>>,
     /// Deliveries by nodes without an in-sync replica of the partition.
     pub proxied: Cell<u64>,
     /// Simulated time, for use between steps.
@@ -179,6 +180,7 @@ impl World {
             service_check: ServiceCheck::default(),
             hostile_deliveries: Cell::new(0),
             deliveries: Cell::new(0),
+            delivered_at_us: Cell::new(None),
             proxied: Cell::new(0),
             outside_us: Cell::new(0),
             plan: Rc::new(plan),
@@ -230,6 +232,7 @@ impl World {
             }
             What::Delivered { subscription, topic, partition, position, publish } => {
                 self.deliveries.set(self.deliveries.get() + 1);
+                self.delivered_at_us.set(Some(time_us));
                 self.advance(*subscription, *partition, *position);
                 if let (Some(publish), Some(topic)) = (publish, topic) {
                     self.got(*subscription, *topic, *publish);

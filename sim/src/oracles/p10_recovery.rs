@@ -23,6 +23,10 @@ const BACKLOG_ROUND_TRIPS: u64 = 40;
 /// Until every subscriber has the last message: a full history through the smallest window.
 pub const SETTLE_MAX_MS: u64 = 60_000;
 
+/// A socket that takes two bytes at a time needs longer for that. It gets this much time if messages keep arriving.
+const SLOW_SETTLE_MAX_MS: u64 = 5 * SETTLE_MAX_MS;
+const DELIVERY_PAUSE_MAX_US: u64 = 2_000_000;
+
 /// How much later than its deadline a publish may end: a client that closes one connection waits up to a
 /// second for its end and does nothing else.
 const END_SLACK_US: u64 = 1_020_000;
@@ -78,7 +82,11 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
             not_ended(world),
             DRAIN_MAX_MS + BACKLOG_ROUND_TRIPS * world.plan.cluster.round_trip_ms,
         ),
-        Phase::Settling => (Phase::Over, not_settled(world), SETTLE_MAX_MS),
+        Phase::Settling => (
+            Phase::Over,
+            not_settled(world),
+            if is_delivering(world) { SLOW_SETTLE_MAX_MS } else { SETTLE_MAX_MS },
+        ),
         Phase::Faults | Phase::Availability | Phase::Over => return None,
     };
     let most = most + world.plan.cluster.slack_ms();
@@ -91,6 +99,10 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
             None
         }
     }
+}
+
+fn is_delivering(world: &World) -> bool {
+    world.delivered_at_us.get().is_some_and(|at_us| world.time_us() <= at_us + DELIVERY_PAUSE_MAX_US)
 }
 
 fn not_fresh(world: &World) -> Option<String> {
