@@ -76,8 +76,12 @@ impl Elections {
                 Cause::NewTerm if has_rival => election,
                 Cause::NewTerm | Cause::NoLeader => Duration::ZERO,
             };
-        let delay =
-            if is_reluctant && has_rival { config.election_max * 2 + election } else { Duration::ZERO };
+        // The logs of the others only lag for a moment while a controller that has resigned still replicates to them.
+        let delay = if is_reluctant && (has_rival || input.raft.leads) {
+            config.election_max * 2 + election
+        } else {
+            Duration::ZERO
+        };
         let stands = now.since(wait.since) >= timeout + delay;
         if stands {
             *wait = Wait { since: now, after: Cause::Stood };
