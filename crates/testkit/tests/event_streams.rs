@@ -140,6 +140,16 @@ fn classes_with(pattern: &str, change: impl Fn(&mut Class)) -> Arc<ClassSet> {
 }
 
 #[test]
+fn stream_with_a_cursor_in_a_later_class_is_told_to_retry() {
+    let mut node = node();
+    let (mut id, later) = (Vec::new(), multibeam_wire::PartitionId(40 << 16));
+    multibeam_wire::ShortCursor::default().push(later, multibeam_wire::Position::new(1 << 50, 2), &mut id);
+    let header = format!("Last-Event-ID: {}\r\n", String::from_utf8(id).unwrap());
+    let text = Stream::open(&mut node, "topic=%3E", &header).read(&mut node).to_owned();
+    assert!(text.contains("OFFLINE") && !text.contains("id: "), "{text}");
+}
+
+#[test]
 fn stream_resumes_after_any_of_its_events() {
     for query in ["topic=user.1.msg", "topic=user.*.msg", "topic=user.*.msg&topic=alarm.fire&topic=%3E"] {
         let mut node = node();

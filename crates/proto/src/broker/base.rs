@@ -18,12 +18,14 @@ pub(crate) mod stats;
 pub(crate) mod work;
 
 use crate::class::ClassId;
+use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use config::ShardConfig;
 use entry::Clock;
 use multibeam_random::{Random, mix};
+use multibeam_wire::Position;
 use multibeam_wire::SubscriptionId;
 use routes::Routes;
 use stats::Stats;
@@ -158,6 +160,12 @@ impl Turn {
 
     pub(crate) fn clock(&self, now: Time) -> Clock {
         Clock { now, wall_ms: self.wall_ms(now) }
+    }
+
+    /// Whether a position is in a partition that the cluster has created after the metadata that this shard has.
+    pub(crate) fn is_unknown_yet(&self, partition: u32, position: Position) -> bool {
+        position.generation.0 > self.routes().epoch
+            && self.config.classes.is_later(PartitionId::from_number(partition).class)
     }
 
     /// Whether a class of the cluster is on disk. Before the node has the cluster's classes, no partition has messages.

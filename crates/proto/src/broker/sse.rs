@@ -333,6 +333,15 @@ impl Sse<'_> {
             let (start, cursors) = match after.transpose()?.flatten() {
                 None => (parameters.start, Vec::new()),
                 Some(SavedCursor::Topic(position)) => (Start::After(position), Vec::new()),
+                Some(SavedCursor::Filter(positions))
+                    if positions.iter().any(|(partition, position)| {
+                        self.broker.turn().is_unknown_yet(partition.0, *position)
+                    }) =>
+                {
+                    // The ids of this stream would lack those partitions, so that the client would later get their messages again.
+                    let error = "this node does not have the latest topic classes yet; retry";
+                    return Err(StreamError::refused(ErrorCode::Offline, error));
+                }
                 Some(SavedCursor::Filter(positions)) => {
                     let cursors = positions.into_iter().map(|(partition, position)| Cursor {
                         partition: partition.0,
