@@ -284,7 +284,11 @@ fn new_session_is_saved_once_although_it_has_no_subscription() {
 #[test]
 fn new_session_is_present_only_after_its_client_has_answered_the_connack() {
     let node = &mut node();
-    Device::connect(node, session("a")).0.vanish(node);
+    let (mut impatient, mut bytes) = (Device { peer: node.connect(), version: Version::V3 }, Vec::new());
+    Packet::Connect(session("a")).encode(Version::V3, &mut bytes);
+    impatient.peer.push(node, &bytes);
+    impatient.ask(node, &Packet::PingReq);
+    impatient.vanish(node);
     let (mut device, received) = Device::connect(node, session("a"));
     assert_eq!(received, ["CONNACK 0x0"]);
     device.ask(node, &Packet::PingReq);

@@ -79,7 +79,8 @@ impl Mqtt<'_> {
             self.wait(id, Wait::Replies)?;
         }
         let connection = self.connection(id);
-        if connection.is_acknowledged {
+        // A packet that comes before the CONNACK is sent does not show that the client has got that.
+        if connection.is_acknowledged && !connection.replies.has_barrier() {
             connection.ownership.handle_packet(now);
         }
         match (packet, connection.is_acknowledged) {

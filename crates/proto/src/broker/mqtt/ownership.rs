@@ -92,7 +92,7 @@ impl Ownership {
         self.change(|owned| owned.is_used = true);
     }
 
-    /// The client has sent a packet after its CONNECT. Only then does a new session get a state, and so count as present. A client that
+    /// The client has sent a packet after its CONNACK. Only then does a new session get a state, and so count as present. A client that
     /// has missed its CONNACK would otherwise never learn that an earlier session is lost.
     pub(super) fn handle_packet(&mut self, now: Time) {
         if self.read(|owned| !owned.is_used) {
@@ -139,7 +139,7 @@ impl Ownership {
     pub(super) fn poll_save(&mut self, now: Time) -> Option<(SessionId, u32, bool)> {
         let owned = self.0.as_deref_mut()?;
         let claim = owned.claim.filter(|_| owned.is_required || owned.due_at.is_some_and(|at| at <= now))?;
-        (owned.begun, owned.due_at) = (owned.begun + 1, None);
+        (owned.begun, owned.due_at, owned.is_used) = (owned.begun + 1, None, true);
         Some((claim, owned.begun, std::mem::take(&mut owned.is_required)))
     }
 
