@@ -106,7 +106,7 @@ const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutatio
 const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::WillNotDeduplicated, 67),
     (Mutation::OrphansKept, 67),
-    (Mutation::InFlightForgotten, 11),
+    (Mutation::InFlightForgotten, 25),
     (Mutation::RepeatedPublishStored, 11),
     (Mutation::AnnouncementIgnored, 11),
 ];
