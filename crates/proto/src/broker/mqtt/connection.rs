@@ -24,7 +24,7 @@ const DEFAULT_IN_FLIGHT: u16 = 32;
 /// Packets in flight to a client of MQTT 5.0, however many it allows. They are all listed in the record of its session.
 const IN_FLIGHT_MAX: u32 = 256;
 
-/// Its size determines the memory per idle connection, so what only some connections need is behind a pointer.
+/// Its size determines the memory per idle connection, so state that only some connections need is boxed.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(super) terms: Terms,
