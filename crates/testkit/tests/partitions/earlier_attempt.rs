@@ -34,3 +34,18 @@ fn first_attempt_at_a_removed_node_is_not_stored_in_a_new_generation() {
         }
     });
 }
+
+/// Node B took the publish before it knew of the generation, as a node does that has just started.
+#[test]
+fn attempt_belongs_to_the_generation_in_which_it_was_first_forwarded() {
+    let mut nodes = Nodes::new(&[A], 1);
+    nodes.publish(B, 1, None);
+    for at in [B, A] {
+        nodes.learn(at, Some(A), &[A], 3);
+    }
+    nodes.connect();
+    assert!(!nodes.take(B).is_empty(), "it is not forwarded");
+    nodes.connect();
+    nodes.pass(B);
+    assert_eq!(nodes.history(A), ["1"]);
+}

@@ -71,7 +71,11 @@ impl Partitions<'_> {
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition));
         match if leads { self.append(partition, retry_of, now) } else { Ok(None) } {
             Ok(Some(offset)) => {
-                self.state.known(partition).progressed(Progress::Appended(offset), now);
+                self.state.known(partition).progressed(
+                    Progress::Appended(offset),
+                    self.turn.routes().epoch,
+                    now,
+                );
                 Advance::Appended
             }
             Ok(None) if is_late || is_full => self.refuse_waiting(partition, ErrorCode::Offline),

@@ -142,7 +142,7 @@ impl Partitions<'_> {
         }
         let publish = known.next_to_forward(now)?;
         let (number, retry_of, entry) = (publish.number, publish.retry_of, Arc::clone(&publish.entry));
-        known.progressed(Progress::Forwarded, now);
+        known.progressed(Progress::Forwarded, self.turn.routes().epoch, now);
         Some(ForwardedPublish { number, retry_of, entry })
     }
 }

@@ -83,11 +83,11 @@ impl Partitions<'_> {
             Arc::make_mut(&mut entry).properties.sender.clear();
         }
         self.state.publish_bytes += entry.bytes();
-        let (epoch, log) = (Generation(self.turn.routes().epoch), self.logs.recent());
+        let log = self.logs.recent();
         if self.state.expected.last() != Some(&log) {
             self.state.expected.push(log);
         }
-        self.state.open(partition, self.turn, times.1).publish(entry, log, retry_of, origin, epoch, times);
+        self.state.open(partition, self.turn, times.1).publish(entry, log, retry_of, origin, times);
         self.state.queue_commit(partition);
     }
 

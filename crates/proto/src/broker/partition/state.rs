@@ -57,8 +57,9 @@ pub(super) struct Publish {
     pub(super) topic_log: LogSlot,
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(super) retry_of: Option<Generation>,
-    /// The metadata epoch when this home shard received it, which becomes `retry_of` if it is published again.
-    pub(super) received_in: Generation,
+    /// The metadata epoch when it was appended or forwarded, which becomes `retry_of` if it is published again. The epoch of its arrival
+    /// would be too early, because a node that has just started takes publishes before it has any metadata.
+    sent_in: Generation,
     /// When the publisher's shard read it.
     pub(super) accepted_at: Time,
     pub(super) received_at: Time,
@@ -175,7 +176,7 @@ impl Partition {
         for publish in self.publishes.iter_mut().take(self.in_progress) {
             publish.progress = Progress::Waiting;
             if !mutations::on(Mutation::AttemptForgotten) {
-                publish.retry_of.get_or_insert(publish.received_in);
+                publish.retry_of.get_or_insert(publish.sent_in);
             }
         }
         self.publishes.iter_mut().for_each(|publish| publish.has_waited = false);
@@ -236,7 +237,6 @@ impl Partition {
         topic_log: LogSlot,
         retry_of: Option<Generation>,
         origin: Origin,
-        received_in: Generation,
         (accepted_at, now): (Time, Time),
     ) {
         self.next_number += 1;
@@ -245,7 +245,7 @@ impl Partition {
             entry,
             topic_log,
             retry_of,
-            received_in,
+            sent_in: Generation(0),
             accepted_at,
             received_at: now,
             progressed_at: now,
@@ -293,10 +293,10 @@ impl Partition {
         self.paused_until = Some(now + NOT_LEADER_PAUSE);
     }
 
-    /// Records the progress of [`Partition::next_waiting`].
-    pub(super) fn progressed(&mut self, progress: Progress, now: Time) {
+    /// Records the progress of [`Partition::next_waiting`], which it has made by the metadata of `epoch`.
+    pub(super) fn progressed(&mut self, progress: Progress, epoch: u64, now: Time) {
         if let Some(publish) = self.publishes.get_mut(self.in_progress) {
-            (publish.progress, publish.progressed_at) = (progress, now);
+            (publish.progress, publish.sent_in, publish.progressed_at) = (progress, Generation(epoch), now);
             self.in_progress += 1;
         }
     }
@@ -417,11 +417,11 @@ mod tests {
         let (mut partition, now) = (Partition::new(Replica::default()), Time(1_000_000));
         for seq in 1..=3 {
             let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
-            partition.publish(Arc::default(), 0, None, origin, Generation(1), (now, now));
+            partition.publish(Arc::default(), 0, None, origin, (now, now));
         }
         let forward = |partition: &mut Partition, now| {
             let number = partition.next_to_forward(now)?.number;
-            partition.progressed(Progress::Forwarded, now);
+            partition.progressed(Progress::Forwarded, 1, now);
             Some(number)
         };
         assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
