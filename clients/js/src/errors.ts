@@ -148,6 +148,7 @@ const RETRYABLE: number[] = [
   ErrorCode.DISK_FULL,
   ErrorCode.DISK_TOPICS_MAX,
   ErrorCode.VALUE_CHANGED,
+  ErrorCode.PREDECESSOR_FAILED,
   ErrorCode.PUBLISH_RATE,
   ErrorCode.USERS_BYTES_MAX,
   ErrorCode.TOKEN_LIMIT,

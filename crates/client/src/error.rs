@@ -53,6 +53,7 @@ impl RefusalError {
                 | ErrorCode::DiskFull
                 | ErrorCode::DiskTopicsMax
                 | ErrorCode::ValueChanged
+                | ErrorCode::PredecessorFailed
                 | ErrorCode::PublishRate
                 | ErrorCode::Deadline
                 | ErrorCode::NumberReused

@@ -315,6 +315,7 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         | ErrorCode::NumberReused
         | ErrorCode::NumberPassed
         | ErrorCode::ValueChanged
+        | ErrorCode::PredecessorFailed
         | ErrorCode::CursorAhead => 409,
         ErrorCode::BodyTooLong => 413,
         ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit => 429,

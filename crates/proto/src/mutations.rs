@@ -356,6 +356,8 @@ mutations! {
     AnonymousCallersEqual "anonymous-callers-equal",
     /// All users have the same producer for the same idempotency key.
     KeyOfAnyUser "key-of-any-user",
+    /// A leader stores a message of an HTTP batch although the one before it was refused.
+    PredecessorIgnored "predecessor-ignored",
     /// The least recently used producer is evicted, however many another user has.
     ProducersOfOthersEvicted "producers-of-others-evicted",
     /// Shards keep their settings after a reload.

@@ -135,6 +135,32 @@ fn publish_rate_applies_to_a_whole_batch_and_leaves_the_outcome_of_a_retry_unkno
 }
 
 #[test]
+fn retry_completes_a_batch_in_order_after_one_of_its_messages_was_refused() {
+    detects(Mutation::PredecessorIgnored, || {
+        let mut node = node(ShardConfig { values_bytes_max: 1 << 20, ..ShardConfig::default() });
+        let mut store = |key, messages| publish(&mut node, Caller::Host(1), key, messages);
+        let value =
+            |topic: &str, bytes| CallMessage { is_last_value: true, ..message(topic, &"x".repeat(bytes)) };
+        let is_full = |number: &usize| store("", vec![value(&format!("alarm.{number}"), 1000)])[0].is_err();
+        let last = (0..2000).find(is_full).unwrap() as u64;
+
+        let with_keys = CallMessage { keys: vec!["a".into(), "b".into()], ..message("alarm.*", "") };
+        let batch = vec![message("alarm.a", ""), value("alarm.a", 1000), with_keys, message("alarm.a", "")];
+        let held_back = Err(ErrorCode::PredecessorFailed);
+        assert_eq!(
+            store("key", batch.clone()),
+            [Ok(last + 1), Err(ErrorCode::ValuesFull), held_back, held_back, held_back]
+        );
+        // Without a key there is no retry, so the later messages need not wait.
+        assert_eq!(
+            store("", vec![value("alarm.a", 1000), value("alarm.0", 0)]),
+            [Err(ErrorCode::ValuesFull), Ok(last + 2)]
+        );
+        assert_eq!(store("key", batch), [1, 3, 4, 5, 6].map(|offset| Ok(last + offset)));
+    });
+}
+
+#[test]
 fn idempotency_key_belongs_to_its_subject_or_address() {
     detects(Mutation::KeyOfAnyUser, || {
         let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });

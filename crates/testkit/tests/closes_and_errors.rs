@@ -326,6 +326,8 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     seen.extend([ErrorCode::DiskFull, ErrorCode::DiskTopicsMax]);
     // Only the internal client gets this one, when two connections claim one MQTT session.
     seen.insert(ErrorCode::ValueChanged);
+    // Only the HTTP API gets this one, see `api.rs`.
+    seen.insert(ErrorCode::PredecessorFailed);
     // See the tests of rooms.
     seen.extend([
         ErrorCode::TokenInvalid,

@@ -25,6 +25,7 @@ mod sessions;
 mod sweeps;
 
 pub(crate) use class_change::ClassChange;
+pub(crate) use publish::BatchOrder;
 
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::base::numbers::RequestNumber;

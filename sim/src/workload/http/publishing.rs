@@ -59,6 +59,12 @@ fn record(client: &HttpClient, draft: &Draft, results: &[&Value], is_only_attemp
     if let Some(reused) = results.iter().find(|result| result["number"] == ErrorCode::NumberReused as u16) {
         world.fail("P4", format!("{publish:?} has a key of its own, but got {reused}"));
     }
+    // A retry with the same key has to be able to store what earlier attempts have not, unless topics change their partitions.
+    if let Some(passed) = results.iter().find(|result| result["number"] == ErrorCode::NumberPassed as u16)
+        && world.plan.moving_topic().is_none()
+    {
+        world.fail("P10", format!("no retry can store {publish:?} any more: {passed}"));
+    }
     let is_refused = is_only_attempt && results.iter().copied().all(is_refusal);
     let (end, receipts) = match results.iter().map(|result| place(result)).collect() {
         Some(receipts) => (End::Stored, receipts),

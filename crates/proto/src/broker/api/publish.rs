@@ -3,7 +3,7 @@
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::clients::requests::{Answer, Receipt};
-use crate::broker::interface::{Broker, Halted};
+use crate::broker::interface::{BatchOrder, Broker, Halted};
 use crate::broker::mail::call::{CallMessage, CallResult};
 use crate::broker::mail::command::{PublishRefusal, PublishResult};
 use crate::ids::ConnectionId;
@@ -25,6 +25,8 @@ pub(super) struct Publishing {
     /// For each message that was passed on, where its topics are in `results`.
     sent: Vec<Range<usize>>,
     results: Vec<PublishResult>,
+    /// Set if the call has an idempotency key.
+    order: Option<BatchOrder>,
     /// The call exceeds the publish rate, so no message is passed on.
     is_refused: bool,
 }
@@ -54,6 +56,7 @@ impl Publishing {
         id: ConnectionId,
         messages: &[CallMessage],
         last_number: &mut u64,
+        order: Option<BatchOrder>,
         now: Time,
     ) -> Self {
         let topics = messages.iter().map(CallMessage::topics).sum();
@@ -62,7 +65,7 @@ impl Publishing {
         let refused = broker.count_batch(id, topics, now).err();
         let results =
             vec![Err(refused.map_or(UNSENT, |code| PublishRefusal::of_attempt(code, false))); topics];
-        Self { first_request, first_number, sent: Vec::new(), results, is_refused: refused.is_some() }
+        Self { first_request, first_number, sent: Vec::new(), results, order, is_refused: refused.is_some() }
     }
 
     /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed before its first message
@@ -113,10 +116,10 @@ impl Publishing {
             is_last_value: message.is_last_value,
             ..Publish::new(self.first_number + start as u64, &message.topic, &message.body)
         };
-        broker.publish_at_rate(
+        broker.publish_in_batch(
             id,
             &publish,
-            None,
+            self.order.as_mut(),
             flow::credit((message.headers.len() + message.body.len()) as u32),
             now,
         )?;

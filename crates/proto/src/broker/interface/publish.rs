@@ -14,14 +14,40 @@ use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, ProducerId, Publish, TopicName, fill_template, limits};
 use smol_str::SmolStr;
+use std::collections::BTreeMap;
 
 const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
 
-/// The keys of a publish that have one home shard, each with its index in the publish.
-type KeysOfShard = (ShardId, Vec<(usize, String)>);
+/// The keys of a publish that have one home shard, each with its index in the publish and its partition.
+type KeysOfShard = (ShardId, Vec<(usize, String, PartitionId)>);
 
 /// The request of a valid publish, unless its client was stalled.
 type Taken = Result<RequestNumber, Halted>;
+
+/// Keeps the messages of a batch from overtaking each other, for a publisher that retries the batch with the same sequence numbers.
+///
+/// A partition never stores a sequence number after a higher one. If it refused a message and stored the next, no retry could complete
+/// the batch. So each message names the one before it in its partition, and the leader refuses it unless that one is stored.
+#[derive(Debug, Default)]
+pub(crate) struct BatchOrder {
+    last_numbers: BTreeMap<PartitionId, u64>,
+}
+
+impl BatchOrder {
+    /// Adds a message that is passed on to its partition, and returns the sequence number of its predecessor.
+    fn push(&mut self, partition: PartitionId, number: u64) -> Option<u64> {
+        self.last_numbers.insert(partition, number)
+    }
+}
+
+/// What applies to a publish, apart from the rights of its client.
+struct Terms<'a> {
+    /// How much of the client's window for publishes it uses.
+    credit: u32,
+    /// The publish rate of its user, unless there is none or the publish has been counted.
+    rate: Option<u32>,
+    order: Option<&'a mut BatchOrder>,
+}
 
 impl Broker<'_> {
     /// Takes the next request of a client. It is done once the message is stored, and is answered if it is refused or has keys. Until
@@ -34,7 +60,7 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let rate = self.0.clients().publish_rate(id);
-        self.publish_at_rate(id, publish, rate, credit, now)
+        self.take_or_refuse(id, publish, are_headers_valid(publish), Terms { credit, rate, order: None }, now)
     }
 
     /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved names. The message may have
@@ -50,13 +76,13 @@ impl Broker<'_> {
         let (rate, own) = (self.0.clients().publish_rate(id), self.0.clients[id.slot].producer());
         let are_headers_valid = publish.headers.as_bytes().len() <= limits::HEADERS_BYTES_MAX;
         self.0.clients[id.slot].set_producer(producer.unwrap_or(own));
-        let taken = self.take_or_refuse(id, publish, (are_headers_valid, rate), credit, now);
+        let taken =
+            self.take_or_refuse(id, publish, are_headers_valid, Terms { credit, rate, order: None }, now);
         self.0.clients[id.slot].set_producer(own);
         taken
     }
 
-    /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_at_rate`]
-    /// without a rate.
+    /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_in_batch`].
     pub(crate) fn count_batch(&mut self, id: ConnectionId, count: usize, now: Time) -> Result<(), ErrorCode> {
         let Some(rate) = self.0.clients().publish_rate(id) else { return Ok(()) };
         let checked = self.0.clients().check_rate(id, rate, count, now);
@@ -67,18 +93,16 @@ impl Broker<'_> {
         checked
     }
 
-    /// As [`Broker::publish`], with the rate that still has to be checked.
-    #[inline]
-    pub(crate) fn publish_at_rate(
+    /// As [`Broker::publish`], for a message of a batch that [`Broker::count_batch`] has accepted. A batch that may be retried needs an `order`.
+    pub(crate) fn publish_in_batch(
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
-        rate: Option<u32>,
+        order: Option<&mut BatchOrder>,
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let are_headers_valid = publish.headers.is_empty() || publish.headers.check().is_ok();
-        self.take_or_refuse(id, publish, (are_headers_valid, rate), credit, now)
+        self.take_or_refuse(id, publish, are_headers_valid(publish), Terms { credit, rate: None, order }, now)
     }
 
     #[inline]
@@ -86,17 +110,18 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
-        (are_headers_valid, rate): (bool, Option<u32>),
-        credit: u32,
+        are_headers_valid: bool,
+        terms: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let taken = match rate {
+        let credit = terms.credit;
+        let taken = match terms.rate {
             _ if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX => {
                 Err(ErrorCode::BodyTooLong)
             }
             _ if !are_headers_valid => Err(ErrorCode::HeadersInvalid),
-            None => self.take_publish(id, publish, credit, now),
-            Some(rate) => self.take_within_rate(id, publish, (rate, credit), now),
+            None => self.take_publish(id, publish, terms, now),
+            Some(rate) => self.take_within_rate(id, publish, (rate, terms), now),
         };
         let code = match taken {
             Ok(taken) => return taken,
@@ -119,15 +144,15 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
-        credit: u32,
+        terms: Terms<'_>,
         now: Time,
     ) -> Result<Taken, ErrorCode> {
         if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
-            Ok(self.publish_one(id, publish, target, credit, now))
+            Ok(self.publish_one(id, publish, target, terms, now))
         } else {
             let parts = self.check_keys(id, publish)?;
-            Ok(self.publish_keys(id, publish, parts, credit, now))
+            Ok(self.publish_keys(id, publish, parts, terms, now))
         }
     }
 
@@ -136,12 +161,12 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
-        (rate, credit): (u32, u32),
+        (rate, terms): (u32, Terms<'_>),
         now: Time,
     ) -> Result<Taken, ErrorCode> {
         let count = publish.keys.iter().count().max(1);
         self.0.clients().check_rate(id, rate, count, now)?;
-        let taken = self.take_publish(id, publish, credit, now)?;
+        let taken = self.take_publish(id, publish, terms, now)?;
         if taken.is_ok() {
             self.0.clients().count_published(id, rate, count, now);
         }
@@ -168,8 +193,8 @@ impl Broker<'_> {
             self.check_right(id, &topic, partition)?;
             let home = partition.home(self.0.turn.setup.shards);
             match parts.iter_mut().find(|(shard, _)| *shard == home) {
-                Some((_, keys)) => keys.push((index, key.to_owned())),
-                None => parts.push((home, vec![(index, key.to_owned())])),
+                Some((_, keys)) => keys.push((index, key.to_owned(), partition)),
+                None => parts.push((home, vec![(index, key.to_owned(), partition)])),
             }
         }
         Ok(parts)
@@ -200,7 +225,7 @@ impl Broker<'_> {
         id: ConnectionId,
         publish: &Publish<'_>,
         target: Target,
-        credit: u32,
+        Terms { credit, order, .. }: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let (home, is_local) = (target.home, target.home == self.0.turn.setup.id);
@@ -208,6 +233,7 @@ impl Broker<'_> {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
         let number = self.open_publish(id, credit, now);
+        let predecessor = order.and_then(|order| order.push(target.partition, publish.number));
         if is_local {
             let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.0;
             let (client, origin) = (&clients[id.slot], Origin::Client(id, number));
@@ -215,13 +241,14 @@ impl Broker<'_> {
                 target,
                 client.producer(),
                 clients.properties(id, publish),
-                publish,
+                (publish, predecessor),
                 origin,
                 now,
             );
             self.0.subscriptions().prefetch_expected(GROUP);
         } else {
-            let request = self.request_for_shard(id, number, publish, target.topic);
+            let mut request = self.request_for_shard(id, number, publish, target.topic);
+            request.predecessors.extend(predecessor.map(Some));
             self.0.outbox.send(home, Command::Publish(request));
         }
         Ok(number)
@@ -233,7 +260,7 @@ impl Broker<'_> {
         id: ConnectionId,
         publish: &Publish<'_>,
         parts: Vec<KeysOfShard>,
-        credit: u32,
+        Terms { credit, mut order, .. }: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         // Slots are reserved in all rings or in none, because partial reservations could block each other.
@@ -249,7 +276,11 @@ impl Broker<'_> {
         let number = self.0.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
         for (home, keys) in parts {
             let mut request = self.request_for_shard(id, number, publish, publish.topic.into());
-            request.keys = keys;
+            for (index, key, partition) in keys {
+                let number = publish.number + index as u64;
+                request.predecessors.extend(order.as_mut().map(|order| order.push(partition, number)));
+                request.keys.push((index, key));
+            }
             if home == own {
                 self.0.partitions().store_request(home, request, now);
             } else {
@@ -274,9 +305,15 @@ impl Broker<'_> {
         request.properties.set(self.0.clients.properties(id, publish));
         (request.topic, request.accepted_at) = (topic, Some(self.0.turn.now));
         request.keys.clear();
+        request.predecessors.clear();
         request.results.clear();
         request.body.clear();
         request.body.extend_from_slice(publish.body);
         request
     }
+}
+
+#[inline]
+fn are_headers_valid(publish: &Publish<'_>) -> bool {
+    publish.headers.is_empty() || publish.headers.check().is_ok()
 }

@@ -310,6 +310,8 @@ pub struct PublishRequest {
     pub number: u64,
     /// Set on a retry: generation of the first attempt.
     pub retry_of: Option<Generation>,
+    /// For each of its messages, the sequence number that has to be stored before it. Messages beyond the end of the list have none.
+    pub predecessors: Vec<Option<u64>>,
     pub properties: Properties,
     /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
     pub body: Vec<u8>,
@@ -317,6 +319,15 @@ pub struct PublishRequest {
     pub accepted_at: Option<Time>,
     /// The results, filled in by the home shard: one per key, or a single one for a publish without keys.
     pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
+}
+
+/// What a leader has to know of a publish, apart from its message, to store it once and in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub(crate) struct Attempt {
+    /// Set if an earlier attempt may have been stored: generation of the first one.
+    pub(crate) retry_of: Option<Generation>,
+    /// The sequence number of a message of the same producer and partition that has to be stored before this one.
+    pub(crate) predecessor: Option<u64>,
 }
 
 /// Position of a stored message.

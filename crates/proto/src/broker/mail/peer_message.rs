@@ -12,10 +12,11 @@ use super::replica_message::{ReceivedEntry, ReplicaMessage};
 use super::store::Damage;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
+use crate::broker::mail::command::Attempt;
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Generation, Offset, Position};
+use multibeam_wire::{ErrorCode, Offset, Position};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -84,8 +85,7 @@ pub(crate) struct FollowChange {
 pub(crate) struct ForwardedPublish<E = Arc<Entry>> {
     /// The sender's id for this publish, which is returned with the result.
     pub(crate) number: u64,
-    /// Set if an earlier attempt may have been stored: generation of the first one.
-    pub(crate) retry_of: Option<Generation>,
+    pub(crate) attempt: Attempt,
     pub(crate) entry: E,
 }
 
@@ -148,8 +148,8 @@ impl PeerMessage {
         };
         Some(match message {
             PeerMessage::Replica(message) => Self::Replica(message.with_entries(entry)),
-            PeerMessage::Publish(ForwardedPublish { number, retry_of, entry: received }) => {
-                Self::Publish(ForwardedPublish { number, retry_of, entry: entry(received) })
+            PeerMessage::Publish(ForwardedPublish { number, attempt, entry: received }) => {
+                Self::Publish(ForwardedPublish { number, attempt, entry: entry(received) })
             }
             PeerMessage::Published { number, result } => Self::Published { number, result },
             PeerMessage::Follow(changes) => Self::Follow(changes),
@@ -190,7 +190,8 @@ mod tests {
     fn message_survives_encoding_with_its_age() {
         let entry =
             Entry { topic: "a".into(), ingress: Time(900).into(), body: vec![7; 300], ..Entry::default() };
-        let publish = ForwardedPublish { number: 3, retry_of: None, entry: Arc::new(entry.clone()) };
+        let publish =
+            ForwardedPublish { number: 3, attempt: Attempt::default(), entry: Arc::new(entry.clone()) };
         let partition = PartitionId { class: ClassId(1), index: 2 };
         let mut bytes = vec![];
         PeerMessage::Publish(publish).encode(partition, Time(1000), &mut bytes);

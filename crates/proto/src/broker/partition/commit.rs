@@ -12,14 +12,14 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
-use crate::broker::mail::command::{Command, PublishRefusal, Stored};
+use crate::broker::mail::command::{Attempt, Command, PublishRefusal, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::{PartitionId, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Generation, Offset, Position};
+use multibeam_wire::{ErrorCode, Offset, Position};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,14 +62,14 @@ impl Partitions<'_> {
     pub(crate) fn advance(&mut self, partition: PartitionId, now: Time) -> Advance {
         let known = self.state.known(partition);
         let Some(publish) = known.next_waiting() else { return Advance::Idle };
-        let (retry_of, waited) = (publish.retry_of, now.since(publish.received_at));
+        let (attempt, waited) = (publish.attempt, now.since(publish.received_at));
         self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
         // Those for another node that leads are sent at the end of the turn.
         let is_full = self.has_too_many_publishes()
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition));
-        match if leads { self.append(partition, retry_of, now) } else { Ok(None) } {
+        match if leads { self.append(partition, attempt, now) } else { Ok(None) } {
             Ok(Some(offset)) => {
                 self.state.known(partition).progressed(
                     Progress::Appended(offset),
@@ -103,7 +103,7 @@ impl Partitions<'_> {
     fn refuse_waiting(&mut self, partition: PartitionId, code: ErrorCode) -> Advance {
         let publish = self.state.known(partition).remove_waiting().expect("a publish is waiting");
         self.turn.stats.add(Stat::Refused, 1);
-        let is_retry = publish.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
+        let is_retry = publish.attempt.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
         Advance::Refused(self.finish(partition, publish, Err(PublishRefusal::of_attempt(code, is_retry))))
     }
 
@@ -112,7 +112,7 @@ impl Partitions<'_> {
     fn append(
         &mut self,
         partition: PartitionId,
-        retry_of: Option<Generation>,
+        Attempt { retry_of, predecessor }: Attempt,
         now: Time,
     ) -> Result<Option<Offset>, ErrorCode> {
         let known = self.state.known(partition);
@@ -140,6 +140,13 @@ impl Partitions<'_> {
             (Verdict::Fresh, InTail::Other) | (Verdict::Reused, _) => return Err(ErrorCode::NumberReused),
             (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
+        }
+        if let Some(predecessor) = predecessor
+            && !self.state.known(partition).has_reached(producer, predecessor)
+            && !self.state.producers.has_reached(history, producer, predecessor)
+            && !mutations::on(Mutation::PredecessorIgnored)
+        {
+            return Err(ErrorCode::PredecessorFailed);
         }
         if entry.properties.is_last_value
             && let Some(expected) = entry.expected_tag()

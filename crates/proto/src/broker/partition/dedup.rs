@@ -198,6 +198,11 @@ impl Producers {
         }
     }
 
+    /// Whether the producer is known to have stored a message with this sequence number or a higher one.
+    pub(crate) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
+        self.find(history, producer).is_some_and(|at| self.recent[at].last >= number)
+    }
+
     /// Remembers the sequence number of a stored message.
     pub(crate) fn stored(
         &mut self,

@@ -63,16 +63,16 @@ impl Partitions<'_> {
         publish: ForwardedPublish,
         now: Time,
     ) {
-        let (ForwardedPublish { number, retry_of, entry }, node, link) = (publish, from.peer.node, from.link);
+        let (ForwardedPublish { number, attempt, entry }, node, link) = (publish, from.peer.node, from.link);
         let known = self.state.known(partition);
         // The client may have given up on that node, and stored the message in the generation before (decision 24).
-        let is_outdated = retry_of.is_none()
+        let is_outdated = attempt.retry_of.is_none()
             && self.turn.routes().removed.get(&from.peer).is_some_and(|epoch| *epoch <= known.generation().0)
             && !mutations::on(Mutation::RemovedNodeBelieved);
         if is_outdated {
             self.outbox.return_result((node, link), partition, number, ForwardResult::OFFLINE);
         } else if known.replication.leader_epoch().is_some() {
-            self.store_entry(partition, entry, retry_of, Origin::Peer { node, link, number }, (now, now));
+            self.store_entry(partition, entry, attempt, Origin::Peer { node, link, number }, (now, now));
         } else {
             self.outbox.return_result((node, link), partition, number, ForwardResult::NotLeader);
         }
@@ -102,7 +102,8 @@ impl Partitions<'_> {
             }
             ForwardResult::Refused { code, is_not_stored } => {
                 let publish = known.remove_forwarded(number, from)?;
-                let is_retry = publish.retry_of.is_some() && !mutations::on(Mutation::EarlierErrorBelieved);
+                let is_retry =
+                    publish.attempt.retry_of.is_some() && !mutations::on(Mutation::EarlierErrorBelieved);
                 let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);
                 self.finish(
                     partition,
@@ -141,8 +142,8 @@ impl Partitions<'_> {
             return None;
         }
         let publish = known.next_to_forward(now)?;
-        let (number, retry_of, entry) = (publish.number, publish.retry_of, Arc::clone(&publish.entry));
+        let (number, attempt, entry) = (publish.number, publish.attempt, Arc::clone(&publish.entry));
         known.progressed(Progress::Forwarded, self.turn.routes().epoch, now);
-        Some(ForwardedPublish { number, retry_of, entry })
+        Some(ForwardedPublish { number, attempt, entry })
     }
 }

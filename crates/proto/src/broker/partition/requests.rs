@@ -5,13 +5,13 @@ use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
-use crate::broker::mail::command::{Command, PublishRefusal, PublishRequest, PublishResult};
+use crate::broker::mail::command::{Attempt, Command, PublishRefusal, PublishRequest, PublishResult};
 use crate::broker::mail::peer_message::ForwardResult;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Generation, Outcome, ProducerId, Publish, fill_template};
+use multibeam_wire::{ErrorCode, Outcome, ProducerId, Publish, fill_template};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ impl Partitions<'_> {
         target: Target,
         producer: ProducerId,
         properties: PropertiesRef<'_>,
-        publish: &Publish<'_>,
+        (publish, predecessor): (&Publish<'_>, Option<u64>),
         origin: Origin,
         now: Time,
     ) {
@@ -66,7 +66,8 @@ impl Partitions<'_> {
             entry.properties.set(properties);
             entry.body.extend_from_slice(publish.body);
         });
-        self.store_entry(target.partition, entry, publish.retry_of, origin, (now, now));
+        let attempt = Attempt { retry_of: publish.retry_of, predecessor };
+        self.store_entry(target.partition, entry, attempt, origin, (now, now));
     }
 
     /// As [`Partitions::store`], for an entry that is complete. `times` are when its node has read it, and the present.
@@ -74,7 +75,7 @@ impl Partitions<'_> {
         &mut self,
         partition: PartitionId,
         mut entry: Arc<Entry>,
-        retry_of: Option<Generation>,
+        attempt: Attempt,
         origin: Origin,
         times: (Time, Time),
     ) {
@@ -87,7 +88,7 @@ impl Partitions<'_> {
         if self.state.expected.last() != Some(&log) {
             self.state.expected.push(log);
         }
-        self.state.open(partition, self.turn, times.1).publish(entry, log, retry_of, origin, times);
+        self.state.open(partition, self.turn, times.1).publish(entry, log, attempt, origin, times);
         self.state.queue_commit(partition);
     }
 
@@ -100,7 +101,8 @@ impl Partitions<'_> {
         request
             .results
             .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
-        let PublishRequest { producer, retry_of, ref properties, ref mut body, .. } = *request;
+        let PublishRequest { producer, retry_of, ref predecessors, ref properties, ref mut body, .. } =
+            *request;
         let times = (request.accepted_at.unwrap_or(now), now);
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
@@ -116,7 +118,9 @@ impl Partitions<'_> {
                 entry.properties.set(properties.borrowed());
                 if missing == 1 { entry.take_body(body) } else { entry.body.extend_from_slice(body) }
             });
-            self.store_entry(target.partition, entry, retry_of, Origin::Request { slot, index }, times);
+            let attempt =
+                Attempt { retry_of, predecessor: predecessors.get(index as usize).copied().flatten() };
+            self.store_entry(target.partition, entry, attempt, Origin::Request { slot, index }, times);
         };
         if request.keys.is_empty() {
             store(&request.topic, request.number, 0);

@@ -13,6 +13,7 @@ use super::replication::{Entry, PartitionInfo, Replication};
 use super::times::TimeIndex;
 use crate::broker::base::LogSlot;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::mail::command::Attempt;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
@@ -55,9 +56,8 @@ pub(super) struct Publish {
     pub(super) entry: Arc<Entry>,
     /// The likely slot of its topic log, which saves a lookup.
     pub(super) topic_log: LogSlot,
-    /// Set if an earlier attempt may have been stored: generation of the first one.
-    pub(super) retry_of: Option<Generation>,
-    /// The metadata epoch when it was appended or forwarded, which becomes `retry_of` if it is published again. The epoch of its arrival
+    pub(super) attempt: Attempt,
+    /// The metadata epoch when it was appended or forwarded, which becomes [`Attempt::retry_of`] if it is published again. The epoch of its arrival
     /// would be too early, because a node that has just started takes publishes before it has any metadata.
     sent_in: Generation,
     /// When the publisher's shard read it.
@@ -73,7 +73,7 @@ pub(super) struct Publish {
 impl Publish {
     /// The outcome to report if the publish fails now: unknown if it may have been stored.
     pub(super) fn outcome(&self) -> Outcome {
-        let is_fresh = self.progress == Progress::Waiting && self.retry_of.is_none();
+        let is_fresh = self.progress == Progress::Waiting && self.attempt.retry_of.is_none();
         if is_fresh { Outcome::NotStored } else { Outcome::Unknown }
     }
 }
@@ -176,7 +176,7 @@ impl Partition {
         for publish in self.publishes.iter_mut().take(self.in_progress) {
             publish.progress = Progress::Waiting;
             if !mutations::on(Mutation::AttemptForgotten) {
-                publish.retry_of.get_or_insert(publish.sent_in);
+                publish.attempt.retry_of.get_or_insert(publish.sent_in);
             }
         }
         self.publishes.iter_mut().for_each(|publish| publish.has_waited = false);
@@ -220,6 +220,11 @@ impl Partition {
         }
     }
 
+    /// Whether the tail has a message of the producer with this sequence number or a higher one.
+    pub(super) fn has_reached(&self, producer: ProducerId, number: u64) -> bool {
+        self.numbers.next(producer, number).is_some()
+    }
+
     /// Records the sequence number of an entry that was appended to the tail.
     pub(super) fn appended(&mut self, producer: ProducerId, number: u64, offset: Offset) {
         self.numbers.add(producer, number, offset);
@@ -235,7 +240,7 @@ impl Partition {
         &mut self,
         entry: Arc<Entry>,
         topic_log: LogSlot,
-        retry_of: Option<Generation>,
+        attempt: Attempt,
         origin: Origin,
         (accepted_at, now): (Time, Time),
     ) {
@@ -244,7 +249,7 @@ impl Partition {
             number: self.next_number,
             entry,
             topic_log,
-            retry_of,
+            attempt,
             sent_in: Generation(0),
             accepted_at,
             received_at: now,
@@ -417,7 +422,7 @@ mod tests {
         let (mut partition, now) = (Partition::new(Replica::default()), Time(1_000_000));
         for seq in 1..=3 {
             let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
-            partition.publish(Arc::default(), 0, None, origin, (now, now));
+            partition.publish(Arc::default(), 0, Attempt::default(), origin, (now, now));
         }
         let forward = |partition: &mut Partition, now| {
             let number = partition.next_to_forward(now)?.number;

@@ -10,6 +10,7 @@ use super::*;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::base::routes::{PartitionInfo, Routes};
 use crate::broker::log::{PageRequest, TopicLogName, TopicLogState};
+use crate::broker::mail::command::Attempt;
 use crate::broker::mail::command::{Command, PeerMessages};
 use crate::broker::mail::peer_message::{ForwardResult, PeerMessage, split_first};
 use crate::broker::mail::replica_message::ReplicaMessage;
@@ -74,7 +75,7 @@ fn entry(topic: &str, number: u64) -> Entry {
 fn store(shard: &mut Shard, entry: Entry, now: Time) {
     let origin = Origin::Peer { node: NodeId(99), link: 1, number: entry.number };
     let partition = shard.turn.config.classes.partition_of(&entry.topic);
-    shard.partitions().store_entry(partition, Arc::new(entry), None, origin, (now, now));
+    shard.partitions().store_entry(partition, Arc::new(entry), Attempt::default(), origin, (now, now));
 }
 
 /// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard sends.

@@ -1,6 +1,7 @@
 //! Messages of other nodes while the topic classes change.
 
 use super::*;
+use crate::broker::mail::command::Attempt;
 use crate::broker::mail::peer_message::ForwardedPublish;
 use crate::class::{Class, built_in};
 
@@ -61,7 +62,7 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     ]);
     let publish = PeerMessage::Publish(ForwardedPublish {
         number: 7,
-        retry_of: None,
+        attempt: Attempt::default(),
         entry: Arc::new(entry(&topic, 1)),
     });
     let is_entry = |message: &PeerMessage| matches!(message, PeerMessage::Replica(ReplicaMessage::Entries { entries, .. }) if entries.len() == 1);
