@@ -324,6 +324,31 @@ fn repeated_request_is_stored_once_and_stream_resumes_at_another_node() {
 }
 
 #[test]
+fn corrected_batch_with_the_same_key_repeats_no_message() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let codes = |topics: [&str; 3]| {
+        let messages: Vec<_> = (1..)
+            .zip(topics)
+            .map(|(text, topic)| json!({ "topic": topic, "text": format!("{text}") }))
+            .collect();
+        let body = json!({ "messages": messages }).to_string();
+        let (_, answer) = ask(&node, "/v1/publish", "", &["-H", "Idempotency-Key: a", "-d", &body]);
+        json!([0, 1, 2].map(|index| &answer["results"][index]["code"]))
+    };
+    assert_eq!(codes(["a", "a a", "a"]), json!([null, "TOPIC_INVALID", null]));
+    assert_eq!(codes(["a", "a", "a"]), json!([null, "NUMBER_PASSED", null]));
+    assert_eq!(texts(&history(&node, "topic=a", "")), ["1", "3"]);
+}
+
+#[test]
+fn batch_beyond_the_publish_rate_is_refused_as_a_whole() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "[limits]\npublishes_per_second = 1\n");
+    let body = json!({ "messages": vec![json!({ "topic": "a", "text": "" }); 200] }).to_string();
+    let post = || refusal(ask(&node, "/v1/publish", "", &["-d", &body]));
+    assert_eq!([post(), post()], [(200, 0), (429, 27)]);
+}
+
+#[test]
 fn callers_behind_a_trusted_proxy_have_their_own_idempotency_keys() {
     let proxies = "admin_proxies = ['127.0.0.1']\ntrusted_proxies = ['127.0.0.2']\n";
     let node = NodeProcess::start(Command::new(PROGRAM), proxies);

@@ -290,7 +290,7 @@ mutations! {
     GroupHashWeak "group-hash-weak",
     /// Clients of different subjects can use the same producer.
     ProducerNotBound "producer-not-bound",
-    /// A leader stores a first attempt from a node that was removed before its generation began.
+    /// A leader stores a publish from a node that was removed before its generation began.
     RemovedNodeBelieved "removed-node-believed",
     /// Each HELLO is admitted at once.
     BucketIgnored "bucket-ignored",

@@ -9,6 +9,7 @@ use multibeam_proto::{
     Call, CallMessage, CallRequest, CallResult, Command, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
     ShardConfig, Stat,
 };
+use multibeam_proto::{ClassSet, built_in};
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::Claims;
@@ -161,6 +162,20 @@ fn retry_completes_a_batch_in_order_after_one_of_its_messages_was_refused() {
 }
 
 #[test]
+fn rest_of_a_batch_does_not_overtake_a_message_whose_topic_has_moved() {
+    let mut node = node(ShardConfig { requests_in_flight_max: 1, ..ShardConfig::default() });
+    let batch = vec![message("alarm.fire", "1"), message("alarm.fire", "2")];
+    // Without a lease, the first message is not committed, and the second waits for it.
+    node.lease.set(multibeam_proto::Time(0));
+    send(&mut node, Caller::Host(1), request("key", batch.clone()));
+    node.lease.set(multibeam_proto::Time(u64::MAX));
+    node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap(), 4);
+    let Some(CallResult::Published(results)) = result(&node) else { panic!("no result") };
+    assert!(results.iter().all(Result::is_err), "{results:?}");
+    assert_eq!(publish(&mut node, Caller::Host(1), "key", batch), [Ok(1), Ok(2)]);
+}
+
+#[test]
 fn idempotency_key_belongs_to_its_subject_or_address() {
     detects(Mutation::KeyOfAnyUser, || {
         let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });
@@ -186,6 +201,16 @@ fn flood_of_keys_evicts_no_producer_of_another_user() {
         (2..500).for_each(|offset| assert_eq!(store(66, &offset.to_string()), Ok(offset)));
         assert_eq!([store(1, "order-1"), store(66, "480")], [Ok(1), Ok(480)]);
     });
+}
+
+#[test]
+fn key_that_is_being_retried_is_not_evicted() {
+    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() });
+    let mut store = |key: &str| publish(&mut node, Caller::Host(1), key, vec![message("alarm.fire", "")])[0];
+    for other in 0..200 {
+        assert_eq!(store("order-1"), Ok(1));
+        assert!(store(&other.to_string()).is_ok());
+    }
 }
 
 #[test]

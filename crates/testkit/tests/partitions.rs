@@ -160,15 +160,18 @@ impl Nodes {
     }
 
     fn publish(&mut self, at: usize, number: u64, retry_of: Option<Generation>) {
-        let request = PublishRequest {
+        let request = PublishRequest { retry_of, ..self.request(number) };
+        self.command(at, CLIENTS, Command::Publish(Box::new(request)));
+    }
+
+    fn request(&self, number: u64) -> PublishRequest {
+        PublishRequest {
             topic: self.topic.as_str().into(),
             producer: ProducerId(1),
             number,
-            retry_of,
             body: number.to_string().into_bytes(),
             ..PublishRequest::default()
-        };
-        self.command(at, CLIENTS, Command::Publish(Box::new(request)));
+        }
     }
 
     /// Bodies of the messages that a node has committed.

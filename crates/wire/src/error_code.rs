@@ -130,7 +130,7 @@ error_codes! {
     /// A last value was not replaced, because another writer changed it first. Only the nodes' own writes can get this
     /// error.
     ValueChanged = 34 "VALUE_CHANGED",
-    /// An earlier message of this HTTP request failed in the same partition, and this one must not overtake it. Send the
-    /// request again with the same Idempotency-Key.
+    /// An earlier message of this HTTP request failed in the same partition, and this one must not overtake it. Handle
+    /// that error, and retry with the same Idempotency-Key.
     PredecessorFailed = 35 "PREDECESSOR_FAILED",
 }

@@ -261,6 +261,13 @@ impl Shard {
     /// Appends the waiting publishes of a partition if this node leads it, and refuses those that have waited too long for a leader.
     /// Returns false if it has stopped at the limit of work.
     fn append_waiting(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> bool {
+        // A new generation or a snapshot changes the sequence numbers that the publishes are compared with.
+        while self.partitions().has_unapplied_changes(partition) {
+            self.commit_next(partition, has_lease);
+            if self.turn.is_work_done() {
+                return false;
+            }
+        }
         loop {
             let has_committed = match self.partitions().advance(partition, now) {
                 Advance::Idle => return true,

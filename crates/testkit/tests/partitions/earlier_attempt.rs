@@ -1,8 +1,9 @@
 //! A message was stored, and its receipt got lost. Then the partition lost its history, and with it the numbers of
 //! producers. The retry could deliver the message a second time.
 
-use super::{A, B, Nodes, replica};
+use super::{A, B, CLIENTS, Nodes, replica};
 use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{Command, PublishRequest};
 use multibeam_testkit::detects;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
@@ -48,4 +49,47 @@ fn attempt_belongs_to_the_generation_in_which_it_was_first_forwarded() {
     nodes.connect();
     nodes.pass(B);
     assert_eq!(nodes.history(A), ["1"]);
+}
+
+#[test]
+fn removed_node_does_not_get_its_publish_stored_by_sending_it_again() {
+    let mut nodes = Nodes::new(&[A], 1);
+    nodes.publish(B, 1, None);
+    nodes.removed = Some((replica(B), 3));
+    for at in [B, A] {
+        nodes.learn(at, Some(A), &[A], 3);
+    }
+    nodes.connect();
+    nodes.take(B);
+    nodes.connect();
+    nodes.pass(B);
+    assert!(nodes.history(A).is_empty());
+}
+
+/// A request with an idempotency key is not marked as a retry. It arrives in the turn in which the new generation begins.
+#[test]
+fn sequence_number_of_the_lost_generation_is_not_taken_for_a_duplicate() {
+    let mut nodes = Nodes::new(&[A], 1);
+    nodes.publish(A, 1, None);
+    let retry = Command::Publish(Box::new(nodes.request(1)));
+    nodes.homes[A].shard.command(CLIENTS, retry, nodes.now);
+    nodes.learn(A, Some(A), &[A], 3);
+    assert_eq!(nodes.history(A), ["1"]);
+}
+
+#[test]
+fn forwarded_publish_is_refused_until_its_predecessor_is_stored() {
+    detects(Mutation::PredecessorIgnored, || {
+        let mut nodes = Nodes::new(&[A], 1);
+        nodes.connect();
+        for (number, predecessor) in [(2, Some(1)), (1, None), (2, Some(1))] {
+            let request = PublishRequest { predecessors: vec![predecessor], ..nodes.request(number) };
+            nodes.command(B, CLIENTS, Command::Publish(Box::new(request)));
+            nodes.pass(B);
+            nodes.pass(A);
+        }
+        let codes: Vec<_> = nodes.homes[B].results.iter().map(|it| it.err().map(|it| it.code)).collect();
+        assert_eq!(codes, [Some(ErrorCode::PredecessorFailed), None, None]);
+        assert_eq!(nodes.history(A), ["1", "2"]);
+    });
 }

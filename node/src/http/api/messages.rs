@@ -156,7 +156,15 @@ impl Options {
             return Err(Problem::refused(ErrorCode::BodyTooLong, error));
         }
         let (keys, ttl_ms) = (keys.unwrap_or_default(), self.ttl_ms.map(NonZeroU32::get));
-        Ok(CallMessage { topic, keys, ttl_ms, headers, is_last_value: self.is_last_value, body })
+        Ok(CallMessage {
+            invalid_before: 0,
+            topic,
+            keys,
+            ttl_ms,
+            headers,
+            is_last_value: self.is_last_value,
+            body,
+        })
     }
 }
 

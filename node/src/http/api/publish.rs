@@ -12,6 +12,7 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hyper::body::Body as _;
+use multibeam_proto::CallMessage;
 use multibeam_proto::http::{PublishResult, Receipt};
 use multibeam_proto::{CallRequest, CallResult, PublishRefusal, Stored};
 use multibeam_wire::limits::BODY_BYTES_MAX;
@@ -159,8 +160,9 @@ async fn store(
     let has_key = key.is_some();
     charge.add(answer_bytes).map_err(unsent(has_key))?;
     let (mut messages, mut topics) = (Vec::new(), Vec::new());
-    for Checked { topics: own, message } in checked {
-        let problem = message.map(|message| messages.push(message)).err();
+    for (index, Checked { topics: own, message }) in checked.into_iter().enumerate() {
+        let invalid_before = index - messages.len();
+        let problem = message.map(|message| messages.push(CallMessage { invalid_before, ..message })).err();
         topics.extend(own.into_iter().map(|topic| (topic, problem.clone())));
     }
     let mut results = Vec::new().into_iter();
@@ -170,6 +172,10 @@ async fn store(
             (CallResult::Published(results), charge) => (results.into_iter(), charge),
             (other, _) => return Err(unsent(has_key)(closed(admin, caller, other))),
         };
+    }
+    // The publish rate applies to the request as a whole.
+    if let [Err(PublishRefusal { code: code @ ErrorCode::PublishRate, .. }), ..] = *results.as_slice() {
+        return Err(unsent(has_key)(Problem::refused(code, code.sentence())));
     }
     let mut is_logged = false;
     let outcome = |(topic, problem): (String, Option<Problem>)| {
@@ -182,7 +188,7 @@ async fn store(
                 let problem = if code == ErrorCode::Forbidden && !std::mem::replace(&mut is_logged, true) {
                     caller.forbidden(admin, "publish", &topic)
                 } else {
-                    Problem::refused(code, code.sentence())
+                    Problem::refused(code, if has_key { sentence_with_key(code) } else { code.sentence() })
                 };
                 (topic, Err(problem.with_outcome(outcome == wire::Outcome::NotStored)))
             }
@@ -190,4 +196,21 @@ async fn store(
         }
     };
     Ok((topics.into_iter().map(outcome).collect(), charge))
+}
+
+/// Explains an error in terms of the idempotency key, because callers know nothing of producers and sequence numbers.
+#[allow(clippy::wildcard_enum_match_arm, reason = "the other errors have nothing to do with the key")]
+const fn sentence_with_key(code: ErrorCode) -> &'static str {
+    match code {
+        ErrorCode::NumberReused => {
+            "This Idempotency-Key was already used for a different message. Use a new key for each new request."
+        }
+        ErrorCode::NumberPassed => {
+            "A later message of a request with this Idempotency-Key is already stored, so this message can't be stored with that key. Publish it in a new request with a new key."
+        }
+        ErrorCode::DedupExpired => {
+            "The partition can't tell whether this message is stored, because it has forgotten some idempotency keys. Send the request again with the same key, which causes a duplicate only if this key is among them."
+        }
+        _ => code.sentence(),
+    }
 }

@@ -6,10 +6,13 @@ use crate::broker::clients::requests::{Answer, Receipt};
 use crate::broker::interface::{BatchOrder, Broker, Halted};
 use crate::broker::mail::call::{CallMessage, CallResult};
 use crate::broker::mail::command::{PublishRefusal, PublishResult};
+use crate::class::ClassSet;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use multibeam_wire::limits::KEYS_MAX;
 use multibeam_wire::{ErrorCode, Headers, Keys, Outcome, Publish, flow};
 use std::ops::Range;
+use std::sync::Arc;
 
 /// The result of a message that was not passed on when the call ended.
 const UNSENT: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::NotStored };
@@ -27,6 +30,8 @@ pub(super) struct Publishing {
     results: Vec<PublishResult>,
     /// Set if the call has an idempotency key.
     order: Option<BatchOrder>,
+    /// The classes when the call began.
+    classes: Arc<ClassSet>,
     /// The call exceeds the publish rate, so no message is passed on.
     is_refused: bool,
 }
@@ -48,9 +53,15 @@ pub(super) fn allow_for_earlier_attempts(results: &mut [PublishResult]) {
     }
 }
 
+/// The sequence numbers that the messages before the one at `index` take. Each takes as many as it could have keys, also an invalid one.
+/// So if a caller corrects a message and repeats the request with the same key, the other messages are still recognised.
+const fn numbers_before(index: usize, message: &CallMessage) -> u64 {
+    ((index + message.invalid_before) * KEYS_MAX) as u64
+}
+
 impl Publishing {
-    /// Takes the sequence numbers after `last_number`. The publish rate applies to the call as a whole: a retry could never store a
-    /// refused message once a later one is stored.
+    /// Takes the sequence numbers after `last_number`. A call that may be retried needs an `order`. The publish rate applies to the call as
+    /// a whole, because every retry counts all of its messages again.
     pub(super) fn new(
         broker: &mut Broker<'_>,
         id: ConnectionId,
@@ -61,11 +72,21 @@ impl Publishing {
     ) -> Self {
         let topics = messages.iter().map(CallMessage::topics).sum();
         let first_request = broker.client(id).expect("the client exists").requests.last().plus(1);
-        let first_number = std::mem::replace(last_number, *last_number + topics as u64) + 1;
+        let first_number = *last_number + 1;
+        *last_number += messages.last().map_or(0, |last| numbers_before(messages.len(), last));
+        let classes = Arc::clone(&broker.turn().config.classes);
         let refused = broker.count_batch(id, topics, now).err();
         let results =
             vec![Err(refused.map_or(UNSENT, |code| PublishRefusal::of_attempt(code, false))); topics];
-        Self { first_request, first_number, sent: Vec::new(), results, order, is_refused: refused.is_some() }
+        Self {
+            first_request,
+            first_number,
+            sent: Vec::new(),
+            results,
+            order,
+            classes,
+            is_refused: refused.is_some(),
+        }
     }
 
     /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed before its first message
@@ -83,6 +104,10 @@ impl Publishing {
         if self.is_refused {
             return Some(CallResult::Published(std::mem::take(&mut self.results)));
         }
+        // With other classes, the next message could go to another partition than its predecessor, and overtake it there.
+        let has_other_classes = !Arc::ptr_eq(&self.classes, &broker.turn().config.classes);
+        let is_late =
+            is_late || (has_other_classes && self.order.is_some() && self.sent.len() < messages.len());
         while let Some(message) = messages.get(self.sent.len())
             && !is_late
             && broker.client(id).is_some_and(|client| client.accepts_input() && client.stalled().is_none())
@@ -114,7 +139,11 @@ impl Publishing {
             ttl_ms: message.ttl_ms,
             headers: Headers::from_encoded(&message.headers),
             is_last_value: message.is_last_value,
-            ..Publish::new(self.first_number + start as u64, &message.topic, &message.body)
+            ..Publish::new(
+                self.first_number + numbers_before(self.sent.len(), message),
+                &message.topic,
+                &message.body,
+            )
         };
         broker.publish_in_batch(
             id,

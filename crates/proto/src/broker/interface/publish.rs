@@ -40,7 +40,7 @@ impl BatchOrder {
     }
 }
 
-/// What applies to a publish, apart from the rights of its client.
+/// The flow control, rate limit and ordering of one publish.
 struct Terms<'a> {
     /// How much of the client's window for publishes it uses.
     credit: u32,
@@ -121,7 +121,7 @@ impl Broker<'_> {
             }
             _ if !are_headers_valid => Err(ErrorCode::HeadersInvalid),
             None => self.take_publish(id, publish, terms, now),
-            Some(rate) => self.take_within_rate(id, publish, (rate, terms), now),
+            Some(rate) => self.take_within_rate(id, publish, rate, terms, now),
         };
         let code = match taken {
             Ok(taken) => return taken,
@@ -161,7 +161,8 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
-        (rate, terms): (u32, Terms<'_>),
+        rate: u32,
+        terms: Terms<'_>,
         now: Time,
     ) -> Result<Taken, ErrorCode> {
         let count = publish.keys.iter().count().max(1);
@@ -277,8 +278,9 @@ impl Broker<'_> {
         for (home, keys) in parts {
             let mut request = self.request_for_shard(id, number, publish, publish.topic.into());
             for (index, key, partition) in keys {
-                let number = publish.number + index as u64;
-                request.predecessors.extend(order.as_mut().map(|order| order.push(partition, number)));
+                let predecessor =
+                    order.as_mut().map(|order| order.push(partition, publish.number + index as u64));
+                request.predecessors.extend(predecessor);
                 request.keys.push((index, key));
             }
             if home == own {

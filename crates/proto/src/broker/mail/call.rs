@@ -34,9 +34,11 @@ pub enum CallRequest {
     History(HistoryRequest),
 }
 
-/// The fields of a [`multibeam_wire::Publish`] that a caller chooses.
+/// A valid message of a request, with the fields of a [`multibeam_wire::Publish`] that a caller chooses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CallMessage {
+    /// Number of invalid messages before it in the request. They are not part of the call, but they keep their sequence numbers.
+    pub invalid_before: usize,
     pub topic: String,
     /// At most [`multibeam_wire::limits::KEYS_MAX`].
     pub keys: Vec<String>,

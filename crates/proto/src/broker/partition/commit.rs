@@ -135,6 +135,7 @@ impl Partitions<'_> {
             (Verdict::Fresh, InTail::No) => {}
             (Verdict::Fresh, InTail::At(offset)) | (Verdict::Stored(offset), _) => {
                 self.turn.stats.add(Stat::Duplicates, 1);
+                self.state.producers.retried(history, producer);
                 return Ok(Some(offset));
             }
             (Verdict::Fresh, InTail::Other) | (Verdict::Reused, _) => return Err(ErrorCode::NumberReused),
@@ -209,6 +210,11 @@ impl Partitions<'_> {
     /// Offset of the last message that was committed; `None` if the partition is not open.
     pub(crate) fn applied(&self, partition: PartitionId) -> Option<Offset> {
         self.state.table.get(partition).map(|known| known.last())
+    }
+
+    /// Whether [`Partitions::poll_commit`] has a reset or a snapshot to return.
+    pub(crate) fn has_unapplied_changes(&mut self, partition: PartitionId) -> bool {
+        self.state.known(partition).replication.has_unpolled_changes()
     }
 
     /// Takes the next change that is committed; as leader only with a lease. The caller applies it to the topic logs.

@@ -70,16 +70,16 @@ pub(crate) struct Producers {
     evicted_owners: BTreeSet<(History, u64)>,
 }
 
-/// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last stored message.
+/// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last message or retry.
 #[derive(Debug)]
 struct Recent {
     producer: ProducerId,
     history: History,
     /// Whether `stored` has all sequence numbers that the producer ever stored in the partition.
     is_complete: bool,
-    /// It has stored another message since it was added, or since [`Producers::hand`] has passed it.
+    /// It has stored or retried a message since it was added, or since [`Producers::hand`] has passed it.
     is_active: bool,
-    /// When it stored its last message.
+    /// When it last stored or retried a message.
     used_s: u32,
     /// The highest stored number. Kept here because most lookups need nothing else, which saves a cache miss.
     last: u64,
@@ -201,6 +201,14 @@ impl Producers {
     /// Whether the producer is known to have stored a message with this sequence number or a higher one.
     pub(crate) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
         self.find(history, producer).is_some_and(|at| self.recent[at].last >= number)
+    }
+
+    /// Counts a retry as a use of its producer, because further retries may follow.
+    pub(crate) fn retried(&mut self, history: History, producer: ProducerId) {
+        if let Some(at) = self.find(history, producer) {
+            self.use_now(at);
+            (self.recent[at].is_active, self.recent[at].used_s) = (true, self.now_s);
+        }
     }
 
     /// Remembers the sequence number of a stored message.

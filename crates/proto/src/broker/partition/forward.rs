@@ -66,9 +66,9 @@ impl Partitions<'_> {
         let (ForwardedPublish { number, attempt, entry }, node, link) = (publish, from.peer.node, from.link);
         let known = self.state.known(partition);
         // The client may have given up on that node, and stored the message in the generation before (decision 24).
-        let is_outdated = attempt.retry_of.is_none()
-            && self.turn.routes().removed.get(&from.peer).is_some_and(|epoch| *epoch <= known.generation().0)
-            && !mutations::on(Mutation::RemovedNodeBelieved);
+        let is_outdated =
+            self.turn.routes().removed.get(&from.peer).is_some_and(|epoch| *epoch <= known.generation().0)
+                && !mutations::on(Mutation::RemovedNodeBelieved);
         if is_outdated {
             self.outbox.return_result((node, link), partition, number, ForwardResult::OFFLINE);
         } else if known.replication.leader_epoch().is_some() {

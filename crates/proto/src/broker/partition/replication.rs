@@ -125,6 +125,11 @@ impl Replication {
         }
     }
 
+    /// Whether [`Replication::poll_commit`] has a reset or a snapshot to return.
+    pub(crate) fn has_unpolled_changes(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
     /// Entries that are not committed yet.
     pub fn tail(&self) -> impl DoubleEndedIterator<Item = &Arc<Entry>> {
         self.tail.iter()

@@ -57,8 +57,8 @@ pub(super) struct Publish {
     /// The likely slot of its topic log, which saves a lookup.
     pub(super) topic_log: LogSlot,
     pub(super) attempt: Attempt,
-    /// The metadata epoch when it was appended or forwarded, which becomes [`Attempt::retry_of`] if it is published again. The epoch of its arrival
-    /// would be too early, because a node that has just started takes publishes before it has any metadata.
+    /// The metadata epoch when it was last appended or forwarded, or 0 before that. It becomes [`Attempt::retry_of`] if the publish is sent
+    /// again. The epoch of its arrival would be too early, because a node that has just started takes publishes before it has any metadata.
     sent_in: Generation,
     /// When the publisher's shard read it.
     pub(super) accepted_at: Time,
@@ -298,7 +298,7 @@ impl Partition {
         self.paused_until = Some(now + NOT_LEADER_PAUSE);
     }
 
-    /// Records the progress of [`Partition::next_waiting`], which it has made by the metadata of `epoch`.
+    /// Records the progress of [`Partition::next_waiting`]. `epoch` is the current metadata epoch.
     pub(super) fn progressed(&mut self, progress: Progress, epoch: u64, now: Time) {
         if let Some(publish) = self.publishes.get_mut(self.in_progress) {
             (publish.progress, publish.sent_in, publish.progressed_at) = (progress, Generation(epoch), now);
