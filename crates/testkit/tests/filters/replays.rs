@@ -170,6 +170,28 @@ fn recent_messages_are_replayed_up_to_a_bound_after_the_head_but_not_after_the_p
     assert_eq!(read_to(5), (vec![], None, Some(ErrorCode::CursorAhead as u16)));
 }
 
+/// Without a lease the node lags like a replica that has not heard of the last commits.
+#[test]
+fn resumed_replay_of_values_waits_until_the_replica_has_reached_its_end() {
+    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);
+    world.publish_value("a.1.1", false, None);
+    let head = world.read("a.>", Start::New).cursors.into_values().next().unwrap();
+    world.node.lease.set(Time(0));
+    world.publish_value("a.1.1", false, None);
+    world.publish(["a.2.1"]);
+    let position = Position { offset: Offset(0), ..head.position };
+    let resumed = [Cursor { position, replay_to: Some(Offset(3)), ..head }];
+    let mut reader = world.read("a.>", Start::Replay(Replay::Values, Cursors::new(&resumed)));
+    world.node.lease.set(Time(u64::MAX));
+    for _ in 0..3 {
+        world.node.advance(Duration::from_millis(100));
+        reader.read(&mut world.node);
+    }
+    world.publish(["a.2.1"]);
+    reader.read(&mut world.node);
+    assert_eq!(reader.numbers(), [2, 4]);
+}
+
 #[test]
 fn resumed_replay_of_recent_messages_reports_those_that_were_evicted() {
     let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 2)], 4096);

@@ -110,10 +110,11 @@ impl Feeds<'_> {
     /// generation.
     fn serve_page(&mut self, address: ReturnAddress, mut request: PageRequest) {
         let end = self.partitions.end_of_logs(request.name.partition, self.turn);
-        let is_sought_later = request
-            .replay
-            .is_some_and(|replay| matches!(replay.kind, ReplayKind::Seek(_)) && replay.to > end.offset);
-        if end.generation != request.after.generation || end <= request.after || is_sought_later {
+        // A search needs all messages of the replay. So do values, because a later page would not tell of one that is deleted meanwhile.
+        let is_too_early = request.replay.is_some_and(|replay| {
+            matches!(replay.kind, ReplayKind::Seek(_) | ReplayKind::Values) && replay.to > end.offset
+        });
+        if end.generation != request.after.generation || end <= request.after || is_too_early {
             return self.return_page(address, None);
         }
         if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)) }) = request.replay {

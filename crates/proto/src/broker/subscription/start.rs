@@ -312,13 +312,8 @@ impl Subscriptions<'_> {
                     }
                 });
         let replay = match (requested, start) {
-            // The client has seen the messages up to there, so a replica that lacks some of them must not skip them.
-            (Some(replay @ multibeam_wire::Replay::Recent(_)), _) => {
-                Some(Replay::requested(replay, to.unwrap_or(head.offset)))
-            }
-            (Some(replay), _) => {
-                Some(Replay::requested(replay, to.map_or(head.offset, |to| to.min(head.offset))))
-            }
+            // A replica that lags must not end the replay early, or it would take the messages up to its end for new ones.
+            (Some(replay), _) => Some(Replay::requested(replay, to.unwrap_or(head.offset))),
             _ if has_start || mutations::on(Mutation::FilterNotPaged) => None,
             // The log does not know what its topics retain.
             (None, StartKind::Last) => Some(Replay { to: head.offset, kind: ReplayKind::Last }),
