@@ -103,6 +103,8 @@ const LASTING_FAULTS: &[(Mutation, u64)] =
 
 const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 419)];
 
+const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 29)];
+
 const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::WillNotDeduplicated, 67),
     (Mutation::OrphansKept, 67),
@@ -129,6 +131,7 @@ fn listed() -> Vec<Listed> {
         .chain(rows(TOKENS, |seed| !Plan::is_cluster(seed) && Plan::has_tokens(seed)))
         .chain(rows(CLUSTERS, Plan::is_cluster))
         .chain(rows(STORE, Plan::has_store))
+        .chain(rows(HTTP, Plan::has_http))
         .chain(rows(DEVICES, Plan::has_devices))
         .chain(rows(JOURNAL, |seed| Plan::is_cluster(seed) && Plan::has_journal(seed)))
         .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
