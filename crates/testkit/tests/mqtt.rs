@@ -276,6 +276,7 @@ fn one_of_many_simultaneous_connections_gets_the_session_at_once() {
 fn new_session_is_saved_once_although_it_has_no_subscription() {
     let node = &mut node();
     let (mut device, _) = Device::connect(node, session("a"));
+    node.advance(Duration::from_secs(1));
     device.ask(node, &Packet::PingReq);
     node.advance(Duration::from_secs(20));
     assert_eq!(node.stat(Stat::MqttSessionWrites), 2);
@@ -288,9 +289,12 @@ fn new_session_is_present_only_after_its_client_has_answered_the_connack() {
     Packet::Connect(session("a")).encode(Version::V3, &mut bytes);
     impatient.peer.push(node, &bytes);
     impatient.ask(node, &Packet::PingReq);
+    // This one may have been on its way as well.
+    impatient.ask(node, &Packet::PingReq);
     impatient.vanish(node);
     let (mut device, received) = Device::connect(node, session("a"));
     assert_eq!(received, ["CONNACK 0x0"]);
+    node.advance(Duration::from_secs(1));
     device.ask(node, &Packet::PingReq);
     device.vanish(node);
     assert_eq!(Device::connect(node, session("a")).1, ["CONNACK 0x0 present"]);

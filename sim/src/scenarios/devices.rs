@@ -312,7 +312,16 @@ impl Run {
             is_duplicate,
             ..Publish::default()
         };
-        for (id, payload, is_received) in &device.outgoing.clone() {
+        let unanswered = device.outgoing.clone();
+        // The application may publish before its library has repeated the earlier packets, as it can with Paho.
+        if !unanswered.is_empty()
+            && self.stage.draw(0..=1) == 0
+            && let Some((id, payload)) = self.next_message(device)
+        {
+            link.send(&Packet::Publish(Publish { payload: payload.as_bytes(), ..publish(id, &[], false) }))
+                .await?;
+        }
+        for (id, payload, is_received) in &unanswered {
             let repeated = Publish { payload: payload.as_bytes(), ..publish(*id, &[], true) };
             link.send(&if *is_received {
                 Packet::Ack(Ack::new(AckKind::PubRel, *id))
@@ -347,14 +356,7 @@ impl Run {
                 continue;
             }
             publishes_at = Instant::now() + Duration::from_millis(self.stage.draw(1..=150));
-            if !self.is_over() && device.outgoing.len() < IN_FLIGHT_MAX {
-                // Like many clients, it uses the lowest free packet id.
-                let id = (1..).find(|id| device.outgoing.iter().all(|(used, ..)| used != id))?;
-                device.published += 1;
-                let payload = format!("data {index} {}", device.published);
-                self.ledger.borrow_mut().add(&payload, Some(index));
-                self.ledger.borrow_mut().open += 1;
-                device.outgoing.push((id, payload.clone(), false));
+            if let Some((id, payload)) = self.next_message(device) {
                 link.send(&Packet::Publish(Publish {
                     payload: payload.as_bytes(),
                     ..publish(id, &[], false)
@@ -363,6 +365,22 @@ impl Run {
             }
         }
         Some(())
+    }
+
+    /// Records a new message of a device if it may publish one, and returns its packet id and payload.
+    fn next_message(&self, device: &mut Device) -> Option<(u16, String)> {
+        if self.is_over() || device.outgoing.len() >= IN_FLIGHT_MAX {
+            return None;
+        }
+        // Like many clients, it uses the lowest free packet id.
+        let id = (1..).find(|id| device.outgoing.iter().all(|(used, ..)| used != id))?;
+        device.published += 1;
+        let payload = format!("data {} {}", device.index, device.published);
+        let mut ledger = self.ledger.borrow_mut();
+        ledger.add(&payload, Some(device.index));
+        ledger.open += 1;
+        device.outgoing.push((id, payload.clone(), false));
+        Some((id, payload))
     }
 
     /// Handles a packet of the node, and returns the answer to it.

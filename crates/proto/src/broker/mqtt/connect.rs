@@ -193,6 +193,7 @@ impl Mqtt<'_> {
     }
 
     fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>) {
+        let now = self.broker.turn().now;
         let assigned_id = connect.client_id.is_empty().then(|| self.client_id(id, connect));
         let connection = self.connection(id);
         let setup = connection.setup.take().expect("the CONNECT is in progress");
@@ -217,6 +218,8 @@ impl Mqtt<'_> {
         connection.is_acknowledged = true;
         if is_session_present {
             connection.ownership.note_use();
+        } else {
+            connection.ownership.handle_acknowledged(now);
         }
     }
 }

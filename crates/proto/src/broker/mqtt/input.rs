@@ -2,6 +2,7 @@
 
 use super::connection::Wait;
 use super::replies::Content;
+use super::session::counter_of;
 use super::{Mqtt, message, reasons};
 use crate::broker::base::identity::bound_producer;
 use crate::broker::base::numbers::RequestNumber;
@@ -81,7 +82,7 @@ impl Mqtt<'_> {
         let connection = self.connection(id);
         // A packet that comes before the CONNACK is sent does not show that the client has got that.
         if connection.is_acknowledged && !connection.replies.has_barrier() {
-            connection.ownership.handle_packet(now);
+            connection.ownership.handle_packet(matches!(packet, Packet::PingReq), now);
         }
         match (packet, connection.is_acknowledged) {
             (Packet::Connect(connect), false) => return self.handle_connect(id, connect, now),
@@ -241,12 +242,16 @@ impl Mqtt<'_> {
     }
 
     /// The producer of one message at QoS 2 in a persistent session. A message that is stored, but not yet in the record of the session, is
-    /// repeated on the next connection. The client repeats its packets in order (MQTT-4.6.0-1), so each gets the same producer as before,
-    /// and its partition recognises it.
+    /// repeated on the next connection. It then gets the same producer as before, so its partition recognises it.
+    ///
+    /// A count of the earlier messages tells it from a new message with the same packet id and content. The client repeats its packets in
+    /// order (MQTT-4.6.0-1), but may send new ones first. So only messages whose packet ids share a counter with this one are counted.
     fn producer_of(&mut self, id: ConnectionId, packet_id: u16, content: u128) -> ProducerId {
         let connection = &self.state.connections[id.slot];
-        let mut index = connection.session.received.as_ref().map_or(0, |received| received.count)
-            + u64::from(connection.replies.receiving);
+        let done = connection.session.received.as_ref().map_or(0, |received| received.count(packet_id));
+        let pending =
+            connection.replies.receiving_ids().filter(|id| counter_of(*id) == counter_of(packet_id));
+        let mut index = u64::from(done.wrapping_add(pending.count() as u32));
         if mutations::on(Mutation::RepeatedPublishStored) {
             index = self.broker.turn().random.next_u64();
         }

@@ -5,6 +5,9 @@ use crate::broker::services::sessions::{Ending, SESSION_BYTES, SessionId};
 use crate::time::Time;
 use std::time::Duration;
 
+/// For this long after a CONNACK, the node may still be reading pings that the client has sent while it waited for that.
+const BACKLOG_MAX: Duration = Duration::from_millis(500);
+
 /// Cursors that have moved are saved after this time. If the node fails, the messages since the last save are delivered again.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
@@ -27,6 +30,8 @@ struct Owned {
     is_persistent: bool,
     /// The state of the connection may differ from that in the record.
     is_used: bool,
+    /// Pings before this time may have been sent before the CONNACK.
+    confirms_from: Time,
     is_required: bool,
     begun: u32,
     saved: u32,
@@ -45,6 +50,7 @@ impl Ownership {
             has_will: true,
             is_persistent: expiry_s > 0,
             is_used: false,
+            confirms_from: Time(0),
             is_required: false,
             begun: 0,
             saved: 0,
@@ -92,10 +98,15 @@ impl Ownership {
         self.change(|owned| owned.is_used = true);
     }
 
+    /// The CONNACK of a new session is about to be sent.
+    pub(super) fn handle_acknowledged(&mut self, now: Time) {
+        self.change(|owned| owned.confirms_from = now + BACKLOG_MAX);
+    }
+
     /// The client has sent a packet after its CONNACK. Only then does a new session get a state, and so count as present. A client that
     /// has missed its CONNACK would otherwise never learn that an earlier session is lost.
-    pub(super) fn handle_packet(&mut self, now: Time) {
-        if self.read(|owned| !owned.is_used) {
+    pub(super) fn handle_packet(&mut self, is_ping: bool, now: Time) {
+        if self.read(|owned| !owned.is_used && (!is_ping || now >= owned.confirms_from)) {
             self.note_use();
             self.note_change(now);
         }

@@ -11,7 +11,7 @@ const REPLIES_MAX: usize = 512;
 pub(super) struct Replies {
     queue: VecDeque<Reply>,
     /// How many of them answer a PUBLISH at QoS 2 that has no result yet.
-    pub(super) receiving: u16,
+    receiving: u16,
     /// How many of them are a CONNACK or SUBACK, which no delivery may overtake.
     barriers: u16,
     /// Bytes of the encoded ones.
@@ -112,10 +112,13 @@ impl Replies {
 
     /// Whether a PUBLISH at QoS 2 with this packet id has no result yet.
     pub(super) fn is_receiving(&self, id: u16) -> bool {
-        self.receiving > 0
-            && self
-                .queue
-                .iter()
-                .any(|reply| matches!(reply.content, Content::Receiving(ack, _) if ack.id == id))
+        self.receiving_ids().any(|known| known == id)
+    }
+
+    /// The packet ids of the publishes at QoS 2 that have no result yet.
+    pub(super) fn receiving_ids(&self) -> impl Iterator<Item = u16> {
+        let id =
+            |reply: &Reply| if let Content::Receiving(ack, _) = reply.content { Some(ack.id) } else { None };
+        self.queue.iter().filter_map(id).take(self.receiving.into())
     }
 }

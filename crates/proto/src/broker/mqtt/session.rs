@@ -22,6 +22,10 @@ pub(super) const WEIGHT_MAX: usize = 32 * 1024;
 /// Refused messages at QoS 2 that a session remembers.
 const REFUSED_MAX: usize = 64;
 
+/// Counters of a session for the messages at QoS 2 that it has received. Common clients have fewer packets in flight, and give them
+/// consecutive or small ids, so these do not share a counter.
+const COUNTERS: u16 = 64;
+
 /// An encoded subscription without its filter, and one of its cursors.
 const SUBSCRIPTION_WEIGHT: usize = 12;
 const CURSOR_WEIGHT: usize = 28;
@@ -92,8 +96,8 @@ pub(super) struct Cursor {
 /// The messages that the client has published at QoS 2.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Received {
-    /// How many have their result.
-    pub(super) count: u64,
+    /// How many have their result, by [`counter_of`] their packet id. Missing counters are 0.
+    counts: Vec<u32>,
     /// A bit set of the packet ids that the client has not released.
     unreleased: BTreeMap<u16, u64>,
     /// The last messages that were refused: packet id, fingerprint and reason. The client repeats one whose PUBREC it has missed, and
@@ -109,6 +113,11 @@ pub(super) const fn number_of(source: SubscriptionId) -> u32 {
 /// Whether a native subscription is the one for the parent level of a `#`.
 pub(super) const fn is_parent(source: SubscriptionId) -> bool {
     source.0 % 2 == 1
+}
+
+/// The counter for the messages at QoS 2 with this packet id.
+pub(super) const fn counter_of(id: u16) -> usize {
+    (id % COUNTERS) as usize
 }
 
 /// The weight of a subscription with this many cursors.
@@ -166,11 +175,19 @@ impl Cursor {
 
 impl Received {
     fn bytes(&self) -> usize {
-        size_of::<Self>() + 48 * self.unreleased.len() + 8 * self.refused.capacity()
+        size_of::<Self>()
+            + 4 * self.counts.capacity()
+            + 48 * self.unreleased.len()
+            + 8 * self.refused.capacity()
     }
 
     fn has(&self, id: u16) -> bool {
         self.unreleased.get(&(id / 64)).is_some_and(|bits| bits >> (id % 64) & 1 == 1)
+    }
+
+    /// How many messages have their result whose packet ids share the counter of this one.
+    pub(super) fn count(&self, id: u16) -> u32 {
+        self.counts.get(counter_of(id)).copied().unwrap_or(0)
     }
 
     /// The reason for which this message was refused.
@@ -183,7 +200,9 @@ impl Received {
 
     /// Counts a message whose PUBREC is `ack`.
     pub(super) fn add(&mut self, ack: Ack, fingerprint: u32) {
-        self.count += 1;
+        let counter = counter_of(ack.id);
+        self.counts.resize(self.counts.len().max(counter + 1), 0);
+        self.counts[counter] = self.counts[counter].wrapping_add(1);
         self.refused.retain(|(id, ..)| *id != ack.id);
         if ack.reason == reason::SUCCESS {
             *self.unreleased.entry(ack.id / 64).or_default() |= 1 << (ack.id % 64);
