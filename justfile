@@ -107,7 +107,7 @@ docs $UPDATE_DOCUMENTS="1":
 sweep seeds="0..300":
     cargo run --profile sim -p multibeam-sim -- sweep --seeds {{seeds}}
 
-# Run the simulator's test cases: scenarios, handwritten plans, and seeds of former bugs
+# Run the simulator's test cases: scenarios, handwritten plans, and plans of former bugs
 cases filter="":
     cargo run --profile sim -p multibeam-sim -- cases {{filter}}
 

@@ -1,4 +1,4 @@
-//! Test cases that run whole clusters with handwritten plans or chosen seeds.
+//! Test cases that run whole clusters: handwritten plans, and the plans of former bugs in `sim/plans`.
 //!
 //! They take minutes without optimisation, so the command `cases` runs them, and not `cargo test`. Like a test, a case is a
 //! function that fails by a panic.
@@ -7,7 +7,10 @@ mod proxies;
 mod scenarios;
 mod slow_nodes;
 
-use crate::run::{Options, run_seed};
+use std::path::PathBuf;
+
+/// Directory with the plans of former bugs. It is read when the cases run, so a new plan needs no build.
+const SAVED_PLANS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/plans");
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
@@ -23,21 +26,20 @@ macro_rules! cases {
 }
 use cases;
 
-pub(crate) fn all() -> Vec<Case> {
-    [cases![seeds_of_former_bugs_pass], proxies::CASES, scenarios::CASES, slow_nodes::CASES].concat()
+pub(crate) fn handwritten() -> Vec<Case> {
+    [proxies::CASES, scenarios::CASES, slow_nodes::CASES].concat()
 }
 
-/// Seeds that once found a bug in a node or an oracle. Useful as long as plans are drawn in the same way.
-const FOUND: &[u64] = &[
-    39, 40, 126, 142, 182, 209, 333, 388, 415, 490, 626, 644, 647, 679, 694, 770, 838, 904, 1053, 1056, 1067,
-    1075, 1131, 1271, 1315, 1332, 1337, 1379, 1411, 1423, 1453, 1496, 1579, 1603, 1669, 1696, 1747, 1873,
-    1932, 2042, 2094, 2215, 2285, 2348, 2355, 2449, 2461, 2474, 2583, 2589, 2793, 2813, 2824, 2908, 3047,
-    3698, 4177, 4679, 4954,
-];
-
-fn seeds_of_former_bugs_pass() {
-    for &seed in FOUND {
-        let outcome = run_seed(seed, Options::default());
-        assert!(outcome.failures.is_empty(), "{}", outcome.line());
+/// Files with plans that once found a bug in a node, a client or an oracle, ordered by name.
+pub(crate) fn saved_plans() -> Result<Vec<PathBuf>, String> {
+    let describe = |error: std::io::Error| format!("{SAVED_PLANS}: {error}");
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(SAVED_PLANS).map_err(describe)? {
+        let path = entry.map_err(describe)?.path();
+        if path.extension().is_some_and(|extension| extension == "json") {
+            paths.push(path);
+        }
     }
+    paths.sort();
+    Ok(paths)
 }

@@ -76,7 +76,7 @@ enum Command {
         #[arg(long, value_parser = seeds)]
         seeds: Range<u64>,
     },
-    /// Run the test cases that have handwritten plans or chosen seeds
+    /// Run the test cases that have handwritten plans, and the plans of former bugs
     Cases {
         /// Run only the cases whose names contain this text
         filter: Option<String>,
@@ -103,7 +103,10 @@ enum Command {
     Shrink {
         /// Seed that fails
         #[arg(long)]
-        seed: u64,
+        seed: Option<u64>,
+        /// Reduce the plan in this file in place of the seed's own
+        #[arg(long, value_name = "FILE")]
+        plan: Option<PathBuf>,
         /// Inject this bug
         #[arg(long, value_parser = mutation)]
         mutation: Option<Mutation>,
@@ -151,8 +154,8 @@ pub fn main() -> ExitCode {
         Command::Mutations { seeds, only, catches, jobs: wanted } => {
             mutations::check_mutations(&seeds, only, catches, jobs(wanted))
         }
-        Command::Shrink { seed, mutation, log_level, svg } => {
-            shrink::shrink(seed, mutation, log_level, svg.as_deref())
+        Command::Shrink { seed, plan, mutation, log_level, svg } => {
+            load(seed, plan).and_then(|plan| shrink::shrink(plan, mutation, log_level, svg.as_deref()))
         }
     };
     match result {
@@ -169,22 +172,28 @@ fn load(seed: Option<u64>, path: Option<PathBuf>) -> Result<Plan, String> {
     match (seed, path) {
         (Some(seed), None) => Ok(Plan::of(seed)),
         (seed, Some(path)) => {
-            let text =
-                std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
-            let plan: Plan =
-                serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+            let plan = read_plan(&path)?;
             Ok(Plan { seed: seed.unwrap_or(plan.seed), ..plan })
         }
         (None, None) => Err("--seed or --plan is required".to_owned()),
     }
 }
 
+fn read_plan(path: &Path) -> Result<Plan, String> {
+    let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+}
+
 fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
     serde_json::to_string_pretty(value).map_err(|error| error.to_string())
 }
 
+/// Prints a plan as JSON with one line for each field, which keeps the files in `sim/plans` short.
 fn print(plan: &Plan) -> Result<bool, String> {
-    println!("{}", to_json(plan)?);
+    let value = serde_json::to_value(plan).map_err(|error| error.to_string())?;
+    let fields = value.as_object().ok_or("a plan is not a JSON object")?;
+    let lines: Vec<String> = fields.iter().map(|(name, value)| format!("  \"{name}\": {value}")).collect();
+    println!("{{\n{}\n}}", lines.join(",\n"));
     Ok(true)
 }
 

@@ -39,6 +39,9 @@ pub(crate) const DELIVERIES_MIN: u64 = 200;
 /// A run in which fewer faults had an effect fails, because it tests too little. Faults of a node that is down have none.
 const HITS_MIN: u64 = 1;
 
+/// Name of the failure of a run with too few deliveries or faults.
+pub(crate) const TESTS_TOO_LITTLE: &str = "plan";
+
 /// Interval of checks that need a full status of a node.
 const STATUS_EACH_MS: u64 = 20;
 
@@ -146,7 +149,7 @@ fn check_history(world: &World) {
         let (deliveries, hits) = (world.deliveries.get(), Outcome::hits_of(world));
         if deliveries < DELIVERIES_MIN || hits < HITS_MIN {
             world.fail(
-                "plan",
+                TESTS_TOO_LITTLE,
                 format!("the run tests too little: {deliveries} deliveries, {hits} faults with an effect"),
             );
         }

@@ -1,6 +1,6 @@
 //! Command `shrink`: reduces a failing plan to the faults that it needs, first in halves, then one by one.
 
-use super::{draw, to_json};
+use super::{draw, print};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
@@ -9,15 +9,14 @@ use tracing::Level;
 
 /// Prints the smallest plan that violates the same guarantee, and draws its run.
 pub(super) fn shrink(
-    seed: u64,
+    mut plan: Plan,
     mutation: Option<Mutation>,
     log_level: Level,
     svg: Option<&Path>,
 ) -> Result<bool, String> {
     let options = Options { mutation, ..Options::default() };
-    let mut plan = Plan::of(seed);
     let Some(oracle) = oracle_of(&plan, options) else {
-        return Err(format!("seed {seed} does not fail"));
+        return Err(format!("seed {} does not fail", plan.seed));
     };
     let fails = |plan: &Plan| oracle_of(plan, options).as_deref() == Some(oracle.as_str());
     loop {
@@ -41,7 +40,7 @@ pub(super) fn shrink(
         plan.hostile.len(),
         plan.kernel.len()
     );
-    println!("{}", to_json(&plan)?);
+    print(&plan)?;
     draw::write(&outcome, svg)?;
     Ok(true)
 }
