@@ -65,8 +65,8 @@ pub use mail::call::{
     CALL_MAX, Call, CallMessage, CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
 };
 pub use mail::command::{
-    Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PublishRefusal, PublishRequest,
-    Redirect, SpareCapacity, Stored,
+    Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, Predecessor, PublishRefusal,
+    PublishRequest, Redirect, SpareCapacity, Stored,
 };
 pub use mail::groups::{GroupList, GroupRow, Lag, MemberRow};
 pub use mail::login::{Login, LoginResult};

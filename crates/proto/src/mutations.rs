@@ -426,6 +426,12 @@ mutations! {
     AnnouncementIgnored "announcement-ignored",
     /// A shard that has missed announcements does not check whether it still holds its client ids.
     RemindersOmitted "reminders-omitted",
+    /// A publish of an MQTT client is stored although an earlier one has failed and will be repeated.
+    MqttPublishOvertakes "mqtt-publish-overtakes",
+    /// A publish of a former connection of an MQTT session is stored after those of the present one.
+    FormerConnectionPublishes "former-connection-publishes",
+    /// A new MQTT session is saved only seconds after its client has begun to use it.
+    NewSessionSavedLate "new-session-saved-late",
 }
 
 #[cfg(any(test, feature = "mutations"))]

@@ -2,12 +2,14 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{ShardConfig, Stat};
+use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{ClassSet, ShardConfig, Stat};
+use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{
     Ack, AckKind, Connect, Filters, Options, Packet, Properties, Publish, Qos, Version, decode, reason,
 };
-use multibeam_wire::{Direction, Start, Step};
+use multibeam_wire::{Direction, Offset, Start, Step};
 use std::time::Duration;
 
 fn node() -> Node {
@@ -66,8 +68,15 @@ impl Device {
     }
 
     fn ask(&mut self, node: &mut Node, packet: &Packet<'_>) -> Vec<String> {
+        self.ask_all(node, std::slice::from_ref(packet))
+    }
+
+    /// Sends the packets in one write.
+    fn ask_all(&mut self, node: &mut Node, packets: &[Packet<'_>]) -> Vec<String> {
         let mut bytes = Vec::new();
-        packet.encode(self.version, &mut bytes);
+        for packet in packets {
+            packet.encode(self.version, &mut bytes);
+        }
         self.peer.send_raw(node, &bytes);
         self.receive(node)
     }
@@ -193,6 +202,8 @@ fn delivery_at_qos_2_keeps_its_packet_id_after_an_early_pubrec() {
 fn repeated_pubrel_causes_no_write() {
     let node = &mut node();
     let (mut device, _) = Device::connect(node, session("a"));
+    // The first packet of a new session makes it present.
+    device.acknowledge(node, AckKind::PubRel, 1);
     let writes = node.stat(Stat::MqttSessionWrites);
     assert_eq!(device.acknowledge(node, AckKind::PubRel, 1), ["PubComp #1 0x0"]);
     assert_eq!(node.stat(Stat::MqttSessionWrites), writes);
@@ -316,6 +327,79 @@ fn refused_publish_gets_a_reason_code_or_ends_the_connection() {
     let (mut old, _) = Device::connect(node, session("b"));
     assert_eq!(old.publish(node, reserved), NOTHING);
     assert!(old.peer.ended(node));
+}
+
+/// A device publishes a retained message for which there is no memory between two others. Returns its answers, and what a subscriber gets.
+fn publish_around_a_refusal(connect: Connect<'_>, qos: Qos) -> (Vec<String>, Vec<String>) {
+    let config = ShardConfig { values_bytes_max: 1 << 20, ..ShardConfig::default() };
+    let node = &mut Node::new(config, LoopLimits::default(), Caps::default());
+    let payload = "x".repeat(1000);
+    let (mut filler, _) = Device::connect(node, clean("filler"));
+    for number in 0.. {
+        let topic = format!("full/{number}");
+        let value = Publish { is_retained: true, ..message(&topic, &payload, Qos::AtLeastOnce) };
+        if filler.publish(node, value) != ["PubAck #1 0x0"] {
+            break;
+        }
+    }
+    let mut watcher = Device::subscribed(node, clean("watcher"), "plant/oven", Qos::AtMostOnce);
+    let publishes = [
+        Publish { id: 1, ..message("plant/oven", "1", qos) },
+        Publish { id: 2, is_retained: true, ..message("plant/oven", &payload, qos) },
+        message("plant/oven", "3", Qos::AtMostOnce),
+        Publish { id: 4, ..message("plant/oven", "4", qos) },
+    ];
+    let answers = Device::connect(node, connect).0.ask_all(node, &publishes.map(Packet::Publish));
+    (answers, watcher.receive(node))
+}
+
+#[test]
+fn later_publishes_do_not_overtake_one_that_the_client_will_repeat() {
+    detects(Mutation::MqttPublishOvertakes, || {
+        for qos in [Qos::AtLeastOnce, Qos::ExactlyOnce] {
+            let (_, received) = publish_around_a_refusal(session("a"), qos);
+            assert_eq!(received, ["plant/oven 1 q0 #0"]);
+        }
+    });
+}
+
+#[test]
+fn publish_that_is_refused_for_good_does_not_block_later_ones() {
+    let (answers, received) = publish_around_a_refusal(clean("a"), Qos::AtLeastOnce);
+    assert_eq!(answers, ["PubAck #1 0x0", "PubAck #2 0x97", "PubAck #4 0x0"]);
+    assert_eq!(received, ["plant/oven 1 q0 #0", "plant/oven 3 q0 #0", "plant/oven 4 q0 #0"]);
+}
+
+/// A partition never stores a sequence number after a higher one, so a publish of the first connection can't be stored late.
+#[test]
+fn resumed_session_keeps_its_producer_and_has_higher_sequence_numbers() {
+    detects(Mutation::FormerConnectionPublishes, || {
+        let node = &mut node();
+        for _ in 0..2 {
+            let (mut device, _) = Device::connect(node, session("a"));
+            device.publish(node, message("oven", "x", Qos::AtLeastOnce));
+            device.vanish(node);
+        }
+        let partition = ClassSet::default().partition_of("oven");
+        let stored = node.shard.shard().committed_after(partition, Offset(0));
+        let [(first_producer, 1, _), (second_producer, number, _)] = stored[..] else { panic!("{stored:?}") };
+        assert_eq!(first_producer, second_producer);
+        assert!(number > u64::from(u32::MAX), "{number}");
+    });
+}
+
+#[test]
+fn new_session_is_saved_before_the_first_answer() {
+    detects(Mutation::NewSessionSavedLate, || {
+        let publish = Packet::Publish(message("plant/oven", "x", Qos::AtLeastOnce));
+        for (packet, answer) in [(publish, "PubAck #1 0x0"), (Packet::PingReq, "PingResp")] {
+            let node = &mut node();
+            let (mut device, _) = Device::connect(node, session("a"));
+            node.advance(Duration::from_secs(1));
+            assert_eq!(device.ask(node, &packet), [answer]);
+            assert_eq!(node.stat(Stat::MqttSessionWrites), 2);
+        }
+    });
 }
 
 #[test]

@@ -20,7 +20,7 @@ use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::work;
 use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
-use crate::broker::interface::{BatchOrder, Broker};
+use crate::broker::interface::{Broker, PublishOrder};
 use crate::broker::mail::Outbox;
 use crate::broker::mail::call::{CALL_MAX, Call, CallRequest, CallResult};
 use crate::broker::mail::command::Command;
@@ -311,7 +311,7 @@ impl Session {
         match &call.request {
             CallRequest::Publish { key: Some(key), messages } => {
                 broker.outgoing(id, now).client.use_key(key);
-                let order = Some(BatchOrder::default());
+                let order = Some(PublishOrder::new(&broker.turn().config.classes));
                 Progress::Publishing(Publishing::new(broker, id, messages, &mut 0, order, now))
             }
             CallRequest::Publish { key: None, messages } => {

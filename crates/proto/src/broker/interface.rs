@@ -20,12 +20,13 @@
 
 mod class_change;
 mod publish;
+mod publish_order;
 mod rights;
 mod sessions;
 mod sweeps;
 
 pub(crate) use class_change::ClassChange;
-pub(crate) use publish::BatchOrder;
+pub(crate) use publish_order::{Ordered, PublishOrder, Retry};
 
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::base::numbers::RequestNumber;

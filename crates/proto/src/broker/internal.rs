@@ -274,7 +274,7 @@ impl Internal<'_> {
             ..Publish::new(if producer.is_some() { 1 } else { self.state.last_number + 1 }, topic, body)
         };
         self.services.clients.internal_user = (properties.user, properties.sender.as_str().into());
-        let request = self.broker().publish_as(id, *producer, &publish, body.len() as u32, now)?;
+        let request = self.broker().publish_as(id, *producer, &publish, None, body.len() as u32, now)?;
         self.state.last_number += 1;
         self.state.publishes.push_back((request, task));
         Ok(())

@@ -216,8 +216,8 @@ impl Mqtt<'_> {
         }
         // A publish that has failed must not count as done.
         if self.client(id).close_code().is_none() {
-            self.state.connections[id.slot]
-                .finish_publishes(&mut self.broker.outgoing(id, now).client.requests);
+            let requests = &self.broker.client(id).expect("the connection exists").requests;
+            self.state.connections[id.slot].finish_publishes(|request| requests.is_done(request));
         }
         self.broker.end_output(id, now);
     }
@@ -257,7 +257,9 @@ impl Mqtt<'_> {
             self.broker.turn().work += work::FRAME;
             self.broker.touch(id);
             match news {
-                News::Claimed { first_claim, resumed } => self.handle_claimed(id, first_claim, resumed),
+                News::Claimed { first_claim, resumes, resumed } => {
+                    self.handle_claimed(id, first_claim, resumes, resumed)
+                }
                 News::NeedsRecord => self.handle_needs_record(id),
                 News::Saved(version) => self.connection(id).handle_saved(version),
                 News::GroupBegun(result) => self.handle_group_begun(id, result),

@@ -3,7 +3,7 @@
 
 use super::{A, B, CLIENTS, Nodes, replica};
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Command, PublishRequest};
+use multibeam_proto::{Command, Predecessor, PublishRequest};
 use multibeam_testkit::detects;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
@@ -83,7 +83,11 @@ fn forwarded_publish_is_refused_until_its_predecessor_is_stored() {
         let mut nodes = Nodes::new(&[A], 1);
         nodes.connect();
         for (number, predecessor) in [(2, Some(1)), (1, None), (2, Some(1))] {
-            let request = PublishRequest { predecessors: vec![predecessor], ..nodes.request(number) };
+            let request = nodes.request(number);
+            let producer = request.producer;
+            let predecessor =
+                predecessor.map(|number| Predecessor { producer, number, is_dropped_if_full: false });
+            let request = PublishRequest { predecessors: vec![predecessor], ..request };
             nodes.command(B, CLIENTS, Command::Publish(Box::new(request)));
             nodes.pass(B);
             nodes.pass(A);

@@ -3,16 +3,14 @@
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::clients::requests::{Answer, Receipt};
-use crate::broker::interface::{BatchOrder, Broker, Halted};
+use crate::broker::interface::{Broker, Halted, Ordered, PublishOrder, Retry};
 use crate::broker::mail::call::{CallMessage, CallResult};
 use crate::broker::mail::command::{PublishRefusal, PublishResult};
-use crate::class::ClassSet;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::limits::KEYS_MAX;
 use multibeam_wire::{ErrorCode, Headers, Keys, Outcome, Publish, flow};
 use std::ops::Range;
-use std::sync::Arc;
 
 /// The result of a message that was not passed on when the call ended.
 const UNSENT: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::NotStored };
@@ -29,9 +27,7 @@ pub(super) struct Publishing {
     sent: Vec<Range<usize>>,
     results: Vec<PublishResult>,
     /// Set if the call has an idempotency key.
-    order: Option<BatchOrder>,
-    /// The classes when the call began.
-    classes: Arc<ClassSet>,
+    order: Option<PublishOrder>,
     /// The call exceeds the publish rate, so no message is passed on.
     is_refused: bool,
 }
@@ -67,26 +63,17 @@ impl Publishing {
         id: ConnectionId,
         messages: &[CallMessage],
         last_number: &mut u64,
-        order: Option<BatchOrder>,
+        order: Option<PublishOrder>,
         now: Time,
     ) -> Self {
         let topics = messages.iter().map(CallMessage::topics).sum();
         let first_request = broker.client(id).expect("the client exists").requests.last().plus(1);
         let first_number = *last_number + 1;
         *last_number += messages.last().map_or(0, |last| numbers_before(messages.len(), last));
-        let classes = Arc::clone(&broker.turn().config.classes);
         let refused = broker.count_batch(id, topics, now).err();
         let results =
             vec![Err(refused.map_or(UNSENT, |code| PublishRefusal::of_attempt(code, false))); topics];
-        Self {
-            first_request,
-            first_number,
-            sent: Vec::new(),
-            results,
-            order,
-            classes,
-            is_refused: refused.is_some(),
-        }
+        Self { first_request, first_number, sent: Vec::new(), results, order, is_refused: refused.is_some() }
     }
 
     /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed before its first message
@@ -104,10 +91,9 @@ impl Publishing {
         if self.is_refused {
             return Some(CallResult::Published(std::mem::take(&mut self.results)));
         }
-        // With other classes, the next message could go to another partition than its predecessor, and overtake it there.
-        let has_other_classes = !Arc::ptr_eq(&self.classes, &broker.turn().config.classes);
-        let is_late =
-            is_late || (has_other_classes && self.order.is_some() && self.sent.len() < messages.len());
+        let classes = &broker.turn().config.classes;
+        let is_outdated = self.order.as_ref().is_some_and(|order| order.is_outdated(classes));
+        let is_late = is_late || (is_outdated && self.sent.len() < messages.len());
         while let Some(message) = messages.get(self.sent.len())
             && !is_late
             && broker.client(id).is_some_and(|client| client.accepts_input() && client.stalled().is_none())
@@ -148,7 +134,7 @@ impl Publishing {
         broker.publish_in_batch(
             id,
             &publish,
-            self.order.as_mut(),
+            self.order.as_mut().map(|order| Ordered { order, retry: Retry::Always }),
             flow::credit((message.headers.len() + message.body.len()) as u32),
             now,
         )?;

@@ -212,6 +212,13 @@ impl Requests {
         self.find(number).is_some_and(|request| matches!(request.state, State::Waiting(_)))
     }
 
+    /// Whether a request has succeeded, or its answer was sent.
+    pub(crate) fn is_done(&self, number: RequestNumber) -> bool {
+        let Some(busy) = &self.busy else { return true };
+        let Ok(index) = usize::try_from(self.done.plus(1).distance(number)) else { return true };
+        busy.open.get(index).is_none_or(|request| request.state == State::Done)
+    }
+
     /// Answers a publish without keys.
     pub(super) fn end_publish(&mut self, request: RequestNumber, result: PublishResult) {
         match result {

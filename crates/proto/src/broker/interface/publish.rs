@@ -1,6 +1,6 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 
-use super::{Broker, Halted};
+use super::{Broker, Halted, Ordered};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
@@ -14,7 +14,6 @@ use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, ProducerId, Publish, TopicName, fill_template, limits};
 use smol_str::SmolStr;
-use std::collections::BTreeMap;
 
 const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
 
@@ -24,29 +23,13 @@ type KeysOfShard = (ShardId, Vec<(usize, String, PartitionId)>);
 /// The request of a valid publish, unless its client was stalled.
 type Taken = Result<RequestNumber, Halted>;
 
-/// Keeps the messages of a batch from overtaking each other, for a publisher that retries the batch with the same sequence numbers.
-///
-/// A partition never stores a sequence number after a higher one. If it refused a message and stored the next, no retry could complete
-/// the batch. So each message names the one before it in its partition, and the leader refuses it unless that one is stored.
-#[derive(Debug, Default)]
-pub(crate) struct BatchOrder {
-    last_numbers: BTreeMap<PartitionId, u64>,
-}
-
-impl BatchOrder {
-    /// Adds a message that is passed on to its partition, and returns the sequence number of its predecessor.
-    fn push(&mut self, partition: PartitionId, number: u64) -> Option<u64> {
-        self.last_numbers.insert(partition, number)
-    }
-}
-
 /// The flow control, rate limit and ordering of one publish.
 struct Terms<'a> {
     /// How much of the client's window for publishes it uses.
     credit: u32,
     /// The publish rate of its user, unless there is none or the publish has been counted.
     rate: Option<u32>,
-    order: Option<&'a mut BatchOrder>,
+    order: Option<Ordered<'a>>,
 }
 
 impl Broker<'_> {
@@ -70,14 +53,14 @@ impl Broker<'_> {
         id: ConnectionId,
         producer: Option<ProducerId>,
         publish: &Publish<'_>,
+        order: Option<Ordered<'_>>,
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let (rate, own) = (self.0.clients().publish_rate(id), self.0.clients[id.slot].producer());
         let are_headers_valid = publish.headers.as_bytes().len() <= limits::HEADERS_BYTES_MAX;
         self.0.clients[id.slot].set_producer(producer.unwrap_or(own));
-        let taken =
-            self.take_or_refuse(id, publish, are_headers_valid, Terms { credit, rate, order: None }, now);
+        let taken = self.take_or_refuse(id, publish, are_headers_valid, Terms { credit, rate, order }, now);
         self.0.clients[id.slot].set_producer(own);
         taken
     }
@@ -98,7 +81,7 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
-        order: Option<&mut BatchOrder>,
+        order: Option<Ordered<'_>>,
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
@@ -234,13 +217,15 @@ impl Broker<'_> {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
         let number = self.open_publish(id, credit, now);
-        let predecessor = order.and_then(|order| order.push(target.partition, publish.number));
+        let producer = self.0.clients[id.slot].producer();
+        let predecessor =
+            order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
         if is_local {
             let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.0;
-            let (client, origin) = (&clients[id.slot], Origin::Client(id, number));
+            let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
                 target,
-                client.producer(),
+                producer,
                 clients.properties(id, publish),
                 (publish, predecessor),
                 origin,
@@ -278,8 +263,9 @@ impl Broker<'_> {
         for (home, keys) in parts {
             let mut request = self.request_for_shard(id, number, publish, publish.topic.into());
             for (index, key, partition) in keys {
-                let predecessor =
-                    order.as_mut().map(|order| order.push(partition, publish.number + index as u64));
+                let predecessor = order.as_mut().map(|order| {
+                    order.push(partition, number, request.producer, publish.number + index as u64)
+                });
                 request.predecessors.extend(predecessor);
                 request.keys.push((index, key));
             }

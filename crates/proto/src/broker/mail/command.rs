@@ -310,8 +310,8 @@ pub struct PublishRequest {
     pub number: u64,
     /// Set on a retry: generation of the first attempt.
     pub retry_of: Option<Generation>,
-    /// For each of its messages, the sequence number that has to be stored before it. Messages beyond the end of the list have none.
-    pub predecessors: Vec<Option<u64>>,
+    /// For each of its messages, the one that has to be stored before it. Messages beyond the end of the list have none.
+    pub predecessors: Vec<Option<Predecessor>>,
     pub properties: Properties,
     /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
     pub body: Vec<u8>,
@@ -326,8 +326,16 @@ pub struct PublishRequest {
 pub(crate) struct Attempt {
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(crate) retry_of: Option<Generation>,
-    /// The sequence number of a message of the same producer and partition that has to be stored before this one.
-    pub(crate) predecessor: Option<u64>,
+    pub(crate) predecessor: Option<Predecessor>,
+}
+
+/// A message of the same publisher and partition that has to be stored first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct Predecessor {
+    pub producer: ProducerId,
+    pub number: u64,
+    /// Its publisher does not retry it after a refusal for lack of capacity, so later messages need not wait then.
+    pub is_dropped_if_full: bool,
 }
 
 /// Position of a stored message.

@@ -181,10 +181,11 @@ impl Mqtt<'_> {
         &mut self,
         id: ConnectionId,
         first_claim: u64,
+        resumes: u64,
         resumed: Option<(Vec<u8>, bool)>,
     ) {
         let connection = &mut self.state.connections[id.slot];
-        connection.ownership.handle_claimed(first_claim);
+        connection.ownership.handle_claimed(first_claim, resumes);
         (connection.setup().expected_news, connection.setup().is_session_present) = (0, resumed.is_some());
         if let Some((state, is_exact)) = resumed {
             self.broker.turn().work += work::of_parsed(state.len());
@@ -216,6 +217,10 @@ impl Mqtt<'_> {
             .encode(connect.version, &mut packet);
         connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true }, None, 0);
         connection.is_acknowledged = true;
+        // Until now, the nonce was needed for an assigned client id.
+        if let Some(producer) = connection.ownership.producer() {
+            connection.producer = producer;
+        }
         if is_session_present {
             connection.ownership.note_use();
         } else {

@@ -4,15 +4,19 @@ use super::ownership::Ownership;
 use super::replies::Replies;
 use super::session::{Session, number_of};
 use crate::broker::base::config::ShardConfig;
-use crate::broker::clients::requests::Requests;
+use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::{Client, Phase};
+use crate::broker::interface::{Ordered, PublishOrder, Retry};
 use crate::broker::native::Needs;
 use crate::broker::services::sessions::Request;
+use crate::class::ClassSet;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
-use multibeam_wire::mqtt::{Connect, Property, Version};
+use multibeam_wire::mqtt::{Connect, Property, Qos, Version};
 use multibeam_wire::{CloseCode, ProducerId};
 use smol_str::SmolStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Time for a CONNECT or SUBSCRIBE. It includes the failover of a partition, and the takeover of a session.
@@ -23,6 +27,9 @@ const DEFAULT_IN_FLIGHT: u16 = 32;
 
 /// Packets in flight to a client of MQTT 5.0, however many it allows. They are all listed in the record of its session.
 const IN_FLIGHT_MAX: u32 = 256;
+
+/// The low bits of a sequence number count the publishes of a connection, and the others count the connections of its session.
+const PUBLISH_BITS: u32 = 40;
 
 /// Its size determines the memory per idle connection, so state that only some connections need is boxed.
 #[derive(Debug)]
@@ -58,6 +65,8 @@ pub(super) struct Extras {
     pub(super) leaves_at: Option<Time>,
     /// When to check whether subscriptions can get their retained messages again.
     pub(super) replay_at: Option<Time>,
+    /// The publishes at QoS 1 and 2 that have no result yet.
+    pub(super) order: Option<PublishOrder>,
 }
 
 /// What the client has stated in its CONNECT.
@@ -70,7 +79,7 @@ pub(super) struct Terms {
     pub(super) packet_bytes_max: u32,
 }
 
-/// The producer of the publishes of one connection. MQTT clients have no sequence numbers, so each connection needs its own.
+/// The producer of the publishes of one connection. MQTT clients have no sequence numbers, so the node counts their publishes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Producer {
     /// A random number that no client knows.
@@ -114,6 +123,20 @@ pub(super) enum SetupStep {
     JoiningGroups,
 }
 
+impl Extras {
+    const fn is_empty(&self) -> bool {
+        self.aliases.is_empty()
+            && self.leaves_at.is_none()
+            && self.replay_at.is_none()
+            && self.order.is_none()
+    }
+
+    fn bytes(&self) -> usize {
+        let aliases = self.aliases.len() * (size_of::<SmolStr>() + TOPIC_BYTES_MAX);
+        size_of::<Self>() + aliases + self.order.as_ref().map_or(0, PublishOrder::bytes)
+    }
+}
+
 impl Setup {
     pub(super) fn new(step: SetupStep, now: Time) -> Box<Self> {
         let deadline = now + SETUP_MAX;
@@ -149,6 +172,14 @@ impl Terms {
 }
 
 impl Producer {
+    /// The producer of a session with a record that was resumed this many times. Its sequence numbers are higher than those of all
+    /// earlier connections, so a publish of those that is still under way is not stored after a message of this one.
+    pub(super) const fn of_session(first_claim: u64, resumes: u64) -> Self {
+        // The session gets another producer when the count of its connections overflows.
+        let overflows = resumes >> (u64::BITS - PUBLISH_BITS);
+        Self { nonce: first_claim ^ overflows, last_number: resumes << PUBLISH_BITS }
+    }
+
     /// It differs from the producer of the client only in its low bits, so that it belongs to the same user.
     pub(super) const fn id(self, client: &Client) -> ProducerId {
         ProducerId(client.producer().0 ^ self.nonce as u128)
@@ -280,6 +311,33 @@ impl Connection {
         }
     }
 
+    /// The order that a publish has to keep. A message at QoS 0 only follows others, so it needs none while there are no others.
+    pub(super) fn ordered(&mut self, qos: Qos, classes: &Arc<ClassSet>) -> Option<Ordered<'_>> {
+        if mutations::on(Mutation::MqttPublishOvertakes) {
+            return None;
+        }
+        if qos == Qos::AtMostOnce {
+            let order = self.extras.as_mut()?.order.as_mut()?;
+            return Some(Ordered { order, retry: Retry::Never });
+        }
+        let retry = match self.terms.version {
+            Version::V3 => Retry::Always,
+            Version::V5 => Retry::UnlessFull,
+        };
+        let order =
+            self.extras.get_or_insert_default().order.get_or_insert_with(|| PublishOrder::new(classes));
+        Some(Ordered { order, retry })
+    }
+
+    /// Frees the memory that only an active client needs.
+    pub(super) fn release_memory(&mut self) {
+        self.session.in_flight.release_memory();
+        if let Some(extras) = &mut self.extras {
+            extras.order.take_if(|order| order.is_empty());
+        }
+        self.extras.take_if(|extras| extras.is_empty());
+    }
+
     pub(super) fn handle_saved(&mut self, version: u32) {
         self.is_blocked = false;
         if self.ownership.handle_saved(version) {
@@ -287,21 +345,22 @@ impl Connection {
         }
     }
 
-    /// Lets the acknowledgements go ahead whose publishes have their results. The session counts a message at QoS 2 only after all earlier
-    /// ones.
-    pub(super) fn finish_publishes(&mut self, requests: &mut Requests) {
+    /// Lets acknowledgements and later messages go ahead once their publishes are done. The session counts a message at QoS 2 only after
+    /// all earlier ones.
+    pub(super) fn finish_publishes(&mut self, is_done: impl Fn(RequestNumber) -> bool) {
+        if let Some(order) = self.extras.as_mut().and_then(|extras| extras.order.as_mut()) {
+            order.remove_done(&is_done);
+        }
         let receive = |ack, fingerprint| {
             self.session.received.get_or_insert_default().add(ack, fingerprint);
             self.ownership.require_save()
         };
-        self.replies.finish_publishes(|request| requests.waits(request), receive);
+        self.replies.finish_publishes(|request| !is_done(request), receive);
     }
 
     /// Returns the bytes that were charged for the connection, and those that have to be charged now.
     pub(super) fn update_charge(&mut self) -> (usize, usize) {
-        let alias = size_of::<SmolStr>() + TOPIC_BYTES_MAX;
-        let extras =
-            self.extras.as_ref().map_or(0, |extras| size_of::<Extras>() + extras.aliases.len() * alias);
+        let extras = self.extras.as_deref().map_or(0, Extras::bytes);
         let bytes =
             size_of::<Self>() + self.ownership.bytes() + self.replies.bytes() + extras + self.session.bytes();
         (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)

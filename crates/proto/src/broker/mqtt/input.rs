@@ -82,7 +82,7 @@ impl Mqtt<'_> {
         let connection = self.connection(id);
         // A packet that comes before the CONNACK is sent does not show that the client has got that.
         if connection.is_acknowledged && !connection.replies.has_barrier() {
-            connection.ownership.handle_packet(matches!(packet, Packet::PingReq), now);
+            connection.ownership.handle_packet(packet, now);
         }
         match (packet, connection.is_acknowledged) {
             (Packet::Connect(connect), false) => return self.handle_connect(id, connect, now),
@@ -96,8 +96,8 @@ impl Mqtt<'_> {
             (Packet::Ack(ack), true) => self.handle_ack(id, *ack, now),
             (Packet::PingReq, true) => {
                 let connection = self.connection(id);
-                connection.replies.push(Content::PingResp, None, 0);
-                connection.session.in_flight.release_memory();
+                connection.replies.push(Content::PingResp, None, connection.ownership.present_from());
+                connection.release_memory();
                 self.broker.handle_idle(id);
             }
             (Packet::Disconnect { reason, properties }, true) => {
@@ -156,6 +156,7 @@ impl Mqtt<'_> {
     }
 
     fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
+        self.await_predecessors(id)?;
         self.broker.check_request(id, now)?;
         self.resolve_topic(id, publish)?;
         let connection = self.connection(id);
@@ -195,12 +196,14 @@ impl Mqtt<'_> {
         };
         let credit =
             flow::credit((buffers.topic.len() + buffers.metadata.len() + publish.payload.len()) as u32);
-        let request = Some(self.broker.publish_as(id, Some(producer), &native, credit, now)?);
+        let order = connection.ordered(publish.qos, &self.broker.turn().config.classes);
+        let request = Some(self.broker.publish_as(id, Some(producer), &native, order, credit, now)?);
         connection.producer.last_number += 1;
         match publish.qos {
             Qos::AtMostOnce => {}
             Qos::AtLeastOnce => {
-                connection.replies.push(Content::Ack(Ack::new(AckKind::PubAck, publish.id)), request, 0)
+                let ack = Content::Ack(Ack::new(AckKind::PubAck, publish.id));
+                connection.replies.push(ack, request, connection.ownership.present_from());
             }
             Qos::ExactlyOnce => connection.replies.push(
                 Content::Receiving(Ack::new(AckKind::PubRec, publish.id), fingerprint),
@@ -209,6 +212,21 @@ impl Mqtt<'_> {
             ),
         }
         Ok(())
+    }
+
+    /// Covers the cases in which the next message could overtake an earlier one although it names its predecessor: this node has refused
+    /// the earlier one itself, or their topic has moved to another partition.
+    fn await_predecessors(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        if self.client(id).requests.has_answers() {
+            self.handle_answers(id);
+        }
+        let extras = self.state.connections[id.slot].extras.as_ref();
+        let order = extras.and_then(|extras| extras.order.as_ref());
+        if order.is_some_and(|order| order.is_outdated(&self.broker.turn().config.classes)) {
+            self.wait(id, Wait::Requests)?;
+            self.connection(id).extras.get_or_insert_default().order = None;
+        }
+        if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
     }
 
     /// Puts the native topic of a PUBLISH into the buffer, and sets or uses its topic alias.
@@ -268,19 +286,27 @@ impl Mqtt<'_> {
         code: ErrorCode,
     ) {
         let connection = self.connection(id);
-        // Only a repetition at QoS 2 uses a number again. Its first attempt is stored, with other headers.
-        if code == ErrorCode::NumberReused {
-            return;
-        }
         let can_refuse = connection.terms.version == Version::V5 && !reasons::is_temporary(code);
         match connection.replies.waiting_for(request) {
+            // A repetition at QoS 2 uses its number again. Its first attempt is stored, with other headers.
+            Some(ack) if ack.kind == AckKind::PubRec && code == ErrorCode::NumberReused => return,
             Some(ack) if can_refuse => ack.reason = reasons::of_failure(code),
             Some(_) => {
+                self.finish_publishes_before(id, request);
                 self.fail_request(id, "a publish", code);
                 return;
             }
             None => {}
         }
         self.broker.report_refusal(id, code);
+    }
+
+    /// Lets the client learn the results before a publish that ends its connection. Otherwise it would repeat a refused message for ever.
+    fn finish_publishes_before(&mut self, id: ConnectionId, failed: RequestNumber) {
+        let client = self.broker.client(id).expect("the connection exists");
+        if client.close_code().is_none() {
+            let is_done = |request| request != failed && client.requests.is_done(request);
+            self.state.connections[id.slot].finish_publishes(is_done);
+        }
     }
 }

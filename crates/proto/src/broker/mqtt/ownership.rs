@@ -1,8 +1,11 @@
 //! [`Ownership`]: what a connection knows about the record of its session, and when it saves its state there.
 
+use super::connection::Producer;
 use crate::broker::services::client_ids::TRANSIENT_BYTES;
 use crate::broker::services::sessions::{Ending, SESSION_BYTES, SessionId};
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::mqtt::Packet;
 use std::time::Duration;
 
 /// For this long after a CONNACK, the node may still be reading pings that the client has sent while it waited for that.
@@ -21,6 +24,8 @@ struct Owned {
     claim: Option<SessionId>,
     /// The id of the claim that created the session.
     first_claim: u64,
+    /// How many times the session was resumed.
+    resumes: u64,
     /// For how many seconds the session outlives the connection.
     expiry_s: u32,
     will_bytes: usize,
@@ -32,6 +37,8 @@ struct Owned {
     is_used: bool,
     /// Pings before this time may have been sent before the CONNACK.
     confirms_from: Time,
+    /// The save with which a new session becomes present.
+    present_from: u32,
     is_required: bool,
     begun: u32,
     saved: u32,
@@ -45,12 +52,14 @@ impl Ownership {
         Self(Some(Box::new(Owned {
             claim: Some(claim),
             first_claim: 0,
+            resumes: 0,
             expiry_s,
             will_bytes,
             has_will: true,
             is_persistent: expiry_s > 0,
             is_used: false,
             confirms_from: Time(0),
+            present_from: 0,
             is_required: false,
             begun: 0,
             saved: 0,
@@ -84,8 +93,22 @@ impl Ownership {
         self.0.as_ref().map_or(TRANSIENT_BYTES, |owned| size_of::<Owned>() + SESSION_BYTES + owned.will_bytes)
     }
 
-    pub(super) fn handle_claimed(&mut self, first_claim: u64) {
-        self.change(|owned| owned.first_claim = first_claim);
+    pub(super) fn handle_claimed(&mut self, first_claim: u64, resumes: u64) {
+        self.change(|owned| {
+            owned.first_claim = first_claim;
+            owned.resumes = resumes;
+        });
+    }
+
+    /// The producer of the publishes, if the session has a record.
+    pub(super) fn producer(&self) -> Option<Producer> {
+        let owned = self.0.as_deref().filter(|_| !mutations::on(Mutation::FormerConnectionPublishes))?;
+        Some(Producer::of_session(owned.first_claim, owned.resumes))
+    }
+
+    /// The save that answers wait for, so that a client that has got one finds its session present after a failure.
+    pub(super) fn present_from(&self) -> u32 {
+        self.read(|owned| owned.present_from)
     }
 
     /// Takes what the client has said in its DISCONNECT.
@@ -105,10 +128,19 @@ impl Ownership {
 
     /// The client has sent a packet after its CONNACK. Only then does a new session get a state, and so count as present. A client that
     /// has missed its CONNACK would otherwise never learn that an earlier session is lost.
-    pub(super) fn handle_packet(&mut self, is_ping: bool, now: Time) {
-        if self.read(|owned| !owned.is_used && (!is_ping || now >= owned.confirms_from)) {
-            self.note_use();
+    pub(super) fn handle_packet(&mut self, packet: &Packet<'_>, now: Time) {
+        let is_ping = matches!(packet, Packet::PingReq);
+        if !self.read(|owned| !owned.is_used && (!is_ping || now >= owned.confirms_from)) {
+            return;
+        }
+        self.note_use();
+        // These end with a save of their own, which their answer and all later ones wait for.
+        let saves_itself = matches!(packet, Packet::Subscribe { .. } | Packet::Unsubscribe { .. });
+        if saves_itself || mutations::on(Mutation::NewSessionSavedLate) {
             self.note_change(now);
+        } else {
+            let version = self.require_save();
+            self.change(|owned| owned.present_from = version);
         }
     }
 

@@ -6,8 +6,13 @@ use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
 /// Whether a request may succeed if the client repeats it on a new connection. MQTT clients repeat nothing that was refused with a reason
 /// code, so the connection is closed instead.
 pub(super) const fn is_temporary(code: ErrorCode) -> bool {
-    use ErrorCode::{CursorAhead, Deadline, DedupExpired, NumberPassed, NumberReused, Offline};
-    matches!(code, Offline | Deadline | NumberPassed | NumberReused | DedupExpired | CursorAhead)
+    use ErrorCode::{
+        CursorAhead, Deadline, DedupExpired, NumberPassed, NumberReused, Offline, PredecessorFailed,
+    };
+    matches!(
+        code,
+        Offline | Deadline | NumberPassed | NumberReused | DedupExpired | CursorAhead | PredecessorFailed
+    )
 }
 
 pub(super) const fn is_lack_of_rights(code: ErrorCode) -> bool {

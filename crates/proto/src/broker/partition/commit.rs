@@ -12,7 +12,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
-use crate::broker::mail::command::{Attempt, Command, PublishRefusal, Stored};
+use crate::broker::mail::command::{Attempt, Command, Predecessor, PublishRefusal, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
@@ -143,8 +143,7 @@ impl Partitions<'_> {
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
         }
         if let Some(predecessor) = predecessor
-            && !self.state.known(partition).has_reached(producer, predecessor)
-            && !self.state.producers.has_reached(history, producer, predecessor)
+            && !self.may_follow(partition, predecessor)
             && !mutations::on(Mutation::PredecessorIgnored)
         {
             return Err(ErrorCode::PredecessorFailed);
@@ -159,15 +158,9 @@ impl Partitions<'_> {
                 return Ok(replication.acked());
             }
         }
-        if self.state.known(partition).replication.is_on_disk() {
-            let is_known =
-                || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
-            self.state.storage.check_capacity(&entry, is_known)?;
-        }
-        if entry.properties.is_last_value
-            && !self.logs.values.has_capacity(partition, &entry, self.turn.config.values_bytes_max)
-        {
-            return Err(ErrorCode::ValuesFull);
+        if let Err(code) = self.check_capacity(partition, &entry) {
+            self.state.known(partition).note_full(producer, number);
+            return Err(code);
         }
         if mutations::on(Mutation::EvictedOnAppend)
             && let Some(slot) = self.logs.find_topic(&entry.topic)
@@ -178,6 +171,31 @@ impl Partitions<'_> {
         let Ok(offset) = known.replication.append(entry, now) else { return Ok(None) };
         known.appended(producer, number, offset);
         Ok(Some(offset))
+    }
+
+    /// Whether a message may be stored now, because its predecessor is stored or will not be retried.
+    fn may_follow(&mut self, partition: PartitionId, predecessor: Predecessor) -> bool {
+        let Predecessor { producer, number, is_dropped_if_full } = predecessor;
+        let known = self.state.known(partition);
+        let history = known.history(partition);
+        known.has_reached(producer, number)
+            || (is_dropped_if_full && known.was_full(producer, number))
+            || self.state.producers.has_reached(history, producer, number)
+    }
+
+    #[inline]
+    fn check_capacity(&mut self, partition: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
+        if self.state.known(partition).replication.is_on_disk() {
+            let is_known =
+                || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
+            self.state.storage.check_capacity(entry, is_known)?;
+        }
+        if entry.properties.is_last_value
+            && !self.logs.values.has_capacity(partition, entry, self.turn.config.values_bytes_max)
+        {
+            return Err(ErrorCode::ValuesFull);
+        }
+        Ok(())
     }
 
     /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the

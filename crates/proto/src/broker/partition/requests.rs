@@ -5,7 +5,9 @@ use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
-use crate::broker::mail::command::{Attempt, Command, PublishRefusal, PublishRequest, PublishResult};
+use crate::broker::mail::command::{
+    Attempt, Command, Predecessor, PublishRefusal, PublishRequest, PublishResult,
+};
 use crate::broker::mail::peer_message::ForwardResult;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
@@ -55,7 +57,7 @@ impl Partitions<'_> {
         target: Target,
         producer: ProducerId,
         properties: PropertiesRef<'_>,
-        (publish, predecessor): (&Publish<'_>, Option<u64>),
+        (publish, predecessor): (&Publish<'_>, Option<Predecessor>),
         origin: Origin,
         now: Time,
     ) {

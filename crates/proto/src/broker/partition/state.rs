@@ -27,6 +27,10 @@ use std::time::Duration;
 /// Pause after a node has answered that it is not the leader. New metadata reaches all nodes within milliseconds.
 const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
 
+/// Messages that a leader remembers after it has refused them for lack of capacity. The next message of a publisher usually follows at
+/// once. If it comes later, it is refused and has to be retried.
+const REFUSED_MAX: usize = 64;
+
 /// Where the result of a publish goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -110,6 +114,8 @@ pub(super) struct Partition {
     /// become leader could reject the first and accept the second, and the first would arrive out of order.
     is_leader_known: bool,
     numbers: TailNumbers,
+    /// Producer and sequence number of the last messages that were refused for lack of capacity.
+    refused: VecDeque<(ProducerId, u64)>,
     /// This node has no in-sync replica. Readers use the proxied topic logs.
     pub(super) is_proxy: bool,
     /// Number of generations that have begun since this process started.
@@ -135,6 +141,7 @@ impl Partition {
             in_progress: 0,
             is_leader_known: false,
             numbers: TailNumbers::default(),
+            refused: VecDeque::new(),
             is_proxy: false,
             resets: 0,
             is_queued: false,
@@ -223,6 +230,19 @@ impl Partition {
     /// Whether the tail has a message of the producer with this sequence number or a higher one.
     pub(super) fn has_reached(&self, producer: ProducerId, number: u64) -> bool {
         self.numbers.next(producer, number).is_some()
+    }
+
+    /// Records that a message was refused for lack of capacity.
+    pub(super) fn note_full(&mut self, producer: ProducerId, number: u64) {
+        if self.refused.len() == REFUSED_MAX {
+            self.refused.pop_front();
+        }
+        self.refused.push_back((producer, number));
+    }
+
+    /// Whether a message was recently refused for lack of capacity.
+    pub(super) fn was_full(&self, producer: ProducerId, number: u64) -> bool {
+        self.refused.contains(&(producer, number))
     }
 
     /// Records the sequence number of an entry that was appended to the tail.

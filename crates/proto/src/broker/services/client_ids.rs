@@ -192,7 +192,7 @@ impl ClientIds {
             (Ok(()), true) => {}
             (Ok(()), false) => {
                 self.sessions[id.slot].step = Step::Accepted;
-                self.news.push_back((id, News::Claimed { first_claim: 0, resumed: None }));
+                self.news.push_back((id, News::Claimed { first_claim: 0, resumes: 0, resumed: None }));
             }
             // If the check has no answer, the claim of the record finds out, with its own retries.
             (Err(_), false) => self.end(id.slot, News::NeedsRecord, turn),

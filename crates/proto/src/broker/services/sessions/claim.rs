@@ -53,6 +53,8 @@ pub(crate) enum News {
     Claimed {
         /// The same number for all connections of the session.
         first_claim: u64,
+        /// A higher number for each later connection of the session.
+        resumes: u64,
         /// The state of an earlier connection, and whether it is exact. `None` for a new session.
         resumed: Option<(Vec<u8>, bool)>,
     },
@@ -231,8 +233,15 @@ impl Claim {
         // A record without a state comes from a client that may have missed its CONNACK, and so may not know that an older one is lost.
         self.resumed =
             (!self.is_clean && found.expiry_s > 0 && !found.state.is_empty()).then_some(found.is_exact);
-        (self.record.first_claim, self.record.state) =
-            if self.resumed.is_some() { (found.first_claim, found.state) } else { (self.id, Vec::new()) };
+        if self.resumed.is_some() {
+            self.record.first_claim = found.first_claim;
+            self.record.resumes = found.resumes + 1;
+            self.record.state = found.state;
+        } else {
+            self.record.first_claim = self.id;
+            self.record.resumes = 0;
+            self.record.state = Vec::new();
+        }
         (self.tag, self.former) = (tag, former.map(Box::new));
         (self.phase, self.is_dirty) = (Phase::Taking, true);
     }
@@ -292,7 +301,8 @@ impl Claim {
             Phase::Taking | Phase::Starting if is_started => {
                 self.phase = Phase::Open;
                 let resumed = self.resumed.map(|is_exact| (self.record.state.clone(), is_exact));
-                events.push(Event::News(News::Claimed { first_claim: record.first_claim, resumed }));
+                let Record { first_claim, resumes, .. } = record;
+                events.push(Event::News(News::Claimed { first_claim, resumes, resumed }));
             }
             Phase::Taking => self.phase = Phase::Starting,
             Phase::Open => events.push(Event::News(News::Saved(pending.version))),

@@ -27,6 +27,8 @@ pub(super) struct Record {
     pub(super) is_exact: bool,
     /// The claim that began the session.
     pub(super) first_claim: u64,
+    /// How many later claims have resumed it.
+    pub(super) resumes: u64,
     /// For how many seconds the session outlives its connection.
     pub(super) expiry_s: u32,
     pub(super) will: Option<Box<Will>>,
