@@ -27,6 +27,8 @@ mod reader;
 mod stored_log;
 mod summary;
 mod sweep;
+#[cfg(test)]
+mod tests;
 
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::mail::store::{

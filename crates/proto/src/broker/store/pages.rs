@@ -282,7 +282,10 @@ impl<S: Source> Reader<'_, S> {
             Seek::Since(time_ms) => {
                 let is_older =
                     |heads: Vec<(SmolStr, Head)>| heads.iter().all(|(_, head)| head.time_ms < time_ms);
-                let has_nothing = self.few_heads(name, after)?.is_some_and(is_older);
+                let has_only_older = self.few_heads(name, after)?.is_some_and(is_older);
+                // This comes after the heads were read. An evicted topic has no head, but may have had later messages.
+                let has_nothing =
+                    has_only_older && self.source.with_log(|log| log.header.evicted_to)? <= after;
                 Ok(skip(if has_nothing { to } else { self.last_before(time_ms, (after, to))? }))
             }
         }

@@ -1,0 +1,579 @@
+//! Gives the same history to a replica in memory and to one on disk, and compares what a subscriber gets from their pages.
+//!
+//! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message over all pages.
+
+use super::{Block, Change, Clock, Context, Read, ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary};
+use super::{SweepLimits, read, sweep};
+use crate::broker::base::entry::{Entry, Properties};
+use crate::broker::base::identity::UserId;
+use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::topic_log::Arrival;
+use crate::broker::log::{Logs, Page, PageRequest, TopicLogName};
+use crate::class::{Class, ClassSet, PartitionId, Retention, built_in};
+use crate::ids::ShardId;
+use crate::time::Time;
+use multibeam_wire::{Generation, Offset, Position, TopicFilter};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::sample::select;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+const PARTITION: PartitionId = PartitionId::from_number(0);
+
+const GENERATION: Generation = Generation(1);
+
+/// The wall clock when the monotonic clock shows 0.
+const START_MS: u64 = 1_000_000;
+
+/// All times are multiples of this, because memory checks ages only that often.
+const TICK_MS: u64 = 100;
+
+/// Bodies are multiples of this size. The overhead of a message differs by a few bytes between memory and disk, so a limit of bytes
+/// lies well between two multiples.
+const BODY_BYTES: usize = 400;
+
+/// More topics than the disk follows one by one.
+const TOPICS: usize = 24;
+
+/// The first topics begin with `b`, and get half of the messages. The others begin with `a`.
+const FEW_TOPICS: usize = 3;
+
+/// A subscriber that needs more pages than this is stuck.
+const PAGES_MAX: usize = 2000;
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    Publish {
+        topic: usize,
+        size: usize,
+        ttl_ticks: u32,
+        is_last_value: bool,
+    },
+    Purge {
+        topic: usize,
+    },
+    Wait {
+        ticks: u64,
+    },
+    Flush,
+    Sweep,
+    /// Both replicas forget the topics that have no messages.
+    EvictEmptyTopics,
+    /// The replica on disk continues with what it has flushed.
+    Restart,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Start {
+    /// After this percentage of the offsets.
+    After(u64),
+    First,
+    Last,
+    Values,
+    /// Since this percentage of the time that has passed.
+    Since(u64),
+    Recent(u32),
+}
+
+/// What a subscriber learns of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Delivered,
+    Expired,
+    InGap,
+    Skipped,
+}
+
+fn topic_name(topic: usize) -> String {
+    if topic < FEW_TOPICS { format!("b.{topic}") } else { format!("a.{}", topic - FEW_TOPICS) }
+}
+
+fn name_of(text: &str) -> TopicLogName {
+    TopicLogName { text: text.into(), partition: PARTITION, filter: TopicFilter::has_wildcard(text) }
+}
+
+const fn position(offset: Offset) -> Position {
+    Position { generation: GENERATION, offset }
+}
+
+/// A replica on disk, whose file is a map.
+struct Disk {
+    log: StoredLog,
+    /// By their last offset.
+    blocks: BTreeMap<Offset, Arc<Block>>,
+    /// All summaries that were flushed.
+    summary: Summary,
+    block_bytes: usize,
+}
+
+impl Source for Disk {
+    type Error = Infallible;
+
+    fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Infallible> {
+        let flushed = || Arc::clone(self.blocks.range(offset..).next().unwrap().1);
+        Ok(self.log.unflushed_block(offset).unwrap_or_else(flushed))
+    }
+
+    fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Infallible> {
+        Ok(work(&mut self.log))
+    }
+}
+
+impl Disk {
+    fn flush(&mut self) {
+        let Some(flush) = self.log.begin_flush() else { return };
+        self.log.end_flush(flush.blocks.len());
+        self.blocks.extend(flush.blocks.into_iter().map(|block| (block.to, block)));
+        self.summary.merge(flush.summary);
+    }
+
+    /// Sweeps all blocks that were flushed.
+    fn sweep(&mut self, retention: Retention, wall_ms: u64) {
+        let limits = SweepLimits {
+            block_bytes: self.block_bytes,
+            step_bytes: usize::MAX,
+            displaced_bytes_min: 0,
+            check_interval: Duration::ZERO,
+            purge_interval: Duration::ZERO,
+        };
+        let mut rewrite = Rewrite::default();
+        self.log.needs_sweep(retention, wall_ms, &limits);
+        let Ok(()) = sweep(self, retention, (wall_ms, wall_ms), &limits, &mut rewrite);
+        self.blocks.retain(|to, _| !rewrite.removed.contains(to));
+        self.blocks.extend(rewrite.blocks.into_iter().map(|block| (block.to, block)));
+    }
+}
+
+/// The two replicas.
+struct Replicas {
+    classes: Arc<ClassSet>,
+    retention: Retention,
+    memory: Logs,
+    disk: Disk,
+    /// The message at offset 1 comes first.
+    published: Vec<Arc<Entry>>,
+    has_evicted_topics: bool,
+    now: Time,
+}
+
+impl Replicas {
+    fn new(retention: Retention, block_bytes: usize) -> Self {
+        let class = Class { partitions: 1, retain: retention, ..built_in().pop().unwrap() };
+        let classes = Arc::new(ClassSet::complete(vec![class]).unwrap());
+        let log = StoredLog::new(GENERATION, block_bytes);
+        Self {
+            memory: Logs::new(1, Arc::clone(&classes), usize::MAX / 2),
+            disk: Disk { log, blocks: BTreeMap::new(), summary: Summary::default(), block_bytes },
+            classes,
+            retention,
+            published: Vec::new(),
+            has_evicted_topics: false,
+            now: Time(0),
+        }
+    }
+
+    const fn end(&self) -> Offset {
+        Offset(self.published.len() as u64)
+    }
+
+    fn entry(&self, offset: Offset) -> &Entry {
+        &self.published[offset.0 as usize - 1]
+    }
+
+    const fn wall_ms(&self) -> u64 {
+        START_MS + self.now.0 / 1000
+    }
+
+    fn apply(&mut self, events: &[Event]) {
+        for event in events {
+            match *event {
+                Event::Publish { topic, size, ttl_ticks, is_last_value } => {
+                    let ttl_ms = ttl_ticks * TICK_MS as u32;
+                    let properties = Properties { ttl_ms, is_last_value, ..Properties::default() };
+                    self.publish(topic, properties, vec![self.published.len() as u8; size * BODY_BYTES]);
+                }
+                Event::Purge { topic } => self.publish(topic, Properties::of_purge(), Vec::new()),
+                Event::Wait { ticks } => {
+                    self.now = self.now + Duration::from_millis(ticks * TICK_MS);
+                    self.memory.expire(self.now);
+                }
+                Event::Flush => self.disk.flush(),
+                Event::Sweep => self.disk.sweep(self.retention, self.wall_ms()),
+                Event::EvictEmptyTopics => self.evict_empty_topics(),
+                Event::Restart => {
+                    self.disk.flush();
+                    self.disk.log = StoredLog::restore(&mut self.disk.summary.clone(), self.disk.block_bytes);
+                }
+            }
+        }
+    }
+
+    fn publish(&mut self, topic: usize, properties: Properties, body: Vec<u8>) {
+        let entry = Arc::new(Entry {
+            topic: topic_name(topic).into(),
+            ingress: self.now.into(),
+            time_ms: self.wall_ms(),
+            properties,
+            body,
+            ..Entry::default()
+        });
+        let slot = self.memory.open_home(&name_of(&entry.topic), ShardId(0), position(self.end()));
+        self.published.push(Arc::clone(&entry));
+        let offset = self.end();
+        let prev = self.memory[slot].head().offset;
+        self.memory.append(slot, &Arrival { position: position(offset), prev, entry: &entry });
+        if entry.properties.is_last_value {
+            self.memory.values.apply(PARTITION, offset, &entry);
+        }
+        self.disk.log.apply(&Change::Append(vec![entry]), Some(self.retention));
+        self.disk.log.apply(&Change::Commit(offset), Some(self.retention));
+    }
+
+    fn evict_empty_topics(&mut self) {
+        for topic in 0..TOPICS {
+            let slot = self.memory.find_topic(&topic_name(topic));
+            if let Some(slot) = slot.filter(|slot| self.memory[*slot].len() == 0) {
+                self.memory.evict_topic(slot);
+                self.has_evicted_topics = true;
+            }
+        }
+        self.disk.flush();
+        self.disk.sweep(self.retention, self.wall_ms());
+        self.disk.log.evict_empty_topics();
+    }
+
+    fn is_retained(&self, offset: Offset) -> bool {
+        let slot = self.memory.find_topic(&self.entry(offset).topic);
+        slot.is_some_and(|slot| self.memory[slot].first_prev().offset < offset)
+    }
+
+    fn read_memory(&mut self, request: &PageRequest, step: u32) -> Page {
+        if let Some((page, _)) = self.memory.read_values(request, self.end(), step, self.now) {
+            return page;
+        }
+        let (page, _) = self.memory.read_page(request, self.end(), step, self.now).unwrap();
+        page.with_entries(|(slot, index)| {
+            let log = &self.memory[slot];
+            let (stored, delivery) = log.message(index).unwrap();
+            let mut entry = Entry { topic: log.text.clone(), ingress: stored.ingress, ..Entry::default() };
+            // Subscribers do not see the user, and memory does not keep it for each message.
+            entry.copy_content(&delivery, stored.ttl_ms(), UserId::default());
+            Arc::new(entry)
+        })
+    }
+
+    fn read_disk(&mut self, request: &PageRequest, step: u32) -> Page {
+        if request.replay.is_some_and(|replay| replay.kind == ReplayKind::Values) {
+            return self.read_restored_values(request, step);
+        }
+        let clock = Clock { now: self.now, wall_ms: self.wall_ms() };
+        let request = Read {
+            context: Context { epoch: 1, origin: 1, classes: Arc::clone(&self.classes), clock },
+            partition: PARTITION,
+            generation: GENERATION,
+            end: self.end(),
+            step,
+            kind: ReadKind::Page(request.clone()),
+        };
+        let Ok(ReadResult::Page(page)) = read(&mut self.disk, &request, clock.wall_ms) else {
+            panic!("the result is not a page")
+        };
+        *page
+    }
+
+    /// A node serves values from memory for a class on disk too. These are the values that it has there after a restart.
+    fn read_restored_values(&self, request: &PageRequest, step: u32) -> Page {
+        let mut summary = self.disk.summary.clone();
+        self.disk.log.add_unflushed_values(&mut summary);
+        summary.trim(self.wall_ms(), usize::MAX);
+        let mut logs = Logs::new(1, Arc::clone(&self.classes), 0);
+        for (offset, value) in summary.take_values() {
+            logs.values.apply(PARTITION, offset, &value);
+        }
+        logs.read_values(request, self.end(), step, self.now).unwrap().0
+    }
+}
+
+/// A subscription that reads pages from one of the replicas.
+struct Subscriber {
+    read: fn(&mut Replicas, &PageRequest, u32) -> Page,
+    step: u32,
+    /// The request for its next page.
+    request: PageRequest,
+    /// The offsets that are not listed were skipped.
+    outcomes: BTreeMap<Offset, Outcome>,
+}
+
+impl Subscriber {
+    fn read_page(&mut self, replicas: &mut Replicas) {
+        let cursor = self.request.after.offset;
+        if cursor == replicas.end() {
+            return;
+        }
+        let page = (self.read)(replicas, &self.request, self.step);
+        for offset in cursor.0 + 1..=page.losses.to.min(page.to).0 {
+            self.outcomes.insert(Offset(offset), Outcome::InGap);
+        }
+        let mut last = cursor;
+        for (offset, entry) in &page.messages {
+            assert!(last < *offset && *offset <= page.to, "{offset:?} is not in order");
+            assert!(TopicFilter::selects(&self.request.name.text, &entry.topic));
+            assert_eq!(**entry, *replicas.entry(*offset));
+            let has_expired = entry.expires_at().is_some_and(|at| at <= replicas.now);
+            self.outcomes.insert(*offset, if has_expired { Outcome::Expired } else { Outcome::Delivered });
+            last = *offset;
+        }
+        assert!(cursor <= page.to);
+        self.request.after.offset = page.to;
+        self.request.replay = page.replay.filter(|replay| replay.to > page.to);
+    }
+
+    fn read_to_end(&mut self, replicas: &mut Replicas) {
+        for _ in 0..PAGES_MAX {
+            if self.request.after.offset == replicas.end() {
+                return;
+            }
+            self.read_page(replicas);
+        }
+        panic!("the subscriber is stuck at {:?}", self.request);
+    }
+
+    fn outcome(&self, offset: Offset) -> Outcome {
+        self.outcomes.get(&offset).copied().unwrap_or(Outcome::Skipped)
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Case {
+    retention: Retention,
+    block_bytes: usize,
+    step: u32,
+    filter: &'static str,
+    start: Start,
+    before_start: Vec<Event>,
+    before_first_page: Vec<Event>,
+    after_first_page: Vec<Event>,
+}
+
+impl Case {
+    fn first_request(&self, replicas: &Replicas) -> PageRequest {
+        let to = replicas.end();
+        let mut after = Offset(0);
+        let replay = match self.start {
+            Start::After(percent) => {
+                after = Offset(to.0 * percent / 100);
+                None
+            }
+            Start::First => Some(Replay { to, kind: ReplayKind::All(None) }),
+            Start::Last => Some(Replay { to, kind: ReplayKind::Last }),
+            Start::Values => Some(Replay::requested(multibeam_wire::Replay::Values, to)),
+            Start::Since(percent) => {
+                Some(Replay::requested(multibeam_wire::Replay::Since(since_ms(replicas, percent)), to))
+            }
+            Start::Recent(count) => Some(Replay::requested(multibeam_wire::Replay::Recent(count), to)),
+        };
+        let replay = replay.filter(|replay| replay.to > after);
+        PageRequest { name: name_of(self.filter), after: position(after), replay }
+    }
+
+    fn run(&self) -> Result<(), TestCaseError> {
+        let mut replicas = Replicas::new(self.retention, self.block_bytes);
+        replicas.apply(&self.before_start);
+        let head = replicas.end();
+        let request = self.first_request(&replicas);
+        let cursor = request.after.offset;
+        let since_ms = if let Start::Since(percent) = self.start { since_ms(&replicas, percent) } else { 0 };
+        if request.name.filter {
+            replicas.memory.open_home(&request.name, ShardId(0), position(head));
+        }
+        let subscriber =
+            |read| Subscriber { read, step: self.step, request: request.clone(), outcomes: BTreeMap::new() };
+        let mut memory = subscriber(Replicas::read_memory);
+        let mut disk = subscriber(Replicas::read_disk);
+
+        replicas.apply(&self.before_first_page);
+        let retained_at_first_page: Vec<bool> =
+            (1..=head.0).map(|offset| replicas.is_retained(Offset(offset))).collect();
+        if !request.name.filter && matches!(self.start, Start::First) {
+            // A topic in memory needs no replay for this start, because its log knows where it begins.
+            let slot = replicas.memory.find_topic(self.filter);
+            let start = slot.map_or(Offset(0), |slot| replicas.memory[slot].first_prev().offset);
+            memory.request.after.offset = start.min(head);
+            memory.request.replay = None;
+        }
+        memory.read_page(&mut replicas);
+        disk.read_page(&mut replicas);
+        // Between the ends of the two first pages, one subscriber reads before the next events and the other after them.
+        let mut incomparable = Offset(0)..=Offset(0);
+        // For the same reason, two searches that are under way could find different starts.
+        if !self.after_first_page.is_empty() && !matches!(self.start, Start::Since(_) | Start::Recent(_)) {
+            let ends = [memory.request.after.offset, disk.request.after.offset];
+            incomparable = Offset(ends[0].min(ends[1]).0 + 1)..=ends[0].max(ends[1]);
+            replicas.apply(&self.after_first_page);
+        }
+        memory.read_to_end(&mut replicas);
+        disk.read_to_end(&mut replicas);
+
+        let comparison =
+            Comparison { case: self, replicas, cursor, head, since_ms, retained_at_first_page, incomparable };
+        comparison.check(&memory, &disk)
+    }
+}
+
+/// What is needed to judge two subscribers that have read to the end.
+struct Comparison<'a> {
+    case: &'a Case,
+    replicas: Replicas,
+    /// The subscriptions began after this offset, when the last message was at `head`.
+    cursor: Offset,
+    head: Offset,
+    since_ms: u64,
+    /// For each message up to `head`.
+    retained_at_first_page: Vec<bool>,
+    incomparable: RangeInclusive<Offset>,
+}
+
+impl Comparison<'_> {
+    fn check(&self, memory: &Subscriber, disk: &Subscriber) -> Result<(), TestCaseError> {
+        let mut has_lost_any = self.replicas.has_evicted_topics;
+        for offset in (self.cursor.0 + 1..=self.replicas.end().0).map(Offset) {
+            if !TopicFilter::selects(self.case.filter, &self.replicas.entry(offset).topic) {
+                continue;
+            }
+            let is_evicted = !self.replicas.is_retained(offset);
+            has_lost_any |= is_evicted;
+            let outcomes = [memory.outcome(offset), disk.outcome(offset)];
+            let is_skipped = outcomes.contains(&Outcome::Skipped);
+            prop_assert!(
+                !(is_skipped && self.is_requested(offset)),
+                "{offset:?} is lost without a gap: {outcomes:?} in memory and on disk"
+            );
+            // A gap says that messages may be lost, so it may cover evicted ones that the subscriber has not asked for.
+            let is_gap_optional = is_evicted && is_skipped && outcomes.contains(&Outcome::InGap);
+            let may_differ = is_gap_optional
+                || self.incomparable.contains(&offset)
+                || (disk.outcome(offset) == Outcome::Skipped && self.is_replaced_last_message(offset));
+            prop_assert!(
+                outcomes[0] == outcomes[1] || may_differ,
+                "{offset:?} is {outcomes:?} in memory and on disk"
+            );
+        }
+        let has_gap = [memory, disk].map(|it| it.outcomes.values().any(|outcome| *outcome == Outcome::InGap));
+        prop_assert!(has_lost_any || has_gap == [false; 2], "nothing is lost, but gaps are {has_gap:?}");
+        Ok(())
+    }
+
+    /// Whether a subscriber has to get this matching message or a gap.
+    fn is_requested(&self, offset: Offset) -> bool {
+        match self.case.start {
+            _ if offset > self.head => true,
+            Start::After(_) => true,
+            Start::First => self.retained_at_first_page[offset.0 as usize - 1],
+            Start::Since(_) => self.replicas.entry(offset).time_ms >= self.since_ms,
+            Start::Last | Start::Values | Start::Recent(_) => false,
+        }
+    }
+
+    /// The disk chooses the last messages when it reads them, and so leaves out one that has been replaced since the start.
+    fn is_replaced_last_message(&self, offset: Offset) -> bool {
+        let live = &self.replicas.published[self.head.0 as usize..];
+        matches!(self.case.start, Start::Last)
+            && offset <= self.head
+            && live.iter().any(|later| later.topic == self.replicas.entry(offset).topic)
+    }
+}
+
+const fn since_ms(replicas: &Replicas, percent: u64) -> u64 {
+    START_MS + replicas.now.0 / 1000 / TICK_MS * percent / 100 * TICK_MS
+}
+
+fn any_event() -> impl Strategy<Value = Event> {
+    let topic = || prop_oneof![0..FEW_TOPICS, 0..TOPICS];
+    let ttl_ticks = prop_oneof![3 => Just(0), 1 => 1..10u32];
+    let publish =
+        (topic(), 0..3usize, ttl_ticks, any::<bool>()).prop_map(|(topic, size, ttl_ticks, is_last_value)| {
+            Event::Publish { topic, size, ttl_ticks, is_last_value }
+        });
+    prop_oneof![
+        40 => publish,
+        2 => topic().prop_map(|topic| Event::Purge { topic }),
+        6 => (1..8u64).prop_map(|ticks| Event::Wait { ticks }),
+        3 => Just(Event::Flush),
+        2 => Just(Event::Sweep),
+        1 => Just(Event::EvictEmptyTopics),
+        1 => Just(Event::Restart),
+    ]
+}
+
+fn any_retention() -> impl Strategy<Value = Retention> {
+    let age = || select(vec![None, Some(Duration::from_secs(1)), Some(Duration::from_secs(4))]);
+    let by_count = (select(vec![1, 2, 5, 1000]), age()).prop_map(|(messages, age)| Retention {
+        messages,
+        bytes: 1 << 20,
+        age,
+    });
+    let by_bytes = (0..5u32, age()).prop_map(|(bodies, age)| {
+        let bytes = bodies * BODY_BYTES as u32 + 300;
+        Retention { messages: 8, bytes, age }
+    });
+    prop_oneof![3 => by_count, 1 => by_bytes]
+}
+
+fn any_start() -> impl Strategy<Value = Start> {
+    prop_oneof![
+        (0..=100u64).prop_map(Start::After),
+        Just(Start::First),
+        Just(Start::Last),
+        Just(Start::Values),
+        (0..=110u64).prop_map(Start::Since),
+        (1..40u32).prop_map(Start::Recent),
+    ]
+}
+
+fn few_events() -> impl Strategy<Value = Vec<Event>> {
+    prop_oneof![Just(Vec::new()), vec(any_event(), 1..20)]
+}
+
+prop_compose! {
+    fn any_case()(
+        retention in any_retention(),
+        block_bytes in select(vec![100, 2000, 1 << 16]),
+        step in select(vec![2, 16, 100, 4096]),
+        filter in select(vec![">", "a.*", "b.*", "*.0", "b.0", "b.1", "a.1"]),
+        start in any_start(),
+        before_start in vec(any_event(), 0..160),
+        before_first_page in few_events(),
+        after_first_page in few_events(),
+    ) -> Case {
+        Case { retention, block_bytes, step, filter, start, before_start, before_first_page, after_first_page }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(4 * ProptestConfig::default().cases))]
+
+    #[test]
+    fn pages_from_memory_and_from_disk_give_a_subscriber_the_same(case in any_case()) {
+        case.run()?;
+    }
+}
+
+#[test]
+fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
+    let publish = Event::Publish { topic: 0, size: 1, ttl_ticks: 0, is_last_value: false };
+    let case = Case {
+        retention: Retention { messages: 1, bytes: 1 << 20, age: Some(Duration::from_secs(1)) },
+        block_bytes: 100,
+        step: 100,
+        filter: "b.0",
+        start: Start::Since(0),
+        before_start: vec![publish, Event::Wait { ticks: 10 }, Event::EvictEmptyTopics],
+        before_first_page: Vec::new(),
+        after_first_page: Vec::new(),
+    };
+    case.run().unwrap();
+}
