@@ -236,7 +236,11 @@ impl Services<'_> {
                 {
                     self.state.probe.iter_mut().for_each(|probe| probe.handle_gap(id))
                 }
-                Watcher::Probe => self.state.probe.iter_mut().for_each(|probe| probe.handle_watched(watched)),
+                Watcher::Probe => {
+                    if let Some(probe) = &mut self.state.probe {
+                        probe.handle_watched(id, watched, &mut self.state.topics);
+                    }
+                }
             }
         }
     }

@@ -34,7 +34,9 @@ struct Path {
     is_local: bool,
     topic: SmolStr,
     watch: SubscriptionId,
-    /// The watch has reported a gap, which may stand for the message.
+    /// The watch has begun, and the message was published then. An earlier one could be evicted without a gap for the watch.
+    is_published: bool,
+    /// The watch has reported a gap since, which may stand for the message.
     has_gap: bool,
     /// Differs from all earlier messages of the topic. `None` once it has arrived.
     body: Option<Vec<u8>>,
@@ -52,15 +54,26 @@ impl Probe {
         self.deadline
     }
 
-    pub(super) fn handle_watched(&mut self, watched: Watched<'_>) {
-        let Watched::Message(body) = watched else { return };
-        for path in &mut self.paths {
-            path.body.take_if(|sent| sent == body);
+    pub(super) fn handle_watched(
+        &mut self,
+        watch: SubscriptionId,
+        watched: Watched<'_>,
+        topics: &mut ServiceTopics,
+    ) {
+        let Some(path) = self.paths.iter_mut().find(|path| path.watch == watch) else { return };
+        let Some(sent) = &path.body else { return };
+        match watched {
+            Watched::Current => {
+                topics.put(&path.topic, sent.clone());
+                path.is_published = true;
+            }
+            Watched::Message(body) if body == sent.as_slice() => path.body = None,
+            Watched::Message(_) | Watched::Skipped | Watched::Lost => {}
         }
     }
 
     pub(super) fn handle_gap(&mut self, watch: SubscriptionId) {
-        self.paths.iter_mut().for_each(|path| path.has_gap |= path.watch == watch);
+        self.paths.iter_mut().for_each(|path| path.has_gap |= path.is_published && path.watch == watch);
     }
 
     /// Whether it has paths of this kind, and none of them has worked.
@@ -94,11 +107,11 @@ impl Services<'_> {
             if is_wanted && !leaders.contains(&leader) {
                 leaders.push(leader);
                 let body = format!("{} {id} {number}", routes.own.incarnation.0).into_bytes();
-                self.state.topics.put(&topic, body.clone());
                 paths.push(Path {
                     is_local,
                     watch: self.state.topics.watch(topic.clone(), Watcher::Probe),
                     topic,
+                    is_published: false,
                     has_gap: false,
                     body: Some(body),
                 });
@@ -143,9 +156,19 @@ mod tests {
     fn gap_counts_for_the_message_once_that_is_stored() {
         let (topic, watch, mut topics) =
             (SmolStr::new("$.probe0.live.a"), SubscriptionId(1), ServiceTopics::default());
-        topics.put(&topic, vec![1]);
-        let path = Path { is_local: true, topic: topic.clone(), watch, has_gap: false, body: Some(vec![1]) };
+        let path = Path {
+            is_local: true,
+            topic: topic.clone(),
+            watch,
+            is_published: false,
+            has_gap: false,
+            body: Some(vec![1]),
+        };
         let mut probe = Probe { id: 1, deadline: Time(0), paths: vec![path] };
+        probe.handle_gap(watch);
+        assert!(probe.has_failed(true, &topics), "a gap before the publish stands for an earlier message");
+        assert!(topics.is_idle(), "nothing is published before the watch has begun");
+        probe.handle_watched(watch, Watched::Current, &mut topics);
         probe.handle_gap(watch);
         assert!(probe.has_failed(true, &topics));
         topics.begin_task();
