@@ -33,6 +33,8 @@ pub(super) struct Availability {
     core: BTreeSet<usize>,
     /// Nodes of the core that have a broken link to a node outside it. Either end may be excluded.
     touched: BTreeSet<usize>,
+    /// Nodes that were still copying their partitions after a restart when the phase began. They have not been ready since that fault.
+    copying: BTreeSet<usize>,
     /// When the last fault began; `None` if there was none.
     fault_ms: Option<u64>,
     /// When the last step began, or ended if it was a command.
@@ -60,6 +62,7 @@ impl Availability {
             next: 0,
             core: (0..world.plan.cluster.nodes).collect(),
             touched: BTreeSet::new(),
+            copying: BTreeSet::new(),
             fault_ms: None,
             step_ms: now_ms,
         }
@@ -76,7 +79,10 @@ impl Availability {
         let slack_ms = self.world.plan.cluster.slack_ms();
         match &self.stage {
             Stage::Regrouping if oracles.has_regrouped(self.began_ms, now_ms) => {
-                (self.stage, self.step_ms) = (Stage::Steps, now_ms);
+                self.stage = Stage::Steps;
+                self.step_ms = now_ms;
+                self.copying =
+                    (0..self.world.plan.cluster.nodes).filter(|node| self.is_copying(*node)).collect();
             }
             Stage::Regrouping => {}
             Stage::Command { is_answered, stops } => {
@@ -106,7 +112,9 @@ impl Availability {
                     // After an orderly action, the cluster at most has to elect another controller.
                     None if now_ms >= served_ms.max(self.step_ms + SERVED_AFTER_COMMAND_MS + slack_ms) => {
                         self.world.log(now_ms, "the service is checked");
-                        *self.world.service_check.untouched.borrow_mut() = Some(&self.core - &self.touched);
+                        let mut untouched = &self.core - &self.touched;
+                        untouched.retain(|node| !(self.copying.contains(node) && self.is_copying(*node)));
+                        *self.world.service_check.untouched.borrow_mut() = Some(untouched);
                         self.stage = Stage::Checking;
                     }
                     Some(_) | None => {}
@@ -119,6 +127,11 @@ impl Availability {
             }
         }
         false
+    }
+
+    fn is_copying(&self, node: usize) -> bool {
+        let cluster = self.world.nodes[node].cluster.borrow();
+        cluster.as_ref().is_some_and(|cluster| cluster.lease_status().catching_up > 0)
     }
 
     /// `None` if no node is fit for the step.

@@ -32,7 +32,7 @@ use exclusion::Exclusion;
 use fencing::Fencing;
 use multibeam_wire::link::{DiskId, EntryId, Incarnation, NodeId, Voters};
 use partitions::Partitions;
-use resignation::Resignation;
+use resignation::{Dropouts, Resignation};
 use std::collections::BTreeMap;
 use std::time::Duration;
 pub use voters::PROMOTE_LAG_MAX;
@@ -129,6 +129,7 @@ struct Observed {
     voters: Voters,
     /// Since when these voters have been committed with no change under way.
     voters_since: Option<Time>,
+    dropouts: Dropouts,
 }
 
 /// State of one term as controller.
@@ -176,11 +177,21 @@ impl Controller {
         }
         // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
         let is_working = |voter| input.is_working(voter, now);
-        if !is_working(input.own.disk) && input.raft.voters.all().any(is_working) {
+        let is_unfit = !is_working(input.own.disk) || self.observed.dropouts.is_repeated(now);
+        if is_unfit && input.raft.voters.all().any(is_working) {
             self.resignation.resign(input, now);
         }
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
         leadership.fencing.update(input, self.observed.listening_since, now);
+        // Fencing votes do not say why they were cast. If an excluded member counted as failed, it would join again at once.
+        for node in leadership.fencing.inherited() {
+            if self
+                .exclusion
+                .has_broken_link(input.metadata, node, |other| leadership.fencing.is_leaving(other))
+            {
+                leadership.fencing.exclude(node, &input.metadata.members()[&node]);
+            }
+        }
         for node in self.exclusion.choose(
             input,
             |node| leadership.fencing.is_leaving(node),
@@ -276,6 +287,7 @@ impl Controller {
     pub(super) fn is_reluctant(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         self.resignation.is_recent(now)
             || !input.is_working(input.own.disk, now)
+            || self.observed.dropouts.is_repeated(now)
             || input.metadata.is_excluded(input.own.node)
             || voters::is_stopping(input, input.own.disk)
     }
@@ -300,9 +312,9 @@ impl Observed {
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
         // After a standstill, frames of the peers are still unread. If this node was cut off, the others may not be back
         // yet. And without a vote, it does not hear all members.
-        let hears_all = !stood_still
-            && raft.voters.contains(own.disk)
-            && raft.voters.majority(|voter| input.is_alive(voter, now));
+        let hears_majority = raft.voters.majority(|voter| input.is_alive(voter, now));
+        self.dropouts.observe(stood_still, hears_majority, now);
+        let hears_all = !stood_still && raft.voters.contains(own.disk) && hears_majority;
         if !hears_all {
             self.listening_since = now;
         }

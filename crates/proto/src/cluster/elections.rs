@@ -19,21 +19,21 @@ const ELECTION_WRITES: u32 = 3;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Elections {
     term: u64,
-    wait: Option<Wait>,
+    /// Since when this voter could win an election.
+    could_win_since: Option<Time>,
+    /// The last election, which a new one must not cut short. It is remembered while the voter could not win, because a former leader
+    /// that is heard now and then interrupts that time.
+    last: Option<Election>,
 }
 
-/// The time since which this voter could win an election.
 #[derive(Clone, Copy, Debug)]
-struct Wait {
+struct Election {
     since: Time,
-    after: Cause,
+    stage: Stage,
 }
 
-/// What began a [`Wait`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Cause {
-    /// A majority has lost its leader.
-    NoLeader,
+enum Stage {
     /// This node has told its Raft to stand, which has not begun a term yet.
     Stood,
     /// That term has begun, so this node's election is under way.
@@ -55,38 +55,46 @@ impl Elections {
         is_reluctant: bool,
         now: Time,
     ) -> bool {
-        let is_new_term = std::mem::replace(&mut self.term, input.raft.term) != input.raft.term;
+        self.observe_term(input.raft.term, now);
         if !voters.contains(input.own.disk) || !would_win(input, own, now) {
-            self.wait = None;
+            self.could_win_since = None;
             return false;
         }
-        let wait = self.wait.get_or_insert(Wait { since: now, after: Cause::NoLeader });
-        if is_new_term {
-            let after = if wait.after == Cause::Stood { Cause::OwnTerm } else { Cause::NewTerm };
-            *wait = Wait { since: now, after };
-        }
+        let since = *self.could_win_since.get_or_insert(now);
         let config = input.config;
         let election = election_time(input, own).min(config.consensus_timeout);
         // Waiting for other voters is of no use if all their logs are too old to win.
         let has_rival = has_rival(input, own, now);
-        let timeout = self::timeout(input, wait.since)
-            + match wait.after {
-                Cause::Stood => config.consensus_timeout,
-                Cause::OwnTerm => election,
-                Cause::NewTerm if has_rival => election,
-                Cause::NewTerm | Cause::NoLeader => Duration::ZERO,
-            };
+        let end_of_last = self.last.map(|last| match last.stage {
+            Stage::Stood => last.since + config.consensus_timeout,
+            Stage::OwnTerm => last.since + election,
+            Stage::NewTerm if has_rival => last.since + election,
+            Stage::NewTerm => last.since,
+        });
+        // The end of the last election moves with each measurement, so the time-out is not drawn from it.
+        let timeout = timeout(input, self.last.map_or(since, |last| last.since.max(since)));
         // The logs of the others only lag for a moment while a controller that has resigned still replicates to them.
         let delay = if is_reluctant && (has_rival || input.raft.leads) {
             config.election_max * 2 + election
         } else {
             Duration::ZERO
         };
-        let stands = now.since(wait.since) >= timeout + delay;
+        let stands = now >= end_of_last.unwrap_or(since).max(since) + timeout + delay;
         if stands {
-            *wait = Wait { since: now, after: Cause::Stood };
+            self.last = Some(Election { since: now, stage: Stage::Stood });
         }
         stands
+    }
+
+    fn observe_term(&mut self, term: u64, now: Time) {
+        let before = std::mem::replace(&mut self.term, term);
+        // A process that starts reads the term of an earlier election from its disk.
+        if before == term || (before == 0 && self.could_win_since.is_none()) {
+            return;
+        }
+        let has_stood = self.last.is_some_and(|last| last.stage == Stage::Stood);
+        let stage = if has_stood { Stage::OwnTerm } else { Stage::NewTerm };
+        self.last = Some(Election { since: now, stage });
     }
 }
 

@@ -96,6 +96,19 @@ impl Exclusion {
         clean_since.is_some_and(|since| now.since(since) >= probation)
     }
 
+    /// Whether a member reports a broken link to another one that is not about to be removed.
+    pub(super) fn has_broken_link(
+        &self,
+        metadata: &ClusterMetadata,
+        node: NodeId,
+        is_leaving: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let stays = |other: &NodeId| metadata.members().contains_key(other) && !is_leaving(*other);
+        self.reports.iter().any(|(from, received)| {
+            from.node == node && metadata.is_current(from) && received.report.broken.iter().any(stays)
+        })
+    }
+
     /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway.
     pub(super) fn choose(
         &mut self,

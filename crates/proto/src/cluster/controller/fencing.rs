@@ -61,6 +61,12 @@ impl Fencing {
         self.by_node.get(&node).is_some_and(|fence| fence.forced || !fence.is_disputed)
     }
 
+    /// Members that voters hear, and that are removed only because an earlier controller has had them fenced.
+    pub(super) fn inherited(&self) -> Vec<NodeId> {
+        let is_inherited = |fence: &Fence| fence.forced && fence.reason == Departure::Failed;
+        self.by_node.iter().filter(|(_, fence)| is_inherited(fence)).map(|(node, _)| *node).collect()
+    }
+
     /// Fences a member although voters hear it (R12).
     pub(super) fn exclude(&mut self, node: NodeId, member: &Member) {
         let fence = self.by_node.entry(node).or_insert_with(|| Fence::new(member));

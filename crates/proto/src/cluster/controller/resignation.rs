@@ -7,6 +7,12 @@ use std::time::Duration;
 /// A controller resigns at most once in this time. If it is elected again, no other voter could take over.
 const RESIGNATION_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A controller resigns after this many [`Dropouts`] in a row.
+const DROPOUTS_MAX: u32 = 3;
+
+/// Dropouts that are further apart leave the controller enough time for its work.
+const DROPOUT_INTERVAL_MAX: Duration = Duration::from_millis(2500);
+
 /// The term in which this node last resigned, and when.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Resignation(Option<(u64, Time)>);
@@ -29,5 +35,64 @@ impl Resignation {
 
     pub(super) fn is_recent(&self, now: Time) -> bool {
         self.0.is_some_and(|(_, at)| now.since(at) < RESIGNATION_INTERVAL)
+    }
+}
+
+/// Counts how often this process has stood still for so long that a majority of the voters closed their links to it.
+///
+/// A controller that keeps doing so is back each time before another voter is elected, but it is never connected for long enough to
+/// remove or exclude a member.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Dropouts {
+    /// End of the last standstill that has not been counted.
+    stood_still_at: Option<Time>,
+    count: u32,
+    counted_at: Time,
+}
+
+impl Dropouts {
+    pub(super) fn observe(&mut self, stood_still: bool, hears_majority: bool, now: Time) {
+        if stood_still {
+            self.stood_still_at = Some(now);
+        }
+        if hears_majority {
+            return;
+        }
+        if self.stood_still_at.take().is_some_and(|at| now.since(at) < DROPOUT_INTERVAL_MAX) {
+            let is_in_a_row = now.since(self.counted_at) < DROPOUT_INTERVAL_MAX;
+            self.count = if is_in_a_row { self.count.saturating_add(1) } else { 1 };
+            self.counted_at = now;
+        }
+    }
+
+    pub(super) fn is_repeated(&self, now: Time) -> bool {
+        self.count >= DROPOUTS_MAX && now.since(self.counted_at) < DROPOUT_INTERVAL_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Time {
+        Time(ms * 1000)
+    }
+
+    /// Whether dropouts count as repeated after three standstills at this interval.
+    fn is_repeated(interval_ms: u64, hears_majority: bool) -> bool {
+        let mut dropouts = Dropouts::default();
+        for round in 1..=3 {
+            dropouts.observe(true, true, at(round * interval_ms));
+            dropouts.observe(false, hears_majority, at(round * interval_ms + 100));
+            dropouts.observe(false, hears_majority, at(round * interval_ms + 200));
+        }
+        dropouts.is_repeated(at(3 * interval_ms + 200))
+    }
+
+    #[test]
+    fn only_frequent_standstills_that_cost_the_majority_count() {
+        assert!(is_repeated(1000, false));
+        assert!(!is_repeated(1000, true));
+        assert!(!is_repeated(5000, false));
     }
 }

@@ -80,3 +80,23 @@ fn voter_does_not_wait_for_the_election_of_one_that_cannot_win() {
         assert_eq!(stands, !is_awaited, "with a log of {own_index} entries");
     }
 }
+
+/// A former leader that keeps standing still is heard once a second.
+#[test]
+fn election_is_not_cut_short_after_a_leader_was_heard_for_a_moment() {
+    let mut agent = controller_of(3, &[1, 2, 3], &[]);
+    let mut raft = RaftState { leads: false, is_controller: false, ..agent.raft_state().clone() };
+    agent.handle_raft_state(raft.clone(), ms(0));
+    let mut times = Vec::new();
+    for now in (0..8000).step_by(50) {
+        let leadership = if now % 1000 == 950 { Leadership::Follows } else { Leadership::None };
+        answer(&mut agent, 2, ConsensusReport { write_ms: 600, ..report(leadership) }, ms(now));
+        agent.tick(ms(now));
+        if std::iter::from_fn(|| agent.poll_output()).any(|output| output == Output::Stand) {
+            times.push(now);
+            raft.term += 1;
+            agent.handle_raft_state(raft.clone(), ms(now));
+        }
+    }
+    assert!(times.len() > 1 && times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600), "{times:?}");
+}
