@@ -3,6 +3,7 @@
 
 pub mod client_deadlines;
 pub mod disasters;
+mod generations;
 mod moves;
 pub mod oracles;
 pub mod plan;

@@ -55,8 +55,8 @@ pub async fn run_host(world: Rc<World>) {
 }
 
 async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
-    // A node of a cluster may redirect its clients, or let them wait for another leader, long after a fault.
-    let disturbed_before = world.disturbed.get() > 0 || world.plan.cluster.nodes > 1;
+    let began_us = world.time_us();
+    let disturbed_before = world.disturbed.get() > 0;
     let disturbances = world.disturbances.get();
     let mut random = Random::new(plan.seed, "attack");
     let node = random.length(0..=world.plan.cluster.nodes - 1);
@@ -81,5 +81,7 @@ async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
     kinds::act(&mut raw, plan.kind, &mut random).await;
     let mut end = raw.into_end();
     end.disturbed |= disturbed_before || disturbances != world.disturbances.get();
+    end.disturbed |=
+        world.nodes[node].incarnation().is_some_and(|process| process.pause.is_suspended_since(began_us));
     world.record(What::HostileEnd(end));
 }

@@ -1,4 +1,6 @@
 //! Monitor of a node's client connections: reads each frame at the node's end of the network and checks time-outs (P8).
+//!
+//! It measures them with the clock of the node, which may run fast or slow, and expects nothing of a suspended process.
 
 use crate::frames::{FrameReader, kind};
 use crate::history::{Failure, PublishId};
@@ -13,8 +15,9 @@ use std::rc::Rc;
 const MQTT_CONNECT: u8 = 0x10;
 
 /// Connections of one incarnation of the node, until all of their output has left.
-#[derive(Default)]
 pub struct NodeMonitor {
+    /// Rate of the node's clock, in millionths.
+    clock_rate_ppm: u64,
     connections: BTreeMap<u64, Connection>,
     failures: Vec<Failure>,
 }
@@ -32,6 +35,16 @@ struct Connection {
 }
 
 impl NodeMonitor {
+    #[must_use]
+    pub const fn new(clock_rate_ppm: u64) -> Self {
+        Self { clock_rate_ppm, connections: BTreeMap::new(), failures: Vec::new() }
+    }
+
+    /// What the node's clock has counted until a simulated time.
+    const fn on_node_clock(&self, time_us: u64) -> u64 {
+        time_us * self.clock_rate_ppm / 1_000_000
+    }
+
     /// Registers a connection that has arrived at the node's host and is not accepted yet.
     pub fn open(&mut self, number: u64, sockets: &Rc<RefCell<Sockets>>, id: SocketId, now_us: u64) {
         let connection = Connection {
@@ -39,7 +52,7 @@ impl NodeMonitor {
             id,
             to_node: FrameReader::default(),
             to_client: FrameReader::default(),
-            liveness: Liveness::new(now_us),
+            liveness: Liveness::new(self.on_node_clock(now_us)),
             accepted: false,
             has_input: false,
             drained_us: now_us,
@@ -49,6 +62,7 @@ impl NodeMonitor {
 
     /// The node's host received bytes.
     pub fn node_received(&mut self, number: u64, bytes: &[u8], now_us: u64) {
+        let clock_us = self.on_node_clock(now_us);
         let Some(Connection { to_node, liveness, has_input, .. }) = self.connections.get_mut(&number) else {
             return;
         };
@@ -56,14 +70,15 @@ impl NodeMonitor {
         if !std::mem::replace(has_input, true) && bytes.first() == Some(&MQTT_CONNECT) {
             self.close(number);
         } else {
-            to_node.push(bytes, |frame| liveness.received(frame, now_us));
+            to_node.push(bytes, |frame| liveness.received(frame, clock_us));
         }
     }
 
     /// The client has closed its half of the connection.
     pub fn half_closed(&mut self, number: u64, now_us: u64) {
+        let clock_us = self.on_node_clock(now_us);
         if let Some(connection) = self.connections.get_mut(&number) {
-            connection.liveness.half_closed(now_us);
+            connection.liveness.half_closed(clock_us);
         }
     }
 
@@ -84,19 +99,20 @@ impl NodeMonitor {
         knobs: &NodeKnobs,
         now_us: u64,
     ) -> Vec<(PublishId, u64)> {
+        let clock_us = self.on_node_clock(now_us);
         let mut messages = Vec::new();
         let Some(connection) = self.connections.get_mut(&number) else { return messages };
         let Connection { to_client, liveness, drained_us, .. } = connection;
         let failures = &mut self.failures;
         to_client.push(bytes, |frame| {
-            liveness.sent(frame, now_us);
+            liveness.sent(frame, clock_us);
             if frame.kind == kind::DATA
                 && let Some(publish) = frame.body().and_then(publish_of)
             {
                 messages.push((publish, *drained_us));
             }
             if frame.kind == kind::BYE
-                && let Err(detail) = liveness.check_node_closes(frame, knobs, now_us)
+                && let Err(detail) = liveness.check_node_closes(frame, knobs, clock_us)
             {
                 failures.push(failure(p8_dead_peers::ORACLE, number, &detail, now_us));
             }
@@ -111,15 +127,19 @@ impl NodeMonitor {
 
     /// Checks the time-outs of all connections and returns the failures since the last call.
     #[must_use]
-    pub fn check(&mut self, knobs: &NodeKnobs, now_us: u64) -> Vec<Failure> {
-        let Self { connections, failures } = self;
+    pub fn check(&mut self, knobs: &NodeKnobs, is_suspended: bool, now_us: u64) -> Vec<Failure> {
+        let clock_us = self.on_node_clock(now_us);
+        let Self { connections, failures, .. } = self;
         for (number, connection) in connections {
             if connection.sockets.borrow().gone(connection.id) {
                 continue;
             }
+            if is_suspended {
+                connection.liveness.suspended(clock_us);
+            }
             if !connection.accepted {
                 connection.accepted = connection.sockets.borrow().registered(connection.id);
-                connection.liveness.accepted(now_us);
+                connection.liveness.accepted(clock_us);
                 continue;
             }
             // The node reads no further requests while a client takes no answers. The kernel ends such a connection after
@@ -128,7 +148,7 @@ impl NodeMonitor {
             {
                 continue;
             }
-            if let Err(detail) = connection.liveness.check_node_keeps(knobs, now_us) {
+            if let Err(detail) = connection.liveness.check_node_keeps(knobs, clock_us) {
                 failures.push(failure(p8_dead_peers::ORACLE, *number, &detail, now_us));
             }
         }

@@ -3,7 +3,7 @@
 use crate::cluster::disasters;
 use crate::cluster::plan::ClusterPlan;
 use crate::log;
-use crate::plan::{CLIENT_PORT, HostKnobs, Plan, at_port};
+use crate::plan::{CLIENT_PORT, HostKnobs, NodeFault, Plan, at_port};
 use crate::platform::{Incarnation, Resolver, SimDisk, SimPlatform};
 use crate::random::{self, Random};
 use crate::world::World;
@@ -399,7 +399,9 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
     let result = multibeam_node::run(platform, world.config(node), started).await;
     *own.cluster.borrow_mut() = None;
     incarnation.ended.set(true);
-    if matches!(result, Err(RunError::Restart)) {
+    // Only a wrong clock, a disk that went back or a recovery is a reason to give up the messages in memory.
+    let has_disaster = world.plan.has_fault(|fault| matches!(fault, NodeFault::Disaster(_)));
+    if has_disaster && matches!(result, Err(RunError::Restart)) {
         world.log(world.time_us() / 1000, &format!("{} restarts itself", own.name));
         incarnation.exit_expected.set(true);
     }

@@ -39,6 +39,7 @@ mod fixture {
     /// Two topics of one class that retains one message.
     pub(crate) fn plan() -> Plan {
         let mut plan = Plan::of(1);
+        plan.cluster = crate::cluster::plan::ClusterPlan::single_node();
         plan.workload.topics = vec!["a".to_owned(), "b".to_owned()];
         plan.node.classes = vec![ClassPlan {
             pattern: ">".to_owned(),

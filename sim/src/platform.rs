@@ -121,7 +121,7 @@ impl SimPlatform {
             stats: RefCell::default(),
             memory: Memory::default(),
             lease: RefCell::default(),
-            monitor: RefCell::default(),
+            monitor: RefCell::new(NodeMonitor::new(own.host.clock_rate_ppm)),
             sent_bytes: RefCell::default(),
             stop: Notify::new(),
             exit_expected: Cell::new(false),

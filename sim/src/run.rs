@@ -227,11 +227,9 @@ fn check_step(world: &World, now_us: u64) {
         p11_fairness::check_work(world, node);
         let is_running =
             |incarnation: &Rc<Incarnation>| !incarnation.killed.get() && !incarnation.exit_expected.get();
-        // Time-outs are those of its clock, and a suspended process can't close anything.
-        if world.plan.cluster.nodes == 1
-            && let Some(incarnation) = node.incarnation().filter(is_running)
-        {
-            found.extend(incarnation.monitor.borrow_mut().check(&world.plan.node, now_us));
+        if let Some(incarnation) = node.incarnation().filter(is_running) {
+            let is_suspended = incarnation.pause.is_suspended_since(now_us);
+            found.extend(incarnation.monitor.borrow_mut().check(&world.plan.node, is_suspended, now_us));
         }
     }
     world.failures.borrow_mut().extend(found);

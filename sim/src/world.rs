@@ -45,6 +45,8 @@ pub struct SubscriptionState {
     pub cursor_text: Option<String>,
     /// Last positions received.
     pub seen: Places,
+    /// When it last received a message.
+    pub delivered_at_us: u64,
     /// Received a message that was published after the last fault.
     pub fresh: bool,
     /// Topics whose last message was received.
@@ -120,7 +122,6 @@ pub struct World {
     pub(crate) service_check: ServiceCheck,
     pub hostile_deliveries: Cell<u64>,
     pub deliveries: Cell<u64>,
-    pub delivered_at_us: Cell<Option<u64>>,
     /// Deliveries by nodes without an in-sync replica of the partition.
     pub proxied: Cell<u64>,
     /// Simulated time, for use between steps.
@@ -180,7 +181,6 @@ impl World {
             service_check: ServiceCheck::default(),
             hostile_deliveries: Cell::new(0),
             deliveries: Cell::new(0),
-            delivered_at_us: Cell::new(None),
             proxied: Cell::new(0),
             outside_us: Cell::new(0),
             plan: Rc::new(plan),
@@ -232,7 +232,7 @@ impl World {
             }
             What::Delivered { subscription, topic, partition, position, publish } => {
                 self.deliveries.set(self.deliveries.get() + 1);
-                self.delivered_at_us.set(Some(time_us));
+                self.subscriptions.borrow_mut()[*subscription].delivered_at_us = time_us;
                 self.advance(*subscription, *partition, *position);
                 if let (Some(publish), Some(topic)) = (publish, topic) {
                     self.got(*subscription, *topic, *publish);

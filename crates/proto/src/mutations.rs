@@ -180,6 +180,8 @@ mutations! {
     RenewedUnderLeader "renewed-under-leader",
     /// A new generation begins although the replicas may return.
     LivingReplicaIgnored "living-replica-ignored",
+    /// A partition in memory begins a new generation as soon as its replicas are away.
+    AbandonedAtOnce "abandoned-at-once",
     /// A new generation begins although a replica has returned.
     ReturnedReplicaIgnored "returned-replica-ignored",
     /// A process that was declared lost joins again.

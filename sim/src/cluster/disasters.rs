@@ -8,7 +8,6 @@ use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
 use multibeam_testkit::core::NotRecoverable;
 use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_testkit::core::metadata::Departure;
 use multibeam_token::Policy;
 use multibeam_wire::link::{DiskId, Incarnation};
 use std::cell::{Cell, RefCell};
@@ -62,34 +61,6 @@ impl Disasters {
 }
 
 impl World {
-    /// P1 on disk: a partition keeps its messages unless the disks of all its in-sync replicas are lost.
-    fn check_generations(&self, before: &ClusterMetadata, metadata: &ClusterMetadata) {
-        let is_lost = |replica: &Replica| {
-            let gone = metadata.departed().get(&replica.node);
-            let address = gone
-                .map(|gone| &gone.address)
-                .or_else(|| Some(&metadata.members().get(&replica.node)?.address));
-            let is_its = |node: &usize| {
-                self.nodes.len() == 1 || address.is_some_and(|address| *address == self.link_address(*node))
-            };
-            gone.is_some_and(|gone| gone.reason == Departure::Lost)
-                || (0..self.nodes.len()).filter(is_its).any(|node| self.nodes[node].was_wiped.get())
-        };
-        for (id, old) in before.records().iter().filter(|(id, _)| before.is_on_disk(**id)) {
-            if metadata.records().get(id).is_some_and(|new| new.generation != old.generation)
-                && !old.in_sync.iter().all(is_lost)
-            {
-                self.fail(
-                    "P1",
-                    format!(
-                        "{id:?} has begun a new generation, although one of {:?} has its messages on disk",
-                        old.in_sync
-                    ),
-                );
-            }
-        }
-    }
-
     /// Checks the next metadata of the cluster.
     pub(super) fn check_disasters(&self, before: &ClusterMetadata, metadata: &ClusterMetadata, now_ms: u64) {
         let latest_ms = START_S * 1000 + now_ms + TIME_ERROR_MS;
@@ -109,7 +80,6 @@ impl World {
                 format!("{} has joined with a disk that has forgotten entries", member.address),
             );
         }
-        self.check_generations(before, metadata);
         // No run lasts as long as a token may.
         if before.revoked().iter().any(|revocation| !metadata.revoked().has(&revocation)) {
             self.fail("revocations", format!("epoch {} has forgotten a revocation", metadata.epoch()));

@@ -45,7 +45,7 @@ struct NodeState {
 }
 
 pub struct Oracles {
-    world: Rc<World>,
+    pub(super) world: Rc<World>,
     states: Vec<NodeState>,
     /// Newest metadata seen on any node.
     newest: Option<Arc<ClusterMetadata>>,
@@ -121,6 +121,11 @@ impl Oracles {
         self.states[node].leased.then_some(self.states[node].since_ms)
     }
 
+    /// Since when the present process of the node has had no lease.
+    pub(super) fn without_lease_since_ms(&self, node: usize) -> Option<u64> {
+        (!self.states[node].leased).then_some(self.states[node].since_ms)
+    }
+
     /// Checks all nodes.
     pub(crate) fn observe(&mut self, schedule: &Schedule, now_ms: u64) {
         if self.world.disasters.is_rewound.take() {
@@ -183,6 +188,7 @@ impl Oracles {
             self.check_removals(&newest, &metadata, schedule, now_ms);
             self.check_drains(&newest, &metadata, schedule, now_ms);
             self.note_hand_overs(&newest, &metadata);
+            self.check_generations(&newest, &metadata, now_ms);
             self.world.check_disasters(&newest, &metadata, now_ms);
         }
         let own = cluster.own();

@@ -162,6 +162,24 @@ impl ClusterPlan {
         crate::plan::QUIET_MS + self.slack_ms()
     }
 
+    /// Whether the clock of some node runs fast or slow.
+    #[must_use]
+    pub fn clocks_differ(&self) -> bool {
+        self.rates_ppm.iter().any(|rate| *rate != 1_000_000)
+    }
+
+    /// Simulated time in which the fastest clock advances by `span_ms`.
+    #[must_use]
+    pub fn shortest_us(&self, span_ms: u64) -> u64 {
+        span_ms * 1_000_000_000 / self.rates_ppm.iter().copied().max().unwrap_or(1_000_000)
+    }
+
+    /// Simulated time in which the slowest clock advances by `span_ms`.
+    #[must_use]
+    pub fn longest_us(&self, span_ms: u64) -> u64 {
+        span_ms * 1_000_000_000 / self.rates_ppm.iter().copied().min().unwrap_or(1_000_000)
+    }
+
     /// Number of hosts for nodes, including the stranger's.
     #[must_use]
     pub fn hosts(&self) -> usize {

@@ -79,6 +79,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::TailKeptByLength, 94),
     (Mutation::TailDelivered, 83),
     (Mutation::OldGenerationKept, 1),
+    (Mutation::AbandonedAtOnce, 10),
     (Mutation::LaterClassIgnored, 164),
     (Mutation::ClassIdKept, 13),
     (Mutation::EvictedOnAppend, 1),

@@ -23,8 +23,10 @@ const BACKLOG_ROUND_TRIPS: u64 = 40;
 /// Until every subscriber has the last message: a full history through the smallest window.
 pub const SETTLE_MAX_MS: u64 = 60_000;
 
-/// A socket that takes two bytes at a time needs longer for that. It gets this much time if messages keep arriving.
+/// Sockets whose buffers hold at most [`TINY_BUFFER_BYTES`] need longer for that. They get this much time while each subscriber that
+/// is behind keeps receiving messages.
 const SLOW_SETTLE_MAX_MS: u64 = 5 * SETTLE_MAX_MS;
+const TINY_BUFFER_BYTES: usize = 16;
 const DELIVERY_PAUSE_MAX_US: u64 = 2_000_000;
 
 /// How much later than its deadline a publish may end: a client that closes one connection waits up to a
@@ -85,7 +87,7 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
         Phase::Settling => (
             Phase::Over,
             not_settled(world),
-            if is_delivering(world) { SLOW_SETTLE_MAX_MS } else { SETTLE_MAX_MS },
+            if is_slowed_by_sockets(world) { SLOW_SETTLE_MAX_MS } else { SETTLE_MAX_MS },
         ),
         Phase::Faults | Phase::Availability | Phase::Over => return None,
     };
@@ -101,8 +103,17 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
     }
 }
 
-fn is_delivering(world: &World) -> bool {
-    world.delivered_at_us.get().is_some_and(|at_us| world.time_us() <= at_us + DELIVERY_PAUSE_MAX_US)
+fn is_slowed_by_sockets(world: &World) -> bool {
+    if world.plan.host.tx_bytes > TINY_BUFFER_BYTES {
+        return false;
+    }
+    // The subscriptions of a subscriber share its socket.
+    let subscriptions = world.subscriptions.borrow();
+    let is_receiving = |subscriber: usize| {
+        let mut own = subscriptions.iter().filter(|subscription| subscription.subscriber == subscriber);
+        own.any(|subscription| world.time_us() <= subscription.delivered_at_us + DELIVERY_PAUSE_MAX_US)
+    };
+    (0..subscriptions.len()).all(|at| world.settled(at) || is_receiving(subscriptions[at].subscriber))
 }
 
 fn not_fresh(world: &World) -> Option<String> {

@@ -168,7 +168,8 @@ fn servable_topics(
         .collect()
 }
 
-/// Publishes a message and receives it.
+/// Publishes a message and receives it. A gap is no service: with the smallest limits a message may be evicted before it is sent, and
+/// then the next one has to arrive in the same time.
 async fn deliver(client: &Client, topic: &str) -> Result<(), String> {
     let mut last = "the subscription has not begun".to_owned();
     let attempts = async {
@@ -177,19 +178,26 @@ async fn deliver(client: &Client, topic: &str) -> Result<(), String> {
         let is_before_start =
             |event: Event| !matches!(event, Event::Subscribed { parts } if !parts.is_empty());
         while subscription.next().await.is_some_and(is_before_start) {}
-        last = "the publish has no result".to_owned();
-        while let Err(error) = client.publish(topic, "").await {
-            last = error.to_string();
+        let mut gaps = 0;
+        loop {
+            last = format!("the publish has no result, after {gaps} gaps");
+            while let Err(error) = client.publish(topic, "").await {
+                last = error.to_string();
+                sleep(RETRY).await;
+            }
+            last = format!("the message was stored and has not arrived, after {gaps} gaps");
+            loop {
+                let event = subscription.next().await.ok_or("the subscription has ended")?;
+                if matches!(event, Event::Message(_)) {
+                    return Ok(());
+                }
+                if matches!(event, Event::Gap { .. }) {
+                    break;
+                }
+            }
+            gaps += 1;
             sleep(RETRY).await;
         }
-        last = "the message was stored, and has not arrived".to_owned();
-        // With the smallest limits, a message may be evicted before it is sent.
-        while let Some(event) = subscription.next().await {
-            if matches!(event, Event::Message(_) | Event::Gap { .. }) {
-                return Ok(());
-            }
-        }
-        Err("the subscription has ended".to_owned())
     };
     timeout_at(Instant::now() + DELIVERY_MAX, attempts).await.unwrap_or(Err(last))
 }

@@ -54,6 +54,8 @@ pub struct Liveness {
     unacked_since_us: Option<u64>,
     /// When the peer closed its half.
     ended_us: Option<u64>,
+    /// When the node's process was last suspended. It reads what has arrived meanwhile only afterwards.
+    suspended_us: u64,
 }
 
 impl Liveness {
@@ -75,11 +77,16 @@ impl Liveness {
             requested_before_ack: 0,
             unacked_since_us: None,
             ended_us: None,
+            suspended_us: 0,
         }
     }
 
     pub const fn half_closed(&mut self, now_us: u64) {
         self.ended_us = Some(now_us);
+    }
+
+    pub const fn suspended(&mut self, now_us: u64) {
+        self.suspended_us = now_us;
     }
 
     /// Time-outs start when the connection is accepted.
@@ -139,11 +146,13 @@ impl Liveness {
         let waits = self.ended_us.is_some() || self.awaits_answers();
         let stalled = if waits { knobs.publish_deadline_ms * ms } else { 0 };
         let heard_us = self.received_us.max(self.answered_us).max(self.ended_us.unwrap_or_default());
-        let silent_us = now_us.saturating_sub(heard_us);
+        let silent_us = now_us.saturating_sub(heard_us.max(self.suspended_us));
         if silent_us > patience + stalled + LINGER_US + SLACK_US {
             return Err(format!("keeps a connection open after {silent_us} us of silence"));
         }
-        let unacked_us = self.unacked_since_us.map_or(0, |since_us| now_us - since_us);
+        let unacked_us = self
+            .unacked_since_us
+            .map_or(0, |since_us| now_us.saturating_sub(since_us.max(self.suspended_us)));
         if unacked_us > knobs.ack_timeout_ms * ms + stalled + LINGER_US + SLACK_US {
             return Err(format!("keeps a connection open after {unacked_us} us without an acknowledgement"));
         }

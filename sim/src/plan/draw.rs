@@ -104,7 +104,7 @@ impl Plan {
         }
     }
 
-    /// Leaves out limits and policies that single nodes test, and whose checks would need the clocks of several nodes.
+    /// Leaves out limits that single nodes test, and spreads the clients over the nodes.
     fn adapt_to_cluster(&mut self, random: &mut Random) {
         // Clusters have a fault of their own for failing disks.
         self.host.disk_fails_percent = 0;
@@ -116,10 +116,6 @@ impl Plan {
         // Clients may hold two connections each.
         node.connections_max = node.connections_max.max(100);
         node.dedup_bytes_max = node.dedup_bytes_max.max(1 << 20);
-        let clocks_differ = self.cluster.rates_ppm.iter().any(|rate| *rate != 1_000_000);
-        if clocks_differ {
-            node.classes.iter_mut().for_each(|class| class.age_ms = None);
-        }
         let keeps = random.chance(50);
         if keeps {
             node.keep_messages();
@@ -129,9 +125,6 @@ impl Plan {
         }
         for publisher in &mut self.workload.publishers {
             publisher.pause_ms *= 4;
-            if clocks_differ {
-                publisher.ttl_percent = 0;
-            }
             if random.chance(50) {
                 publisher.client.publish_deadline_ms = None;
             }

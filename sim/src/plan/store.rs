@@ -92,7 +92,7 @@ impl Plan {
         self.faults.sort_by_key(|(at_ms, _)| *at_ms);
     }
 
-    fn has_fault(&self, matches: impl Fn(&NodeFault) -> bool) -> bool {
+    pub(crate) fn has_fault(&self, matches: impl Fn(&NodeFault) -> bool) -> bool {
         self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(fault) if matches(fault)))
     }
 }

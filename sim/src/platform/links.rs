@@ -37,6 +37,8 @@ struct Suspension {
     span: Option<Duration>,
     /// On the host's clock.
     until: Option<Instant>,
+    /// The same in simulated time.
+    until_us: u64,
 }
 
 impl Pause {
@@ -51,8 +53,16 @@ impl Pause {
         let mut stop = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(span) = stop.span.take() {
             stop.until = Some(Instant::now() + span);
+            stop.until_us = (turmoil::sim_elapsed().unwrap_or_default() + span).as_micros() as u64;
         }
         stop.until.filter(|until| *until > Instant::now())
+    }
+
+    /// Whether the process has been suspended at that simulated time or later. It can be asked from outside the host.
+    #[must_use]
+    pub fn is_suspended_since(&self, time_us: u64) -> bool {
+        let stop = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        stop.span.is_some() || stop.until_us > time_us
     }
 
     /// Waits until the process is not suspended.

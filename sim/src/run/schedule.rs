@@ -198,6 +198,19 @@ impl Schedule {
         self.excused_ms[node] = self.excused_ms[node].max(until_ms + self.aftermath_ms());
     }
 
+    /// A process that has never resolved a name can't dial any node. It is the one to be removed, unless the others have no majority
+    /// without it.
+    fn excuse_start_without_names(&mut self, node: usize) {
+        let is_repair = |undo: &Undo| matches!(undo, Undo::RepairResolver(of) if *of == node);
+        let Some((&(until_ms, _), _)) = self.undo.iter().rfind(|(_, undo)| is_repair(undo)) else { return };
+        if self.world.has_majority(|other| other != node && self.is_up(other)) {
+            return;
+        }
+        for other in self.others(node) {
+            self.excuse(other, until_ms);
+        }
+    }
+
     fn aftermath_ms(&self) -> u64 {
         AFTERMATH_MS + self.world.plan.cluster.slack_ms()
     }
@@ -421,6 +434,7 @@ impl Schedule {
             NodeFault::Unreachable { node, for_ms } => {
                 CLIENTS.iter().for_each(|host| self.network.partition(sim, self.world.name(node), host));
                 self.reachable_ms[node] = None;
+                self.disturb_hostile(HOSTILE_HOST, true);
                 self.later(now_ms + for_ms, Undo::Reachable(node));
                 self.is_up(node)
             }
@@ -501,11 +515,7 @@ impl Schedule {
                 if without_power {
                     self.cut_power(sim, node, false);
                 }
-                // A process that has never resolved a name can't dial anybody, which is a fault of all its links.
-                let is_repair = |undo: &Undo| matches!(undo, Undo::RepairResolver(of) if *of == node);
-                if let Some((&(until_ms, _), _)) = self.undo.iter().rfind(|(_, undo)| is_repair(undo)) {
-                    self.others(node).for_each(|other| self.excuse(other, until_ms));
-                }
+                self.excuse_start_without_names(node);
                 world.log(now_ms, &format!("{} starts", world.name(node)));
                 world.nodes[node].set_up(true);
                 world.disturb();
@@ -533,6 +543,7 @@ impl Schedule {
             Undo::Reachable(node) => {
                 CLIENTS.iter().for_each(|host| self.network.repair(sim, world.name(node), host));
                 self.reachable_ms[node] = Some(now_ms);
+                self.disturb_hostile(HOSTILE_HOST, false);
             }
             Undo::Host(fault) => {
                 self.end_clients(sim, fault);

@@ -1,29 +1,93 @@
-//! Part of P3: no message is sent after its time to live.
+//! Part of P3: no message is sent after its time to live. This file also has the tolerances for the ages of messages.
+//!
+//! A node measures ages with its monotonic clock, and tells other nodes the age of each message that it sends to them. The time on the way
+//! is not added. For a message on disk, the node uses its wall clock.
 
 use super::known::Known;
 use crate::history::{End, Entry, What};
+use crate::oracles::p13_access::CLOCK_ERROR_MS;
+use crate::plan::{Disaster, FaultEvent, LastingKind, NodeFault, Plan};
+use std::ops::Range;
 
 /// Resolution of the node's clock and of the time to live.
 const COARSE_US: u64 = 5_000;
 
+/// Links that a message can cross after its acknowledgement: to a new replica, and from there to a node without one.
+const HOPS_MAX: u64 = 2;
+
+/// Time that a message may wait at the ends of a healthy link, for a slow thread and for the bytes before it.
+const QUEUED_MS: u64 = 100;
+
 /// Describes the first message that was sent too late.
 ///
-/// The node had the message no later than its acknowledgement, and sent it no earlier than when the
+/// The leader had the message no later than its acknowledgement, and a node sent it no earlier than when the
 /// connection's output was last empty.
 pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
-    // The time on the way from one node to another does not count.
-    if known.plan.cluster.nodes > 1 {
-        return None;
-    }
+    let plan = known.plan;
+    let healed = history.iter().find(|entry| entry.what == What::Healed);
+    let delays = delays(plan, healed.map_or(u64::MAX, |entry| entry.time_us / 1000));
     history.iter().find_map(|entry| {
         let What::Sent { publish, after_us } = &entry.what else { return None };
         let asked = known.publishes.get(publish)?;
         let (ended_us, End::Stored) = asked.ended? else { return None };
-        let over_us = ended_us + asked.ttl_ms? * 1000 + COARSE_US;
+        let clock_error_us = clock_error_us(plan, asked.is_on_disk)?;
+        let on_the_way_us = on_the_way_us(plan, &delays, ended_us / 1000..after_us / 1000);
+        let lifetime_us = plan.cluster.longest_us(asked.ttl_ms?);
+        let over_us = ended_us + lifetime_us + on_the_way_us + clock_error_us + COARSE_US;
         (*after_us > over_us).then(|| {
             format!(
                 "{publish:?} was sent after {after_us} us; its time was over at {over_us} us at the latest"
             )
         })
     })
+}
+
+/// The shortest simulated time after which a node may take a message to be `age_ms` old.
+pub(super) fn earliest_us(plan: &Plan, is_on_disk: bool, age_ms: u64) -> u64 {
+    let error_us = clock_error_us(plan, is_on_disk);
+    error_us.map_or(0, |error_us| plan.cluster.shortest_us(age_ms).saturating_sub(error_us))
+}
+
+/// How far the clock that stamps a message can be from the one that reads it from a disk. `None` if there is no limit, because the plan
+/// sets a wall clock wrong.
+fn clock_error_us(plan: &Plan, is_on_disk: bool) -> Option<u64> {
+    if !is_on_disk {
+        return Some(0);
+    }
+    if plan.has_fault(|fault| matches!(fault, NodeFault::Disaster(Disaster::ClockJump { .. }))) {
+        return None;
+    }
+    Some(if plan.cluster.clocks_differ() { CLOCK_ERROR_MS * 1000 } else { 0 })
+}
+
+/// The times, in milliseconds, during which a fault holds messages between two nodes.
+fn delays(plan: &Plan, healed_ms: u64) -> Vec<Range<u64>> {
+    let mut delays = Vec::new();
+    for (at_ms, fault) in &plan.faults {
+        if let FaultEvent::Node(
+            NodeFault::Pause { for_ms, .. }
+            | NodeFault::Stutter { for_ms, .. }
+            | NodeFault::LinkHold { for_ms, .. }
+            | NodeFault::SlowLink { for_ms, .. },
+        ) = fault
+        {
+            delays.push(*at_ms..at_ms + for_ms);
+        }
+    }
+    if plan.lasting.iter().any(|step| matches!(step.kind, LastingKind::Stutter | LastingKind::NameLookups)) {
+        delays.push(plan.heal_at_ms..healed_ms);
+    }
+    delays
+}
+
+/// The most of `period_ms` that a message can have spent between nodes.
+fn on_the_way_us(plan: &Plan, delays: &[Range<u64>], period_ms: Range<u64>) -> u64 {
+    if plan.cluster.nodes == 1 {
+        return 0;
+    }
+    let latency_ms = plan.network.latency_ms_max.max(plan.cluster.round_trip_ms / 2);
+    let overlap_ms =
+        |delay: &Range<u64>| delay.end.min(period_ms.end).saturating_sub(delay.start.max(period_ms.start));
+    let held_ms: u64 = delays.iter().map(overlap_ms).sum();
+    (HOPS_MAX * (latency_ms + QUEUED_MS) + held_ms) * 1000
 }

@@ -14,6 +14,8 @@ pub(super) struct PublishInfo {
     pub(super) invoked_us: u64,
     pub(super) ttl_ms: Option<u64>,
     pub(super) bytes: usize,
+    /// Whether one of its topics is on disk.
+    pub(super) is_on_disk: bool,
     pub(super) ended: Option<(u64, End)>,
 }
 
@@ -51,8 +53,14 @@ impl<'a> Known<'a> {
                 }
                 What::Invoke { publish, topics, ttl_ms, bytes } => {
                     calls.insert(*publish, (topics.clone(), at));
-                    let (invoked_us, ttl_ms, bytes) = (entry.time_us, *ttl_ms, *bytes);
-                    known.publishes.insert(*publish, PublishInfo { invoked_us, ttl_ms, bytes, ended: None });
+                    let info = PublishInfo {
+                        invoked_us: entry.time_us,
+                        ttl_ms: *ttl_ms,
+                        bytes: *bytes,
+                        is_on_disk: topics.iter().any(|topic| plan.class(*topic).is_on_disk),
+                        ended: None,
+                    };
+                    known.publishes.insert(*publish, info);
                     for topic in topics {
                         known.of_topic.entry(*topic).or_default().push(*publish);
                     }

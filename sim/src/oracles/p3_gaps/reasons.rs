@@ -1,6 +1,7 @@
 //! Part of P3: the reason of a gap is true for each known message in it, and nothing is evicted that the
 //! class retains.
 
+use super::expiry::earliest_us;
 use super::known::MessageId;
 use super::{Known, Replays, SubscriptionLog};
 use crate::history::End;
@@ -101,6 +102,6 @@ fn not_conflated(known: &Known<'_>, message: MessageId, now_us: u64) -> Option<&
 fn not_expired(known: &Known<'_>, message: MessageId, now_us: u64) -> Option<&'static str> {
     let Some(asked) = known.publishes.get(&message.0) else { return Some("it was never published") };
     let Some(ttl_ms) = asked.ttl_ms else { return Some("it has no time to live") };
-    let over = now_us + COARSE_US >= asked.invoked_us + ttl_ms * 1000;
+    let over = now_us + COARSE_US >= asked.invoked_us + earliest_us(known.plan, asked.is_on_disk, ttl_ms);
     (!over).then_some("its time to live is not over")
 }

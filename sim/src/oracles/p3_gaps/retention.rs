@@ -2,6 +2,7 @@
 //!
 //! A publish whose result or position is unknown may have displaced any other message, so it counts as a later one.
 
+use super::expiry::earliest_us;
 use super::known::{Known, MessageId, PublishInfo};
 use super::reasons::COARSE_US;
 use crate::history::{End, PublishId};
@@ -20,7 +21,9 @@ impl Known<'_> {
     pub(super) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
         let (knobs, class) = (&self.plan.node, self.plan.class(message.1));
         let Some(own) = self.publishes.get(&message.0) else { return false };
-        let is_old = class.age_ms.is_some_and(|age_ms| own.invoked_us + age_ms * 1000 <= now_us + COARSE_US);
+        let is_old = class.age_ms.is_some_and(|age_ms| {
+            own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US
+        });
         let lacks_memory = knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE;
         if (lacks_memory && !class.is_on_disk) || is_old {
             return false;

@@ -100,6 +100,7 @@ impl Partitions {
                 let reason = match is_dead {
                     true => RenewReason::Dead,
                     false if is_overdue(&since) || self.abandoned.contains(id) => RenewReason::Away,
+                    false if !is_on_disk && mutations::on(Mutation::AbandonedAtOnce) => RenewReason::Away,
                     false => return None,
                 };
                 renew(metadata, assignment, *id, record, reason)
