@@ -1,7 +1,7 @@
 //! Workload: well-behaved publishers and subscribers, built on the real client or on HTTP.
 
 pub mod connector;
-pub(crate) mod http;
+pub mod http;
 mod protocol_errors;
 mod publisher;
 pub mod restart;

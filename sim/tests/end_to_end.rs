@@ -1,37 +1,64 @@
-//! End-to-end fault test: node processes and clients on a real kernel, under faults from outside, judged by the simulator's
-//! oracles.
+//! End-to-end fault test: node processes and all kinds of clients on a real kernel, under faults from outside.
 //!
 //! ```text
 //!  cargo test --workspace --test end_to_end                       a few faults
 //!  cargo test --workspace --test end_to_end -- --seconds 600      as each night
+//!
+//!  native clients, groups ──┐             ┌── node-1 ──┐
+//!  server-sent events ──────┤             │            │
+//!  MQTT clients, devices ───┼── proxy ────┼── node-2 ──┼── admin servers: health checks, GET /console
+//!  console pages ───────────┘             └── node-3 ──┘
 //! ```
 //!
-//! Each node has a host of its own (network namespaces). It is killed, suspended, asked to stop, cut off, or finds its disk full.
+//! Each node has a host of its own (network namespaces). It is killed, suspended, asked to stop, cut off, or finds its disk full. The
+//! proxy restarts, which closes all connections at once.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
-#[path = "end_to_end/clients.rs"]
-mod clients;
+#[path = "end_to_end/admin.rs"]
+mod admin;
+#[path = "end_to_end/console.rs"]
+mod console;
+#[path = "end_to_end/devices.rs"]
+mod devices;
+#[path = "end_to_end/event_stream.rs"]
+mod event_stream;
 #[path = "end_to_end/faults.rs"]
 mod faults;
+#[path = "end_to_end/mqtt.rs"]
+mod mqtt;
+#[path = "end_to_end/native.rs"]
+mod native;
+#[path = "end_to_end/proxy.rs"]
+mod proxy;
+#[path = "end_to_end/world.rs"]
+mod world;
 
-use clients::World;
+use admin::Admin;
+use console::Consoles;
+use devices::Devices;
 use faults::Faults;
 use multibeam::Failure;
-use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{FEW_SHARDS, Layout, Nodes, begin};
-use multibeam::stop::Stopper;
 use multibeam_sim::oracles;
 use multibeam_sim::plan::{ClassPlan, OverflowPlan, Plan};
+use proxy::Proxy;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
+use world::World;
 
 const NODES: u16 = 3;
 
-const TOPICS: usize = 8;
+/// Topics in each of the two classes.
+const TOPICS: usize = 4;
 
-/// Time for the cluster to begin, and to recover after the last fault.
+/// Time for each thing that the test waits for. It is far more than a busy machine needs.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A run of this length also waits for the wills that the failure of a node delays by ten seconds.
+const LONG_RUN: Duration = Duration::from_secs(30);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().collect();
@@ -47,10 +74,14 @@ fn main() -> ExitCode {
         let at = args.iter().position(|arg| arg == option);
         at.map_or(default, |at| args[at + 1].parse().unwrap())
     };
-    let (seconds, seed) = (number("--seconds", 10), number("--seed", 1));
-    let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None).unwrap();
+    let time = Duration::from_secs(number("--seconds", 8));
+    let seed = number("--seed", 1);
+    // Each client takes three sockets of this process: its own and two of the proxy.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None).unwrap().behind_proxy().unwrap();
     let layout = match layout.on_hosts(&settings(&plan())) {
-        Ok(layout) => layout,
+        Ok(layout) => Arc::new(layout),
         Err(error) => {
             println!("*** SKIPPED: the test needs hosts for its nodes: {error}");
             return ExitCode::SUCCESS;
@@ -58,8 +89,7 @@ fn main() -> ExitCode {
     };
     let result = layout.on_clients(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let test = run(&layout, Duration::from_secs(seconds), seed);
-        tokio::task::LocalSet::new().block_on(&runtime, test)
+        tokio::task::LocalSet::new().block_on(&runtime, run(&layout, time, seed))
     });
     match result {
         Ok(line) => {
@@ -78,62 +108,83 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(layout: &Layout, time: Duration, seed: u64) -> Result<String, Failure> {
-    let plan = plan();
-    let mut stopper = Stopper::new(None)?;
+/// No further fault begins after `time`, except that each run has the first two.
+async fn run(layout: &Arc<Layout>, time: Duration, seed: u64) -> Result<String, Failure> {
     let mut nodes = Nodes::start(layout, false)?;
     begin(layout, &mut nodes, STEP_TIMEOUT).await?;
-    let world = World::start(layout, &plan, seed);
-    let mut faults = Faults::new(layout, seed);
-    let begun = Stopwatch::start();
-    while begun.elapsed() < time {
-        faults.next(&mut nodes).await?;
-        if let Some(failure) = world.failure() {
-            return Err(failure.into());
-        }
+    let world = World::new(plan());
+    let admin = Admin::new(layout);
+    let proxy = Proxy::start(&admin);
+    let consoles = Consoles::open(&world, &admin);
+    let devices = Devices::start(&world, &proxy, time >= LONG_RUN);
+    native::start_subscribers(&world, seed);
+    event_stream::start_subscribers(&world);
+    mqtt::start_subscriber(&world);
+    world.wait_for(|| world.missing_subscriber().or_else(|| devices.missing())).await?;
+    native::start_publishers(&world, seed);
+    mqtt::start_publisher(&world);
+
+    let mut faults = Faults::new(&world, &admin, &proxy, &devices, seed);
+    while faults.count() < 2 || world.elapsed() < time {
+        faults.cause_next(&mut nodes).await?;
     }
-    faults.wait_until_served(&mut nodes, STEP_TIMEOUT).await?;
-    world.finish(STEP_TIMEOUT).await?;
-    nodes.stop(&mut stopper).await;
-    let history = world.history();
-    let failures = oracles::check(&plan, &history);
-    match failures.first() {
-        Some(failure) => Err(format!("{}: {}", failure.oracle, failure.detail).into()),
-        None => Ok(format!("{}; {}", world.summary(), faults.summary())),
+
+    println!("{:5.1} s  no more faults", world.elapsed().as_secs_f64());
+    world.begin_last_publishes();
+    consoles.forget_summaries();
+    world.wait_for(|| world.missing().or_else(|| devices.missing()).or_else(|| consoles.missing())).await?;
+    faults.wait_until_served(&mut nodes).await?;
+    admin.check_health().await?;
+    if let Some(failure) = oracles::check(&world.plan, &world.history()).first() {
+        return Err(format!("{}: {}", failure.oracle, failure.detail).into());
     }
+    println!("{:5.1} s  all is checked", world.elapsed().as_secs_f64());
+    Ok(format!("{}; {}; {}", world.summary(), devices.summary(), faults.summary()))
 }
 
-/// What the oracles have to know of classes and clients.
+/// What the oracles have to know of classes and clients. The classes retain everything that a run publishes.
 fn plan() -> Plan {
     let mut plan = Plan::of(1);
     plan.faults.clear();
-    plan.workload.topics = (0..TOPICS).map(|topic| format!("faults.{topic}")).collect();
     plan.workload.publishers.truncate(1);
     let publisher = plan.workload.publishers[0].clone();
-    plan.workload.publishers = vec![publisher; clients::PUBLISHERS];
+    plan.workload.publishers = vec![publisher; native::PUBLISHERS];
     for publisher in &mut plan.workload.publishers {
-        publisher.client.publish_deadline_ms = Some(clients::DEADLINE.as_millis() as u64);
+        publisher.client.publish_deadline_ms = Some(native::DEADLINE.as_millis() as u64);
     }
-    plan.node.classes = vec![ClassPlan {
-        pattern: "faults.*".to_owned(),
-        partitions: 4,
-        overflow: OverflowPlan::Gap,
-        messages: 65_536,
-        bytes: 64 << 20,
-        age_ms: None,
-        is_on_disk: false,
-        on_connect: false,
-    }];
-    (plan.node.topics_max, plan.node.messages_bytes_max) = (1 << 20, 1 << 30);
+    plan.workload.topics.clear();
+    plan.node.classes.clear();
+    for storage in ["memory", "disk"] {
+        plan.workload.topics.extend((0..TOPICS).map(|topic| format!("{storage}.native.{topic}")));
+        plan.node.classes.push(ClassPlan {
+            pattern: format!("{storage}.*.*"),
+            partitions: 4,
+            overflow: OverflowPlan::Gap,
+            messages: 65_536,
+            bytes: 64 << 20,
+            age_ms: None,
+            is_on_disk: storage == "disk",
+            on_connect: false,
+        });
+    }
+    plan.node.topics_max = 1 << 20;
+    plan.node.messages_bytes_max = 1 << 30;
     plan
 }
 
 /// Lines for the configurations of the nodes.
 fn settings(plan: &Plan) -> String {
-    let class = &plan.node.classes[0];
-    format!(
-        "\n[limits]\nheartbeat_interval_ms = 1000\nmessages_bytes_max = {}\n\n[[class]]\npattern = \"{}\"\npartitions = {}\n\
-         retain_messages = {}\nretain_bytes = {}\nreplicas = 3\nmin_in_sync = 2\n",
-        plan.node.messages_bytes_max, class.pattern, class.partitions, class.messages, class.bytes
-    )
+    let mut settings = format!(
+        "\n[limits]\nheartbeat_interval_ms = 1000\nmessages_bytes_max = {}\n",
+        plan.node.messages_bytes_max
+    );
+    for class in &plan.node.classes {
+        let storage = if class.is_on_disk { "disk" } else { "memory" };
+        settings += &format!(
+            "\n[[class]]\npattern = \"{}\"\nstorage = \"{storage}\"\npartitions = {}\nretain_messages = {}\n\
+             retain_bytes = {}\nreplicas = 3\nmin_in_sync = 2\n",
+            class.pattern, class.partitions, class.messages, class.bytes
+        );
+    }
+    settings
 }

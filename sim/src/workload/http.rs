@@ -97,7 +97,10 @@ impl HttpClient {
 }
 
 /// Sends the only request of a connection. The connection ends when the response is dropped.
-pub(crate) async fn send<S>(stream: S, request: Builder, body: String) -> Option<Response<Incoming>>
+///
+/// # Panics
+/// If the request is invalid.
+pub async fn send<S>(stream: S, request: Builder, body: String) -> Option<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
@@ -108,7 +111,7 @@ where
 }
 
 /// The next bytes of a body; `Some(None)` at its end, and `None` if it broke off.
-pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<Option<Bytes>> {
+pub async fn next_chunk(body: &mut Incoming) -> Option<Option<Bytes>> {
     match std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
         None => Some(None),
         Some(frame) => Some(Some(frame.ok()?.into_data().unwrap_or_default())),
@@ -126,7 +129,7 @@ async fn read_json(mut response: Response<Incoming>) -> Option<(StatusCode, Valu
 }
 
 /// A GET request. The values need no escaping, except for `>`, which a URL must not contain.
-pub(crate) fn get(path: &str, query: &[(&str, &str)]) -> Builder {
+pub fn get(path: &str, query: &[(&str, &str)]) -> Builder {
     let pairs: Vec<String> = query.iter().map(|(name, value)| format!("{name}={value}")).collect();
     Request::get(format!("{path}?{}", pairs.join("&").replace('>', "%3E")))
 }
@@ -144,6 +147,7 @@ fn position(json: &Value) -> Option<Position> {
 }
 
 /// The partition and position of a receipt or message.
-fn place(json: &Value) -> Option<(u32, Position)> {
+#[must_use]
+pub fn place(json: &Value) -> Option<(u32, Position)> {
     partition(&json["partition"]).zip(position(&json["position"]))
 }

@@ -1,151 +1,242 @@
 //! Faults of the end-to-end test. They come one after the other, so that two of three nodes always serve.
 
-use multibeam::Failure;
-use multibeam::admin_client::Question;
+use crate::STEP_TIMEOUT;
+use crate::admin::Admin;
+use crate::devices::Devices;
+use crate::proxy::Proxy;
+use crate::world::{LOOK_EACH, World};
 use multibeam::load::Stopwatch;
-use multibeam::local_cluster::{LINKS_BRIDGE, Layout, Nodes};
+use multibeam::local_cluster::{LINKS_BRIDGE, Nodes};
 use multibeam_random::Random;
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::rc::Rc;
 use std::time::Duration;
+use tokio::time::sleep;
 
-const LOOK_EACH: Duration = Duration::from_millis(50);
+/// The first faults of each run, with their durations in milliseconds. All later ones are random.
+const FIRST: [(Fault, u64); 4] =
+    [(Fault::RestartProxy, 200), (Fault::Kill, 1_500), (Fault::Stop, 0), (Fault::Pause, 1_500)];
 
-/// A node that has joined again is ready within this time.
-const READY_MAX: Duration = Duration::from_secs(30);
+/// Size of a disk that can be filled, while it is not full. Only the used part takes memory.
+const DISK_BYTES: u64 = 4 << 30;
 
-/// Size of each node's disk: enough for its log and some snapshots.
-const DISK: &str = "size=24m";
+/// To fill a disk, it is shrunk until this much is free, and the rest is taken by a file.
+const FILLED_BYTES: u64 = 16 << 20;
 
-const FAULTS: [&str; 6] = ["kill", "pause", "stop", "cut links", "cut off", "full disk"];
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Fault {
+    Kill,
+    Pause,
+    Stop,
+    CutLinks,
+    CutOff,
+    FullDisk,
+    RestartProxy,
+    KillAndRestartProxy,
+}
+
+impl Fault {
+    const ALL: [Self; 8] = [
+        Self::Kill,
+        Self::Pause,
+        Self::Stop,
+        Self::CutLinks,
+        Self::CutOff,
+        Self::FullDisk,
+        Self::RestartProxy,
+        Self::KillAndRestartProxy,
+    ];
+}
 
 pub(crate) struct Faults<'a> {
-    layout: &'a Layout,
+    world: &'a World,
+    admin: &'a Admin,
+    proxy: &'a Rc<Proxy>,
+    devices: &'a Devices,
     random: Random,
-    counts: BTreeMap<&'static str, u32>,
+    counts: BTreeMap<Fault, usize>,
     /// Disks of the nodes, which can be filled.
     disks: Vec<PathBuf>,
 }
 
 impl<'a> Faults<'a> {
-    pub(crate) fn new(layout: &'a Layout, seed: u64) -> Self {
-        Self { layout, random: Random::new(seed), counts: BTreeMap::new(), disks: Vec::new() }
+    pub(crate) fn new(
+        world: &'a World,
+        admin: &'a Admin,
+        proxy: &'a Rc<Proxy>,
+        devices: &'a Devices,
+        seed: u64,
+    ) -> Self {
+        let random = Random::new(seed);
+        Self { world, admin, proxy, devices, random, counts: BTreeMap::new(), disks: Vec::new() }
     }
 
-    /// Lets one node fail for some time, and waits until it serves again.
-    pub(crate) async fn next(&mut self, nodes: &mut Nodes<'_>) -> Result<(), Failure> {
-        let index = self.random.below(self.layout.places.len() as u64) as usize;
-        let fault = FAULTS[self.random.below(FAULTS.len() as u64) as usize];
-        let time = Duration::from_millis(self.random.between(200, 4_000));
-        let place = &self.layout.places[index];
-        println!("{} {}, {} ms", place.name, fault, time.as_millis());
-        let network = self.layout.network.as_ref().ok_or_else(|| "there is no network".to_owned())?;
-        let bridges: &[&str] = if fault == "cut off" { &[LINKS_BRIDGE, "clients"] } else { &[LINKS_BRIDGE] };
-        match fault {
-            "kill" => nodes.kill(index),
-            "pause" => nodes.send(index, Signal::STOP),
-            "stop" => self.end(nodes, index).await?,
-            "full disk" => {
-                // As long as the disk is full, a node can't change its vote or store an entry.
-                self.end(nodes, index).await?;
-                let is_small = self.mount(index)?;
-                nodes.start_again(index)?;
-                self.wait_until_served(nodes, READY_MAX).await?;
-                if !is_small {
-                    println!("*** SKIPPED: this process can't mount a disk for the node");
-                    return Ok(());
-                }
-                let _ = fs::write(place.data_dir.join("filler"), vec![0; 32 << 20]);
-            }
-            _ => bridges.iter().try_for_each(|bridge| network.cut(&place.name, bridge))?,
+    /// The number of faults so far.
+    pub(crate) fn count(&self) -> usize {
+        self.counts.values().sum()
+    }
+
+    pub(crate) async fn cause_next(&mut self, nodes: &mut Nodes<'_>) -> Result<(), String> {
+        if let Some((fault, time_ms)) = FIRST.get(self.count()) {
+            return self.cause(*fault, Duration::from_millis(*time_ms), nodes).await;
         }
-        tokio::time::sleep(time).await;
+        let fault = Fault::ALL[self.random.below(Fault::ALL.len() as u64) as usize];
+        let time = Duration::from_millis(self.random.between(200, 4_000));
+        self.cause(fault, time, nodes).await
+    }
+
+    /// Lets the proxy or a random node fail for some time, and waits until all nodes serve again.
+    async fn cause(&mut self, fault: Fault, time: Duration, nodes: &mut Nodes<'_>) -> Result<(), String> {
+        let places = &self.admin.layout.places;
+        let index = self.random.below(places.len() as u64) as usize;
+        let target = if fault == Fault::RestartProxy { "the proxy" } else { &places[index].name };
+        println!(
+            "{:5.1} s  {fault:?}: {target}, {} ms",
+            self.world.elapsed().as_secs_f64(),
+            time.as_millis()
+        );
         match fault {
-            "kill" | "stop" => nodes.start_again(index)?,
-            "pause" => nodes.send(index, Signal::CONT),
-            "full disk" => {
-                fs::remove_file(place.data_dir.join("filler")).map_err(|error| error.to_string())?
+            Fault::Kill => {
+                nodes.kill(index);
+                sleep(time).await;
+                nodes.start_again(index)?;
             }
-            _ => bridges.iter().try_for_each(|bridge| network.join(&place.name, bridge))?,
+            Fault::Pause => {
+                nodes.send(index, Signal::STOP);
+                sleep(time).await;
+                nodes.send(index, Signal::CONT);
+            }
+            Fault::Stop => {
+                self.stop(nodes, index).await?;
+                sleep(time).await;
+                nodes.start_again(index)?;
+            }
+            Fault::CutLinks => self.cut(index, &[LINKS_BRIDGE], time).await?,
+            Fault::CutOff => self.cut(index, &[LINKS_BRIDGE, "clients"], time).await?,
+            Fault::FullDisk => self.fill_disk(nodes, index, time).await?,
+            Fault::RestartProxy => {
+                self.restart_proxy(time).await;
+                // The failure of a node would delay the wills.
+                self.world.wait_for(|| self.devices.missing()).await?;
+            }
+            Fault::KillAndRestartProxy => {
+                nodes.kill(index);
+                self.restart_proxy(time).await;
+                nodes.start_again(index)?;
+            }
         }
         *self.counts.entry(fault).or_default() += 1;
-        self.wait_until_served(nodes, READY_MAX).await
+        self.wait_until_served(nodes).await
     }
 
     /// Asks a node to stop, and waits until it has.
-    async fn end(&self, nodes: &mut Nodes<'_>, index: usize) -> Result<(), Failure> {
+    async fn stop(&self, nodes: &mut Nodes<'_>, index: usize) -> Result<(), String> {
         nodes.send(index, Signal::TERM);
         let begun = Stopwatch::start();
         while !nodes.has_ended(index) {
-            if begun.elapsed() > READY_MAX {
-                return Err(format!("{} did not stop", self.layout.places[index].name).into());
+            if begun.elapsed() > STEP_TIMEOUT {
+                return Err(format!("{} did not stop", self.admin.layout.places[index].name));
             }
-            tokio::time::sleep(LOOK_EACH).await;
+            sleep(LOOK_EACH).await;
         }
         Ok(())
     }
 
-    /// Gives a node that does not run a small disk of its own, with its data. Returns whether that is allowed.
-    fn mount(&mut self, index: usize) -> Result<bool, Failure> {
-        let path = &self.layout.places[index].data_dir;
-        if self.disks.contains(path) {
-            return Ok(true);
-        }
-        let files: Vec<(PathBuf, Vec<u8>)> = fs::read_dir(path)
-            .and_then(|entries| {
-                entries
-                    .map(|entry| {
-                        let path = entry?.path();
-                        Ok((path.clone(), fs::read(path)?))
-                    })
-                    .collect()
-            })
-            .map_err(|error| format!("can't read {}: {error}", path.display()))?;
-        let status = Command::new("mount").args(["-t", "tmpfs", "-o", DISK, "tmpfs"]).arg(path).status();
-        if !status.is_ok_and(|status| status.success()) {
-            return Ok(false);
-        }
-        self.disks.push(path.clone());
-        for (path, bytes) in files {
-            fs::write(&path, bytes).map_err(|error| format!("can't write {}: {error}", path.display()))?;
-        }
-        Ok(true)
+    async fn restart_proxy(&self, time: Duration) {
+        self.proxy.stop();
+        sleep(time).await;
+        self.proxy.listen();
     }
 
-    /// Waits until all nodes are ready, as an operator would before the next restart. A node that has ended by itself, such as
-    /// on a full disk, is started again.
-    pub(crate) async fn wait_until_served(
-        &self,
-        nodes: &mut Nodes<'_>,
-        within: Duration,
-    ) -> Result<(), Failure> {
-        let begun = Stopwatch::start();
-        'again: loop {
-            if begun.elapsed() > within {
-                return Err(format!("P10: not all nodes are ready after {} s", within.as_secs()).into());
+    async fn cut(&self, index: usize, bridges: &[&str], time: Duration) -> Result<(), String> {
+        let network = self.admin.layout.network.as_ref().unwrap();
+        let name = &self.admin.layout.places[index].name;
+        bridges.iter().try_for_each(|bridge| network.cut(name, bridge))?;
+        sleep(time).await;
+        bridges.iter().try_for_each(|bridge| network.join(name, bridge))
+    }
+
+    /// As long as its disk is full, a node can't change its vote or store an entry or a message.
+    async fn fill_disk(&mut self, nodes: &mut Nodes<'_>, index: usize, time: Duration) -> Result<(), String> {
+        let path = &self.admin.layout.places[index].data_dir;
+        if !self.disks.contains(path) {
+            self.stop(nodes, index).await?;
+            self.move_to_own_disk(path).map_err(|error| format!("can't move {}: {error}", path.display()))?;
+            nodes.start_again(index)?;
+            self.wait_until_served(nodes).await?;
+        }
+        if !self.disks.contains(path) {
+            println!("*** SKIPPED: this process can't mount a disk for the node");
+            return Ok(());
+        }
+        let usage = rustix::fs::statvfs(path).unwrap();
+        let used_bytes = (usage.f_blocks - usage.f_bfree) * usage.f_frsize;
+        mount(path, &format!("remount,size={}", used_bytes + FILLED_BYTES));
+        let _ = fs::write(path.join("filler"), vec![0; 2 * FILLED_BYTES as usize]);
+        sleep(time).await;
+        fs::remove_file(path.join("filler")).unwrap();
+        mount(path, &format!("remount,size={DISK_BYTES}"));
+        Ok(())
+    }
+
+    /// Gives a node that does not run a disk of its own with its data, if that is allowed.
+    fn move_to_own_disk(&mut self, path: &Path) -> std::io::Result<()> {
+        let mut files = Vec::new();
+        for entry in fs::read_dir(path)? {
+            let file = entry?.path();
+            files.push((fs::read(&file)?, file));
+        }
+        if mount(path, &format!("size={DISK_BYTES}")) {
+            self.disks.push(path.to_owned());
+            for (bytes, file) in files {
+                fs::write(file, bytes)?;
             }
-            tokio::time::sleep(LOOK_EACH).await;
-            for (index, place) in self.layout.places.iter().enumerate() {
+        }
+        Ok(())
+    }
+
+    /// Waits until all nodes are ready, as an operator would before the next restart. A node that has exited after its disk was
+    /// full is started again.
+    pub(crate) async fn wait_until_served(&self, nodes: &mut Nodes<'_>) -> Result<(), String> {
+        let begun = Stopwatch::start();
+        loop {
+            self.world.check()?;
+            let mut reasons = Vec::new();
+            for (index, place) in self.admin.layout.places.iter().enumerate() {
                 if nodes.has_ended(index) {
+                    if !self.disks.contains(&place.data_dir) {
+                        return Err(format!("{} has exited by itself", place.name));
+                    }
                     nodes.start_again(index)?;
                 }
-                let answer = self.layout.ask(place, &Question::Look("/readyz")).await;
-                if !answer.is_ok_and(|answer| answer.is_good()) {
-                    continue 'again;
+                if let Err(reason) = self.admin.check_ready(index).await {
+                    reasons.push(format!("{} is not ready ({reason})", place.name));
                 }
             }
-            return Ok(());
+            if reasons.is_empty() {
+                return Ok(());
+            } else if begun.elapsed() > STEP_TIMEOUT {
+                return Err(format!("P10: after {} s, {}", STEP_TIMEOUT.as_secs(), reasons.join(", ")));
+            }
+            sleep(LOOK_EACH).await;
         }
     }
 
     pub(crate) fn summary(&self) -> String {
         let counts: Vec<String> =
-            self.counts.iter().map(|(fault, count)| format!("{count} x {fault}")).collect();
+            self.counts.iter().map(|(fault, count)| format!("{count} x {fault:?}")).collect();
         counts.join(", ")
     }
+}
+
+/// Mounts a file system in memory, or changes its options. Returns whether that has succeeded.
+fn mount(path: &Path, options: &str) -> bool {
+    let status = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(path).status();
+    status.is_ok_and(|status| status.success())
 }
 
 impl Drop for Faults<'_> {

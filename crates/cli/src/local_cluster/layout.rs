@@ -100,6 +100,8 @@ pub struct Layout {
     more: String,
     /// Whether the built-in classes that are on disk by default are in memory.
     is_in_memory: bool,
+    /// Whether clients are told the addresses of the nodes.
+    announces_nodes: bool,
     /// If set, each node runs on its own host in this network, and the clients on another one.
     pub network: Option<Network>,
     /// The folder is temporary.
@@ -126,6 +128,7 @@ impl Layout {
             shards,
             more: String::new(),
             is_in_memory: false,
+            announces_nodes: true,
             network: None,
             is_temporary,
         };
@@ -191,6 +194,16 @@ impl Layout {
     /// The files can't be written.
     pub fn in_memory(mut self) -> Result<Self, String> {
         self.is_in_memory = true;
+        self.write_all()?;
+        Ok(self)
+    }
+
+    /// Keeps the addresses of the nodes from the clients, which would otherwise bypass a proxy.
+    ///
+    /// # Errors
+    /// The files can't be written.
+    pub fn behind_proxy(mut self) -> Result<Self, String> {
+        self.announces_nodes = false;
         self.write_all()?;
         Ok(self)
     }
@@ -261,10 +274,11 @@ impl Layout {
              name = \"{name}\"\n\
              {key} = [{}]\n\
              voters = {target}\n\
-             announce_nodes = true\n\
+             announce_nodes = {}\n\
              {}{}{}",
             self.shards,
             voters.join(", "),
+            self.announces_nodes,
             self.more,
             self.tls(name),
             if self.is_in_memory { IN_MEMORY } else { "" }
