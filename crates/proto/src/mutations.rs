@@ -48,6 +48,8 @@ mutations! {
     SpaceNotSignalled "space-not-signalled",
     /// The end of the peer's stream closes the connection although output is pending.
     EndCutsOutput "end-cuts-output",
+    /// When the last socket of a shard closes, the clients that wait for a ring are dropped from their queue.
+    RingQueueDropped "ring-queue-dropped",
     /// A close with a reason does not read the remaining input, which resets the connection.
     NoLinger "no-linger",
     /// A subscriber that was overrun gets no GAP.

@@ -45,7 +45,7 @@ pub(crate) use ledger::Exceeded;
 pub use ledger::RESERVE_PART;
 pub(crate) use redirect::Redirects;
 
-use crate::broker::base::columns::Column;
+use crate::broker::base::columns::{Column, EXTRA_SLOT};
 use crate::broker::base::entry::PropertiesRef;
 use crate::broker::base::identity::{ClientAddress, User, UserId};
 use crate::broker::base::numbers::RequestNumber;
@@ -72,7 +72,7 @@ use rates::Rates;
 use requests::Answer;
 use ring_queue::RingQueue;
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
 use subscription_tokens::SubscriptionTokens;
 use window::Runs;
@@ -181,7 +181,7 @@ impl ClientsState {
 
     /// The internal client, while it is connected.
     pub(crate) fn internal(&self) -> Option<&Client> {
-        self.rows.at(crate::broker::base::columns::EXTRA_SLOT)
+        self.rows.at(EXTRA_SLOT)
     }
 
     /// The properties of a message that a client publishes.
@@ -346,13 +346,13 @@ impl ClientsState {
             || self.next_dismissal(turn).is_some_and(|at| at <= turn.now)
     }
 
+    /// Shrinks the containers. They keep their entries, because clients without a socket may still wait in them.
     pub(crate) fn release_memory(&mut self) {
         self.runs.shrink();
-        self.touched = VecDeque::new();
-        self.pending = Pending::default();
-        self.dismissals = Dismissals::default();
+        self.touched.shrink_to_fit();
+        self.dismissals.release_memory();
         self.logins.release_memory();
-        self.awaiting_ring.fill_with(RingQueue::default);
+        self.awaiting_ring.iter_mut().for_each(RingQueue::release_memory);
     }
 
     pub(crate) fn invariants(&self, turn: &Turn) {
@@ -373,6 +373,37 @@ impl ClientsState {
         );
         self.ledger.invariants();
         self.pending.invariants(self);
+    }
+
+    /// Checks that each client that waits for something is in the queue that will wake it.
+    pub(crate) fn check_wake_ups(&self, outbox: &Outbox) {
+        let touched: BTreeSet<_> = self.touched.iter().copied().collect();
+        let dismissed: BTreeSet<_> = self.dismissals.queued().collect();
+        let awaiting_turn: BTreeSet<_> = self.awaiting_turn.iter().copied().collect();
+        let awaiting_admission: BTreeSet<_> = self.admission.queued().collect();
+        let awaiting_login: BTreeSet<_> = self.logins.unsent().collect();
+        let awaiting_ring: Vec<BTreeSet<_>> =
+            self.awaiting_ring.iter().map(|queue| queue.queued().collect()).collect();
+        let internal = self.at(EXTRA_SLOT).map(|(id, _)| id);
+        for id in self.ids().chain(internal) {
+            let client = &self[id.slot];
+            assert!(!client.is_touched || touched.contains(&id), "{id:?} is touched, but not queued");
+            let awaits_close = client.phase == Phase::Open && client.dismissal.is_some();
+            assert!(!awaits_close || dismissed.contains(&id), "{id:?} is dismissed, but not queued");
+            let Some(stall) = client.stalled else { continue };
+            let will_be_resumed = match stall {
+                Stall::RingFull(to) => {
+                    awaiting_ring[usize::from(to.0)].contains(&id) && outbox.quotas().will_resume(to)
+                }
+                Stall::Turn => awaiting_turn.contains(&id),
+                Stall::Admission => awaiting_admission.contains(&id),
+                Stall::Login => awaiting_login.contains(&id) || self.logins.is_sent(id.slot),
+                Stall::Requests => !client.requests.is_idle(),
+                // Its protocol checks it whenever it is touched.
+                Stall::Protocol => true,
+            };
+            assert!(will_be_resumed, "{id:?} is stalled by {stall:?}, and nothing will resume it");
+        }
     }
 }
 

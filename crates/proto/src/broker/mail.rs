@@ -88,9 +88,7 @@ impl Outbox {
     }
 
     pub(crate) fn release_memory(&mut self) {
-        if self.commands.is_empty() {
-            self.commands = VecDeque::new();
-        }
+        self.commands.shrink_to_fit();
         self.entries.release_memory();
         self.spare_requests = Vec::new();
     }

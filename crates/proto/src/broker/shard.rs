@@ -496,18 +496,19 @@ impl Shard {
         self.logs.len()
     }
 
-    /// Frees memory after the last socket was closed.
+    /// Frees memory after the last socket was closed. Owners only shrink their containers and drop caches for this. They never drop
+    /// an entry, because the internal client and the clients of the HTTP API go on.
     pub fn release_memory(&mut self) {
         debug_assert_eq!(self.turn.stats.load(Stat::Connections), self.api.clients() as u64);
         self.outbox.release_memory();
         self.partitions.release_memory();
-        // Clients of the HTTP API may still wait in its queues.
-        if self.api.clients() == 0 {
-            self.clients.release_memory();
-        }
+        self.clients.release_memory();
         self.protocols.native.release_memory();
         self.protocols.sse.release_memory();
         self.protocols.mqtt.release_memory();
+        if cfg!(debug_assertions) {
+            self.clients.check_wake_ups(&self.outbox);
+        }
     }
 
     /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With debug assertions,
@@ -521,6 +522,7 @@ impl Shard {
         self.partitions.invariants();
         self.feeds.invariants(&self.logs, &self.turn);
         self.clients.invariants(&self.turn);
+        self.clients.check_wake_ups(&self.outbox);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients);
         let sockets = |protocol| {

@@ -4,10 +4,8 @@
 //! other threads wait for it when they allocate. A client can cause a peak, so it is done at intervals.
 
 use super::Loop;
-use super::sending::Writers;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::{Scheduler, Time};
-use std::collections::VecDeque;
+use multibeam_proto::Time;
 use std::time::Duration;
 
 /// The heap is trimmed only after at least this many connections or topics are gone.
@@ -85,9 +83,14 @@ impl<K: Kernel> Loop<K> {
         if gone == 0 || (gone < ITEMS_MIN && left > 0) {
             return;
         }
-        (self.readers, self.writers) = (Scheduler::default(), Writers::default());
-        (self.events, self.due, self.sends) = (Vec::new(), VecDeque::new(), Vec::new());
-        (self.staged_bytes, self.staged_frames) = (Vec::new(), Vec::new());
+        self.readers.release_memory();
+        self.writers.release_memory();
+        self.events.shrink_to_fit();
+        self.due.shrink_to_fit();
+        // These buffers only have a meaning within a turn.
+        self.sends = Vec::new();
+        self.staged_bytes = Vec::new();
+        self.staged_frames = Vec::new();
         self.shard.release_memory();
         self.peaks.items = left;
         self.peaks.trim_due |= gone >= ITEMS_MIN;

@@ -46,6 +46,11 @@ impl Writers {
         }
     }
 
+    pub(super) fn release_memory(&mut self) {
+        self.priority.release_memory();
+        self.broadcasts.release_memory();
+    }
+
     pub(super) const fn len(&self) -> usize {
         self.priority.len() + self.broadcasts.len()
     }

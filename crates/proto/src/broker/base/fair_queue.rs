@@ -111,6 +111,13 @@ impl<T: Copy> FairQueue<T> {
         self.ring.iter().filter_map(list).flat_map(entries).map(|(item, _)| *item)
     }
 
+    /// Frees the memory of the queue if it is empty.
+    pub(crate) fn release_memory(&mut self) {
+        if self.is_empty() {
+            *self = Self::default();
+        }
+    }
+
     /// Moves a user to the end of the ring, if it is the first one.
     pub(crate) fn postpone(&mut self, user: UserKey) {
         if self.first_user() == Some(user) {

@@ -42,6 +42,13 @@ impl Scheduler {
         self.len += 1;
     }
 
+    /// Frees the memory of the queues if they are empty.
+    pub fn release_memory(&mut self) {
+        if self.is_empty() {
+            *self = Self::default();
+        }
+    }
+
     #[must_use]
     pub const fn len(&self) -> usize {
         self.len

@@ -123,6 +123,11 @@ impl Admission {
         self.new.len() + self.returning.len()
     }
 
+    /// The clients that wait. For checks.
+    pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
+        self.new.iter().chain(self.returning.iter()).map(|(id, _)| *id)
+    }
+
     /// Whether more returning clients wait for this shard's own tokens than it has in a second.
     fn is_lagging(&self, interval_ns: u64) -> bool {
         self.returning.len().saturating_sub(self.borrowed.len()) as u64 > SECOND_NS / interval_ns

@@ -19,6 +19,17 @@ pub(super) struct Dismissals {
     bucket: Bucket,
 }
 
+impl Dismissals {
+    pub(super) fn release_memory(&mut self) {
+        self.queue.release_memory();
+    }
+
+    /// The queued clients. For checks.
+    pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
+        self.queue.iter()
+    }
+}
+
 impl ClientsState {
     /// Queues an open client. The caller ends its subscriptions.
     pub(crate) fn queue_dismissal(&mut self, id: ConnectionId, code: CloseCode) {

@@ -46,7 +46,17 @@ pub(super) enum Proof {
 
 impl Logins {
     pub(super) fn release_memory(&mut self) {
-        self.unsent = FairQueue::default();
+        self.unsent.release_memory();
+    }
+
+    /// The clients whose logins wait to be sent. For checks.
+    pub(super) fn unsent(&self) -> impl Iterator<Item = ConnectionId> {
+        self.unsent.iter()
+    }
+
+    /// Whether the login of a client was sent, and has no answer yet.
+    pub(super) fn is_sent(&self, slot: ClientSlot) -> bool {
+        matches!(self.proofs.get(&slot), Some(Proof::Sent { .. }))
     }
 }
 

@@ -162,6 +162,11 @@ impl Requests {
         self.len() == 0
     }
 
+    /// Whether all requests are done, and all answers and receipts are sent.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.busy.as_ref().is_none_or(|busy| busy.is_idle())
+    }
+
     /// Whether the shard has to stop reading from the client until a request is answered.
     pub(crate) fn are_full(&self, config: &ShardConfig) -> bool {
         let Some(busy) = &self.busy else { return false };

@@ -32,6 +32,19 @@ impl RingQueue {
         self.waiting.is_empty()
     }
 
+    /// The clients that wait. For checks.
+    pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
+        self.waiting.iter()
+    }
+
+    pub(super) fn release_memory(&mut self) {
+        if mutations::on(Mutation::RingQueueDropped) {
+            self.waiting = FairQueue::default();
+        }
+        self.waiting.release_memory();
+        self.expected.shrink_to_fit();
+    }
+
     /// The next client to resume, unless as many were resumed as there are `free` slots.
     pub(super) fn pop(&mut self, free: usize) -> Option<(UserKey, ConnectionId)> {
         let user = self.waiting.first_user().filter(|_| self.resumed < free)?;

@@ -117,6 +117,12 @@ impl RingQuotas {
         );
     }
 
+    /// Whether a free slot in the ring to `to`, or a reply from there, will resume the requests that wait.
+    pub(crate) fn will_resume(&self, to: ShardId) -> bool {
+        let quota = &self.to[usize::from(to.0)];
+        quota.wanted || quota.pending_replies > 0
+    }
+
     /// Whether work waits for a free slot in the ring to `to`.
     pub(crate) fn wants_ring(&self, to: ShardId) -> bool {
         let quota = &self.to[usize::from(to.0)];
