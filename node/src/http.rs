@@ -16,6 +16,7 @@ mod exposition;
 mod flame;
 mod groups;
 mod notice;
+mod operator;
 mod origin;
 mod page;
 mod problem;
@@ -114,8 +115,6 @@ pub struct Admin {
     pub exposition: Arc<Exposition>,
     /// Advertised address of the client port, to which the page connects.
     pub clients: String,
-    /// Number of shards over which partitions are spread.
-    pub shards: u16,
     pub calls: Calls,
     pub settings: CurrentReaders,
     pub monitor: Option<Monitor>,
@@ -174,6 +173,14 @@ impl Admin {
             *last = Some((Instant::now(), probed));
         }
         last.and_then(|(_, probed)| probed)
+    }
+
+    /// Why the node can't acknowledge anything; `None` if it has a lease.
+    async fn no_lease_reason(&self) -> Option<String> {
+        match self.cluster.ask(Request::LeaseStatus).await {
+            Ok(lease) => lease.no_lease_reason(),
+            Err(error) => Some(error.to_string()),
+        }
     }
 
     /// Asks the shards of this node.

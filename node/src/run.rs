@@ -170,7 +170,6 @@ pub async fn run<P: Platform>(
             tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
         }),
         clients: cluster.own().clients.to_string(),
-        shards: shard_count(&config),
         calls,
         monitor,
         console: Arc::new(Console::new(secret)),

@@ -62,7 +62,8 @@ pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
 pub use mail::call::{
-    CALL_MAX, Call, CallMessage, CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
+    CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
+    HistoryRequest,
 };
 pub use mail::command::{
     Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, Predecessor, PublishRefusal,

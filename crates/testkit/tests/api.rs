@@ -6,8 +6,8 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{
-    Call, CallMessage, CallRequest, CallResult, Command, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
-    ShardConfig, Stat,
+    Call, CallMessage, CallRequest, CallResult, CallSender, Command, HISTORY_BYTES_MAX, HistoryRange,
+    HistoryRequest, ShardConfig, Stat,
 };
 use multibeam_proto::{ClassSet, built_in};
 use multibeam_testkit::detects;
@@ -42,7 +42,8 @@ fn send(node: &mut Node, from: Caller<'_>, request: CallRequest) {
         Caller::Host(host) => (None, host),
     };
     let (token, subject) = (claims.map(sign).unwrap_or_default(), claims.map(|it| it.sub.as_str().into()));
-    let call = Call { token, subject, address: IpAddr::from([192, 0, 2, host]).into(), request };
+    let sender = CallSender::Caller { subject, address: IpAddr::from([192, 0, 2, host]).into() };
+    let call = Call { sender, token, request };
     let mut admin = node.mailbox_of(ADMIN);
     admin.push(0, Command::Call(1, Box::new(call)));
     admin.flush();

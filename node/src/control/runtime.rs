@@ -1,9 +1,12 @@
-//! Mailbox task of the runtime thread: probes the shards for `/healthz`, publishes for the admin server, passes on the
+//! Mailbox task of the runtime thread: probes the shards for `/healthz`, passes on the
 //! cluster metadata, wakes the shards after a reload, tells the shards to redirect clients, and tells them to stop.
 //!
 //! One task owns the mailbox ([`serve_mailbox`]); the admin server, [`crate::run()`] and the cluster tasks
 //! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
 //! that both work. Each shard has at most one unanswered request, so one reply slot is enough.
+//!
+//! A shard answers these requests in the turn in which it takes them. Nothing that waits for another node or a disk may use
+//! that slot, because the routes that end such a wait need it.
 
 mod queries;
 
@@ -12,10 +15,9 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    ClassSet, Command, ConnectionId, Login, LoginResult, PartitionId, PublishRefusal, PublishRequest,
-    Redirect, Replica, Routes, ShardId, SpareCapacity, Stored, Time,
+    ClassSet, Command, ConnectionId, Login, LoginResult, PartitionId, Redirect, Replica, Routes,
+    SpareCapacity, Time,
 };
-use multibeam_wire::ProducerId;
 use queries::PendingQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
@@ -32,9 +34,6 @@ const REQUESTS_MAX: usize = 64;
 
 /// Health requests that share the next round of probes.
 const WAITING_MAX: usize = 64;
-
-/// Queued publishes. Each has up to 64 KiB.
-const PUBLISHES_MAX: usize = 16;
 
 /// Result of a round of probes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,23 +60,10 @@ pub(crate) enum Request {
     Query(PendingQuery),
 }
 
-type PublishResult = Result<Stored, PublishRefusal>;
-
-/// A publish of the admin server.
-#[derive(Debug)]
-struct Publish {
-    /// Home shard of the topic.
-    home: usize,
-    /// `None` once it is sent.
-    request: Option<Box<PublishRequest>>,
-    result: oneshot::Sender<PublishResult>,
-}
-
 /// Handle of the mailbox task.
 #[derive(Clone, Debug)]
 pub struct Control {
     requests: mpsc::Sender<Request>,
-    publishes: mpsc::Sender<Publish>,
     /// Only the latest value counts. With a single receiver the order of wake-ups is deterministic.
     redirect: watch::Sender<Redirect>,
     balance: watch::Sender<Surplus>,
@@ -113,7 +99,6 @@ const PROPOSALS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct Requests {
     requests: mpsc::Receiver<Request>,
-    publishes: mpsc::Receiver<Publish>,
     redirect: watch::Receiver<Redirect>,
     balance: watch::Receiver<Surplus>,
     routes: watch::Receiver<Arc<Routes>>,
@@ -132,13 +117,11 @@ pub fn control() -> (Control, Requests, FromShards) {
     let (logins, logins_out) = mpsc::unbounded_channel();
     let (login_results, login_results_out) = mpsc::unbounded_channel();
     let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
-    let (publishes, publishes_out) = mpsc::channel(PUBLISHES_MAX);
     let (stop, stop_out) = mpsc::channel(1);
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
     let (served, slow) = (watch::Sender::new(0), watch::Sender::default());
     let control = Control {
         requests,
-        publishes,
         redirect: watch::Sender::new(Redirect::None),
         balance: watch::Sender::default(),
         routes: watch::Sender::default(),
@@ -151,7 +134,6 @@ pub fn control() -> (Control, Requests, FromShards) {
     };
     let inbox = Requests {
         requests: requests_out,
-        publishes: publishes_out,
         redirect: control.redirect.subscribe(),
         balance: control.balance.subscribe(),
         routes: control.routes.subscribe(),
@@ -173,16 +155,6 @@ impl Control {
         let (answer, answered) = oneshot::channel();
         self.requests.try_send(Request::Health(answer)).ok()?;
         answered.await.ok()
-    }
-
-    /// Publishes a message of at most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes to a valid topic on its
-    /// home shard. `None` if too many publishes are waiting or the node is stopping; then the message is not
-    /// stored. Dropping the future does not cancel the publish.
-    pub async fn publish(&self, home: ShardId, request: PublishRequest) -> Option<PublishResult> {
-        let (result, published) = oneshot::channel();
-        let request = Some(Box::new(request));
-        self.publishes.try_send(Publish { home: home.0.into(), request, result }).ok()?;
-        published.await.ok()
     }
 
     /// Tells every shard whether to redirect all its clients.
@@ -252,10 +224,7 @@ pub async fn serve_mailbox<P: Platform>(
     shards: usize,
     mut inbox: Requests,
 ) {
-    let mut producer = [0; 16];
-    platform.entropy(&mut producer);
-    let producer = ProducerId(u128::from_le_bytes(producer));
-    let mut task = MailboxTask::new(mailbox, shards, producer, inbox.served, inbox.proposals);
+    let mut task = MailboxTask::new(mailbox, shards, inbox.served, inbox.proposals);
     (task.slow, task.logins) = (inbox.slow, inbox.logins);
     let mut timeout = None;
     loop {
@@ -276,23 +245,24 @@ pub async fn serve_mailbox<P: Platform>(
             }
         };
         tokio::select! {
-                biased;
-                () = task.mailbox.rung() => {}
-                Some(()) = inbox.stop.recv() => task.stop(),
-        Ok(()) = inbox.redirect.changed() => task.set_redirect(*inbox.redirect.borrow_and_update()),
-        Ok(()) = inbox.balance.changed() => task.balance(inbox.balance.borrow_and_update().clone()),
-        Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
-        Ok(()) = inbox.room.changed() => task.tell_all(&Command::SpareCapacity(inbox.room.borrow_and_update().clone())),
-        Ok(()) = inbox.settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
-        Some((shard, result)) = inbox.login_results.recv() => task.shards[shard].unsent.push_back(result),
-        () = timed_out => task.end_round(),
-        Some(publish) = inbox.publishes.recv(), if task.publish.is_none() => task.begin_publish(publish),
-        request = inbox.requests.recv() => match request {
-            Some(Request::Health(answer)) => task.enqueue(answer),
-                    Some(Request::Query(pending)) => task.begin_query(pending),
-                    None => return,
-                },
+            biased;
+            () = task.mailbox.rung() => {}
+            Some(()) = inbox.stop.recv() => task.stop(),
+            Ok(()) = inbox.redirect.changed() => task.set_redirect(*inbox.redirect.borrow_and_update()),
+            Ok(()) = inbox.balance.changed() => task.balance(inbox.balance.borrow_and_update().clone()),
+            Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
+            Ok(()) = inbox.room.changed() => {
+                task.tell_all(&Command::SpareCapacity(inbox.room.borrow_and_update().clone()));
             }
+            Ok(()) = inbox.settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
+            Some((shard, result)) = inbox.login_results.recv() => task.shards[shard].unsent.push_back(result),
+            () = timed_out => task.end_round(),
+            request = inbox.requests.recv() => match request {
+                Some(Request::Health(answer)) => task.enqueue(answer),
+                Some(Request::Query(pending)) => task.begin_query(pending),
+                None => return,
+            },
+        }
     }
 }
 
@@ -300,7 +270,6 @@ pub async fn serve_mailbox<P: Platform>(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InFlight {
     Probe(u64),
-    Publish,
     Routes,
 }
 
@@ -323,11 +292,6 @@ struct MailboxTask<M> {
     mailbox: M,
     shards: Vec<ShardState>,
     probes_sent: u64,
-    /// Identifies this process as a publisher, together with the number of each message.
-    producer: ProducerId,
-    publishes: u64,
-    /// The unanswered publish; others wait in the channel.
-    publish: Option<Publish>,
     redirect: Redirect,
     /// Pending queries, by their ids.
     queries: BTreeMap<u64, PendingQuery>,
@@ -348,7 +312,6 @@ impl<M: Mailbox> MailboxTask<M> {
     fn new(
         mailbox: M,
         shards: usize,
-        producer: ProducerId,
         served: watch::Sender<u64>,
         proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     ) -> Self {
@@ -357,9 +320,6 @@ impl<M: Mailbox> MailboxTask<M> {
             mailbox,
             shards,
             probes_sent: 0,
-            producer,
-            publishes: 0,
-            publish: None,
             redirect: Redirect::None,
             queries: BTreeMap::new(),
             queries_begun: 0,
@@ -420,11 +380,6 @@ impl<M: Mailbox> MailboxTask<M> {
         shard.answered = true;
         match (asked, command) {
             (Some(InFlight::Probe(asked)), Command::Probed { id }) if asked == id => {}
-            (Some(InFlight::Publish), Command::Published(mut request)) => {
-                if let Some((publish, result)) = self.publish.take().zip(request.results.pop()) {
-                    let _ = publish.result.send(result);
-                }
-            }
             (Some(InFlight::Routes), Command::RoutesApplied { epoch }) => {
                 shard.served = epoch;
                 let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
@@ -439,10 +394,8 @@ impl<M: Mailbox> MailboxTask<M> {
             let shard = &self.shards[to];
             let may_ask = shard.in_flight.is_none();
             let probe = may_ask && shard.probe_pending;
-            let publish =
-                may_ask && self.publish.as_ref().is_some_and(|it| it.home == to && it.request.is_some());
             let routes = may_ask && shard.routes_pending;
-            if !(shard.stop_pending || !shard.unsent.is_empty() || routes || probe || publish) {
+            if !(shard.stop_pending || !shard.unsent.is_empty() || routes || probe) {
                 return;
             }
             if self.mailbox.free_capacity(to) == 0 {
@@ -456,8 +409,6 @@ impl<M: Mailbox> MailboxTask<M> {
             if shard.stop_pending {
                 shard.stop_pending = false;
                 self.mailbox.push(to, Command::Stop);
-            } else if let Some(command) = shard.unsent.pop_front() {
-                self.mailbox.push(to, command);
             } else if routes {
                 shard.routes_pending = false;
                 shard.in_flight = Some(InFlight::Routes);
@@ -467,32 +418,15 @@ impl<M: Mailbox> MailboxTask<M> {
                 shard.probe_pending = false;
                 shard.in_flight = Some(InFlight::Probe(self.probes_sent));
                 self.mailbox.push(to, Command::Probe { id: self.probes_sent });
-            } else if let Some(request) = self.publish.as_mut().and_then(|it| it.request.take()) {
-                shard.in_flight = Some(InFlight::Publish);
-                self.mailbox.push(to, Command::Publish(request));
+            } else if let Some(command) = shard.unsent.pop_front() {
+                self.mailbox.push(to, command);
             }
         }
-    }
-
-    /// Numbers a publish, which [`MailboxTask::settle`] then sends. Drops it if the requester has given up or the
-    /// node is stopping.
-    fn begin_publish(&mut self, mut publish: Publish) {
-        debug_assert!(self.publish.is_none(), "one publish at a time");
-        if self.stopping || publish.result.is_closed() {
-            return;
-        }
-        self.publishes += 1;
-        if let Some(request) = &mut publish.request {
-            (request.producer, request.number) = (self.producer, self.publishes);
-        }
-        self.publish = Some(publish);
     }
 
     fn stop(&mut self) {
         if !self.stopping {
             self.stopping = true;
-            // A shard that stops may not answer.
-            self.publish = self.publish.take().filter(|publish| publish.request.is_none());
             self.shards.iter_mut().for_each(|shard| shard.stop_pending = true);
         }
     }
@@ -555,10 +489,6 @@ impl<M: Mailbox> MailboxTask<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::PartitionId;
-    use multibeam_wire::{Generation, Offset, Position};
-
-    const PRODUCER: ProducerId = ProducerId(7);
 
     /// A mailbox with one slot per ring, which is freed only by the test.
     #[derive(Default)]
@@ -596,7 +526,7 @@ mod tests {
 
     fn task(shards: usize) -> MailboxTask<Script> {
         let mailbox = Script { full: vec![false; shards], ..Script::default() };
-        MailboxTask::new(mailbox, shards, PRODUCER, watch::channel(0).0, mpsc::channel(1).0)
+        MailboxTask::new(mailbox, shards, watch::channel(0).0, mpsc::channel(1).0)
     }
 
     fn ask(task: &mut MailboxTask<Script>) -> oneshot::Receiver<Health> {
@@ -641,70 +571,13 @@ mod tests {
         assert!(answered.try_recv().unwrap().is_good());
     }
 
-    /// Publishes to a topic whose home is shard 1.
-    fn publish(task: &mut MailboxTask<Script>) -> oneshot::Receiver<PublishResult> {
-        let (result, published) = oneshot::channel();
-        task.begin_publish(Publish { home: 1, request: Some(Box::default()), result });
-        published
-    }
-
-    /// Answers the publish that was sent last.
-    fn store(task: &mut MailboxTask<Script>, offset: u64) {
-        let Some((home, Command::Publish(request))) = task.mailbox.sent.last() else { panic!("no publish") };
-        let position = Position { generation: Generation(1), offset: Offset(offset) };
-        let mut request = request.clone();
-        request.results.push(Ok(Stored { partition: PartitionId::default(), position, replicas: 1 }));
-        task.mailbox.inbox.push_back((*home, Command::Published(request)));
-        task.mailbox.full = vec![false; 2];
-    }
-
     #[test]
-    fn publishes_have_ascending_numbers_and_return_their_position() {
-        let mut task = task(2);
-        for number in 1..=2 {
-            let mut published = publish(&mut task);
-            task.settle();
-            let Some((1, Command::Publish(request))) = task.mailbox.sent.last() else { panic!("no publish") };
-            assert_eq!((request.producer, request.number), (PRODUCER, number));
-            store(&mut task, number + 10);
-            task.settle();
-            assert_eq!(published.try_recv().unwrap().unwrap().position.offset, Offset(number + 10));
-        }
-    }
-
-    #[test]
-    fn shard_has_one_unanswered_request() {
-        let mut task = task(2);
-        let mut published = publish(&mut task);
+    fn routes_are_sent_before_queued_commands() {
+        let mut task = task(1);
+        task.set_redirect(Redirect::Isolated);
+        task.set_routes(Arc::default());
         task.settle();
-        store(&mut task, 5);
-        let answer = task.mailbox.inbox.pop_front();
-        let mut answered = ask(&mut task);
-        task.begin_round();
-        task.settle();
-        assert_eq!(task.mailbox.sent[1..], [(0, Command::Probe { id: 1 })]);
-        // The result of the publish shows that the shard is running, so it gets no probe.
-        task.mailbox.inbox.extend(answer);
-        task.mailbox.inbox.push_back((0, Command::Probed { id: 1 }));
-        task.settle();
-        assert!(answered.try_recv().unwrap().is_good() && published.try_recv().is_ok());
-        assert_eq!(task.mailbox.sent.len(), 2);
-    }
-
-    #[test]
-    fn stopping_node_drops_publishes_that_are_not_sent() {
-        let mut task = task(2);
-        task.mailbox.full[1] = true;
-        let mut waiting = publish(&mut task);
-        task.settle();
-        task.stop();
-        let mut late = publish(&mut task);
-        task.mailbox.full[1] = false;
-        task.settle();
-        assert_eq!(task.mailbox.sent, [(0, Command::Stop), (1, Command::Stop)]);
-        for dropped in [&mut waiting, &mut late] {
-            assert_eq!(dropped.try_recv(), Err(oneshot::error::TryRecvError::Closed));
-        }
+        assert_eq!(task.mailbox.sent, [(0, Command::Routes(Arc::default()))]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ mod purge;
 mod revoke;
 
 pub use calls::Calls;
+pub(super) use calls::NotConfirmed;
 
 use super::caller::Caller;
 use super::problem::Problem;

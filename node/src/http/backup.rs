@@ -2,7 +2,6 @@
 
 use super::Admin;
 use super::api::query;
-use super::notice::lacks_lease;
 use super::problem::Problem;
 use crate::control::Request;
 use axum::extract::rejection::QueryRejection;
@@ -20,7 +19,7 @@ const COMMITS_WAIT: Duration = Duration::from_millis(500);
 pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Problem> {
     tokio::time::sleep(COMMITS_WAIT).await;
     // Without a lease, the node may not know of messages that were acknowledged long ago.
-    if let Some(why) = lacks_lease(&admin).await {
+    if let Some(why) = admin.no_lease_reason().await {
         return Err(Problem::unavailable(format!("{why}; back up another node, or try again later")));
     }
     let metadata = admin.cluster.ask(Request::Backup).await.map_err(Problem::unavailable)?;

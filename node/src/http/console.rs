@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::latency::Stage;
-use multibeam_proto::{CONSOLE_PREFIX, NodeId, PublishRequest, Stat};
+use multibeam_proto::{CONSOLE_PREFIX, CallMessage, NodeId, Stat};
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use serde_json::{Map, Value, json};
 use std::cmp::Reverse;
@@ -78,14 +78,9 @@ pub(super) async fn feed(admin: Admin) {
             history.push_front(overviews);
             // Without that class, filters of clients could match the topic.
             if classes.internal_class().is_some() && body.len() <= BODY_BYTES_MAX {
-                let home = classes.partition_of(&console.topic).home(admin.shards);
-                let request = PublishRequest {
-                    topic: console.topic.as_str().into(),
-                    body,
-                    ..PublishRequest::default()
-                };
-                let publish = admin.control.publish(home, request);
-                let _ = tokio::time::timeout(PUBLISH_INTERVAL, publish).await;
+                let message = CallMessage { topic: console.topic.clone(), body, ..CallMessage::default() };
+                // A summary that fails is replaced by the next one.
+                admin.calls.publish_as_node(vec![message], None).await;
             }
         }
     }

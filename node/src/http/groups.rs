@@ -1,25 +1,24 @@
 //! `/groups`: lists the consumer groups, and deletes the progress of one, which is a last value for each partition that it reads.
 
 use super::api::query;
-use super::notice::store;
+use super::caller::Caller;
 use super::problem::Problem;
 use super::server::LIMITS;
 use super::why::hex;
-use super::{Admin, BODY_TIMEOUT, json};
+use super::{Admin, BODY_TIMEOUT, json, operator};
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{
-    GroupList, GroupRow, MemberRow, NodeId, Properties, PublishRequest, QueryResult, progress_topics,
-};
+use multibeam_proto::{CallMessage, GroupList, GroupRow, MemberRow, NodeId, QueryResult, progress_topics};
+use multibeam_wire::limits::DEDUP_WINDOW;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use smol_str::SmolStr;
 use std::time::Duration;
 
-/// Time to delete the progress of all partitions, one after the other.
+/// Time to delete the progress of all partitions.
 const DELETE_MAX: Duration = Duration::from_secs(8);
 
 /// Time for which the metrics wait for the groups. A node that does not answer takes 2 s.
@@ -37,6 +36,7 @@ pub(super) struct Group {
 
 pub(super) async fn delete(
     State(admin): State<Admin>,
+    caller: Caller,
     parameters: Result<Query<Group>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Group { group, topic } = query(parameters)?;
@@ -46,17 +46,24 @@ pub(super) async fn delete(
         .ok_or_else(|| Problem::unavailable("this node has not joined a cluster yet; try again later"))?;
     let topics =
         progress_topics(&classes, &group, &topic).map_err(|code| Problem::refused(code, code.sentence()))?;
-    let (partitions, deadline) = (topics.len(), tokio::time::Instant::now() + DELETE_MAX);
-    for (deleted, topic) in topics.into_iter().enumerate() {
-        let home = classes.partition_of(&topic).home(admin.shards);
-        let properties = Properties { is_last_value: true, ..Properties::default() };
-        let request = PublishRequest { topic, properties, ..PublishRequest::default() };
-        let stored = tokio::time::timeout_at(deadline, store(&admin, home, request)).await;
-        stored.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(|why| {
-            Problem::unavailable(format!(
+    let partitions = topics.len();
+    let deadline = tokio::time::Instant::now() + DELETE_MAX;
+    let mut deleted = 0;
+    for topics in topics.chunks(DEDUP_WINDOW) {
+        let messages = topics.iter().map(|topic| CallMessage::deletion(topic.to_string())).collect();
+        let published = tokio::time::timeout_at(deadline, operator::publish_all(&admin, &caller, messages));
+        let failure = match published.await {
+            Ok(results) => {
+                deleted += results.iter().flatten().count();
+                results.into_iter().find_map(Result::err).map(|error| error.to_string())
+            }
+            Err(_) => Some("timed out".to_owned()),
+        };
+        if let Some(why) = failure {
+            return Err(Problem::unavailable(format!(
                 "the progress was deleted in only {deleted} of {partitions} partitions ({why}); repeat the command"
-            ))
-        })?;
+            )));
+        }
     }
     Ok(json(StatusCode::OK, &json!({ "group": group, "topic": topic, "partitions": partitions })))
 }

@@ -1,5 +1,6 @@
 //! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of the admin thread on a client without a
 //! socket, which has the token and the address of the caller. So admission, rights and the shares of a user apply as for any client.
+//! What the node itself publishes, such as notices and the feed of the console, takes the same path with a trusted client.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -16,13 +17,13 @@ mod page;
 mod publish;
 
 use crate::broker::base::columns::{Table, socketless_index, socketless_slot};
-use crate::broker::base::identity::{ClientAddress, User};
+use crate::broker::base::identity::User;
 use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::work;
 use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
 use crate::broker::interface::{Broker, PublishOrder};
 use crate::broker::mail::Outbox;
-use crate::broker::mail::call::{CALL_MAX, Call, CallRequest, CallResult};
+use crate::broker::mail::call::{CALL_MAX, Call, CallRequest, CallResult, CallSender};
 use crate::broker::mail::command::Command;
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
@@ -30,7 +31,6 @@ use history::Reading;
 use multibeam_random::mix;
 use multibeam_wire::{CloseCode, ProducerId, SystemStart};
 use publish::Publishing;
-use smol_str::SmolStr;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -40,14 +40,11 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 /// Clients that wait like that. Further ones are removed after their calls.
 const IDLE_CLIENTS_MAX: usize = 256;
 
-/// The calls that a client can take: those with this subject and address.
-type Caller = (Option<SmolStr>, ClientAddress);
-
 /// The state that [`Api`] works on.
 #[derive(Debug, Default)]
 pub(crate) struct ApiState {
     sessions: Table<Box<Session>>,
-    idle: BTreeSet<(Caller, ConnectionId)>,
+    idle: BTreeSet<(CallSender, ConnectionId)>,
     /// Clients that have to run, by user.
     due: RoundRobin<ConnectionId, User>,
     timers: BTreeSet<(Time, ConnectionId)>,
@@ -58,7 +55,8 @@ pub(crate) struct ApiState {
 /// What the protocol keeps beside the row of a client.
 #[derive(Debug)]
 struct Session {
-    caller: Caller,
+    /// The client takes only the calls of this sender.
+    caller: CallSender,
     /// The token that the client has.
     token: String,
     /// The sequence number of its last message without an idempotency key.
@@ -108,7 +106,7 @@ impl ApiState {
     pub(crate) fn handle_touched(&mut self, id: ConnectionId) {
         let Some(session) = self.session(id).filter(|session| !session.is_due) else { return };
         session.is_due = true;
-        let user = session.caller.0.clone().map_or(User::Address(session.caller.1), User::Subject);
+        let user = session.caller.user();
         self.due.push(user, id);
     }
 
@@ -146,7 +144,7 @@ impl ApiState {
 impl Api<'_> {
     /// Gives a call to an idle client of its caller, or to a new one.
     pub(crate) fn handle_call(&mut self, number: u64, call: Box<Call>, now: Time) {
-        let caller = (call.subject.clone(), call.address);
+        let caller = call.sender.clone();
         let idle = self.state.idle.range((caller.clone(), ConnectionId::default())..).next();
         let id = match idle.filter(|(known, _)| *known == caller).cloned() {
             Some(entry) => {
@@ -160,8 +158,9 @@ impl Api<'_> {
         self.state.handle_touched(id);
     }
 
-    fn open(&mut self, caller: Caller, now: Time) -> ConnectionId {
-        let (address, token) = (caller.1, String::new());
+    fn open(&mut self, caller: CallSender, now: Time) -> ConnectionId {
+        let address = caller.address();
+        let token = String::new();
         let session =
             Session { caller, token, last_number: 0, call: None, deadline: now, timer: now, is_due: false };
         let (index, used) = self.state.sessions.insert(Box::new(session));
@@ -284,6 +283,8 @@ impl Session {
     fn authenticate(&mut self, broker: &mut Broker<'_>, id: ConnectionId, token: &str, now: Time) {
         let client = broker.client(id).expect("the client exists");
         match (client.phase(), client.stalled()) {
+            (Phase::Connecting, _) if self.caller == CallSender::Node => broker.connect_node(id),
+            (_, _) if self.caller == CallSender::Node => {}
             (Phase::Connecting, None) => {
                 let credentials = Credentials {
                     token,

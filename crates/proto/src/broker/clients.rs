@@ -232,6 +232,7 @@ impl ClientsState {
         let mut client = Client::new(id.generation, now);
         client.set_producer(producer);
         client.phase = Phase::Open;
+        client.gate = Gate::Trusted;
         self.rows.put(id.slot, client);
     }
 

@@ -114,6 +114,11 @@ impl<'a> Broker<'a> {
         self.0.turn.stats.add(Stat::Accepted, 1);
     }
 
+    /// Admits a client without a socket that publishes for the node itself. It needs no token, and has all rights.
+    pub(crate) fn connect_node(&mut self, id: ConnectionId) {
+        self.0.clients().admit_trusted(id);
+    }
+
     /// Adds the internal client, which needs no handshake.
     pub(crate) fn connect_internal(&mut self, id: ConnectionId, producer: ProducerId, now: Time) {
         self.0.clients.open_internal(id, producer, now);

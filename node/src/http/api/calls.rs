@@ -1,4 +1,5 @@
-//! Passes the calls of the HTTP API to the shards, and returns their results. One task owns the mailbox of the admin thread.
+//! Passes calls to the shards, and returns their results. This is the only way in which the admin server publishes, for the HTTP API,
+//! for operators and for the console. One task owns the mailbox of the admin thread.
 //!
 //! All calls of a user go to one shard, which keeps that user's account. A call stays charged until its result has arrived, even if its
 //! caller has left, so the budget for requests limits what is queued here and in the shards.
@@ -7,8 +8,10 @@ use super::super::caller::Caller;
 use super::super::problem::Problem;
 use super::super::shares::Charge;
 use crate::platform::RuntimeMailbox;
-use multibeam_proto::{CALL_MAX, Call, CallRequest, CallResult, Command};
-use multibeam_wire::ErrorCode;
+use multibeam_proto::{
+    CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, Command, PublishRefusal, Stored,
+};
+use multibeam_wire::{ErrorCode, Outcome};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -33,8 +36,8 @@ struct Queued {
 
 #[derive(Debug)]
 struct Pending {
-    charge: Charge,
-    reply: oneshot::Sender<(CallResult, Charge)>,
+    charge: Option<Charge>,
+    reply: oneshot::Sender<(CallResult, Option<Charge>)>,
 }
 
 /// The state of the task.
@@ -45,6 +48,25 @@ pub struct CallTask {
     unsent: Vec<VecDeque<Queued>>,
     pending: BTreeMap<u64, Pending>,
     sent: u64,
+}
+
+/// Why a message of the node itself has no position.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(in crate::http) enum NotConfirmed {
+    #[error("not published: {0}")]
+    NotStored(String),
+    #[error("the message may or may not be published: {0}")]
+    Unknown(String),
+}
+
+impl From<PublishRefusal> for NotConfirmed {
+    fn from(refusal: PublishRefusal) -> Self {
+        let reason = refusal.code.sentence().to_owned();
+        match refusal.outcome {
+            Outcome::NotStored => Self::NotStored(reason),
+            Outcome::Unknown => Self::Unknown(reason),
+        }
+    }
 }
 
 impl Calls {
@@ -65,21 +87,49 @@ impl Calls {
         request: CallRequest,
         charge: Charge,
     ) -> Result<(CallResult, Charge), Problem> {
-        let mut hasher = DefaultHasher::new();
-        caller.user.hash(&mut hasher);
-        let call = Box::new(Call {
+        let call = Call {
+            sender: CallSender::Caller {
+                subject: caller.authorization().map(|authorization| authorization.subject.clone()),
+                address: caller.address.into(),
+            },
             token: caller.token.as_ref().map(|(token, _)| token.clone()).unwrap_or_default(),
-            subject: caller.authorization().map(|authorization| authorization.subject.clone()),
-            address: caller.address.into(),
             request,
-        });
+        };
+        let (result, charge) = self.run(call, Some(charge)).await.ok_or_else(|| {
+            Problem::refused(ErrorCode::Deadline, "this node did not finish the request in time and may be overloaded; try again, or check /healthz")
+        })?;
+        Ok((result, charge.expect("the charge returns with the result")))
+    }
+
+    /// Publishes at most [`multibeam_wire::limits::DEDUP_WINDOW`] messages as the node itself, and returns the result of each. The caller
+    /// has checked the right to that. Without a `charge`, it has to await the result before it publishes again.
+    pub(in crate::http) async fn publish_as_node(
+        &self,
+        messages: Vec<CallMessage>,
+        charge: Option<Charge>,
+    ) -> Vec<Result<Stored, NotConfirmed>> {
+        let count = messages.len();
+        let request = CallRequest::Publish { key: None, messages };
+        let call = Call { sender: CallSender::Node, token: String::new(), request };
+        let error = match self.run(call, charge).await {
+            Some((CallResult::Published(results), _)) => {
+                return results.into_iter().map(|result| result.map_err(NotConfirmed::from)).collect();
+            }
+            Some((CallResult::Closed { detail, .. }, _)) => NotConfirmed::NotStored(detail),
+            Some((other, _)) => unreachable!("{other:?} is for another kind of call"),
+            None => NotConfirmed::Unknown("this node did not answer in time; check /healthz".to_owned()),
+        };
+        vec![Err(error); count]
+    }
+
+    /// `None` if the shard has not answered in time.
+    async fn run(&self, call: Call, charge: Option<Charge>) -> Option<(CallResult, Option<Charge>)> {
+        let mut hasher = DefaultHasher::new();
+        call.sender.user().hash(&mut hasher);
         let (reply, result) = oneshot::channel();
         let shard = hasher.finish() as usize % self.shards;
-        let _ = self.queue.send(Queued { shard, call, pending: Pending { charge, reply } });
-        let result = tokio::time::timeout(RESULT_MAX, result).await.ok().and_then(Result::ok);
-        result.ok_or_else(|| {
-            Problem::refused(ErrorCode::Deadline, "this node did not finish the request in time and may be overloaded; try again, or check /healthz")
-        })
+        let _ = self.queue.send(Queued { shard, call: Box::new(call), pending: Pending { charge, reply } });
+        tokio::time::timeout(RESULT_MAX, result).await.ok()?.ok()
     }
 }
 

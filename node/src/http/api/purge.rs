@@ -1,15 +1,13 @@
 //! `POST /v1/purge`: removes the retained messages and the last value of a topic.
 
 use super::super::caller::Caller;
-use super::super::notice::store;
 use super::super::problem::Problem;
-use super::super::{Admin, json, read_json};
+use super::super::{Admin, json, operator, read_json};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::http::Receipt;
-use multibeam_proto::{Properties, PublishRequest, Stored};
+use multibeam_proto::CallMessage;
 use multibeam_token::{Action, Manage};
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::{ErrorCode, TopicName};
@@ -47,18 +45,8 @@ pub(super) async fn purge(
         Err(ErrorCode::Forbidden) => return Err(caller.forbidden(&admin, "publish", &topic)),
         Err(code) => return Err(Problem::refused(code, code.sentence())),
     }
-    let classes = admin
-        .control
-        .classes()
-        .ok_or_else(|| Problem::unavailable("this node has not joined a cluster yet; try again later"))?;
-    let home = classes.partition_of(&topic).home(admin.shards);
-    let request = PublishRequest {
-        topic: topic.as_str().into(),
-        properties: Properties::of_purge(),
-        ..PublishRequest::default()
-    };
-    let Stored { partition, position, replicas } = store(&admin, home, request).await.map_err(|why| {
+    let receipt = operator::publish(&admin, &caller, CallMessage::purge(topic)).await.map_err(|why| {
         Problem::unavailable(format!("the purge has failed, and it is safe to repeat: {why}"))
     })?;
-    Ok(json(StatusCode::OK, &Receipt::new(topic, partition, position, replicas.into())))
+    Ok(json(StatusCode::OK, &receipt))
 }

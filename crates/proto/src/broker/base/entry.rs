@@ -27,6 +27,13 @@ pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
     headers
 }
 
+/// The headers of the marker that purges a topic.
+pub(crate) fn purge_headers() -> Vec<u8> {
+    let mut headers = Vec::new();
+    Headers::encode([(PURGE_HEADER, "true")], &mut headers);
+    headers
+}
+
 /// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Entry {
@@ -150,9 +157,7 @@ impl Properties {
     /// The properties of the marker that purges a topic. The marker has an empty body, so it also deletes the last value.
     #[must_use]
     pub fn of_purge() -> Self {
-        let mut headers = Vec::new();
-        Headers::encode([(PURGE_HEADER, "true")], &mut headers);
-        Self { headers, is_last_value: true, ..Self::default() }
+        Self { headers: purge_headers(), is_last_value: true, ..Self::default() }
     }
 
     pub(crate) fn borrowed(&self) -> PropertiesRef<'_> {

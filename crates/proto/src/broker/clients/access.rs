@@ -320,7 +320,9 @@ impl Clients<'_> {
     #[inline]
     pub(crate) fn check_publish(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
         match check(self.turn, self.state[id.slot].authorization(), Action::Publish, topic) {
-            Err(code) if !id.is_internal() => self.check_publish_with_subscription_tokens(id, topic, code),
+            Err(code) if !self.state[id.slot].is_trusted() => {
+                self.check_publish_with_subscription_tokens(id, topic, code)
+            }
             Ok(()) | Err(_) => Ok(()),
         }
     }

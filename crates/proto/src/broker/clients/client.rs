@@ -64,6 +64,8 @@ pub(super) enum Gate {
     Full,
     Queued,
     Admitted,
+    /// It acts for the node itself, and has skipped the admission.
+    Trusted,
 }
 
 /// What a client is told besides its close code.
@@ -153,6 +155,11 @@ impl Client {
         self.was_connected
     }
 
+    /// Whether it acts for the node itself, so that no right and no rate limits its publishes.
+    pub(crate) const fn is_trusted(&self) -> bool {
+        matches!(self.gate, Gate::Trusted)
+    }
+
     pub(crate) const fn address(&self) -> ClientAddress {
         self.address
     }
@@ -226,7 +233,7 @@ impl Client {
             Gate::New => (config.hello_timeout, CloseCode::HelloTimeout),
             Gate::Full => (config.hello_timeout.min(FULL_HANDSHAKE_MAX), CloseCode::ConnectionsMax),
             Gate::Queued => (QUEUED_MAX, CloseCode::Surge),
-            Gate::Admitted => (QUEUED_MAX + config.hello_timeout, CloseCode::HelloTimeout),
+            Gate::Admitted | Gate::Trusted => (QUEUED_MAX + config.hello_timeout, CloseCode::HelloTimeout),
         }
     }
 

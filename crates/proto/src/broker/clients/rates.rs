@@ -57,7 +57,7 @@ impl Clients<'_> {
         let of_token =
             self.state[id.slot].authorization().and_then(|token| token.limits.publishes_per_second);
         Some(of_token.map_or(self.turn.config.publishes_per_second, u32::from))
-            .filter(|rate| *rate < RATE_UNLIMITED)
+            .filter(|rate| *rate < RATE_UNLIMITED && !self.state[id.slot].is_trusted())
     }
 
     /// Fails with [`ErrorCode::PublishRate`] if the user of a client may not publish `count` more messages now.

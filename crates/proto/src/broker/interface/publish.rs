@@ -85,7 +85,8 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        self.take_or_refuse(id, publish, are_headers_valid(publish), Terms { credit, rate: None, order }, now)
+        let are_headers_valid = are_headers_valid(publish) || self.0.clients[id.slot].is_trusted();
+        self.take_or_refuse(id, publish, are_headers_valid, Terms { credit, rate: None, order }, now)
     }
 
     #[inline]
@@ -193,7 +194,7 @@ impl Broker<'_> {
     ) -> Result<(), ErrorCode> {
         let is_for_backends = !self.0.turn.config.classes.class(partition.class).clients_publish;
         let is_reserved = topic.starts_with('$') || (is_for_backends && !self.0.clients().is_backend(id));
-        if is_reserved && !id.is_internal() {
+        if is_reserved && !self.0.clients[id.slot].is_trusted() {
             Err(ErrorCode::TopicReserved)
         } else {
             self.0.clients().check_publish(id, topic)
@@ -291,7 +292,7 @@ impl Broker<'_> {
             (id, number, self.0.clients[id.slot].producer());
         (request.number, request.retry_of) = (publish.number, publish.retry_of);
         request.properties.set(self.0.clients.properties(id, publish));
-        (request.topic, request.accepted_at) = (topic, Some(self.0.turn.now));
+        (request.topic, request.accepted_at) = (topic, self.0.turn.now);
         request.keys.clear();
         request.predecessors.clear();
         request.results.clear();

@@ -1,7 +1,8 @@
-//! Calls: requests of the HTTP API that the admin thread passes to a shard, and their results. `api/` runs them.
+//! Calls: requests of the HTTP API, of operators and of the console that the admin thread passes to a shard, and their results. `api/` runs them.
 
 use super::command::{PublishRefusal, Stored};
-use crate::broker::base::identity::ClientAddress;
+use crate::broker::base::entry::purge_headers;
+use crate::broker::base::identity::{ClientAddress, User};
 use multibeam_wire::{CloseCode, ErrorCode, SavedCursor};
 use smol_str::SmolStr;
 use std::time::Duration;
@@ -15,12 +16,38 @@ pub const HISTORY_BYTES_MAX: usize = 1 << 20;
 /// A request, and who has sent it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Call {
-    /// Empty for an anonymous caller.
+    pub sender: CallSender,
+    /// Empty for an anonymous caller, and for the node.
     pub token: String,
-    /// The subject of that token. The shard finds an idle client by it, and then checks the token itself.
-    pub subject: Option<SmolStr>,
-    pub address: ClientAddress,
     pub request: CallRequest,
+}
+
+/// Who makes a call. The shard finds an idle client by it, and then checks the token itself.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum CallSender {
+    /// A caller of the HTTP API, with the subject of its token.
+    Caller { subject: Option<SmolStr>, address: ClientAddress },
+    /// The node itself, for the console or for an operator whose right the admin server has checked. It needs no admission and no
+    /// token, has no publish rate, and may use reserved topics and headers.
+    Node,
+}
+
+impl CallSender {
+    pub(crate) const fn address(&self) -> ClientAddress {
+        match self {
+            Self::Caller { address, .. } => *address,
+            Self::Node => ClientAddress::UNKNOWN,
+        }
+    }
+
+    /// The user that the call is charged to.
+    #[must_use]
+    pub fn user(&self) -> User {
+        match self {
+            Self::Caller { subject: Some(subject), .. } => User::Subject(subject.clone()),
+            Self::Caller { subject: None, .. } | Self::Node => User::Address(self.address()),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -50,6 +77,18 @@ pub struct CallMessage {
 }
 
 impl CallMessage {
+    /// The message that deletes the last value of a topic.
+    #[must_use]
+    pub fn deletion(topic: String) -> Self {
+        Self { topic, is_last_value: true, ..Self::default() }
+    }
+
+    /// The marker that purges a topic, which also deletes its last value. Only [`CallSender::Node`] may publish it.
+    #[must_use]
+    pub fn purge(topic: String) -> Self {
+        Self { headers: purge_headers(), ..Self::deletion(topic) }
+    }
+
     /// Number of topics that it goes to.
     #[must_use]
     pub fn topics(&self) -> usize {

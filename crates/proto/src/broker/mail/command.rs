@@ -315,8 +315,8 @@ pub struct PublishRequest {
     pub properties: Properties,
     /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
     pub body: Vec<u8>,
-    /// When the publisher's shard read the request. `None` for the admin server.
-    pub accepted_at: Option<Time>,
+    /// When the publisher's shard read the request.
+    pub accepted_at: Time,
     /// The results, filled in by the home shard: one per key, or a single one for a publish without keys.
     pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
 }

@@ -105,7 +105,7 @@ impl Partitions<'_> {
             .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
         let PublishRequest { producer, retry_of, ref predecessors, ref properties, ref mut body, .. } =
             *request;
-        let times = (request.accepted_at.unwrap_or(now), now);
+        let times = (request.accepted_at, now);
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
         let mut store = |topic: &str, number: u64, index: u32| {
