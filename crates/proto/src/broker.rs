@@ -58,6 +58,7 @@ pub use base::round_robin::RoundRobin;
 pub use base::routes::Routes;
 pub use base::scheduler::Scheduler;
 pub use base::stats::{Stat, StatKind, Stats};
+pub use base::wake::Wake;
 pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};

@@ -26,7 +26,7 @@ pub use broker::{
     QueryResult, RESERVE_PART, Received, Redirect, RequestNumber, RoundRobin, Routes, Scheduler, Shard,
     ShardConfig, ShardSetup, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats, Stored,
     StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList, TopicLogName,
-    TopicLogState, TopicOrder, TopicRow, User, UserId, UserKey, UserRow, bound_producer, footprint,
+    TopicLogState, TopicOrder, TopicRow, User, UserId, UserKey, UserRow, Wake, bound_producer, footprint,
     move_progress, progress_topics,
 };
 pub use broker::{latency, replication, store, trace_event, why};

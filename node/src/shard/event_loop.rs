@@ -7,7 +7,7 @@
 //!
 //! A turn never blocks and never reads a clock; the driver does both between turns. All work has a budget,
 //! and a connection whose budget is used up stays queued for the next turn. `enqueue` decides whether a
-//! connection has work, `has_work` whether the loop has. A sleeping loop with pending work always has a
+//! connection has work, `has_work` whether the loop has, and `Shard::wake` whether its shard has. A sleeping loop with pending work always has a
 //! registered wake-up source: an edge, the doorbell or a timer.
 
 mod accepting;
@@ -40,7 +40,7 @@ use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
     CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, RoundRobin, Scheduler, Shard,
-    ShardId, Staged, Stat, Time,
+    ShardId, Staged, Stat, Time, Wake,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
@@ -432,6 +432,11 @@ impl<K: Kernel> Loop<K> {
         if self.has_work(now) {
             return Next::Again;
         }
+        let shard_timer = match self.shard.wake() {
+            Wake::Now => return Next::Again,
+            Wake::At(time) => Some(time),
+            Wake::Idle => None,
+        };
         self.free_unused(now);
         // Arm before the last check: a command that arrives after the check then rings the doorbell.
         let looked_first = mutations::on(Mutation::LookBeforeArm).then(|| self.has_commands_or_capacity());
@@ -441,7 +446,7 @@ impl<K: Kernel> Loop<K> {
         }
         self.lease_at = self.shard.awaits_lease().then(|| now + self.limits.lease_retry);
         let own = [self.accept_at, self.stop_at, self.lease_at, self.peaks.next_trim()];
-        let shard = [self.timers.next(), self.shard.next_tick()];
+        let shard = [self.timers.next(), shard_timer];
         Next::Sleep(own.into_iter().chain(shard).flatten().min())
     }
 
@@ -451,7 +456,6 @@ impl<K: Kernel> Loop<K> {
             || !self.handshakes.is_empty()
             || !self.writers.is_empty()
             || !self.due.is_empty()
-            || self.shard.wants_turn()
             || (self.acceptable && self.stop_at.is_none() && self.accept_at.is_none_or(|at| at <= now))
     }
 

@@ -19,6 +19,7 @@ mod publish;
 use crate::broker::base::columns::{Table, socketless_index, socketless_slot};
 use crate::broker::base::identity::User;
 use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
 use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
 use crate::broker::interface::{Broker, PublishOrder};
@@ -117,12 +118,8 @@ impl ApiState {
         }
     }
 
-    pub(crate) fn has_backlog(&self) -> bool {
-        !self.due.is_empty()
-    }
-
-    pub(crate) fn next_tick(&self) -> Option<Time> {
-        self.timers.first().map(|(at, _)| *at)
+    pub(crate) fn wake(&self) -> Wake {
+        Wake::now_if(!self.due.is_empty()).min(Wake::at(self.timers.first().map(|(at, _)| *at)))
     }
 
     /// Number of clients.

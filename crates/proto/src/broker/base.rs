@@ -15,6 +15,7 @@ pub(crate) mod scheduler;
 pub(crate) mod shares;
 pub(crate) mod slot_index;
 pub(crate) mod stats;
+pub(crate) mod wake;
 pub(crate) mod work;
 
 use crate::class::ClassId;

@@ -50,6 +50,7 @@ use crate::broker::base::entry::PropertiesRef;
 use crate::broker::base::identity::{ClientAddress, User, UserId};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::log::topic_log::SubscriberRef;
 use crate::broker::mail::Outbox;
@@ -265,7 +266,7 @@ impl ClientsState {
 
     /// A subscription has something to deliver, unless it has not started yet.
     #[inline]
-    pub(crate) fn wake(&mut self, subscriber: SubscriberRef) {
+    pub(crate) fn wake_subscriber(&mut self, subscriber: SubscriberRef) {
         let client = &mut self.rows[subscriber.client];
         if !client.cursors[subscriber.sub].is_waiting()
             && client.cursors.push_pending(subscriber.sub)
@@ -339,12 +340,14 @@ impl ClientsState {
         client.is_blocked = false;
     }
 
-    /// Whether work was left for the next turn.
-    pub(crate) fn has_backlog(&self, turn: &Turn) -> bool {
-        !self.awaiting_turn.is_empty()
-            || self.checks.has_backlog()
-            || self.redirects.has_backlog()
-            || self.next_dismissal(turn).is_some_and(|at| at <= turn.now)
+    pub(crate) fn wake(&self, turn: &Turn) -> Wake {
+        Wake::earliest([
+            Wake::now_if(!self.touched.is_empty() || !self.awaiting_turn.is_empty()),
+            Wake::now_if(self.checks.has_backlog() || self.redirects.has_backlog()),
+            Wake::at(self.next_admission(turn)),
+            Wake::at(self.next_dismissal(turn)),
+            Wake::at(self.next_token_expiry(turn)),
+        ])
     }
 
     /// Shrinks the containers. They keep their entries, because clients without a socket may still wait in them.

@@ -31,6 +31,7 @@ pub(crate) mod scans;
 pub(crate) mod shared_entries;
 mod upstream;
 
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::{Source, TopicLog};
 use crate::broker::log::{Logs, TopicLogName};
@@ -108,8 +109,12 @@ impl FeedsState {
         log.is_idle() && self.unanswered.iter().any(|follow| follow.name == name)
     }
 
+    pub(crate) fn wake(&self, partitions: &PartitionsState) -> Wake {
+        Wake::now_if(self.has_backlog()).min(Wake::at(self.stalled_read_deadline(partitions)))
+    }
+
     /// Whether work was left for the next turn.
-    pub(crate) fn has_backlog(&self) -> bool {
+    fn has_backlog(&self) -> bool {
         self.pages.has_backlog() || self.scans.has_backlog() || self.nodes.has_backlog()
     }
 

@@ -5,13 +5,14 @@
 
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
-use crate::broker::clients::ClientsState;
 use crate::broker::clients::requests::Answer;
+use crate::broker::clients::{Client, ClientsState};
 use crate::broker::interface::{Broker, Halted};
 use crate::broker::mail::command::PublishRefusal;
-use crate::broker::services::Services;
 use crate::broker::services::topics::{Message, Task, Watched};
+use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::delivery::Next;
 use crate::class::is_internal;
 use crate::ids::ConnectionId;
@@ -53,13 +54,23 @@ impl InternalState {
         self.is_due = true;
     }
 
-    pub(crate) const fn has_backlog(&self) -> bool {
-        self.is_due
+    /// It has to run if it was touched, or if the services have queued a task that it can take.
+    pub(crate) fn wake(&self, clients: &ClientsState, services: &ServicesState) -> Wake {
+        let may_send = clients.get(self.id()).is_none_or(takes_requests);
+        Wake::earliest([
+            Wake::now_if(self.is_due || (may_send && services.has_tasks())),
+            Wake::at(self.next_deadline(clients)),
+        ])
     }
 
     /// The deadline of its first publish.
-    pub(crate) fn next_tick(&self, clients: &ClientsState) -> Option<Time> {
+    fn next_deadline(&self, clients: &ClientsState) -> Option<Time> {
         clients.get(self.id())?.requests.next_deadline()
+    }
+
+    /// The publishes that have no result yet. For checks.
+    pub(crate) fn publishes(&self) -> impl Iterator<Item = &Task> {
+        self.publishes.iter().map(|(_, task)| task)
     }
 
     pub(crate) fn invariants(&self, clients: &ClientsState) {
@@ -80,7 +91,7 @@ impl Internal<'_> {
     pub(crate) fn receive(&mut self, now: Time) {
         let id = self.state.id();
         let is_due = std::mem::take(&mut self.state.is_due)
-            || self.state.next_tick(self.services.clients).is_some_and(|at| at <= now);
+            || self.state.next_deadline(self.services.clients).is_some_and(|at| at <= now);
         if !is_due || self.broker().client(id).is_none() {
             return;
         }
@@ -226,10 +237,7 @@ impl Internal<'_> {
             }
         }
         while let Some(task) = self.services.state.topics().next_task(now)
-            && self
-                .broker()
-                .client(id)
-                .is_some_and(|client| client.accepts_input() && client.stalled().is_none())
+            && self.broker().client(id).is_some_and(takes_requests)
             && self.send_task(id, task, now).is_ok()
         {
             self.services.state.topics().begin_task();
@@ -293,4 +301,8 @@ impl Internal<'_> {
             self.services.notify_watch(subscription, Some(Watched::Lost), None, now);
         }
     }
+}
+
+fn takes_requests(client: &Client) -> bool {
+    client.accepts_input() && client.stalled().is_none()
 }

@@ -20,6 +20,7 @@ pub use topic_log::{TopicLogName, TopicLogState};
 use crate::broker::base::LogSlot;
 use crate::broker::base::columns::Table;
 use crate::broker::base::slot_index::SlotIndex;
+use crate::broker::base::wake::Wake;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
@@ -377,8 +378,9 @@ impl Logs {
         self.removed.pop().map(|topic_log| topic_log.memory())
     }
 
-    pub(crate) fn has_removed(&self) -> bool {
-        !self.removed.is_empty()
+    /// Removed logs have to be freed, and messages evicted when they expire.
+    pub(crate) fn wake(&self) -> Wake {
+        Wake::now_if(!self.removed.is_empty()).min(Wake::at(self.next_expiry()))
     }
 
     /// Begins a new generation of a topic log, without messages.

@@ -18,6 +18,7 @@ pub(crate) use peers::{BUFFER_BYTES, Inbox, Peer, PeerInput};
 
 use crate::broker::base::entry::{EntryPool, POOLED_BODY_MAX};
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
+use crate::broker::base::wake::Wake;
 use crate::ids::ShardId;
 use command::{Command, PeerMessages, PublishRequest};
 use ring_quota::RingQuotas;
@@ -85,6 +86,10 @@ impl Outbox {
         if self.spare_requests.len() < SPARE_REQUESTS_MAX && request.body.capacity() <= POOLED_BODY_MAX {
             self.spare_requests.push(request);
         }
+    }
+
+    pub(crate) fn wake(&self) -> Wake {
+        Wake::now_if(self.quotas.wants_turn())
     }
 
     pub(crate) fn release_memory(&mut self) {

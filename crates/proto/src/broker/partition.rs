@@ -30,6 +30,7 @@ pub(crate) use state::Origin;
 pub(crate) use storage::StoreNews;
 
 use crate::broker::base::routes::Proposal;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
@@ -261,20 +262,14 @@ impl PartitionsState {
         self.table.iter().any(waits) || self.requests.awaits_late_results() || self.storage.is_busy()
     }
 
-    /// Whether commits wait for a snapshot chunk that the next turn has to make.
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.catch_up.is_urgent()
-    }
-
-    pub(crate) fn next_tick(&self) -> Option<Time> {
-        let ticks = [
-            self.timers.first().map(|(at, _)| *at),
-            self.storage.next_tick(),
-            self.repairs.next_tick(),
-            self.catch_up.next_tick(),
-            self.requests.next_check(),
-        ];
-        ticks.into_iter().flatten().min()
+    pub(crate) fn wake(&self) -> Wake {
+        Wake::earliest([
+            Wake::at(self.timers.first().map(|(at, _)| *at)),
+            Wake::at(self.storage.next_tick()),
+            Wake::at(self.repairs.next_tick()),
+            Wake::at(self.requests.next_check()),
+            self.catch_up.wake(),
+        ])
     }
 
     pub(crate) fn release_memory(&mut self) {

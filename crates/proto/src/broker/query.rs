@@ -13,6 +13,7 @@ mod users;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::identity::ClientInfo;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::Command;
@@ -74,8 +75,8 @@ impl QueriesState {
         self.sockets.take(client);
     }
 
-    pub(crate) fn has_backlog(&self) -> bool {
-        !self.open.is_empty()
+    pub(crate) fn wake(&self) -> Wake {
+        Wake::now_if(!self.open.is_empty())
     }
 
     pub(crate) fn invariants(&self) {

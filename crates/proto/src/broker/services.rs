@@ -18,6 +18,7 @@ pub use probe::PROBE_MAX;
 
 use crate::broker::base::Turn;
 use crate::broker::base::routes::Routes;
+use crate::broker::base::wake::Wake;
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
@@ -35,7 +36,7 @@ use multibeam_wire::{Position, SubscriptionId};
 use presence::Presence;
 use probe::Probe;
 use sessions::Sessions;
-use topics::{Sender, ServiceTopics, Watched, Watcher};
+use topics::{Sender, ServiceTopics, Task, Watched, Watcher};
 
 /// The state that [`Services`] works on.
 #[derive(Debug, Default)]
@@ -72,22 +73,25 @@ impl ServicesState {
         self.connection_events.waiting_bytes()
     }
 
-    pub(crate) fn next_tick(&self, turn: &Turn) -> Option<Time> {
-        [
-            self.topics.next_retry(),
-            self.groups.next_tick(),
-            self.topics.has_results().then(Time::default),
-            self.sessions.next_tick(turn),
-            self.client_ids.next_tick(&self.topics),
-            // Without capacity they wait for a result of the internal client, which causes a turn.
-            self.presence.next_tick().filter(|_| self.topics.has_capacity()),
-            self.presence.next_cleaning().filter(|_| self.topics.has_capacity()),
-            self.connection_events.next_tick().filter(|_| self.topics.has_capacity()),
-            self.probe.as_ref().map(Probe::deadline),
-        ]
-        .into_iter()
-        .flatten()
-        .min()
+    pub(crate) fn wake(&self, turn: &Turn) -> Wake {
+        // All fields are named, so that a new service can't be left out.
+        let Self { topics, groups, presence, sessions, client_ids, connection_events, probe } = self;
+        // Without capacity these wait for a result of the internal client, which causes a turn.
+        let needing_capacity =
+            if topics.has_capacity() { presence.wake().min(connection_events.wake()) } else { Wake::Idle };
+        Wake::earliest([
+            topics.wake(),
+            groups.wake(),
+            sessions.wake(turn),
+            client_ids.wake(topics),
+            needing_capacity,
+            Wake::at(probe.as_ref().map(Probe::deadline)),
+        ])
+    }
+
+    /// Whether the internal client has something to send.
+    pub(crate) fn has_tasks(&self) -> bool {
+        self.topics.has_tasks()
     }
 
     /// The routes of the shard are about to be replaced by these.
@@ -102,7 +106,13 @@ impl ServicesState {
         }
     }
 
-    pub(crate) fn invariants(&self, clients: &ClientsState) {
+    /// `in_progress` are the publishes that the internal client has begun.
+    pub(crate) fn invariants<'a>(
+        &'a self,
+        clients: &ClientsState,
+        in_progress: impl Iterator<Item = &'a Task>,
+    ) {
+        self.topics.invariants(in_progress);
         self.presence.invariants();
         self.client_ids.invariants();
         self.groups.invariants(clients);

@@ -12,7 +12,8 @@
 //! In each turn, the event loop calls [`Shard::turn_started`], [`Shard::set_quota`] and [`Shard::advance_sweeps`], reports events
 //! ([`Shard::opened`], [`Shard::received`], [`Shard::peer_ended`], [`Shard::timeout`], [`Shard::closed`], [`Shard::command`]), and ends the
 //! input with [`Shard::commit_publishes`]. It then drains the results: [`Shard::poll_touched`] returns the connections whose output, deadline or
-//! stall may have changed, and [`Shard::poll_command`] the commands for other threads.
+//! stall may have changed, and [`Shard::poll_command`] the commands for other threads. Finally, [`Shard::wake`] says
+//! when the next turn has to run.
 //!
 //! [`Shard::stage`] encodes output when a socket is writable, and [`Shard::commit`] applies what the socket has accepted. Topic logs only
 //! get messages from commands and from [`Shard::commit_publishes`], and neither may be called between a staging and its commit.
@@ -28,6 +29,7 @@ mod tests;
 use crate::broker::api::{Api, ApiState};
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::{Stat, StatKind, Stats};
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ShardSetup, Turn, work};
 use crate::broker::clients::{Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
@@ -101,6 +103,12 @@ struct Cut {
     /// Messages to readers on other nodes.
     deliveries: bool,
     class_change: Option<ClassChange>,
+}
+
+impl Cut {
+    const fn wake(&self) -> Wake {
+        Wake::now_if(self.commits || self.deliveries || self.class_change.is_some())
+    }
 }
 
 /// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
@@ -186,7 +194,7 @@ impl Shard {
         self.clients.set_metadata_current_until(until);
     }
 
-    /// Evicts expired messages, and checks the partitions that wait for something.
+    /// Evicts expired messages, and checks the partitions that wait for something. Called in each turn.
     pub fn tick(&mut self, now: Time) {
         self.partitions().run_timers(now);
         if let Some(partition) = self.partitions.poll_catch_up(now) {
@@ -343,46 +351,42 @@ impl Shard {
         self.turn.work += u64::from(pieces) * work::PIECE + u64::from(handshake) * work::HANDSHAKE;
     }
 
-    /// Whether work was left for the next turn, such as input or pages for filters.
-    #[must_use]
-    pub fn has_backlog(&self) -> bool {
-        self.cut.commits
-            || self.cut.deliveries
-            || self.inbox.is_cut()
-            || self.subscriptions.has_backlog(&self.turn)
-            || self.logs.has_removed()
-            || self.partitions.has_backlog()
-            || self.feeds.has_backlog()
-            || self.clients.has_backlog(&self.turn)
-            || self.cut.class_change.is_some()
-            || self.internal.has_backlog()
-            || self.api.has_backlog()
-            || self.queries.has_backlog()
-    }
-
-    /// Whether there is work for the next turn even without an event.
-    #[must_use]
-    pub fn wants_turn(&self) -> bool {
-        self.has_backlog()
-            || (0..self.threads()).any(|to| self.outbox.quotas().wants_turn(ShardId(to as u16)))
-    }
-
-    /// When [`Shard::tick`] has to be called, or a turn has to run.
-    #[must_use]
-    pub fn next_tick(&self) -> Option<Time> {
-        let ticks = [
-            self.partitions.next_tick(),
-            self.logs.next_expiry(),
-            self.subscriptions.next_tick(),
-            self.feeds.next_tick(&self.partitions),
-            self.next_admission(),
-            self.clients.next_dismissal(&self.turn),
-            self.clients.next_token_expiry(&self.turn),
-            self.internal.next_tick(&self.clients),
-            self.api.next_tick(),
-            self.services.next_tick(&self.turn),
-        ];
-        ticks.into_iter().flatten().min()
+    /// When the next turn has to run even without an event.
+    pub fn wake(&self) -> Wake {
+        // All fields are named, so that a new owner can't be left out.
+        let Self {
+            turn,
+            logs,
+            outbox,
+            inbox,
+            partitions,
+            feeds,
+            clients,
+            subscriptions,
+            services,
+            internal,
+            api,
+            queries,
+            cut,
+            // It only records what the others do.
+            trace: _,
+            // They work when a client is touched, or when the timer of its connection expires.
+            protocols: _,
+        } = self;
+        Wake::earliest([
+            cut.wake(),
+            Wake::now_if(inbox.is_cut()),
+            outbox.wake(),
+            logs.wake(),
+            partitions.wake(),
+            feeds.wake(partitions),
+            clients.wake(turn),
+            subscriptions.wake(turn),
+            services.wake(turn),
+            internal.wake(clients, services),
+            api.wake(),
+            queries.wake(),
+        ])
     }
 
     /// When the next client that waits for admission can be admitted.
@@ -524,7 +528,7 @@ impl Shard {
         self.clients.invariants(&self.turn);
         self.clients.check_wake_ups(&self.outbox);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
-        self.services.invariants(&self.clients);
+        self.services.invariants(&self.clients, self.internal.publishes());
         let sockets = |protocol| {
             self.clients.ids().filter(move |id| id.has_socket() && self.protocols.of(*id) == protocol)
         };

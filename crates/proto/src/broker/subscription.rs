@@ -20,6 +20,7 @@ pub(crate) use start::partitions_of;
 
 use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::{Client, Clients, ClientsState};
@@ -118,17 +119,13 @@ impl SubscriptionsState {
         std::mem::take(&mut self.sent_to_member)
     }
 
-    /// Whether subscribers have to be woken or started, or can go on to their next page.
-    pub(crate) fn has_backlog(&self, turn: &Turn) -> bool {
-        self.broadcasts.has_backlog()
-            || !self.starting.is_empty()
-            || !self.exhausted.is_empty()
-            || self.catch_ups.has_backlog(turn.config.page_requests_max())
-    }
-
-    /// When a request for a page has to be repeated.
-    pub(crate) fn next_tick(&self) -> Option<Time> {
-        self.catch_ups.next_tick()
+    /// Subscribers have to be woken or started, or can go on to their next page.
+    pub(crate) fn wake(&self, turn: &Turn) -> Wake {
+        Wake::earliest([
+            Wake::now_if(self.broadcasts.has_backlog()),
+            Wake::now_if(!self.starting.is_empty() || !self.exhausted.is_empty()),
+            self.catch_ups.wake(turn.config.page_requests_max()),
+        ])
     }
 
     pub(crate) fn invariants(&self, clients: &ClientsState, logs: &Logs, turn: &Turn) {

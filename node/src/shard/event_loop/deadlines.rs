@@ -11,9 +11,7 @@ impl<K: Kernel> Loop<K> {
     /// Handles timers until they have used one share of the turn's work, or have caused half of its sends and closes.
     pub(super) fn run_timers(&mut self, now: Time) {
         self.timers.due(now, &mut self.due);
-        if self.shard.next_tick().is_some_and(|at| at <= now) {
-            self.shard.tick(now);
-        }
+        self.shard.tick(now);
         let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
         let (open, queued) = (self.connections.open(), self.writers.len());
         // The oldest and the newest timer alternate, so that a single timer does not wait for a million that have expired together.

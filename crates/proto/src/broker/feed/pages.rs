@@ -67,7 +67,7 @@ impl FeedsState {
     }
 
     /// When the oldest read from a stalled disk has to be given up.
-    pub(crate) fn next_tick(&self, partitions: &PartitionsState) -> Option<Time> {
+    pub(super) fn stalled_read_deadline(&self, partitions: &PartitionsState) -> Option<Time> {
         let (began_at, _) = self.pages.reading.values().next().filter(|_| partitions.is_disk_stalled())?;
         Some(*began_at + STALLED_READ_MAX)
     }
@@ -148,7 +148,7 @@ impl Feeds<'_> {
     /// Answers the requests that wait for a disk that hangs with `None`. They are then repeated, perhaps at another replica, and do not hold
     /// up the other requests of their shards meanwhile.
     fn fail_overdue_reads(&mut self) {
-        while self.state.next_tick(self.partitions).is_some_and(|at| at <= self.turn.now)
+        while self.state.stalled_read_deadline(self.partitions).is_some_and(|at| at <= self.turn.now)
             && let Some((number, (_, address))) = self.state.pages.reading.pop_first()
         {
             self.state.pages.overdue.insert(number);

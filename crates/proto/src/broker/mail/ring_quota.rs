@@ -129,9 +129,8 @@ impl RingQuotas {
         quota.wanted && quota.commands == 0
     }
 
-    /// Whether work waits although a slot is free, because it was postponed or that slot was kept for a request.
-    pub(crate) fn wants_turn(&self, to: ShardId) -> bool {
-        let quota = &self.to[usize::from(to.0)];
-        quota.wanted && quota.commands > 0
+    /// Whether work waits although its ring has a free slot, because it was postponed or that slot was kept for a request.
+    pub(super) fn wants_turn(&self) -> bool {
+        self.to.iter().any(|quota| quota.wanted && quota.commands > 0)
     }
 }

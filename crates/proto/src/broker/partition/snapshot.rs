@@ -3,6 +3,7 @@
 use super::replication::{Entry, Retained, SnapshotChunk};
 use super::state::AppliedSnapshot;
 use super::{Partitions, PartitionsState};
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::mail::replica_message::EMPTIED_MAX;
 use crate::class::PartitionId;
@@ -47,21 +48,17 @@ pub(super) struct CatchUp {
 }
 
 impl CatchUp {
-    /// When [`PartitionsState::poll_catch_up`] has to be called.
-    pub(super) fn next_tick(&self) -> Option<Time> {
-        (!self.waiting.is_empty()).then_some(self.next_at)
-    }
-
-    /// Whether a chunk has to be made in the next turn.
-    pub(super) fn is_urgent(&self) -> bool {
-        !self.urgent.is_empty()
+    /// An urgent chunk is made in the next turn, and any other when the rate limit allows it.
+    pub(super) fn wake(&self) -> Wake {
+        Wake::now_if(!self.urgent.is_empty())
+            .min(Wake::at((!self.waiting.is_empty()).then_some(self.next_at)))
     }
 }
 
 impl PartitionsState {
     #[cfg(test)]
     pub(crate) fn is_catching_up(&self) -> bool {
-        self.catch_up.next_tick().is_some()
+        self.catch_up.wake() != Wake::Idle
     }
 
     /// Allows one urgent chunk in this turn, and returns the partitions whose commits wait for one.

@@ -26,6 +26,7 @@ use crate::broker::base::columns::Column;
 use crate::broker::base::entry::{Properties, condition};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::slot_index::SlotIndex;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
@@ -123,7 +124,7 @@ impl ClientIds {
 }
 
 impl ClientIds {
-    pub(super) fn next_tick(&self, topics: &ServiceTopics) -> Option<Time> {
+    pub(super) fn wake(&self, topics: &ServiceTopics) -> Wake {
         let is_due = !self.news.is_empty()
             || self.has_sessions() != self.watch.is_some()
             || self.watch.as_ref().is_some_and(|watch| {
@@ -131,7 +132,7 @@ impl ClientIds {
                     || (watch.owes_reminders() && self.outgoing.may_remind())
             });
         let send = self.outgoing.next_send().filter(|_| self.may_send(topics));
-        Time::earliest(is_due.then(Time::default), Time::earliest(self.checks.next_tick(), send))
+        Wake::earliest([Wake::now_if(is_due), self.checks.wake(), Wake::at(send)])
     }
 
     /// Handles what the watch on the announcements has received.

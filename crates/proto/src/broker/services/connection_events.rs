@@ -13,6 +13,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::shares::Shares;
 use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::trace::why::Ending;
@@ -48,8 +49,8 @@ pub(super) struct ConnectionEvents {
 }
 
 impl ConnectionEvents {
-    pub(super) fn next_tick(&self) -> Option<Time> {
-        (!self.queue.is_empty()).then(Time::default)
+    pub(super) fn wake(&self) -> Wake {
+        Wake::now_if(!self.queue.is_empty())
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {

@@ -31,6 +31,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, work};
 use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
@@ -149,8 +150,8 @@ impl Record {
 }
 
 impl Groups {
-    pub(super) fn next_tick(&self) -> Option<Time> {
-        self.due.first().map(|(at, _)| *at)
+    pub(super) fn wake(&self) -> Wake {
+        Wake::at(self.due.first().map(|(at, _)| *at))
     }
 
     fn of_client(&self, slot: ClientSlot) -> impl Iterator<Item = (SubscriptionId, &GroupKey)> {
@@ -479,7 +480,7 @@ impl Services<'_> {
     /// Checks the groups that are due, within the work limit of this iteration.
     pub(super) fn advance_groups(&mut self, now: Time) {
         let work_max = self.turn.end_of_share();
-        while self.state.groups.next_tick().is_some_and(|at| at <= now)
+        while self.state.groups.wake().is_due(now)
             && self.turn.work < work_max
             && let Some((_, key)) = self.state.groups.due.pop_first()
         {

@@ -10,6 +10,7 @@
 //! that have left it.
 
 use super::orphans::{Orphans, Rules, Scanned};
+use crate::broker::base::wake::Wake;
 
 use super::topics::{Kind, ServiceTopics};
 use crate::broker::base::identity::UserId;
@@ -86,13 +87,14 @@ pub(super) struct Presence {
 }
 
 impl Presence {
-    pub(super) fn next_tick(&self) -> Option<Time> {
-        let is_due = !self.queue.is_empty() || self.repeated_to.is_some();
-        if is_due { Some(Time::default()) } else { self.delayed.first().map(|(at, _)| *at) }
+    pub(super) fn wake(&self) -> Wake {
+        self.next_step().min(Wake::at(self.orphans.next_tick()))
     }
 
-    pub(super) const fn next_cleaning(&self) -> Option<Time> {
-        self.orphans.next_tick()
+    /// When [`Presence::step`] has something to do.
+    fn next_step(&self) -> Wake {
+        let has_work = !self.queue.is_empty() || self.repeated_to.is_some();
+        Wake::now_if(has_work).min(Wake::at(self.delayed.first().map(|(at, _)| *at)))
     }
 
     /// Looks at one value, and deletes it if its node has left the cluster. Returns false if no scan is in progress.
@@ -208,7 +210,7 @@ impl Presence {
 
     /// Publishes at most one value. Returns false if nothing was due.
     pub(super) fn step(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) -> bool {
-        if self.next_tick().is_none_or(|at| now < at) {
+        if !self.next_step().is_due(now) {
             return false;
         }
         turn.work += work::SUBSCRIPTION;

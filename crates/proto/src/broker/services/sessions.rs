@@ -23,6 +23,7 @@ use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::values::Values;
 use crate::broker::mail::command::PublishRefusal;
@@ -210,15 +211,13 @@ impl Sessions {
 }
 
 impl Sessions {
-    pub(super) fn next_tick(&self, turn: &Turn) -> Option<Time> {
+    pub(super) fn wake(&self, turn: &Turn) -> Wake {
         let is_due = !(self.finished_reads.is_empty() && self.evictions.is_empty() && self.news.is_empty())
             || (self.may_begin(turn) && self.queues.iter().any(|queue| !queue.is_empty()))
             || (self.verified_to.is_some() && self.has_idle_capacity());
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
-        Time::earliest(
-            is_due.then(Time::default),
-            Time::earliest(self.timers.first().map(|timer| timer.0), scan),
-        )
+        let timer = self.timers.first().map(|timer| timer.0);
+        Wake::earliest([Wake::now_if(is_due), Wake::at(timer), Wake::at(scan)])
     }
 
     /// The routes are about to change from `before` to `after`.

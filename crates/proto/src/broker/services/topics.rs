@@ -10,6 +10,7 @@ use super::groups::GroupKey;
 use super::sessions::SessionId;
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::UserId;
+use crate::broker::base::wake::Wake;
 use crate::broker::mail::command::PublishRefusal;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
@@ -17,7 +18,7 @@ use crate::time::Time;
 use multibeam_wire::{Cursors, ErrorCode, Generation, Position, Replay, Start, SubscriptionId};
 use multibeam_wire::{Outcome, ProducerId};
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Pause before a refused request is repeated.
@@ -79,7 +80,7 @@ pub(crate) enum Watched<'a> {
 }
 
 /// What the internal client has to do.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Task {
     Publish(SmolStr),
     Send(u64),
@@ -164,12 +165,18 @@ impl ServiceTopics {
         self.sends.len()
     }
 
-    pub(super) fn has_results(&self) -> bool {
-        !self.results.is_empty()
-    }
-
     pub(super) fn poll_result(&mut self) -> Option<(Sender, Result<(), PublishRefusal>)> {
         self.results.pop_front()
+    }
+
+    /// Checks that each value and each message has a task. `in_progress` are the tasks that the internal client has begun.
+    pub(super) fn invariants<'a>(&'a self, in_progress: impl Iterator<Item = &'a Task>) {
+        let retried = self.retries.iter().map(|(_, task)| task);
+        let tasks: BTreeSet<&Task> = self.queued.iter().chain(retried).chain(in_progress).collect();
+        let publishes = self.values.keys().cloned().map(Task::Publish);
+        for task in publishes.chain(self.sends.keys().copied().map(Task::Send)) {
+            assert!(tasks.contains(&task), "{task:?} is neither queued nor in progress");
+        }
     }
 
     /// Whether the last value that was put there is stored.
@@ -220,8 +227,14 @@ impl ServiceTopics {
         self.watches.get(&id).map(|watch| watch.watcher.clone())
     }
 
-    pub(super) fn next_retry(&self) -> Option<Time> {
-        self.retries.front().map(|(at, _)| *at)
+    /// Results have to be passed on, and refused tasks repeated.
+    pub(super) fn wake(&self) -> Wake {
+        Wake::now_if(!self.results.is_empty()).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
+    }
+
+    /// Tasks that are left when nothing is put or watched any more are not needed.
+    pub(super) fn has_tasks(&self) -> bool {
+        !self.queued.is_empty() && !self.is_idle()
     }
 }
 

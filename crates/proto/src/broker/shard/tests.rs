@@ -249,7 +249,7 @@ impl Nodes {
                 }
             }
         }
-        let is_busy = |shard: &Shard| shard.has_backlog() || shard.partitions.is_catching_up();
+        let is_busy = |shard: &Shard| shard.wake() == Wake::Now || shard.partitions.is_catching_up();
         if sent.is_empty() && !self.shards.values().any(is_busy) {
             return false;
         }

@@ -100,7 +100,9 @@ impl Subscriptions<'_> {
             let log = &mut self.logs[slot];
             let end = left.min(log.subscribers.len());
             let start = end.saturating_sub(STEP.min(capacity));
-            log.subscribers[start..end].iter().for_each(|subscriber| self.clients.wake(*subscriber));
+            log.subscribers[start..end]
+                .iter()
+                .for_each(|subscriber| self.clients.wake_subscriber(*subscriber));
             capacity -= end - start;
             self.turn.work += work::of_subscribers(end - start);
             let left;

@@ -15,6 +15,7 @@ use super::Subscriptions;
 use crate::broker::base::Turn;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, SubIndex, work};
 use crate::broker::clients::cursors::{Reads, SubState};
 use crate::broker::log::losses::Losses;
@@ -159,12 +160,13 @@ impl CatchUps {
         &self.all[&subscriber]
     }
 
-    pub(super) fn has_backlog(&self, requests_max: usize) -> bool {
+    fn may_request(&self, requests_max: usize) -> bool {
         !self.turns.is_empty() && self.requests.len() < requests_max
     }
 
-    pub(super) fn next_tick(&self) -> Option<Time> {
-        self.retries.front().map(|(at, _)| *at)
+    /// When a page can be requested, or a request has to be repeated.
+    pub(super) fn wake(&self, requests_max: usize) -> Wake {
+        Wake::now_if(self.may_request(requests_max)).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
     }
 
     pub(super) fn remove(&mut self, subscriber: SubscriberRef) {
@@ -314,7 +316,7 @@ impl Subscriptions<'_> {
         }
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
-            && self.state.catch_ups.has_backlog(self.turn.config.page_requests_max())
+            && self.state.catch_ups.may_request(self.turn.config.page_requests_max())
             && let Some(subscriber) = self.state.catch_ups.next_queued()
         {
             self.request_page(subscriber);
@@ -364,7 +366,7 @@ impl Subscriptions<'_> {
                 return self.begin_catch_up(subscriber, None);
             }
             // The log has changed since, for example by beginning a new generation.
-            return self.clients.wake(subscriber);
+            return self.clients.wake_subscriber(subscriber);
         };
         match &catch_up.phase {
             Phase::Held(_, page) if page.to > cursor.offset => return,
@@ -384,7 +386,7 @@ impl Subscriptions<'_> {
         {
             (*reads, *next_index) = (own_reads, index);
         }
-        self.clients.wake(subscriber);
+        self.clients.wake_subscriber(subscriber);
     }
 
     /// Handles the answer to a request for a page.
@@ -416,7 +418,7 @@ impl Subscriptions<'_> {
         for subscriber in subscribers {
             catch_ups.clients.entry(subscriber.client).or_default().is_memory_scarce = is_scarce;
             catch_ups.set_phase(subscriber, Phase::Held(number, Arc::clone(&held)));
-            self.clients.wake(subscriber);
+            self.clients.wake_subscriber(subscriber);
         }
         while catch_ups.held_bytes > bytes_max
             && let Some(holder) = catch_ups.held.values().next().and_then(BTreeSet::first).copied()

@@ -208,7 +208,9 @@ impl Subscriptions<'_> {
     fn wake(&mut self, slot: LogSlot, publisher: UserId) {
         match self.logs.at(slot) {
             Some(log) if is_large(log, self.turn) => self.begin_pass(slot, publisher),
-            Some(log) => log.subscribers.iter().for_each(|subscriber| self.clients.wake(*subscriber)),
+            Some(log) => {
+                log.subscribers.iter().for_each(|subscriber| self.clients.wake_subscriber(*subscriber))
+            }
             None => {}
         }
     }

@@ -4,6 +4,7 @@
 //! unavailable partition holds up neither new connections nor the checks in other partitions.
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
+use crate::broker::base::wake::Wake;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use std::collections::BTreeSet;
@@ -50,9 +51,9 @@ impl Checks {
         self.repeated.remove(&id);
     }
 
-    pub(super) fn next_tick(&self) -> Option<Time> {
+    pub(super) fn wake(&self) -> Wake {
         let may_repeat = !self.repeated.is_empty() && self.running[1] < RUNNING_MAX[1];
-        if self.may_begin_first() { Some(Time::default()) } else { may_repeat.then_some(self.paused_until) }
+        if self.may_begin_first() { Wake::Now } else { Wake::at(may_repeat.then_some(self.paused_until)) }
     }
 
     fn may_begin_first(&self) -> bool {
@@ -61,7 +62,9 @@ impl Checks {
 
     /// The caller has to pass the check to [`Checks::handle_done`] later.
     pub(super) fn begin_next(&mut self, now: Time) -> Option<Check> {
-        self.next_tick().filter(|at| *at <= now)?;
+        if !self.wake().is_due(now) {
+            return None;
+        }
         let check = if self.may_begin_first() {
             Check { connection: self.first.pop_and_postpone()?.1, is_repeated: false }
         } else {

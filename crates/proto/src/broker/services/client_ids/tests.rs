@@ -101,7 +101,7 @@ impl Model {
             }
         }
         // Without a pending timer, a shard would sleep.
-        while ids.news.is_empty() && ids.next_tick(topics).is_some_and(|at| at <= turn.now) {
+        while ids.news.is_empty() && ids.wake(topics).is_due(turn.now) {
             ids.advance(topics, turn, turn.now);
         }
         ids.invariants();
@@ -167,7 +167,7 @@ impl Model {
     fn settle(&mut self) {
         (0..SHARDS).cycle().take(10 * SHARDS).for_each(|at| self.settle_shard(at));
         assert!(
-            self.shards.iter().all(|shard| shard.ids.next_tick(&shard.topics).is_none()),
+            self.shards.iter().all(|shard| shard.ids.wake(&shard.topics) == Wake::Idle),
             "a shard stays busy"
         );
     }

@@ -21,7 +21,7 @@ fn leader_that_cannot_drop_a_silent_replica_sleeps() {
     shard.command(RUNTIME, Command::Routes(routes), NOW);
     for now in (0..10).map(|seconds| NOW + Duration::from_secs(seconds)) {
         turn(&mut shard, Vec::new(), 0, now);
-        assert!(shard.next_tick().is_none_or(|at| at > now), "the shard never sleeps");
+        assert!(!shard.wake().is_due(now), "the shard never sleeps");
     }
 }
 
