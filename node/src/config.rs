@@ -41,6 +41,7 @@ pub use self_signed::self_signed;
 pub use transports::{CertificateSource, TlsSettings};
 
 use multibeam_proto::ShardConfig;
+use multibeam_proto::monitoring::WatchdogSettings;
 use multibeam_store::StoreSettings;
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
@@ -102,6 +103,7 @@ pub struct NodeConfig {
     /// The memory that the default sizes were chosen for, if it is known.
     pub memory_bytes: Option<usize>,
     pub monitor: MonitorSettings,
+    pub watchdog: WatchdogSettings,
     pub auth: Auth,
     /// TLS for clients.
     pub tls: Option<TlsSettings>,
@@ -254,6 +256,7 @@ impl NodeConfig {
             http_connections_max: capacity::HTTP_CONNECTIONS,
             memory_bytes: None,
             monitor: MonitorSettings::default(),
+            watchdog: WatchdogSettings::default(),
             auth: Auth::default(),
             tls: None,
             origins: Origins::default(),

@@ -29,12 +29,14 @@ mod timeseries;
 mod top;
 mod topics;
 mod trace;
+mod watchdog;
 mod why;
 
 pub use api::Calls;
 pub use audit::TARGET as AUDIT_TARGET;
 pub use console::Console;
 pub use exposition::Exposition;
+pub use watchdog::WatchdogTask;
 
 use crate::config::CurrentReaders;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
@@ -68,7 +70,7 @@ const INDEX: &str = "Multibeam node
 /                   in a browser: the console, which also publishes and follows topics
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
 /v1/openapi.json    the HTTP API: publish, history, purge, presence, and the revocation of tokens
-/healthz            200 if all shards respond, otherwise 503; JSON lists the shards that do not
+/healthz            200 if all shards respond and none is stuck, otherwise 503; JSON gives the reason
 /readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
 /metrics            metrics for Prometheus
 /cluster            cluster status as known to this node, as JSON
@@ -125,6 +127,8 @@ pub struct Admin {
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
     pub(crate) checked: Arc<tokio::sync::Mutex<LastCheck>>,
     pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
+    /// Why the node is stuck, if the watchdog has found that it is.
+    pub(crate) stuck: Arc<Mutex<Option<String>>>,
     /// The server has a loopback address.
     pub is_local: bool,
     /// For the expiry of tokens.
@@ -358,6 +362,12 @@ const fn ok_if(ok: bool) -> StatusCode {
 }
 
 async fn healthz(State(admin): State<Admin>) -> Response {
+    if let Some(reason) = lock(&admin.stuck).clone() {
+        return json(
+            StatusCode::SERVICE_UNAVAILABLE,
+            &serde_json::json!({ "status": "stuck", "detail": reason }),
+        );
+    }
     let health = admin.health().await;
     json(ok_if(health.as_ref().is_some_and(Health::is_good)), &health_json(health.as_ref()))
 }
@@ -461,17 +471,22 @@ mod tests {
 
     #[test]
     fn healthz_lists_shards_that_do_not_respond() {
-        let health = Health { silent: vec![1, 3], shards: 4, stopping: false };
+        let health = Health { silent: vec![1, 3], shards: 4, stopping: false, ..Health::default() };
         let body = health_json(Some(&health));
         assert_eq!(body["status"], "shards not responding");
         assert_eq!(body["silent_shards"], serde_json::json!([1, 3]));
-        let health = Health { silent: vec![], shards: 4, stopping: true };
+        let health = Health { silent: vec![], shards: 4, stopping: true, ..Health::default() };
         assert_eq!(health_json(Some(&health))["status"], "stopping");
     }
 
     #[test]
     fn readyz_needs_responding_shards_and_a_lease() {
-        let health = |silent: &[usize], stopping| Health { silent: silent.to_vec(), shards: 2, stopping };
+        let health = |silent: &[usize], stopping| Health {
+            silent: silent.to_vec(),
+            shards: 2,
+            stopping,
+            ..Health::default()
+        };
         let lease = |millis| {
             let lease = Duration::from_millis(millis);
             let (remaining, missing_for) = (lease, Duration::ZERO);

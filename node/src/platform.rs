@@ -52,6 +52,24 @@ pub trait MonotonicClock: std::fmt::Debug + Send + Sync {
     fn now(&self) -> Time;
 }
 
+/// The service manager that has started the node and can restart it, such as systemd.
+pub trait Supervisor: std::fmt::Debug + Send + Sync {
+    /// The time without [`Liveness::Alive`] after which it restarts the node, if it has such a limit.
+    fn timeout(&self) -> Option<Duration>;
+
+    fn report(&self, liveness: Liveness<'_>);
+}
+
+/// What a node tells its [`Supervisor`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness<'a> {
+    /// The node has opened its files and its ports. It may still be waiting for its cluster.
+    Started,
+    Alive,
+    /// The node has to be restarted, for this reason.
+    Stuck(&'a str),
+}
+
 /// Mailbox of an async task.
 pub trait RuntimeMailbox: Mailbox {
     /// Waits for a wake-up. Call [`Mailbox::arm`] first, then check the mailbox once more.
@@ -93,6 +111,8 @@ pub trait Platform: Clone + 'static {
     fn now(&self) -> Time;
 
     fn monotonic_clock(&self) -> Arc<dyn MonotonicClock>;
+
+    fn supervisor(&self) -> Arc<dyn Supervisor>;
 
     /// Milliseconds since 1970. Numbers incarnations, tells the age of tokens, and is displayed. It reaches the metadata
     /// only as part of the median of the clocks of all voters.

@@ -12,7 +12,7 @@ use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
 use crate::control::runtime::{self, Control, FromShards};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
-use crate::http::{self, Admin, Calls, Console, Exposition};
+use crate::http::{self, Admin, Calls, Console, Exposition, WatchdogTask};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
 use crate::platform::{Platform, ShardsSetup, Started};
@@ -178,6 +178,7 @@ pub async fn run<P: Platform>(
         turn: Arc::default(),
         checked: Arc::default(),
         probed: Arc::default(),
+        stuck: Arc::default(),
         is_local: admin.ip().is_loopback(),
         clock: platform.certificate_clock(),
         lease,
@@ -185,8 +186,11 @@ pub async fn run<P: Platform>(
         refusals: Arc::default(),
     };
     let ((stop_admin, admin_stopped), (end_admin, admin_ended)) = (oneshot::channel(), oneshot::channel());
+    let watchdog =
+        WatchdogTask::new(config.shards, config.watchdog, platform.random(), platform.supervisor());
     let serve_admin = async move |listener, mailbox| {
         tokio::task::spawn_local(call_task.serve(mailbox));
+        tokio::task::spawn_local(watchdog.run(admin_state.clone()));
         http::serve((listener, api_listener), admin_state, admin_stopped).await;
         let _ = end_admin.send(());
     };

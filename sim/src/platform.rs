@@ -15,6 +15,7 @@ mod driver;
 mod links;
 mod mailbox;
 mod relay;
+mod supervisor;
 
 pub use admin::SimAdminListener;
 pub use disk::SimDisk;
@@ -27,6 +28,7 @@ use crate::nodes::Node;
 use crate::oracles::p7_memory::Memory;
 use crate::random::Random;
 use crate::world::World;
+use multibeam_node::platform::Supervisor;
 use multibeam_node::platform::{LinkThread, MonotonicClock, Platform, ShardsSetup, Started};
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
@@ -45,7 +47,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use supervisor::SimSupervisor;
 use tokio::sync::{Notify, mpsc};
+use tokio::task::LocalSet;
 
 /// Share of calls that fail on a failing disk, in 1/1000: a node that starts makes dozens of them.
 const DISK_FAILS_PERMILLE: u64 = 300;
@@ -81,6 +85,7 @@ pub struct Incarnation {
     pub killed: Cell<bool>,
     /// Suspends the process.
     pub pause: Pause,
+    pub supervisor: Arc<SimSupervisor>,
 }
 
 impl Incarnation {
@@ -129,6 +134,7 @@ impl SimPlatform {
             ready: Cell::new(false),
             killed: Cell::new(false),
             pause: Pause::default(),
+            supervisor: Arc::default(),
         });
         own.incarnations.borrow_mut().push(Rc::clone(&incarnation));
         let random = Rc::new(RefCell::new(Random::new(seed, &format!("platform {index}"))));
@@ -260,6 +266,10 @@ impl Platform for SimPlatform {
         Arc::new(self.node().host.clone())
     }
 
+    fn supervisor(&self) -> Arc<dyn Supervisor> {
+        self.incarnation().supervisor.clone()
+    }
+
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {
         Arc::new(links::WallClock)
     }
@@ -286,7 +296,9 @@ impl Platform for SimPlatform {
     where
         F: AsyncFnOnce(SimAdminListener, SimMailbox) + Send + 'static,
     {
-        tokio::task::spawn_local(async move { serve(listener, mailbox).await });
+        // Its tasks have a set of their own, so that they all stand still while the process is suspended.
+        let thread = async move { LocalSet::new().run_until(serve(listener, mailbox)).await };
+        tokio::task::spawn_local(self.incarnation.pause.clone().run(thread));
         Ok(())
     }
 

@@ -225,6 +225,7 @@ fn check_step(world: &World, now_us: u64) {
     let mut found = world.monitor.check(now_us);
     for node in &world.nodes {
         p11_fairness::check_work(world, node);
+        p10_recovery::check_watchdog(world, node);
         let is_running =
             |incarnation: &Rc<Incarnation>| !incarnation.killed.get() && !incarnation.exit_expected.get();
         if let Some(incarnation) = node.incarnation().filter(is_running) {

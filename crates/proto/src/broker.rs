@@ -76,6 +76,7 @@ pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
     SubscriptionsRow, UserRow,
 };
+pub use mail::self_checks::{PendingCheck, SelfChecks};
 pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
 pub use native::{FrameRange, Needs, Output, Received, Staged};
 pub use partition::replication;

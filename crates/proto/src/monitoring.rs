@@ -6,12 +6,16 @@
 //! ```
 //!
 //! Each node records only itself. The node that serves the console asks all members for their [`Recording`]s and merges them.
+//!
+//! The [`Watchdog`] is independent of this. It decides when a node is stuck and has to be restarted.
 
 mod alerts;
 mod series;
+mod watchdog;
 
 pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
 pub use series::{Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
+pub use watchdog::{Watchdog, WatchdogSettings};
 
 use crate::time::Time;
 use alerts::Alerts;

@@ -475,13 +475,13 @@ fn commands_keep_order_and_wake_receiver<R: Rig>(rig: &mut R) {
     }
     assert_eq!(rig.kernel().pop(), None);
     rig.kernel().drained();
-    rig.kernel().push(1, Command::Probed { id: 0 });
-    rig.kernel().push(1, Command::Probed { id: 1 });
+    rig.kernel().push(1, Command::Probed { id: 0, self_checks: Box::default() });
+    rig.kernel().push(1, Command::Probed { id: 1, self_checks: Box::default() });
     rig.kernel().flush();
     rig.kernel().arm();
     rig.other().disarm();
     for id in 0..2 {
-        assert_eq!(rig.other().pop(), Some((0, Command::Probed { id })));
+        assert_eq!(rig.other().pop(), Some((0, Command::Probed { id, self_checks: Box::default() })));
     }
     rig.other().drained();
 }

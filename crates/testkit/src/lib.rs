@@ -28,8 +28,8 @@ pub use multibeam_proto::mutations::detects;
 pub mod core {
     pub use multibeam_proto::{Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, footprint};
     pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
+    pub use multibeam_proto::{LIVE_PATTERN, ShardSetup, Storage, monitoring, mutations, store};
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
-    pub use multibeam_proto::{ShardSetup, Storage, mutations, store};
 }
 
 /// The built-in classes, with a retention of `messages` per topic.

@@ -15,7 +15,7 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    ClassSet, Command, ConnectionId, Login, LoginResult, PartitionId, Redirect, Replica, Routes,
+    ClassSet, Command, ConnectionId, Login, LoginResult, PartitionId, Redirect, Replica, Routes, SelfChecks,
     SpareCapacity, Time,
 };
 use queries::PendingQuery;
@@ -36,7 +36,7 @@ const REQUESTS_MAX: usize = 64;
 const WAITING_MAX: usize = 64;
 
 /// Result of a round of probes.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     /// Shards that did not answer within [`PROBE_TIMEOUT`].
     pub silent: Vec<usize>,
@@ -44,6 +44,8 @@ pub struct Health {
     pub shards: usize,
     /// The node is stopping.
     pub stopping: bool,
+    /// The last report of each shard. That of a silent shard is from an earlier round.
+    pub self_checks: Vec<SelfChecks>,
 }
 
 impl Health {
@@ -280,6 +282,7 @@ struct ShardState {
     in_flight: Option<InFlight>,
     /// The shard answered in this round.
     answered: bool,
+    self_checks: SelfChecks,
     /// The latest value of each kind, the pending queries, and the results of logins.
     unsent: VecDeque<Command>,
     routes_pending: bool,
@@ -376,10 +379,12 @@ impl<M: Mailbox> MailboxTask<M> {
         }
         let shard = &mut self.shards[from];
         let asked = shard.in_flight.take();
-        shard.probe_pending = false;
         shard.answered = true;
         match (asked, command) {
-            (Some(InFlight::Probe(asked)), Command::Probed { id }) if asked == id => {}
+            (Some(InFlight::Probe(asked)), Command::Probed { id, self_checks }) if asked == id => {
+                shard.probe_pending = false;
+                shard.self_checks = *self_checks;
+            }
             (Some(InFlight::Routes), Command::RoutesApplied { epoch }) => {
                 shard.served = epoch;
                 let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
@@ -479,7 +484,8 @@ impl<M: Mailbox> MailboxTask<M> {
     fn end_round(&mut self) {
         let silent = |&(_, shard): &(usize, &ShardState)| !shard.answered;
         let silent = self.shards.iter().enumerate().filter(silent).map(|(index, _)| index).collect();
-        let health = Health { silent, shards: self.shards.len(), stopping: self.stopping };
+        let self_checks = self.shards.iter().map(|shard| shard.self_checks.clone()).collect();
+        let health = Health { silent, shards: self.shards.len(), stopping: self.stopping, self_checks };
         for waiter in self.round.take().into_iter().flatten() {
             let _ = waiter.send(health.clone());
         }
@@ -529,6 +535,10 @@ mod tests {
         MailboxTask::new(mailbox, shards, watch::channel(0).0, mpsc::channel(1).0)
     }
 
+    fn probed(id: u64) -> Command {
+        Command::Probed { id, self_checks: Box::default() }
+    }
+
     fn ask(task: &mut MailboxTask<Script>) -> oneshot::Receiver<Health> {
         let (answer, answered) = oneshot::channel();
         task.enqueue(answer);
@@ -541,12 +551,12 @@ mod tests {
         let mut answered = ask(&mut task);
         assert!(task.begin_round() && task.settle());
         assert_eq!(task.mailbox.sent, [(0, Command::Probe { id: 1 }), (1, Command::Probe { id: 2 })]);
-        task.mailbox.inbox.extend([(1, Command::Probed { id: 2 })]);
+        task.mailbox.inbox.extend([(1, probed(2))]);
         task.settle();
         assert!(answered.try_recv().is_err());
-        task.mailbox.inbox.extend([(0, Command::Probed { id: 1 })]);
+        task.mailbox.inbox.extend([(0, probed(1))]);
         task.settle();
-        assert_eq!(answered.try_recv(), Ok(Health { silent: vec![], shards: 2, stopping: false }));
+        assert!(answered.try_recv().unwrap().is_good());
     }
 
     #[test]
@@ -555,7 +565,7 @@ mod tests {
         let mut answered = ask(&mut task);
         task.begin_round();
         task.settle();
-        task.mailbox.inbox.extend([(0, Command::Probed { id: 1 })]);
+        task.mailbox.inbox.extend([(0, probed(1))]);
         task.mailbox.full = vec![false; 2];
         task.settle();
         task.end_round();
@@ -566,7 +576,7 @@ mod tests {
         task.settle();
         assert_eq!(task.mailbox.sent.len(), 3, "{:?}", task.mailbox.sent);
         // The late answer counts: the shard is running again.
-        task.mailbox.inbox.extend([(0, Command::Probed { id: 3 }), (1, Command::Probed { id: 2 })]);
+        task.mailbox.inbox.extend([(0, probed(3)), (1, probed(2))]);
         task.settle();
         assert!(answered.try_recv().unwrap().is_good());
     }
@@ -611,7 +621,7 @@ mod tests {
         task.stop();
         task.settle();
         assert_eq!(task.mailbox.sent, [(0, Command::Stop), (0, Command::Probe { id: 1 })]);
-        task.mailbox.inbox.extend([(0, Command::Probed { id: 1 })]);
+        task.mailbox.inbox.extend([(0, probed(1))]);
         task.settle();
         assert!(answered.try_recv().unwrap().stopping);
     }

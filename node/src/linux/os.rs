@@ -10,6 +10,7 @@ mod links;
 mod mailbox;
 mod shards;
 mod signals;
+mod systemd;
 
 pub use data_dir::{DataDir, DiskFile};
 pub use descriptors::{CONNECTIONS_FEW, connections_fitting, raise_descriptor_limit};
@@ -22,7 +23,7 @@ use crate::config::NodeConfig;
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker};
-use crate::platform::{MonotonicClock, Platform, ShardsSetup, Started};
+use crate::platform::{MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::{Ready, RunError, run};
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
@@ -254,6 +255,10 @@ impl Platform for OsPlatform {
 
     fn monotonic_clock(&self) -> Arc<dyn MonotonicClock> {
         Arc::new(self.inner.clock)
+    }
+
+    fn supervisor(&self) -> Arc<dyn Supervisor> {
+        Arc::new(systemd::Systemd)
     }
 
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {

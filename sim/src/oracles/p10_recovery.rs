@@ -2,6 +2,7 @@
 //! admin server answers, every publish has a result, and every subscriber receives the last message.
 
 use crate::history::{Entry, Failure, PublishId, What};
+use crate::nodes::Node;
 use crate::plan::Plan;
 use crate::run::DELIVERIES_MIN;
 use crate::world::{Phase, World};
@@ -149,6 +150,14 @@ fn not_settled(world: &World) -> Option<String> {
     (!missing.is_empty()).then(|| format!("subscriptions {missing:?} did not receive the last message"))
 }
 
+/// Fails if the watchdog of a node has found it stuck. Then either the node is stuck, or a fault has triggered the watchdog.
+pub(crate) fn check_watchdog(world: &World, node: &Node) {
+    if let Some(incarnation) = node.incarnation()
+        && let Some(reason) = incarnation.supervisor.stuck()
+    {
+        world.fail("P10", format!("{}: {reason}", node.name));
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,6 +3,7 @@
 use super::classes::{ClassPlan, OverflowPlan, class_set};
 use super::{TlsKnobs, TokenKnobs, tokens};
 use multibeam_node::config::NodeConfig;
+use multibeam_testkit::core::monitoring::WatchdogSettings;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -80,6 +81,9 @@ impl NodeKnobs {
         if self.tokens.is_some() {
             config.auth.policy = tokens::policy();
         }
+        // Shorter than many faults, so that a fault that triggers the watchdog is noticed.
+        config.watchdog =
+            WatchdogSettings { interval: Duration::from_millis(500), limit_min: Duration::from_secs(3) };
         // So that hostile clients reach the limit.
         config.http_connections_max = 32;
         config.ring_commands = self.ring_commands;

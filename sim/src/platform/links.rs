@@ -65,6 +65,22 @@ impl Pause {
         stop.span.is_some() || stop.until_us > time_us
     }
 
+    /// Runs `work`, but only while the process is not suspended.
+    pub(super) async fn run(self, work: impl Future<Output = ()>) {
+        let mut work = Box::pin(work);
+        loop {
+            self.resumed().await;
+            let until_suspended = std::future::poll_fn(|context| match self.suspended_until() {
+                Some(_) => Poll::Ready(false),
+                None => work.as_mut().poll(context).map(|()| true),
+            });
+            let has_ended = until_suspended.await;
+            if has_ended {
+                return;
+            }
+        }
+    }
+
     /// Waits until the process is not suspended.
     pub async fn resumed(&self) {
         while let Some(until) = self.suspended_until() {

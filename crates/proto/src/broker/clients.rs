@@ -234,6 +234,7 @@ impl ClientsState {
         client.set_producer(producer);
         client.phase = Phase::Open;
         client.gate = Gate::Trusted;
+        client.requests.wants_receipts = true;
         self.rows.put(id.slot, client);
     }
 

@@ -2,16 +2,20 @@
 //!
 //! It is the second protocol on the [`Broker`] interface, and the smallest example of one. It has no encoding, and acknowledges each
 //! delivery at once.
+//!
+//! It also runs the shard's *self-check* for the watchdog: a request that the broker refuses without asking another node or a disk.
+//! The request and its answer pass through the same queues as those of all services, so the check fails if one of them is stuck.
 
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Client, ClientsState};
+use crate::broker::clients::{Client, ClientsState, Stall};
 use crate::broker::interface::{Broker, Halted};
 use crate::broker::mail::command::PublishRefusal;
-use crate::broker::services::topics::{Message, Task, Watched};
+use crate::broker::mail::self_checks::{PendingCheck, SelfChecks};
+use crate::broker::services::topics::{Lane, Message, Task, Watched};
 use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::delivery::Next;
 use crate::class::is_internal;
@@ -36,6 +40,8 @@ pub(crate) struct InternalState {
     publishes: VecDeque<(RequestNumber, Task)>,
     /// The request of each subscription. A refusal refers to it, and may come long after the subscription has started.
     subscriptions: BTreeMap<SubscriptionId, RequestNumber>,
+    /// The request of the self-check, until it is answered.
+    self_check: Option<RequestNumber>,
 }
 
 /// The internal client of a shard, with the services that use it.
@@ -56,9 +62,11 @@ impl InternalState {
 
     /// It has to run if it was touched, or if the services have queued a task that it can take.
     pub(crate) fn wake(&self, clients: &ClientsState, services: &ServicesState) -> Wake {
-        let may_send = clients.get(self.id()).is_none_or(takes_requests);
+        let client = clients.get(self.id());
+        let may_send =
+            |lane| services.queued(lane) > 0 && client.is_none_or(|client| takes_tasks(client, lane));
         Wake::earliest([
-            Wake::now_if(self.is_due || (may_send && services.has_tasks())),
+            Wake::now_if(self.is_due || may_send(Lane::Probes) || may_send(Lane::Services)),
             Wake::at(self.next_deadline(clients)),
         ])
     }
@@ -66,6 +74,11 @@ impl InternalState {
     /// The deadline of its first publish.
     fn next_deadline(&self, clients: &ClientsState) -> Option<Time> {
         clients.get(self.id())?.requests.next_deadline()
+    }
+
+    fn take_publish(&mut self, request: RequestNumber) -> Option<Task> {
+        let index = self.publishes.iter().position(|(known, _)| *known == request)?;
+        self.publishes.remove(index).map(|(_, task)| task)
     }
 
     /// The publishes that have no result yet. For checks.
@@ -97,6 +110,7 @@ impl Internal<'_> {
         }
         self.broker().expire_requests(id, now);
         self.receive_answers(id, now);
+        self.receive_receipts(id, now);
         let work_max = self.services.turn.end_of_share();
         while !self.state.is_due && self.receive_delivery(id, now) {
             self.state.is_due = self.services.turn.work >= work_max;
@@ -112,12 +126,6 @@ impl Internal<'_> {
             let mut broker = self.broker();
             let out = broker.outgoing(id, now);
             let Some(answer) = out.client.requests.answers().next() else {
-                let done = out.client.requests.done();
-                while let Some((_, task)) =
-                    self.state.publishes.pop_front_if(|(request, _)| request.distance(done) >= 0)
-                {
-                    self.handle_result(task, Ok(()), now);
-                }
                 return;
             };
             out.client.requests.answer_sent();
@@ -145,6 +153,20 @@ impl Internal<'_> {
         }
     }
 
+    /// Receipts arrive in any order, so a publish that waits for a dead node or a slow disk holds up the result of no other.
+    fn receive_receipts(&mut self, id: ConnectionId, now: Time) {
+        loop {
+            let mut broker = self.broker();
+            let requests = &mut broker.outgoing(id, now).client.requests;
+            let Some(receipt) = requests.receipts().next().copied() else { return };
+            requests.receipts_sent(1);
+            for step in 0..receipt.count {
+                let task = self.state.take_publish(receipt.first.plus(step));
+                self.handle_result(task.expect("a receipt is for a publish in progress"), Ok(()), now);
+            }
+        }
+    }
+
     fn handle_result(&mut self, publish: Task, result: Result<(), PublishRefusal>, now: Time) {
         let topics = self.services.state.topics();
         match (publish, result.map_err(|refusal| refusal.code)) {
@@ -161,8 +183,9 @@ impl Internal<'_> {
     }
 
     fn handle_refusal(&mut self, request: RequestNumber, refusal: PublishRefusal, now: Time) {
-        let publish = self.state.publishes.iter().position(|(known, _)| *known == request);
-        if let Some((_, task)) = publish.and_then(|at| self.state.publishes.remove(at)) {
+        if self.state.self_check.take_if(|known| *known == request).is_some() {
+            self.services.state.topics().handle_self_check_passed();
+        } else if let Some(task) = self.state.take_publish(request) {
             self.handle_result(task, Err(refusal), now);
         } else if let Some((subscription, _)) =
             { self.state.subscriptions.extract_if(.., |_, known| *known == request).next() }
@@ -236,17 +259,45 @@ impl Internal<'_> {
                 );
             }
         }
-        while let Some(task) = self.services.state.topics().next_task(now)
-            && self.broker().client(id).is_some_and(takes_requests)
-            && self.send_task(id, task, now).is_ok()
-        {
-            self.services.state.topics().begin_task();
+        for lane in [Lane::Probes, Lane::Services] {
+            while let Some(task) = self.services.state.topics().next_task(lane, now)
+                && self.broker().client(id).is_some_and(|client| takes_tasks(client, lane))
+                && self.send_task(id, lane, task, now).is_ok()
+            {
+                self.services.state.topics().begin_task(lane);
+            }
         }
     }
 
-    fn send_task(&mut self, id: ConnectionId, task: Task, now: Time) -> Result<(), Halted> {
+    /// Begins the next self-check unless one is pending, and reports on those before it.
+    pub(crate) fn check_self(&mut self) -> SelfChecks {
+        let passed = self.services.state.topics().self_checks_passed();
+        if self.services.state.topics().begin_self_check() {
+            return SelfChecks { passed, pending: None };
+        }
+        let id = self.state.id();
+        let stall = self.broker().client(id).and_then(Client::stalled);
+        // Under load, a home shard keeps the reply slots of publishes for as long as it can't commit them.
+        if let Some(Stall::RingFull(to)) = stall
+            && self.services.outbox.quotas().awaits_replies(to)
+        {
+            return SelfChecks { passed, pending: Some(PendingCheck::AwaitsReplies) };
+        }
+        let description = format!(
+            "its internal client is {}, with {} probes and {} other tasks queued and {} publishes in progress",
+            stall.map_or_else(|| "not stalled".to_owned(), |stall| format!("stalled ({stall:?})")),
+            self.services.state.queued(Lane::Probes),
+            self.services.state.queued(Lane::Services),
+            self.state.publishes.len(),
+        );
+        SelfChecks { passed, pending: Some(PendingCheck::Waits(description)) }
+    }
+
+    fn send_task(&mut self, id: ConnectionId, lane: Lane, task: Task, now: Time) -> Result<(), Halted> {
         self.broker().check_share(id, true)?;
-        self.broker().check_request(id, now)?;
+        if lane == Lane::Services {
+            self.broker().check_request(id, now)?;
+        }
         self.services.turn.work += work::FRAME;
         match task {
             Task::Publish(ref topic) => {
@@ -268,6 +319,11 @@ impl Internal<'_> {
                 if self.state.subscriptions.remove(&subscription).is_some() {
                     self.broker().unsubscribe(id, subscription);
                 }
+            }
+            Task::SelfCheck => {
+                // The internal client has no such subscription, so the answer is a refusal.
+                self.broker().unsubscribe(id, SubscriptionId::SYSTEM);
+                self.state.self_check = self.broker().client(id).map(|client| client.requests.last());
             }
         }
         Ok(())
@@ -303,6 +359,8 @@ impl Internal<'_> {
     }
 }
 
-fn takes_requests(client: &Client) -> bool {
-    client.accepts_input() && client.stalled().is_none()
+/// Whether the internal client can send a task of this lane now. Probes do not wait for its window.
+fn takes_tasks(client: &Client, lane: Lane) -> bool {
+    let is_stalled = client.stalled().is_some_and(|stall| stall != Stall::Requests || lane != Lane::Probes);
+    client.accepts_input() && !is_stalled
 }

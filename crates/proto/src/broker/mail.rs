@@ -11,6 +11,7 @@ mod peers;
 pub(crate) mod query;
 pub(crate) mod replica_message;
 mod ring_quota;
+pub(crate) mod self_checks;
 pub(crate) mod store;
 pub(crate) mod topics;
 

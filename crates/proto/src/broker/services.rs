@@ -36,7 +36,7 @@ use multibeam_wire::{Position, SubscriptionId};
 use presence::Presence;
 use probe::Probe;
 use sessions::Sessions;
-use topics::{Sender, ServiceTopics, Task, Watched, Watcher};
+use topics::{Lane, Sender, ServiceTopics, Task, Watched, Watcher};
 
 /// The state that [`Services`] works on.
 #[derive(Debug, Default)]
@@ -89,9 +89,9 @@ impl ServicesState {
         ])
     }
 
-    /// Whether the internal client has something to send.
-    pub(crate) fn has_tasks(&self) -> bool {
-        self.topics.has_tasks()
+    /// The number of tasks that wait for the internal client.
+    pub(crate) fn queued(&self, lane: Lane) -> usize {
+        self.topics.queued(lane)
     }
 
     /// The routes of the shard are about to be replaced by these.

@@ -37,7 +37,6 @@ use crate::broker::trace::why::Ending;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
-use crate::time::Time;
 use broadcasts::Broadcasts;
 use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, SubscriptionId};

@@ -133,7 +133,7 @@ mod tests {
         assert!(runtime.is_empty());
 
         assert_eq!(shard.pop(), Some((1, Command::Probe { id: 1 })));
-        shard.push(1, Command::Probed { id: 1 });
+        shard.push(1, Command::Probed { id: 1, self_checks: Box::default() });
         shard.drained();
         assert!(!runtime.is_empty());
         runtime.disarm();
@@ -143,6 +143,6 @@ mod tests {
         runtime.disarm();
 
         shard.flush();
-        assert_eq!(runtime.pop(), Some((0, Command::Probed { id: 1 })));
+        assert_eq!(runtime.pop(), Some((0, Command::Probed { id: 1, self_checks: Box::default() })));
     }
 }

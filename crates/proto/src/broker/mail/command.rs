@@ -18,6 +18,7 @@
 use super::call::{Call, CallResult};
 use super::login::{Login, LoginResult};
 use super::query::{Query, QueryResult};
+use super::self_checks::SelfChecks;
 use super::store::{StoreReply, StoreRequest, StoreStatus};
 use crate::broker::base::ClientSlot;
 use crate::broker::base::entry::{Entry, Properties};
@@ -143,13 +144,13 @@ pub enum Command {
     Propose(Box<[(PartitionId, Proposal)]>),
     /// Shard → runtime: a replica on another node keeps delaying commits, and counts as slow until that time.
     SlowReplica { replica: Replica, until: Time },
-    /// Runtime → shard: liveness check. Answered by [`Command::Probed`].
+    /// Runtime → shard: liveness check, which also begins a self-check. Answered by [`Command::Probed`].
     Probe {
         /// Returned in the answer.
         id: u64,
     },
     /// Shard → runtime: answer to [`Command::Probe`].
-    Probed { id: u64 },
+    Probed { id: u64, self_checks: Box<SelfChecks> },
     /// Runtime → shard: whether all present and new clients are redirected.
     Redirect(Redirect),
     /// Runtime → shard: ask this many clients to move to one of these nodes, because this node has more than its share.

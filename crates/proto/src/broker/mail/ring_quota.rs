@@ -117,6 +117,11 @@ impl RingQuotas {
         );
     }
 
+    /// Whether all reply slots for `to` are in use.
+    pub(crate) fn awaits_replies(&self, to: ShardId) -> bool {
+        self.to[usize::from(to.0)].pending_replies == self.replies_max
+    }
+
     /// Whether a free slot in the ring to `to`, or a reply from there, will resume the requests that wait.
     pub(crate) fn will_resume(&self, to: ShardId) -> bool {
         let quota = &self.to[usize::from(to.0)];

@@ -19,7 +19,6 @@ use crate::broker::clients::Client;
 use crate::broker::trace::why::Ending;
 use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
-use crate::time::Time;
 use multibeam_wire::{TopicName, topic_segment};
 use serde_json::{Value, json};
 use smol_str::{SmolStr, format_smolstr};
@@ -138,7 +137,7 @@ impl ConnectionEvents {
         let (user, body) = events.and_then(VecDeque::pop_front).expect("a topic in the queue has an event");
         self.bytes.adjust(user, EVENT_BYTES + body.len(), 0);
         turn.work += work::FRAME;
-        topics.put_for(user, &topic, body.into(), Kind::Message);
+        topics.put(user, &topic, body.into(), Kind::Message);
         self.storing.push(topic);
         if self.lost > 0 && !self.waiting.contains_key(&node_topic(turn.routes().own)) {
             let (own, count) = (turn.routes().own, std::mem::take(&mut self.lost));

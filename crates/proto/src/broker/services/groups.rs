@@ -522,7 +522,7 @@ impl Services<'_> {
             (group.own, group.must_repeat) = (Record { version: record.version + 1, ..record }, false);
             let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
             let is_last = group.members.is_empty() && group.claims.is_empty();
-            topics.put_for(
+            topics.put(
                 group.user,
                 &topic,
                 body,

@@ -114,7 +114,7 @@ impl Presence {
         match self.orphans.step(&rules, values, turn, now) {
             Scanned::Nothing => return false,
             Scanned::Orphan(value) if !mutations::on(Mutation::GoneNodeKept) => {
-                topics.put_for(value.properties.user, &value.topic, Vec::new(), Kind::LastValue(None));
+                topics.put(value.properties.user, &value.topic, Vec::new(), Kind::LastValue(None));
             }
             Scanned::Orphan(_) | Scanned::Kept => {}
         }
@@ -263,7 +263,7 @@ impl Presence {
         ]) as u64;
         let name = format_smolstr!("{PRESENCE_PREFIX}{}.{node:x}-{joined:x}-{shard:x}-{user:x}", key.topic);
         turn.work += work::FRAME;
-        topics.put_for(key.payer, &name, body, Kind::LastValue(None));
+        topics.put(key.payer, &name, body, Kind::LastValue(None));
         if !self.storing.iter().any(|(known, _)| *known == name) {
             self.storing.push((name, key));
         }

@@ -1,7 +1,8 @@
 //! Readiness probe: checks that a message which this shard publishes comes back to it, through its own node and through others.
 
 use super::Services;
-use super::topics::{ServiceTopics, Watched, Watcher};
+use super::topics::{Kind, ServiceTopics, Watched, Watcher};
+use crate::broker::base::identity::UserId;
 use crate::broker::base::work;
 use crate::broker::mail::query::Probed;
 use crate::mutations::{self, Mutation};
@@ -64,7 +65,7 @@ impl Probe {
         let Some(sent) = &path.body else { return };
         match watched {
             Watched::Current => {
-                topics.put(&path.topic, sent.clone());
+                topics.put(UserId::default(), &path.topic, sent.clone(), Kind::Probe);
                 path.is_published = true;
             }
             Watched::Message(body) if body == sent.as_slice() => path.body = None,
@@ -151,6 +152,7 @@ impl Services<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::services::topics::Lane;
 
     #[test]
     fn gap_counts_for_the_message_once_that_is_stored() {
@@ -171,7 +173,7 @@ mod tests {
         probe.handle_watched(watch, Watched::Current, &mut topics);
         probe.handle_gap(watch);
         assert!(probe.has_failed(true, &topics));
-        topics.begin_task();
+        topics.begin_task(Lane::Probes);
         topics.handle_stored(topic);
         assert!(!probe.has_failed(true, &topics));
     }

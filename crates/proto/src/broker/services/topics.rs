@@ -4,6 +4,9 @@
 //! message once, and returns the result. *Watch* delivers the
 //! retained and the new messages of a topic or filter, and subscribes again after an error. Each service limits the number of its
 //! topics.
+//!
+//! Probes have a queue of their own. The other tasks can fill the window of the internal client while they wait for another node or a
+//! disk, and that must not make a node look unready or stuck.
 
 use super::client_ids::Check;
 use super::groups::GroupKey;
@@ -86,6 +89,16 @@ pub(crate) enum Task {
     Send(u64),
     Subscribe(SubscriptionId),
     Unsubscribe(SubscriptionId),
+    /// A request that the shard answers by itself, which shows that the internal client runs.
+    SelfCheck,
+}
+
+/// One of the two queues of tasks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    /// The readiness probe and the self-check. They are limited by having one of each at a time, and not by the window.
+    Probes,
+    Services,
 }
 
 #[derive(Debug)]
@@ -113,6 +126,8 @@ pub(crate) enum Kind {
     Expiring(Duration),
     /// As the last value of its topic, which is never evicted. It may have a time to live.
     LastValue(Option<Duration>),
+    /// As a message of the readiness probe.
+    Probe,
 }
 
 #[derive(Debug)]
@@ -137,27 +152,26 @@ pub(crate) struct ServiceTopics {
     sends: BTreeMap<u64, (Sender, Message)>,
     last_send: u64,
     results: VecDeque<(Sender, Result<(), PublishRefusal>)>,
-    queued: VecDeque<Task>,
+    /// The tasks of each [`Lane`].
+    queued: [VecDeque<Task>; 2],
     retries: VecDeque<(Time, Task)>,
+    is_self_check_pending: bool,
+    self_checks_passed: u64,
 }
 
 /// For the services.
 impl ServiceTopics {
-    pub(super) fn put(&mut self, topic: &SmolStr, body: Vec<u8>) {
-        self.put_for(UserId::default(), topic, body, Kind::Message);
-    }
-
-    /// As [`ServiceTopics::put`], in the share of a user.
-    pub(super) fn put_for(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, kind: Kind) {
+    /// Stores the latest value of a topic, in the share of a user.
+    pub(super) fn put(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, kind: Kind) {
         if self.values.insert(topic.clone(), Value { user, body, kind, is_newer: true }).is_none() {
-            self.queued.push_back(Task::Publish(topic.clone()));
+            self.enqueue(Task::Publish(topic.clone()));
         }
     }
 
     pub(super) fn send(&mut self, sender: Sender, message: Message) {
         self.last_send += 1;
         self.sends.insert(self.last_send, (sender, message));
-        self.queued.push_back(Task::Send(self.last_send));
+        self.enqueue(Task::Send(self.last_send));
     }
 
     /// The number of sends without a result.
@@ -172,7 +186,7 @@ impl ServiceTopics {
     /// Checks that each value and each message has a task. `in_progress` are the tasks that the internal client has begun.
     pub(super) fn invariants<'a>(&'a self, in_progress: impl Iterator<Item = &'a Task>) {
         let retried = self.retries.iter().map(|(_, task)| task);
-        let tasks: BTreeSet<&Task> = self.queued.iter().chain(retried).chain(in_progress).collect();
+        let tasks: BTreeSet<&Task> = self.queued.iter().flatten().chain(retried).chain(in_progress).collect();
         let publishes = self.values.keys().cloned().map(Task::Publish);
         for task in publishes.chain(self.sends.keys().copied().map(Task::Send)) {
             assert!(tasks.contains(&task), "{task:?} is neither queued nor in progress");
@@ -204,7 +218,7 @@ impl ServiceTopics {
         };
         self.watches
             .insert(id, Watch { text, watcher, progress: Progress::Starting, generation: Generation(0) });
-        self.queued.push_back(Task::Subscribe(id));
+        self.enqueue(Task::Subscribe(id));
         id
     }
 
@@ -219,8 +233,8 @@ impl ServiceTopics {
     }
 
     pub(super) fn unwatch(&mut self, id: SubscriptionId) {
+        self.enqueue(Task::Unsubscribe(id));
         self.watches.remove(&id);
-        self.queued.push_back(Task::Unsubscribe(id));
     }
 
     pub(super) fn watcher(&self, id: SubscriptionId) -> Option<Watcher> {
@@ -232,9 +246,17 @@ impl ServiceTopics {
         Wake::now_if(!self.results.is_empty()).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
     }
 
-    /// Tasks that are left when nothing is put or watched any more are not needed.
-    pub(super) fn has_tasks(&self) -> bool {
-        !self.queued.is_empty() && !self.is_idle()
+    fn enqueue(&mut self, task: Task) {
+        let is_probe = match &task {
+            Task::Publish(topic) => self.values[topic].kind == Kind::Probe,
+            Task::Send(_) => false,
+            Task::Subscribe(id) | Task::Unsubscribe(id) => {
+                self.watches.get(id).is_some_and(|watch| matches!(watch.watcher, Watcher::Probe))
+            }
+            Task::SelfCheck => true,
+        };
+        let lane = if is_probe { Lane::Probes } else { Lane::Services };
+        self.queued[lane as usize].push_back(task);
     }
 }
 
@@ -242,28 +264,55 @@ impl ServiceTopics {
 impl ServiceTopics {
     /// Whether nothing is put or watched, so that the internal client is not needed.
     pub(crate) fn is_idle(&self) -> bool {
-        self.values.is_empty() && self.watches.is_empty() && self.sends.is_empty()
+        self.values.is_empty()
+            && self.watches.is_empty()
+            && self.sends.is_empty()
+            && !self.is_self_check_pending
     }
 
-    /// The next task. It stays the next one until [`ServiceTopics::begin_task`] is called.
-    pub(crate) fn next_task(&mut self, now: Time) -> Option<Task> {
+    /// The number of tasks in a lane. Those that are left when nothing is put or watched any more are not needed.
+    pub(crate) fn queued(&self, lane: Lane) -> usize {
+        if self.is_idle() { 0 } else { self.queued[lane as usize].len() }
+    }
+
+    /// The next task of a lane. It stays the next one until [`ServiceTopics::begin_task`] is called.
+    pub(crate) fn next_task(&mut self, lane: Lane, now: Time) -> Option<Task> {
         while let Some((_, task)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
-            self.queued.push_back(task);
+            self.enqueue(task);
         }
-        self.queued.front().cloned()
+        self.queued[lane as usize].front().cloned()
     }
 
-    pub(crate) fn begin_task(&mut self) {
-        if let Some(Task::Publish(topic)) = self.queued.pop_front() {
+    pub(crate) fn begin_task(&mut self, lane: Lane) {
+        if let Some(Task::Publish(topic)) = self.queued[lane as usize].pop_front() {
             self.values.entry(topic).and_modify(|value| value.is_newer = false);
         }
+    }
+
+    /// Queues a self-check. Returns false if the last one is still pending.
+    pub(crate) fn begin_self_check(&mut self) -> bool {
+        if self.is_self_check_pending {
+            return false;
+        }
+        self.is_self_check_pending = true;
+        self.enqueue(Task::SelfCheck);
+        true
+    }
+
+    pub(crate) const fn handle_self_check_passed(&mut self) {
+        self.is_self_check_pending = false;
+        self.self_checks_passed += 1;
+    }
+
+    pub(crate) const fn self_checks_passed(&self) -> u64 {
+        self.self_checks_passed
     }
 
     /// The message that stores the value of a topic.
     pub(crate) fn value(&self, topic: &SmolStr) -> Message {
         let Value { user, body, kind, .. } = &self.values[topic];
         let (ttl, is_last_value) = match *kind {
-            Kind::Message => (None, false),
+            Kind::Message | Kind::Probe => (None, false),
             Kind::Expiring(ttl) => (Some(ttl), false),
             Kind::LastValue(ttl) => (ttl, true),
         };
@@ -295,7 +344,7 @@ impl ServiceTopics {
 
     pub(crate) fn handle_stored(&mut self, topic: SmolStr) {
         if self.values[&topic].is_newer {
-            self.queued.push_back(Task::Publish(topic));
+            self.enqueue(Task::Publish(topic));
         } else {
             self.values.remove(&topic);
         }
@@ -304,7 +353,7 @@ impl ServiceTopics {
     /// There is no capacity for a value. It is not repeated, but a newer one is tried, which may be its deletion.
     pub(crate) fn handle_full(&mut self, topic: SmolStr, code: ErrorCode) {
         if self.values[&topic].is_newer {
-            return self.queued.push_back(Task::Publish(topic));
+            return self.enqueue(Task::Publish(topic));
         }
         self.values.remove(&topic);
         self.refused.insert(topic, code);
@@ -341,9 +390,14 @@ impl ServiceTopics {
         let unknown = Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown });
         self.results
             .extend(std::mem::take(&mut self.sends).into_values().map(|(sender, _)| (sender, unknown)));
+        self.queued = Default::default();
+        self.retries = VecDeque::new();
         let publishes = self.values.keys().cloned().map(Task::Publish);
-        (self.queued, self.retries) =
-            (publishes.chain(self.watches.keys().copied().map(Task::Subscribe)).collect(), VecDeque::new());
+        let subscribes = self.watches.keys().copied().map(Task::Subscribe);
+        let self_check = self.is_self_check_pending.then_some(Task::SelfCheck);
+        for task in publishes.chain(subscribes).chain(self_check).collect::<Vec<_>>() {
+            self.enqueue(task);
+        }
         self.watches.keys().copied().collect()
     }
 }

@@ -84,7 +84,10 @@ impl Shard {
                 self.set_routes(routes, now);
                 self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
             }
-            Command::Probe { id } => self.outbox.send(from, Command::Probed { id }),
+            Command::Probe { id } => {
+                let self_checks = Box::new(self.internal().check_self());
+                self.outbox.send(from, Command::Probed { id, self_checks });
+            }
             Command::Redirect(redirect) => {
                 self.clients.set_redirect(redirect);
                 self.broker().announce_to_api();

@@ -5,6 +5,7 @@ use super::*;
 use crate::broker::base::ShardSetup;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::mail::command::PublishRefusal;
+use crate::broker::services::topics::Lane;
 use crate::ids::ShardId;
 use multibeam_random::Random;
 use multibeam_wire::{Outcome, Position};
@@ -118,8 +119,8 @@ impl Model {
     /// Carries out the next task of a shard. A send may have no effect, and may be reported as failed although it had one.
     fn run_task(&mut self, at: usize, is_run: bool, is_confirmed: bool) {
         let shard = &mut self.shards[at];
-        let Some(task) = shard.topics.next_task(self.now) else { return };
-        shard.topics.begin_task();
+        let Some(task) = shard.topics.next_task(Lane::Services, self.now) else { return };
+        shard.topics.begin_task(Lane::Services);
         match task {
             Task::Subscribe(id) if shard.topics.watched(id).is_some() => {
                 shard.topics.handle_started(id, Position::default());

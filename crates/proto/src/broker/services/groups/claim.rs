@@ -194,7 +194,7 @@ impl Services<'_> {
             let (body, expiry) =
                 (encode_progress(partition, progress, &group.text), self.turn.config.group_expiry);
             (claim.stored, claim.renew_at) = (claim.progress, now + expiry / RENEWALS);
-            self.state.topics.put_for(group.user, &claim.topic, body, Kind::LastValue(Some(expiry)));
+            self.state.topics.put(group.user, &claim.topic, body, Kind::LastValue(Some(expiry)));
         }
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
