@@ -42,7 +42,7 @@ use crate::config::CurrentReaders;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
 use crate::control::{ClusterControl, ControlError, LeaseStatus, Request};
 use crate::linux::monitor::Monitor;
-use crate::platform::MonotonicClock;
+use crate::platform::{Background, MonotonicClock};
 use crate::shard::lease::LeaseCell;
 use crate::shard::refusal_log::RefusalLog;
 use axum::body::{Body, to_bytes};
@@ -121,8 +121,9 @@ pub struct Admin {
     pub settings: CurrentReaders,
     pub monitor: Option<Monitor>,
     pub console: Arc<Console>,
-    /// Held during work that would stall the server.
-    pub(crate) background: Arc<tokio::sync::Mutex<()>>,
+    pub background: Arc<dyn Background>,
+    /// Held during work in the background.
+    pub(crate) background_turn: Arc<tokio::sync::Mutex<()>>,
     /// Held during work for the HTTP API that takes milliseconds.
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
     pub(crate) checked: Arc<tokio::sync::Mutex<LastCheck>>,
@@ -210,9 +211,13 @@ impl Admin {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Problem> {
-        let turn = Arc::clone(&self.background).lock_owned().await;
-        let done = tokio::task::spawn_blocking(move || (work(), drop(turn))).await;
-        done.map(|(result, ())| result).map_err(Problem::unavailable)
+        let turn = Arc::clone(&self.background_turn).lock_owned().await;
+        let (done, result) = oneshot::channel();
+        self.background.spawn(Box::new(move || {
+            let _ = done.send(work());
+            drop(turn);
+        }));
+        result.await.map_err(|_| Problem::unavailable("the work has failed; the log of the node says why"))
     }
 
     fn wall_ms(&self) -> u64 {

@@ -4,6 +4,7 @@
 //! ([`crate::linux::os::OsPlatform`]) and in the network simulator. The simulator does not test
 //! [`crate::linux::os::OsPlatform`], so implementations stay thin: no decisions, no retries, no policy.
 
+use crate::config::Backend;
 use crate::linux::monitor::{Monitor, MonitorSetup};
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
@@ -70,6 +71,11 @@ pub enum Liveness<'a> {
     Stuck(&'a str),
 }
 
+/// Runs work that would stall the admin thread.
+pub trait Background: std::fmt::Debug + Send + Sync {
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>);
+}
+
 /// Mailbox of an async task.
 pub trait RuntimeMailbox: Mailbox {
     /// Waits for a wake-up. Call [`Mailbox::arm`] first, then check the mailbox once more.
@@ -105,6 +111,8 @@ pub trait Platform: Clone + 'static {
     type LinkStream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
     type LinkThread: LinkThread<Stream = Self::LinkStream>;
     type LinkListener: axum::serve::Listener<Io = Self::LinkStream, Addr = SocketAddr>;
+    /// An HTTP client for the back end that checks logins.
+    type BackendClient;
     type AdminListener: axum::serve::Listener<Addr = SocketAddr>;
 
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
@@ -113,6 +121,8 @@ pub trait Platform: Clone + 'static {
     fn monotonic_clock(&self) -> Arc<dyn MonotonicClock>;
 
     fn supervisor(&self) -> Arc<dyn Supervisor>;
+
+    fn background(&self) -> Arc<dyn Background>;
 
     /// Milliseconds since 1970. Numbers incarnations, tells the age of tokens, and is displayed. It reaches the metadata
     /// only as part of the median of the clocks of all voters.
@@ -188,6 +198,16 @@ pub trait Platform: Clone + 'static {
 
     /// Connects to the link port of another node. The caller sets the timeout.
     fn dial(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::LinkStream>>;
+
+    /// Creates the client for a back end. The error says what is wrong with its settings.
+    fn backend_client(&self, backend: &Backend) -> impl Future<Output = Result<Self::BackendClient, String>>;
+
+    /// Posts JSON to the back end. Returns the status and the body of its response, or why there is none after a few seconds.
+    fn post_to_backend(
+        &self,
+        client: &Self::BackendClient,
+        request: String,
+    ) -> impl Future<Output = Result<(u16, Vec<u8>), String>>;
 
     /// The wall clock for the validity of certificates and TLS sessions.
     fn certificate_clock(&self) -> Arc<dyn TimeProvider>;

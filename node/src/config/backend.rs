@@ -1,16 +1,11 @@
 //! [`Backend`]: the HTTP endpoint of the application that checks passwords and cookies. `docs/guide/authentication.md` describes the call.
 
-use super::jwks::agent;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_proto::{Login, LoginResult};
-use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
-
-/// Time limit for one call. The client waits for it within its handshake.
-const CALL_MAX: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Backend {
@@ -22,12 +17,10 @@ pub struct Backend {
 }
 
 impl Backend {
-    pub(super) const CACHE_DEFAULT: Duration = Duration::from_secs(60);
+    /// Time limit for one call. The client waits for it within its handshake.
+    pub(crate) const CALL_MAX: Duration = Duration::from_secs(3);
 
-    /// The HTTP client for [`Backend::check`], which keeps connections open. This blocks on the file system.
-    pub(crate) fn agent(&self) -> Result<ureq::Agent, String> {
-        agent(&self.url, self.ca.as_deref().map(|ca| ("auth.url_ca", ca)), CALL_MAX)
-    }
+    pub(super) const CACHE_DEFAULT: Duration = Duration::from_secs(60);
 
     /// The body of the request for a login.
     pub(crate) fn request(login: &Login) -> String {
@@ -54,19 +47,11 @@ impl Backend {
     pub(crate) fn may_cache(&self, result: &LoginResult) -> bool {
         let LoginResult::Accepted { claims, issued_s } = result else { return false };
         let expires_s = serde_json::from_str::<Value>(claims).ok().and_then(|claims| claims["exp"].as_u64());
-        expires_s.is_some_and(|expires_s| expires_s > issued_s + (CALL_MAX + self.cache).as_secs())
+        expires_s.is_some_and(|expires_s| expires_s > issued_s + (Self::CALL_MAX + self.cache).as_secs())
     }
 
-    /// Asks the back end at `issued_s`, in seconds since 1970. This blocks for up to three seconds.
-    pub(crate) fn check(&self, agent: &ureq::Agent, request: &str, issued_s: u64) -> LoginResult {
-        // A redirect would send the credentials elsewhere, or lead to a login page.
-        let post = agent.post(&self.url).config().max_redirects(0).http_status_as_error(false).build();
-        let answer = post.content_type("application/json").send(request).and_then(|response| {
-            let status = response.status().as_u16();
-            let body = (status == 200)
-                .then(|| response.into_body().into_with_config().limit(TOKEN_BYTES_MAX as u64).read_to_vec());
-            Ok((status, body.transpose()?.unwrap_or_default()))
-        });
+    /// Interprets the status and the body of the response to a request that was sent at `issued_s`, in seconds since 1970.
+    pub(crate) fn result(answer: Result<(u16, Vec<u8>), String>, issued_s: u64) -> LoginResult {
         match answer {
             Ok((200, body)) => match serde_json::from_slice::<Map<String, Value>>(&body) {
                 Ok(mut claims) => {
@@ -79,7 +64,7 @@ impl Backend {
             Ok((status, _)) => {
                 LoginResult::Failed(format!("it answered with the status {status}; expected 200, 401 or 403"))
             }
-            Err(error) => LoginResult::Failed(error.to_string()),
+            Err(error) => LoginResult::Failed(error),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The section `[cluster]` of the configuration: addresses, first voters, TLS, and the times of the cluster.
 
+use super::Pem;
 use super::layers::Source;
 use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
@@ -35,6 +36,20 @@ pub struct LinkTlsFiles {
     pub key: PathBuf,
 }
 
+/// The contents of [`LinkTlsFiles`], for programs that embed a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkTlsText {
+    pub ca: &'static str,
+    pub certificate: &'static str,
+    pub key: &'static str,
+}
+
+impl From<LinkTlsText> for Pem {
+    fn from(text: LinkTlsText) -> Self {
+        Self { ca: text.ca.into(), certificate: text.certificate.into(), key: text.key.into() }
+    }
+}
+
 /// Settings of the section `[cluster]`.
 #[derive(Clone, Debug)]
 pub struct ClusterSettings {
@@ -59,6 +74,8 @@ pub struct ClusterSettings {
     /// The group of nodes that may fail together; empty if it is not set.
     pub zone: String,
     pub tls: Option<LinkTlsFiles>,
+    /// If set, the files of `tls` are not read.
+    pub tls_text: Option<LinkTlsText>,
     /// Time for a node that stops to give its partitions and clients to others.
     pub drain_max: Duration,
     /// Clients per second that are asked to use another node, if their node stops or has more than its share.
@@ -82,6 +99,7 @@ impl Default for ClusterSettings {
             weight: 1,
             zone: String::new(),
             tls: None,
+            tls_text: None,
             drain_max: Duration::from_secs(20),
             redirect_rate: 1000,
             times: ClusterConfig::default(),

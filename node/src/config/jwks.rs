@@ -55,7 +55,7 @@ impl Jwks {
 
     fn fetch(&self) -> Result<Vec<u8>, String> {
         let ca = self.ca.as_deref().map(|ca| ("auth.jwks_ca", ca));
-        let response = agent(&self.url, ca, FETCH_MAX)?.get(&self.url).call();
+        let response = http_agent(&self.url, ca, FETCH_MAX)?.get(&self.url).call();
         let set = response
             .and_then(|response| response.into_body().into_with_config().limit(SET_BYTES_MAX).read_to_vec());
         set.map_err(|error| error.to_string())
@@ -99,7 +99,11 @@ fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
 }
 
 /// An HTTP client for a URL. `ca` is a setting and its file, with the certificates to trust in place of the public authorities.
-pub(super) fn agent(url: &str, ca: Option<(&str, &Path)>, timeout: Duration) -> Result<ureq::Agent, String> {
+pub(crate) fn http_agent(
+    url: &str,
+    ca: Option<(&str, &Path)>,
+    timeout: Duration,
+) -> Result<ureq::Agent, String> {
     let roots = ca.map_or(Ok(RootCerts::WebPki), read_roots)?;
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))

@@ -154,7 +154,8 @@ impl Certificates {
         let links = config.cluster.tls.as_ref().map(|files| {
             let parse =
                 |pem: &Pem| LinkTls::parse(files, pem, &self.clock).map_err(|error| error.to_string());
-            Loaded::new(self.links.as_ref(), LinkTls::read(files).map_err(|error| error.to_string()), parse)
+            let pem = config.cluster.tls_text.map_or_else(|| LinkTls::read(files), |text| Ok(text.into()));
+            Loaded::new(self.links.as_ref(), pem.map_err(|error| error.to_string()), parse)
         });
         Ok(Self { clients: clients.transpose()?, links: links.transpose()?, clock: Arc::clone(&self.clock) })
     }

@@ -21,9 +21,9 @@ const CACHE_BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 160;
 
 /// The back end of one version of the settings.
-struct Checker {
+struct Checker<P: Platform> {
     backend: Backend,
-    agent: ureq::Agent,
+    client: P::BackendClient,
     cache: RefCell<Cache>,
 }
 
@@ -79,33 +79,25 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Returns the checker for the present settings.
-    async fn update_checker(&self, known: &mut Option<Rc<Checker>>) -> Result<Rc<Checker>, String> {
+    async fn update_checker(&self, known: &mut Option<Rc<Checker<P>>>) -> Result<Rc<Checker<P>>, String> {
         let backend = self.current().config.auth.backend.clone().ok_or("the setting was removed")?;
         if let Some(checker) = known.as_ref().filter(|checker| checker.backend == backend) {
             return Ok(Rc::clone(checker));
         }
-        let made =
-            self.inner.platform.run_blocking("login", move || backend.agent().map(|agent| (backend, agent)));
-        let (backend, agent) = made.await.map_err(|error| error.to_string()).flatten()?;
-        Ok(Rc::clone(known.insert(Rc::new(Checker { backend, agent, cache: RefCell::default() }))))
+        let client = self.inner.platform.backend_client(&backend).await?;
+        Ok(Rc::clone(known.insert(Rc::new(Checker { backend, client, cache: RefCell::default() }))))
     }
 
-    async fn check_login(&self, checker: &Checker, calls: &Semaphore, login: &Login) -> LoginResult {
+    async fn check_login(&self, checker: &Checker<P>, calls: &Semaphore, login: &Login) -> LoginResult {
         let request = Backend::request(login);
         let key = digest(&[request.as_bytes()]);
         if let Some(result) = checker.cache.borrow_mut().get(key, self.now()) {
             return result;
         }
         let _call = calls.acquire().await;
-        let (backend, agent, issued_s) =
-            (checker.backend.clone(), checker.agent.clone(), self.inner.platform.wall_ms() / 1000);
-        let result = self
-            .inner
-            .platform
-            .run_blocking("login", move || backend.check(&agent, &request, issued_s))
-            .await;
-        let result =
-            result.unwrap_or_else(|error| LoginResult::Failed(format!("can't start a thread: {error}")));
+        let issued_s = self.inner.platform.wall_ms() / 1000;
+        let response = self.inner.platform.post_to_backend(&checker.client, request).await;
+        let result = Backend::result(response, issued_s);
         if checker.backend.may_cache(&result) {
             checker.cache.borrow_mut().insert(key, &result, self.now() + checker.backend.cache);
         }

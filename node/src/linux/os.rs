@@ -3,6 +3,7 @@
 //! Used inside a tokio `LocalSet` on a current-thread runtime. Nothing is retried; errors name the file or
 //! the address.
 
+mod backend;
 mod data_dir;
 mod descriptors;
 mod input_pause;
@@ -12,6 +13,7 @@ mod shards;
 mod signals;
 mod systemd;
 
+pub use backend::BackendClient;
 pub use data_dir::{DataDir, DiskFile};
 pub use descriptors::{CONNECTIONS_FEW, connections_fitting, raise_descriptor_limit};
 pub use links::OsLinkThread;
@@ -19,11 +21,11 @@ pub use mailbox::{Bell, Mailboxes, RingMailbox};
 pub use shards::{ShardsEnded, is_shard};
 pub use signals::Signals;
 
-use crate::config::NodeConfig;
+use crate::config::{Backend, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker};
-use crate::platform::{MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
+use crate::platform::{Background, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::{Ready, RunError, run};
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
@@ -185,6 +187,16 @@ impl OsPlatform {
     }
 }
 
+/// The threads that tokio has for the runtime of the calling thread.
+#[derive(Debug)]
+struct BlockingPool;
+
+impl Background for BlockingPool {
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
+        tokio::task::spawn_blocking(work);
+    }
+}
+
 impl MonotonicClock for Clock {
     fn now(&self) -> Time {
         Self::now(self)
@@ -199,6 +211,7 @@ impl Platform for OsPlatform {
     type LinkStream = TcpStream;
     type LinkThread = OsLinkThread;
     type LinkListener = TcpListener;
+    type BackendClient = BackendClient;
     type AdminListener = TcpListener;
 
     fn now(&self) -> Time {
@@ -259,6 +272,27 @@ impl Platform for OsPlatform {
 
     fn supervisor(&self) -> Arc<dyn Supervisor> {
         Arc::new(systemd::Systemd)
+    }
+
+    fn background(&self) -> Arc<dyn Background> {
+        Arc::new(BlockingPool)
+    }
+
+    async fn backend_client(&self, backend: &Backend) -> Result<BackendClient, String> {
+        let backend = backend.clone();
+        let client =
+            self.run_blocking("login", move || BackendClient::new(&backend, Backend::CALL_MAX)).await;
+        client.map_err(|error| error.to_string())?
+    }
+
+    async fn post_to_backend(
+        &self,
+        client: &BackendClient,
+        request: String,
+    ) -> Result<(u16, Vec<u8>), String> {
+        let client = client.clone();
+        let response = self.run_blocking("login", move || client.post(&request)).await;
+        response.map_err(|error| format!("can't start a thread: {error}"))?.map_err(|error| error.to_string())
     }
 
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {
