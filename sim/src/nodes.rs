@@ -3,12 +3,12 @@
 use crate::cluster::disasters;
 use crate::cluster::plan::ClusterPlan;
 use crate::log;
-use crate::plan::{CLIENT_PORT, HostKnobs, NodeFault, Plan, at_port};
+use crate::plan::{CLIENT_PORT, Duty, HostKnobs, NodeFault, Plan, at_port};
 use crate::platform::{Incarnation, Resolver, SimDisk, SimPlatform};
 use crate::random::{self, Random};
 use crate::world::World;
 use multibeam_consensus::Settings;
-use multibeam_node::config::NodeConfig;
+use multibeam_node::config::{Backend, LinkTlsFiles, LinkTlsText, NodeConfig};
 use multibeam_node::control::Cluster;
 use multibeam_node::run::RunError;
 use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
@@ -17,6 +17,7 @@ use multibeam_testkit::core::{Class, ClassSet, PartitionId, Pattern};
 use multibeam_wire::link::{DiskId, Voters};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -27,6 +28,14 @@ const LINK_PORT: u16 = 7500;
 
 /// Host names; the last one is the stranger's.
 const NAMES: [&str; 8] = ["node-a", "node-b", "node-c", "node-d", "node-e", "node-f", "node-g", "stranger"];
+
+/// One certificate for all of [`NAMES`]. Its key is Ed25519, whose signatures always have the same length. It expires 20 days after
+/// the start of a run, so that the nodes warn of that.
+const LINK_TLS: LinkTlsText = LinkTlsText {
+    ca: include_str!("nodes/ca.pem"),
+    certificate: include_str!("nodes/node.pem"),
+    key: include_str!("nodes/node.key"),
+};
 
 /// Time until a node that exited by itself is restarted, unless the plan says otherwise.
 const RESTART_DELAY_MS: u64 = 100;
@@ -274,6 +283,11 @@ impl World {
         if self.plan.has_rooms {
             crate::scenarios::configure_rooms(&mut config);
         }
+        if self.plan.operator.contains(&Duty::Logins) {
+            let cache = Duration::from_secs(2);
+            config.auth.backend = Some(Backend { url: "http://backend/login".to_owned(), ca: None, cache });
+            config.auth.policy.asks_backend = true;
+        }
         if plan.nodes == 1 {
             return config;
         }
@@ -281,6 +295,11 @@ impl World {
         cluster.listen = Some(at_port(LINK_PORT));
         cluster.advertise = Some(self.link_address(node));
         cluster.announce_nodes = true;
+        if plan.has_tls {
+            let unused = PathBuf::new;
+            cluster.tls = Some(LinkTlsFiles { ca: unused(), certificate: unused(), key: unused() });
+            cluster.tls_text = Some(LINK_TLS);
+        }
         cluster.advertise_clients = Some(format!("{}:{CLIENT_PORT}", self.name(node)));
         let voters = |count: usize| (0..count).map(|voter| self.link_address(voter)).collect();
         if self.is_stranger(node) {

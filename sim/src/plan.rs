@@ -7,6 +7,7 @@ mod faults;
 mod http;
 mod lasting;
 mod node;
+mod operator;
 mod store;
 pub(crate) mod tokens;
 mod transports;
@@ -24,6 +25,7 @@ pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
+pub use operator::Duty;
 pub use store::StoreKnobs;
 pub use tokens::TokenKnobs;
 pub use transports::{TlsKnobs, TransportKind};
@@ -56,6 +58,9 @@ pub struct Plan {
     /// Whether MQTT clients run beside the workload.
     #[serde(default)]
     pub has_devices: bool,
+    /// What an operator does at the admin servers meanwhile.
+    #[serde(default)]
+    pub operator: Vec<Duty>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

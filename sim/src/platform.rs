@@ -14,6 +14,7 @@ mod disk;
 mod driver;
 mod links;
 mod mailbox;
+mod proxy;
 mod relay;
 mod supervisor;
 
@@ -28,6 +29,8 @@ use crate::nodes::Node;
 use crate::oracles::p7_memory::Memory;
 use crate::random::Random;
 use crate::world::World;
+use multibeam_node::config::Backend;
+use multibeam_node::platform::Background;
 use multibeam_node::platform::Supervisor;
 use multibeam_node::platform::{LinkThread, MonotonicClock, Platform, ShardsSetup, Started};
 use multibeam_node::shard::event_loop::Loop;
@@ -37,6 +40,7 @@ use multibeam_testkit::core::Time;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use multibeam_testkit::sockets::{Caps, Sockets};
 use multibeam_testkit::{Fault, ModelIo, ModelKernel, Seeded};
+pub use proxy::Proxy;
 use rustls::time_provider::TimeProvider;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -89,12 +93,36 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
+    fn new(index: usize, chooser: Seeded, clock_rate_ppm: u64) -> Self {
+        Self {
+            index,
+            chooser: Rc::new(RefCell::new(chooser)),
+            mailboxes: RefCell::default(),
+            sockets: RefCell::default(),
+            stats: RefCell::default(),
+            memory: Memory::default(),
+            lease: RefCell::default(),
+            monitor: RefCell::new(NodeMonitor::new(clock_rate_ppm)),
+            sent_bytes: RefCell::default(),
+            stop: Notify::new(),
+            exit_expected: Cell::new(false),
+            ended: Cell::new(false),
+            ready: Cell::new(false),
+            killed: Cell::new(false),
+            pause: Pause::default(),
+            supervisor: Arc::default(),
+        }
+    }
+
     /// The node serves from now on.
     pub fn serves(&self, lease: LeaseCell) {
         self.ready.set(true);
         *self.lease.borrow_mut() = Some(lease);
     }
 }
+
+/// Times that the back end takes to check a login.
+const BACKEND_DELAYS_MS: &[u64] = &[1, 1, 20, 200, 2_000];
 
 /// [`Platform`] of one incarnation.
 #[derive(Clone)]
@@ -104,6 +132,8 @@ pub struct SimPlatform {
     node: usize,
     incarnation: Rc<Incarnation>,
     random: Rc<RefCell<Random>>,
+    /// Files that are used in place of those of the node.
+    spare_disks: Option<Rc<RefCell<BTreeMap<String, SimDisk>>>>,
 }
 
 impl SimPlatform {
@@ -118,27 +148,21 @@ impl SimPlatform {
                 chooser.chance(fault, world.plan.kernel_chance(fault));
             }
         }
-        let incarnation = Rc::new(Incarnation {
-            index,
-            chooser: Rc::new(RefCell::new(chooser)),
-            mailboxes: RefCell::default(),
-            sockets: RefCell::default(),
-            stats: RefCell::default(),
-            memory: Memory::default(),
-            lease: RefCell::default(),
-            monitor: RefCell::new(NodeMonitor::new(own.host.clock_rate_ppm)),
-            sent_bytes: RefCell::default(),
-            stop: Notify::new(),
-            exit_expected: Cell::new(false),
-            ended: Cell::new(false),
-            ready: Cell::new(false),
-            killed: Cell::new(false),
-            pause: Pause::default(),
-            supervisor: Arc::default(),
-        });
+        let incarnation = Rc::new(Incarnation::new(index, chooser, own.host.clock_rate_ppm));
         own.incarnations.borrow_mut().push(Rc::clone(&incarnation));
         let random = Rc::new(RefCell::new(Random::new(seed, &format!("platform {index}"))));
-        Self { world: Rc::clone(world), node, incarnation, random }
+        Self { world: Rc::clone(world), node, incarnation, random, spare_disks: None }
+    }
+
+    /// A platform for a tool that works on a data directory, which is empty and has no faults. It has the clock of the first node.
+    pub(crate) fn on_spare_disks(world: &Rc<World>) -> Self {
+        Self {
+            world: Rc::clone(world),
+            node: 0,
+            incarnation: Rc::new(Incarnation::new(0, Seeded::new(0), 1_000_000)),
+            random: Rc::new(RefCell::new(Random::new(world.plan.seed, "spare disks"))),
+            spare_disks: Some(Rc::default()),
+        }
     }
 
     #[must_use]
@@ -160,6 +184,7 @@ impl SimPlatform {
         links::LinkWorld {
             bytes_max: self.world.plan.host.link_bytes,
             refusal: Duration::from_millis(self.world.plan.network.refusal_ms),
+            has_tls: self.world.plan.cluster.has_tls,
             pause: self.incarnation.pause.clone(),
             trace: self.world.external_trace.clone(),
         }
@@ -168,6 +193,16 @@ impl SimPlatform {
     fn child(&self, purpose: &str) -> Random {
         let seed = self.random.borrow_mut().number();
         Random::new(seed, purpose)
+    }
+}
+
+/// Work takes no simulated time, so it needs no thread.
+#[derive(Debug)]
+struct AtOnce;
+
+impl Background for AtOnce {
+    fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
     }
 }
 
@@ -202,6 +237,7 @@ impl Platform for SimPlatform {
     type LinkThread = Self;
     type LinkListener = SimLinkListener;
     type AdminListener = SimAdminListener;
+    type BackendClient = ();
 
     fn now(&self) -> Time {
         self.node().host.clock(self.world.time_us())
@@ -244,6 +280,10 @@ impl Platform for SimPlatform {
     }
 
     fn open_disk(&self, name: &str) -> io::Result<OpenMemoryDisk> {
+        if let Some(disks) = &self.spare_disks {
+            let mut disks = disks.borrow_mut();
+            return Ok(disks.entry(name.to_owned()).or_insert_with(|| SimDisk::new(self.child(name))).open());
+        }
         let (disk, fails_percent) = (self.node().disk(name), self.world.plan.host.disk_fails_percent);
         if name != multibeam_node::control::STORE_FILE {
             disk.set_delay(self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max));
@@ -268,6 +308,20 @@ impl Platform for SimPlatform {
 
     fn supervisor(&self) -> Arc<dyn Supervisor> {
         self.incarnation().supervisor.clone()
+    }
+
+    fn background(&self) -> Arc<dyn Background> {
+        Arc::new(AtOnce)
+    }
+
+    async fn backend_client(&self, _: &Backend) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn post_to_backend(&self, (): &(), request: String) -> Result<(u16, Vec<u8>), String> {
+        let delay_ms = self.random.borrow_mut().pick(BACKEND_DELAYS_MS);
+        Platform::sleep(self, Duration::from_millis(delay_ms)).await;
+        crate::scenarios::operator::answer_login(&request)
     }
 
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {

@@ -201,6 +201,16 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
             }
         });
     }
+    if !world.plan.operator.is_empty() {
+        let shared = Rc::clone(world);
+        sim.host(scenarios::operator::HOST, move || {
+            let world = Rc::clone(&shared);
+            async move {
+                scenarios::operator::run_host(world).await;
+                Ok(())
+            }
+        });
+    }
     if !world.plan.lasting.is_empty() {
         let shared = Rc::clone(world);
         sim.host(p12_availability::HOST, move || {

@@ -11,6 +11,7 @@ mod devices;
 mod groups;
 mod journal;
 mod neighbour;
+pub(crate) mod operator;
 mod readiness;
 mod reload;
 mod rooms;
@@ -184,14 +185,7 @@ impl Scenario {
 /// Runs the story of the plan's scenario, or else the rooms, the devices or the journal. The plan's recovery waits for it.
 pub(crate) async fn run_host(world: Rc<World>) {
     *world.story_awaits.borrow_mut() = Some("the scenario has not finished".to_owned());
-    let random = RefCell::new(Random::new(world.plan.seed, "story"));
-    let permits = Arc::new(Semaphore::new(CONNECTS_MAX));
-    let stage = Rc::new(Stage {
-        world: Rc::clone(&world),
-        is_rough: world.plan.scenario.is_none_or(|scenario| scenario.is_rough),
-        random,
-        permits,
-    });
+    let stage = Stage::new(&world, "story");
     let Some(scenario) = world.plan.scenario else {
         if world.plan.has_rooms {
             drop(rooms::run(stage).await)
@@ -252,6 +246,16 @@ impl Connector for Attempts {
 }
 
 impl Stage {
+    /// `purpose` names its sequence of random numbers.
+    fn new(world: &Rc<World>, purpose: &str) -> Rc<Self> {
+        Rc::new(Self {
+            world: Rc::clone(world),
+            is_rough: world.plan.scenario.is_none_or(|scenario| scenario.is_rough),
+            random: RefCell::new(Random::new(world.plan.seed, purpose)),
+            permits: Arc::new(Semaphore::new(CONNECTS_MAX)),
+        })
+    }
+
     fn draw(&self, range: std::ops::RangeInclusive<u64>) -> u64 {
         self.random.borrow_mut().range(range)
     }

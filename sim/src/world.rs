@@ -6,7 +6,8 @@ use crate::cluster::replicas::Replicas;
 use crate::history::{End, Entry, Failure, History, Places, PublishId, What};
 use crate::nodes::Node;
 use crate::oracles::p12_availability::ServiceCheck;
-use crate::plan::{FaultEvent, Plan, Workload};
+use crate::plan::{Duty, FaultEvent, Plan, Workload};
+use crate::platform::Proxy;
 use crate::trace::{ExternalTrace, Trace};
 use crate::workload::connector::{ConnectionFaults, Streams};
 use crate::workload::restart::Restart;
@@ -119,6 +120,9 @@ pub struct World {
     pub admin_answered: Cell<bool>,
     /// What the story of the plan still waits for.
     pub story_awaits: RefCell<Option<String>>,
+    /// What each unfinished duty of the operator still waits for.
+    pub operator_awaits: RefCell<BTreeMap<Duty, String>>,
+    pub proxy: Proxy,
     pub(crate) service_check: ServiceCheck,
     pub hostile_deliveries: Cell<u64>,
     pub deliveries: Cell<u64>,
@@ -178,6 +182,8 @@ impl World {
             hits: RefCell::default(),
             admin_answered: Cell::new(false),
             story_awaits: RefCell::default(),
+            operator_awaits: RefCell::default(),
+            proxy: Proxy::default(),
             service_check: ServiceCheck::default(),
             hostile_deliveries: Cell::new(0),
             deliveries: Cell::new(0),

@@ -43,6 +43,9 @@ pub struct ClusterPlan {
     /// An upgrade is under way: nodes support an artificial next feature level, but the node `bootstrap` only once it has
     /// been restarted.
     pub upgrades: bool,
+    /// The links between nodes use TLS.
+    #[serde(default)]
+    pub has_tls: bool,
 }
 
 impl ClusterPlan {
@@ -71,6 +74,7 @@ impl ClusterPlan {
             consensus_timeout_ms: 4_000,
             zones: 1,
             upgrades: false,
+            has_tls: false,
         }
     }
 
@@ -108,6 +112,7 @@ impl ClusterPlan {
             goaway_spread_ms: random.pick(&[200, 2_000]),
             zones: Random::new(seed, "zones").pick(&[1, 1, 2, 3, 3]),
             upgrades: Random::new(seed, "upgrades").chance(30),
+            has_tls: Random::new(seed, "link tls").chance(25),
             ..Self::single_node()
         };
         let random = &mut Random::new(seed, "slow cluster");

@@ -121,6 +121,9 @@ fn not_fresh(world: &World) -> Option<String> {
     if let Some(awaited) = world.story_awaits.borrow().clone() {
         return Some(awaited);
     }
+    if let Some((duty, awaited)) = world.operator_awaits.borrow().first_key_value() {
+        return Some(format!("the operator's duty {duty:?} does not succeed: {awaited}"));
+    }
     if !world.admin_answered.get() {
         return Some("the admin server did not answer".to_owned());
     }

@@ -86,8 +86,12 @@ impl<'a> Checker<'a> {
                         self.wanted(*subscription, *topic)?;
                         self.check_position(*partition, *position, *publish, *topic)?;
                     }
-                    // Only hostile clients publish there.
-                    (_, None) if matches!(self.target_of.get(subscription), Some(Target::Filter(_))) => {}
+                    // Only hostile clients, the stories and the operator publish there. The last two have oracles of their own.
+                    (_, None)
+                        if matches!(
+                            self.target_of.get(subscription),
+                            Some(Target::Filter(_) | Target::System)
+                        ) => {}
                     (_, _) => {
                         return Err(format!(
                             "subscription {subscription} received a message at {position} that was never published"

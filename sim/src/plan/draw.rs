@@ -6,8 +6,8 @@ mod disasters;
 mod faults;
 
 use super::{
-    Crowd, FLOOD_MS, FaultEvent, Flood, HostKnobs, HostileKind, HostilePlan, Network, NodeFault, NodeKnobs,
-    OverflowPlan, Plan, QUIET_MS, USERS_BYTES_SCARCE,
+    ClientFault, Crowd, FLOOD_MS, FaultEvent, Flood, HostKnobs, HostileKind, HostilePlan, Network, NodeFault,
+    NodeKnobs, OverflowPlan, Plan, QUIET_MS, USERS_BYTES_SCARCE,
 };
 use crate::cluster::plan::ClusterPlan;
 use crate::random::Random;
@@ -38,6 +38,7 @@ impl Plan {
             scenario: None,
             has_journal: false,
             has_rooms: false,
+            operator: Vec::new(),
             has_devices: false,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
@@ -70,6 +71,10 @@ impl Plan {
         if Self::has_http(seed) {
             plan.add_http(&mut Random::new(seed, "http"));
         }
+        if Self::has_operator(seed) {
+            plan.add_operator(&mut Random::new(seed, "operator"));
+        }
+        plan.add_closes_of_all(&mut Random::new(seed, "close all"), times);
         if Self::has_lasting_faults(seed) {
             plan.add_lasting_faults(&mut Random::new(seed, "lasting faults"));
         }
@@ -80,6 +85,16 @@ impl Plan {
             plan.adapt_to_slow_cluster();
         }
         plan
+    }
+
+    /// In a third of the plans, a proxy in front of the nodes restarts once or twice.
+    fn add_closes_of_all(&mut self, random: &mut Random, times: Times) {
+        for _ in 0..random.pick(&[0, 0, 0, 0, 1, 2]) {
+            let at_ms = times.quiet_ms + random.range(500..=times.faults_ms - 1_000);
+            let for_ms = random.pick(&[0, 100, 500]);
+            self.faults.push((at_ms, FaultEvent::Client(ClientFault::CloseAll { for_ms })));
+        }
+        self.faults.sort_by_key(|(at_ms, _)| *at_ms);
     }
 
     /// Gives the cluster more time to form. With a long round trip, it also leaves out limits of a few bytes or requests in

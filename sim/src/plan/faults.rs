@@ -83,6 +83,8 @@ pub enum ClientFault {
     Flood { publisher: usize, for_ms: u64 },
     /// Resets the connection of a well-behaved client.
     Cut { client: usize },
+    /// Closes all client connections of all nodes at once, and lets no new one through meanwhile, as a proxy that restarts does.
+    CloseAll { for_ms: u64 },
     /// A subscriber's application stops taking messages.
     SlowReader { subscriber: usize, for_ms: u64 },
 }
@@ -179,6 +181,7 @@ labels! {
         RestartSubscriber => "restart subscriber",
         Flood => "flood",
         Cut => "cut connection",
+        CloseAll => "close all",
         SlowReader => "slow reader",
     }
 }

@@ -70,6 +70,11 @@ impl NodeKnobs {
         }
     }
 
+    /// Whether the memory for messages is so small that a shard may evict a message as soon as it has stored it.
+    pub(crate) const fn is_short_of_memory(&self) -> bool {
+        self.messages_bytes_max < 1 << 20
+    }
+
     #[must_use]
     pub fn config(&self) -> NodeConfig {
         let mut config = NodeConfig::with_data_dir(PathBuf::from("simulated"));

@@ -3,6 +3,7 @@
 use super::{Disaster, FaultEvent, Interface, NodeFault, Plan, StartPlan};
 use crate::random::Random;
 use multibeam_store::StoreSettings;
+use multibeam_testkit::core::LIVE_PATTERN;
 use multibeam_testkit::core::store::SweepLimits;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -55,6 +56,10 @@ impl Plan {
         }
         let percent = random.pick(&[40, 80, 100]);
         self.node.classes.iter_mut().for_each(|class| class.is_on_disk = random.chance(percent));
+        // The class of the console and the probes exists so that they need no disk.
+        for class in self.node.classes.iter_mut().filter(|class| class.pattern == LIVE_PATTERN) {
+            class.is_on_disk = false;
+        }
         // An event stream does not say where the replay of a topic on disk ends, as for a filter.
         for subscriber in
             self.workload.subscribers.iter_mut().filter(|it| it.client.interface == Interface::EventStream)

@@ -141,7 +141,14 @@ impl AsyncWrite for SimLink {
         let limit = self.random.length(1..=bytes_max).min(bytes.len());
         let written = std::task::ready!(Pin::new(&mut self.stream).poll_write(cx, &bytes[..limit]))?;
         let time_us = turmoil::sim_elapsed().unwrap_or_default().as_micros() as u64;
-        self.world.trace.record(time_us, "link", &[], &bytes[..written]);
+        // The keys of TLS come from the system and differ between runs; its lengths do not.
+        let length = written.to_be_bytes();
+        self.world.trace.record(
+            time_us,
+            "link",
+            &[],
+            if self.world.has_tls { &length } else { &bytes[..written] },
+        );
         Poll::Ready(Ok(written))
     }
 
@@ -160,6 +167,7 @@ pub(super) struct LinkWorld {
     /// Most bytes of a read or write.
     pub(super) bytes_max: usize,
     pub(super) refusal: Duration,
+    pub(super) has_tls: bool,
     pub(super) pause: Pause,
     pub(super) trace: ExternalTrace,
 }

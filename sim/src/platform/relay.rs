@@ -33,6 +33,7 @@ impl Acceptor {
         let mut number = 0;
         loop {
             let Ok((stream, peer)) = listener.accept().await else { continue };
+            let Some(closed) = self.world.proxy.connect() else { continue };
             let shards = self.incarnation.sockets.borrow().len();
             // Like a reuse-port group, which spreads connections by hash.
             let shard = self.random.length(0..=shards - 1);
@@ -66,10 +67,17 @@ impl Acceptor {
             let inward = relay("in", input, &mut self.random);
             let outward = relay("out", output, &mut self.random);
             let count = Count::new(&self.world, peer);
-            tokio::task::spawn_local(inward.inward(read));
+            let incarnation = Rc::clone(&self.incarnation);
+            let inward = tokio::task::spawn_local(inward.inward(read));
             tokio::task::spawn_local(async move {
-                let incarnation = Rc::clone(&outward.incarnation);
-                outward.outward(write).await;
+                tokio::select! {
+                    biased;
+                    Ok(()) = closed => {
+                        inward.abort();
+                        sockets.borrow_mut().reset(id);
+                    }
+                    () = outward.outward(write) => {}
+                }
                 incarnation.monitor.borrow_mut().close(number);
                 drop(count);
             });

@@ -22,9 +22,19 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients, the probes for availability, the journal, the rooms and the devices publish to.
-const FOREIGN: &[&str] =
-    &["hostile.", "churn.", "flood.", "private.", "probe.", "ledger.", "room.", "plant."];
+/// Prefixes of topics that only hostile clients, the probes for availability, the stories and the operator publish to.
+const FOREIGN: &[&str] = &[
+    "operator.",
+    "sys.operator",
+    "hostile.",
+    "churn.",
+    "flood.",
+    "private.",
+    "probe.",
+    "ledger.",
+    "room.",
+    "plant.",
+];
 
 /// Deliveries of a message after which it is always acknowledged.
 const ATTEMPTS_MAX: u32 = 3;

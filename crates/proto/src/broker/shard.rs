@@ -402,12 +402,13 @@ impl Shard {
     }
 
     /// Whether requests wait for other nodes: for the record of a partition, for its leader, or for the owner of a session.
-    /// For tests.
+    /// The back end that checks logins counts as such a node. For tests.
     #[must_use]
     pub fn awaits_peers(&self) -> bool {
         self.partitions.awaits_peers(&self.logs)
             || self.feeds.awaits_peers(&self.logs)
             || self.protocols.mqtt.has_setup()
+            || self.clients.awaits_backend()
     }
 
     /// Statistics, shared with the event loop. Those of the topic logs are updated by [`Shard::refresh_stats`].

@@ -2,7 +2,7 @@
 
 use super::{CLIENTS, Schedule, Undo};
 use crate::history::What;
-use crate::plan::{ClientFault, FaultEvent};
+use crate::plan::{ClientFault, FaultEvent, HOSTILE_HOST};
 use crate::workload::connector::ConnectionFaults;
 use turmoil::Sim;
 
@@ -22,6 +22,8 @@ pub(super) enum HostFault {
     Stalled {
         client: usize,
     },
+    /// No connection reaches a node.
+    ProxyDown,
 }
 
 /// Fault between a client host and all nodes.
@@ -70,6 +72,11 @@ impl Schedule {
             ClientFault::Cut { client } => {
                 self.clients_ms = now_ms;
                 self.world.kills.get(client).is_some_and(ConnectionFaults::reset)
+            }
+            ClientFault::CloseAll { for_ms } => {
+                self.disturb_hostile(HOSTILE_HOST, true);
+                self.later(now_ms + for_ms, Undo::Host(HostFault::ProxyDown));
+                self.world.proxy.stop()
             }
             ClientFault::SlowReader { subscriber, for_ms } => {
                 let mut slow = self.world.slow_until_us.borrow_mut();
@@ -154,6 +161,10 @@ impl Schedule {
                     }
                 }
                 sim.bounce(CLIENTS[host]);
+            }
+            HostFault::ProxyDown => {
+                self.disturb_hostile(HOSTILE_HOST, false);
+                self.world.proxy.start();
             }
             HostFault::Stalled { client } => {
                 self.world.kills.get(client).map(|faults| faults.stall(false));

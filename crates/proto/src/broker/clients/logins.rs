@@ -61,6 +61,11 @@ impl Logins {
 }
 
 impl ClientsState {
+    /// Whether logins wait for the back end.
+    pub(crate) const fn awaits_backend(&self) -> bool {
+        self.logins.unanswered > 0
+    }
+
     /// The client has presented a valid certificate. It takes the place of all other credentials.
     pub(crate) fn set_certificate(&mut self, id: ConnectionId, subject: String, expires_s: u64) {
         if self.get(id).is_some_and(|client| client.phase == Phase::Connecting) {

@@ -168,5 +168,12 @@ pub struct RestoredReplica {
     pub(crate) tail: VecDeque<Arc<Entry>>,
 }
 
+impl RestoredReplica {
+    #[must_use]
+    pub const fn generation(&self) -> Generation {
+        self.generation
+    }
+}
+
 /// The replicas that the store had when the node started.
 pub type Restored = BTreeMap<PartitionId, RestoredReplica>;
