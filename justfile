@@ -107,6 +107,10 @@ docs $UPDATE_DOCUMENTS="1":
 sweep seeds="0..300":
     cargo run --profile sim -p multibeam-sim -- sweep --seeds {{seeds}}
 
+# Measure which lines of the server a sweep runs; needs Python and `rustup component add llvm-tools`
+coverage seeds="0..300":
+    .ci/coverage {{seeds}}
+
 # Run the simulator's test cases: scenarios, handwritten plans, and plans of former bugs
 cases filter="":
     cargo run --profile sim -p multibeam-sim -- cases {{filter}}

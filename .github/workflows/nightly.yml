@@ -21,6 +21,14 @@ jobs:
       - run: for target in $(basename -s .rs fuzz/targets/*.rs); do just fuzz "$target" 600; done
       - run: just tsan 100
 
+  coverage:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup component add llvm-tools
+      - run: .ci/coverage 0..600
+
   packages:
     runs-on: ubuntu-latest
     timeout-minutes: 60
