@@ -5,6 +5,7 @@ use crate::wire_client::hello_and_subscribe;
 use multibeam_wire::{Bye, CloseCode, Direction, Inbound, Payload, Reject};
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::os::unix::net::UnixDatagram;
 use std::process::Command;
 use std::time::Duration;
 
@@ -181,4 +182,24 @@ fn attack(node: &NodeProcess, number: u64) {
         1 => drop(stream.shutdown(std::net::Shutdown::Write)),
         _ => drop(socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO))),
     }
+}
+
+#[test]
+fn systemd_is_told_of_the_start_and_then_served_by_the_watchdog() {
+    let path = std::env::temp_dir().join(format!("multibeam-notify-{}", std::process::id()));
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(PATIENCE)).unwrap();
+    // The shell keeps its process id when it executes the node.
+    let mut command = Command::new("sh");
+    command.args(["-c", r#"WATCHDOG_PID=$$ exec "$@""#, "sh", PROGRAM]);
+    command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "400000");
+    let _node = NodeProcess::start(command, "");
+    let receive = |_| {
+        let mut buffer = [0; 64];
+        let length = systemd.recv(&mut buffer).unwrap();
+        String::from_utf8_lossy(&buffer[..length]).trim_end().to_owned()
+    };
+    let received: Vec<String> = (0..3).map(receive).collect();
+    std::fs::remove_file(&path).unwrap();
+    assert_eq!(received, ["READY=1", "WATCHDOG=1", "WATCHDOG=1"]);
 }

@@ -273,3 +273,20 @@ fn page_has_a_limit_in_bytes() {
         }
     });
 }
+
+#[test]
+fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
+    let node = &mut node_with_keys(ShardConfig::default());
+    let messages =
+        || vec![message("$.console.live.cluster", "summary"), CallMessage::purge("chat.ann.a".to_owned())];
+    let refused = publish(node, Caller::Token(&claims("ann")), "", messages());
+    assert_eq!(refused, [Err(ErrorCode::TopicReserved), Err(ErrorCode::HeadersInvalid)]);
+
+    let call = Call { sender: CallSender::Node, token: String::new(), request: request("", messages()) };
+    let mut admin = node.mailbox_of(ADMIN);
+    admin.push(0, Command::Call(1, Box::new(call)));
+    admin.flush();
+    node.run();
+    let Some(CallResult::Published(results)) = result(node) else { panic!("no results") };
+    assert!(results.len() == 2 && results.iter().all(Result::is_ok), "{results:?}");
+}

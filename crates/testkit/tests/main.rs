@@ -26,6 +26,7 @@ mod pings;
 mod replicas;
 mod rooms;
 mod scripts;
+mod self_checks;
 mod support;
 mod tokens;
 mod topics;

@@ -30,6 +30,8 @@ pub struct LoopLimits {
     pub trusted_proxies: Vec<Network>,
     /// Bytes read and discarded after BYE.
     pub linger_bytes_max: usize,
+    /// A shard without sockets frees memory once this many of its connections or topics are gone, or all of them.
+    pub peak_items_min: usize,
     /// Time for a peer to receive BYE before its connection is closed.
     pub linger: Duration,
     /// Pause after an accept that failed for lack of descriptors or memory.
@@ -59,6 +61,7 @@ impl Default for LoopLimits {
             handshakes_max: 4096,
             trusted_proxies: Vec::new(),
             linger_bytes_max: 64 * 1024,
+            peak_items_min: 1024,
             linger: Duration::from_secs(1),
             accept_retry: Duration::from_millis(100),
             send_retry: Duration::from_millis(20),

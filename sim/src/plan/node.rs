@@ -123,6 +123,8 @@ impl NodeKnobs {
         limits.connections_max = self.connections_max;
         limits.refusals_max = self.refusals_max;
         limits.linger_bytes_max = self.linger_bytes_max;
+        // So that the few clients of a run make a shard free its memory.
+        limits.peak_items_min = 1;
         config
     }
 }

@@ -8,9 +8,6 @@ use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
 use std::time::Duration;
 
-/// The heap is trimmed only after at least this many connections or topics are gone.
-const ITEMS_MIN: usize = 1024;
-
 /// The heap is trimmed only after the bytes of partial frames have fallen by this much, and to less than half.
 const PARTIAL_BYTES_MIN: usize = 4 << 20;
 
@@ -80,7 +77,7 @@ impl<K: Kernel> Loop<K> {
     fn free_items(&mut self) {
         let left = self.shard.topics();
         let gone = self.peaks.items.saturating_sub(left);
-        if gone == 0 || (gone < ITEMS_MIN && left > 0) {
+        if gone == 0 || (gone < self.limits.peak_items_min && left > 0) {
             return;
         }
         self.readers.release_memory();
@@ -93,7 +90,7 @@ impl<K: Kernel> Loop<K> {
         self.staged_frames = Vec::new();
         self.shard.release_memory();
         self.peaks.items = left;
-        self.peaks.trim_due |= gone >= ITEMS_MIN;
+        self.peaks.trim_due |= gone >= self.limits.peak_items_min;
     }
 }
 
