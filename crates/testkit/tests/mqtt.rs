@@ -7,7 +7,8 @@ use multibeam_proto::{ClassSet, ShardConfig, Stat};
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{
-    Ack, AckKind, Connect, Filters, Options, Packet, Properties, Publish, Qos, Version, decode, reason,
+    Ack, AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,
+    decode, reason,
 };
 use multibeam_wire::{Direction, Offset, Start, Step};
 use std::time::Duration;
@@ -218,6 +219,30 @@ fn repeated_subscription_gets_the_retained_message_again() {
         device.subscribe(node, "plant/+", Qos::AtMostOnce),
         ["SUBACK [0]", "plant/oven x q0 #0 retained"]
     );
+}
+
+/// A repeated subscription gets no new packets until its earlier ones are done. One of those is reserved for a message that is never sent.
+#[test]
+fn gap_does_not_wait_for_the_packet_that_it_replaces() {
+    let node = &mut node();
+    let mut properties = Vec::new();
+    Property::SessionExpiry.put(Value::Number(60), &mut properties);
+    Property::MaximumPacketSize.put(Value::Number(300), &mut properties);
+    Property::ReceiveMaximum.put(Value::Number(2), &mut properties);
+    let connect =
+        Connect { is_clean: false, properties: Properties::from_encoded(&properties), ..clean("a") };
+    let mut device = Device::subscribed(node, connect.clone(), "plant/oven", Qos::ExactlyOnce);
+    device.subscribe(node, "$gap", Qos::AtLeastOnce);
+    device.vanish(node);
+    for payload in ["short", &"x".repeat(400)] {
+        Device::connect(node, clean("b")).0.publish(node, message("plant/oven", payload, Qos::ExactlyOnce));
+    }
+    let (mut device, received) = Device::connect(node, connect);
+    assert_eq!(received, ["CONNACK 0x0 present", "plant/oven short q2 #1"]);
+    let mut received = device.subscribe(node, "plant/oven", Qos::ExactlyOnce);
+    received.extend(device.acknowledge(node, AckKind::PubRec, 1));
+    received.extend(device.acknowledge(node, AckKind::PubComp, 1));
+    assert!(received.iter().any(|packet| packet.starts_with("$gap")), "{received:?}");
 }
 
 #[test]

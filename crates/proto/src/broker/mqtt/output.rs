@@ -236,7 +236,13 @@ impl Writer<'_> {
     }
 
     /// Adds a packet in flight, unless it has to wait.
-    fn add_packet(&mut self, source: Source, after: Position, qos: Qos) -> Result<&mut Packet, Stop> {
+    fn add_packet(
+        &mut self,
+        source: Source,
+        after: Position,
+        qos: Qos,
+        is_gap: bool,
+    ) -> Result<&mut Packet, Stop> {
         let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
         let subscription = &mut session.subscriptions[source.index];
         let (number, is_draining) =
@@ -244,7 +250,9 @@ impl Writer<'_> {
         let is_full = session.in_flight.len() >= usize::from(*in_flight_max)
             || (is_draining && session.in_flight.needs_message(|packet| packet.place.source / 2 == number));
         // No acknowledgement will come for restored packets, and their subscriptions may first have to send something else.
-        if is_full && !session.in_flight.are_all_restored() {
+        // Nor will one come for a reserved packet whose message is gone. It is given up only after the gap is sent.
+        let is_stuck = session.in_flight.are_all_restored() || (is_gap && session.in_flight.sent() == 0);
+        if is_full && !is_stuck {
             return Err(Stop::Blocked);
         } else if ownership.is_persistent() && session.in_flight.needs_save() {
             ownership.require_save_for_ids();
@@ -255,17 +263,8 @@ impl Writer<'_> {
             .and_then(|cursor| cursor.replay_to)
             .filter(|end| after.offset < *end);
         let (place, delivery) = (source.place, self.from.client.window.sent().plus(1));
-        let packet = Packet {
-            id: 0,
-            qos,
-            stage: Stage::Sent,
-            place,
-            after,
-            replay_to,
-            is_gap: false,
-            version: 0,
-            delivery,
-        };
+        let packet =
+            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, is_gap, version: 0, delivery };
         Ok(session.in_flight.push(packet))
     }
 
@@ -307,9 +306,7 @@ impl Writer<'_> {
             return Ok(());
         }
         if qos != Qos::AtMostOnce {
-            let packet = self.add_packet(source, from, qos)?;
-            packet.is_gap = true;
-            publish.id = packet.id;
+            publish.id = self.add_packet(source, from, qos, true)?.id;
         }
         publish.encode(self.connection.terms.version, self.out);
         Ok(())
@@ -402,14 +399,14 @@ impl Writer<'_> {
                 Err(self.reserve(source, after, ahead))
             }
             qos @ (Qos::AtLeastOnce | Qos::ExactlyOnce) => {
-                Ok(Some(Publish { id: self.add_packet(source, after, qos)?.id, ..flags }))
+                Ok(Some(Publish { id: self.add_packet(source, after, qos, false)?.id, ..flags }))
             }
         }
     }
 
     /// Reserves packet ids for a message at QoS 2 and for those that follow it, so that one save covers them all.
     fn reserve(&mut self, source: Source, mut after: Position, ahead: &mut Lookahead<'_>) -> Stop {
-        while let Ok(packet) = self.add_packet(source, after, Qos::ExactlyOnce) {
+        while let Ok(packet) = self.add_packet(source, after, Qos::ExactlyOnce, false) {
             packet.stage = Stage::Reserved;
             let version = self.connection.ownership.require_save();
             self.connection
