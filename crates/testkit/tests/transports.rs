@@ -67,6 +67,16 @@ impl Remote {
 
     /// Moves bytes in pieces of that length until none are left. Returns the frames of the node as text.
     fn exchange_by(&mut self, node: &mut Node, piece: usize) -> Result<Vec<String>, String> {
+        let frames = self.exchange_bytes(node, piece)?;
+        self.peer.raw.push(&frames);
+        Ok(std::iter::from_fn(|| {
+            self.peer.raw.next_frame().unwrap().map(|frame| format!("{:?}", frame.payload))
+        })
+        .collect())
+    }
+
+    /// As [`Remote::exchange_by`], and returns the bytes inside of the transport.
+    fn exchange_bytes(&mut self, node: &mut Node, piece: usize) -> Result<Vec<u8>, String> {
         let mut frames = Vec::new();
         loop {
             std::mem::take(&mut self.client.output)
@@ -79,11 +89,7 @@ impl Remote {
             }
             self.client.receive(&bytes, &mut frames)?;
         }
-        self.peer.raw.push(&frames);
-        Ok(std::iter::from_fn(|| {
-            self.peer.raw.next_frame().unwrap().map(|frame| format!("{:?}", frame.payload))
-        })
-        .collect())
+        Ok(frames)
     }
 
     fn exchange(&mut self, node: &mut Node) -> Result<Vec<String>, String> {
@@ -118,6 +124,22 @@ fn frames_pass_however_records_and_messages_are_cut() {
             assert_eq!(node.stat(Stat::PartialFrameBytes), 0, "an idle connection has a buffer");
         }
     });
+}
+
+#[test]
+fn mqtt_connect_that_is_shorter_than_a_native_header_is_answered() {
+    for (has_tls, has_websocket) in KINDS {
+        for piece in [1, 7, 1_000] {
+            let mut node = node_with(with_tickets());
+            let mut remote = Remote::connect(&mut node, has_tls.then(client_config), has_websocket);
+            remote.client.send(b"\x10\x0c\0\x04MQTT\x04\x02\0\0\0\0", 41);
+            assert_eq!(
+                remote.exchange_bytes(&mut node, piece).unwrap(),
+                b"\x20\x02\0\0",
+                "pieces of {piece}"
+            );
+        }
+    }
 }
 
 #[test]

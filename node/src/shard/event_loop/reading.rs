@@ -182,6 +182,8 @@ impl<K: Kernel> Loop<K> {
             partial.map_or_else(Progress::default, |id| self.partial.progress(id));
         let (mut held, needed) = (held as usize, needed as usize);
         let start = partial.map_or(0, |id| self.partial.bytes(id).len()) - held;
+        // Before its first byte, the protocol is not known. A whole CONNECT of MQTT can be shorter than a native header.
+        let needed = if start == 0 { needed.min(1) } else { needed };
         let mut end = start + count;
         let has_transport = self.connections.flags(slot).has(Flags::TRANSPORT);
         if has_transport {
