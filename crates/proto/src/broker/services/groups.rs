@@ -439,6 +439,8 @@ impl Services<'_> {
     /// Handles what the watch on the records of a group has received.
     pub(super) fn handle_member_record(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
         let group = self.state.groups.known(key);
+        // While memory is short, each record may be evicted before it is read. Repeating it at once would keep the shard busy.
+        let pause = if matches!(watched, Watched::Skipped) { SAVE_EACH } else { Duration::ZERO };
         match watched {
             // The watch may have missed a record of another shard. Its replacement may come after this shard's current record,
             // but comes before the next one. After a loss, the records of other shards are kept until those shards publish them
@@ -459,7 +461,7 @@ impl Services<'_> {
                 }
             }
         }
-        self.state.groups.schedule(key, now);
+        self.state.groups.schedule(key, now + pause);
     }
 
     /// Handles what the watch on the progress of all partitions has received.
