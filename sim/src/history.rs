@@ -7,6 +7,7 @@
 //! every run.
 
 use crate::plan::{StartPlan, Target};
+use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{GapReason, Position};
 use std::collections::BTreeMap;
 
@@ -121,10 +122,37 @@ pub enum What {
         host: usize,
     },
     HostileEnd(HostileEnd),
+    Mqtt(MqttEvent),
     /// The disks of all nodes were restored from a backup.
     Restored,
     /// All faults have ended.
     Healed,
+}
+
+/// What only MQTT clients do and observe. Their publishes are recorded like all others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MqttEvent {
+    /// A publisher has no earlier session, and has given up the publishes of that.
+    NewSession { publisher: usize },
+    /// A publish has the flag RETAIN.
+    Retained { publish: PublishId },
+    /// A publish is sent again on a new connection.
+    Repeated { publish: PublishId },
+    /// The subscriber has no earlier session, and begins to subscribe.
+    Subscribe { subscription: usize },
+    /// It has got the first SUBACK in this session.
+    Subscribed { subscription: usize },
+    /// The application received a message. `connection` counts the connections of its client.
+    Received {
+        subscription: usize,
+        connection: u64,
+        topic: usize,
+        publish: PublishId,
+        qos: Qos,
+        is_retained: bool,
+    },
+    /// The application received a message on `$gap`.
+    Gap { subscription: usize, partition: u32, from: Position, to: Position, reason: GapReason },
 }
 
 /// Result of a hostile connection.

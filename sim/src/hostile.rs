@@ -7,6 +7,7 @@ mod churn;
 mod crowd;
 mod flood;
 mod kinds;
+mod mqtt;
 mod raw;
 mod silent;
 mod tokens;
@@ -68,6 +69,9 @@ async fn attack(world: Rc<World>, index: usize, plan: HostilePlan) {
     }
     if plan.kind == HostileKind::HttpTokenAbuse {
         return tokens::act_over_http(&world, node, &mut random).await;
+    }
+    if plan.kind == HostileKind::Mqtt {
+        return mqtt::act(&world, node, &mut random).await;
     }
     // A client that shuts down its socket would not finish a handshake.
     let is_plain = world.plan.node.tls.is_none()

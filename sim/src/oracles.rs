@@ -1,5 +1,6 @@
 //! Oracles: one file per guarantee. They check what clients observed and share no code with the node.
 
+pub mod mqtt;
 pub mod p10_recovery;
 pub mod p11_fairness;
 pub(crate) mod p12_availability;
@@ -22,6 +23,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
     let mut failures = p2_order::check(plan, history);
     failures.extend(p3_gaps::check(plan, history));
     failures.extend(p4_duplicates::check(plan, history));
+    failures.extend(mqtt::check(plan, history));
     failures.extend(p9_hostile_input::check(plan, history));
     failures.extend(p10_recovery::check(plan, history));
     failures

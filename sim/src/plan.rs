@@ -6,6 +6,7 @@ mod draw;
 mod faults;
 mod http;
 mod lasting;
+mod mqtt;
 mod node;
 mod operator;
 mod store;
@@ -23,6 +24,7 @@ pub use faults::{ClientFault, Disaster, FaultEvent, NodeFault};
 pub use http::Interface;
 pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
+pub use mqtt::MqttKnobs;
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
 pub use operator::Duty;
@@ -58,6 +60,9 @@ pub struct Plan {
     /// Whether MQTT clients run beside the workload.
     #[serde(default)]
     pub has_devices: bool,
+    /// The size of the crowd of idle devices among them.
+    #[serde(default)]
+    pub idle_devices: usize,
     /// What an operator does at the admin servers meanwhile.
     #[serde(default)]
     pub operator: Vec<Duty>,
@@ -240,6 +245,11 @@ impl Plan {
         })
     }
 
+    /// Whether a wall clock jumps, a disk goes back to an earlier state, or the quorum is lost.
+    pub(crate) fn has_disaster(&self) -> bool {
+        self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::Disaster(_))))
+    }
+
     /// Partition and position of a receipt, with the class that the plan gives its topic. Returns `None` if the class may
     /// have changed.
     #[must_use]
@@ -315,6 +325,8 @@ pub enum HostileKind {
     TokenAbuse,
     /// The same with requests to the HTTP API.
     HttpTokenAbuse,
+    /// Breaks the rules of MQTT, or exceeds its rights and limits.
+    Mqtt,
 }
 
 /// Attacks with many connections, or on another port than that of clients.

@@ -1,7 +1,8 @@
-//! Workload: well-behaved publishers and subscribers, built on the real client or on HTTP.
+//! Workload: well-behaved publishers and subscribers, built on the real client, on HTTP or on MQTT.
 
 pub mod connector;
 pub mod http;
+pub(crate) mod mqtt;
 mod protocol_errors;
 mod publisher;
 pub mod restart;
@@ -10,11 +11,12 @@ mod subscriber;
 pub use publisher::{body, publish_of};
 
 use crate::plan::tokens::token;
-use crate::plan::{ClientKnobs, Interface, TokenKnobs};
+use crate::plan::{ClientKnobs, Interface, MqttKnobs, TokenKnobs};
 use crate::random::Random;
 use crate::world::{Phase, World};
 use connector::{MonitorConfig, SimConnector, Streams};
 use http::HttpClient;
+use mqtt::{MqttClient, MqttPublisher};
 use multibeam_client::{Client, Config, TokenSource};
 use multibeam_wire::WindowUnit;
 use publisher::Sender;
@@ -58,6 +60,9 @@ pub async fn run_host(world: Rc<World>, host: usize) {
         if plan.host == host {
             let sender = if world.plan.posts(index) {
                 Sender::Http(Box::new(http_client(&world, &plan.client, index, process, &network)))
+            } else if let Some(mqtt) = plan.client.interface.mqtt() {
+                let client = mqtt_client(&world, &plan.client, mqtt, index, process, &network);
+                Sender::Mqtt(Box::new(MqttPublisher::new(client, process)))
             } else {
                 Sender::Sdk(connect(&world, &plan.client, index, process, &network))
             };
@@ -95,6 +100,10 @@ async fn run_subscriber(
     let task = match knobs.interface {
         Interface::Http => tokio::task::spawn_local(http::read_history(http_client(), subscriber)),
         Interface::EventStream => tokio::task::spawn_local(http::follow_stream(http_client(), subscriber)),
+        Interface::Mqtt(mqtt) => {
+            let client = mqtt_client(world, knobs, mqtt, index, process, network);
+            tokio::task::spawn_local(mqtt::subscribe(client, subscriber))
+        }
         Interface::Sdk => {
             let client = connect(world, knobs, index, process, network);
             let tasks = subscriber::run(world, &client, subscriber);
@@ -122,6 +131,19 @@ fn http_client(
         index,
         random("http"),
     )
+}
+
+fn mqtt_client(
+    world: &Rc<World>,
+    knobs: &ClientKnobs,
+    mqtt: MqttKnobs,
+    index: usize,
+    process: usize,
+    network: &Network,
+) -> MqttClient {
+    let random = |purpose: &str| Random::new(world.plan.seed, &format!("{purpose} {index} {process}"));
+    let connector = connector(world, knobs, index, network, random("client"));
+    MqttClient::new(world, connector, knobs, mqtt, index, random("mqtt"))
 }
 
 fn connector(

@@ -3,13 +3,14 @@
 
 use crate::client_monitor::ClientMonitor;
 use crate::cluster::replicas::Replicas;
-use crate::history::{End, Entry, Failure, History, Places, PublishId, What};
+use crate::history::{End, Entry, Failure, History, MqttEvent, Places, PublishId, What};
 use crate::nodes::Node;
 use crate::oracles::p12_availability::ServiceCheck;
 use crate::plan::{Duty, FaultEvent, Plan, Workload};
 use crate::platform::Proxy;
 use crate::trace::{ExternalTrace, Trace};
 use crate::workload::connector::{ConnectionFaults, Streams};
+use crate::workload::mqtt::SubscriberSession;
 use crate::workload::restart::Restart;
 use multibeam_client::{Client, ErrorCode, MemoryCursorStore, PublishError, Published, RefusalError};
 use multibeam_wire::Position;
@@ -88,6 +89,8 @@ pub struct World {
     pub calm_until_us: RefCell<Vec<u64>>,
     /// By subscriber.
     pub restarts: Vec<Restart>,
+    /// By subscriber: what an MQTT client saves of its session.
+    pub(crate) mqtt_sessions: Vec<RefCell<SubscriberSession>>,
     /// By client: publishers first, then subscribers.
     pub kills: Vec<ConnectionFaults>,
     /// The running client of each publisher, then of each subscriber.
@@ -166,6 +169,7 @@ impl World {
             restarts: std::iter::repeat_with(Restart::default)
                 .take(plan.workload.subscribers.len())
                 .collect(),
+            mqtt_sessions: plan.workload.subscribers.iter().map(|_| RefCell::default()).collect(),
             kills: std::iter::repeat_with(ConnectionFaults::default).take(clients).collect(),
             clients: RefCell::new(vec![None; clients]),
             streams_of: RefCell::new(vec![Streams::default(); crate::plan::GOOD_HOSTS + 1]),
@@ -249,6 +253,7 @@ impl World {
             What::Subscribe { subscription, after, .. } => {
                 self.subscriptions.borrow_mut()[*subscription].seen = after.clone().unwrap_or_default();
             }
+            What::Mqtt(event) => self.note_mqtt(*event),
             What::Over { subscription } => self.subscriptions.borrow_mut()[*subscription].over = true,
             What::Refused { .. }
             | What::Sent { .. }
@@ -259,6 +264,28 @@ impl World {
             | What::Healed => {}
         }
         self.history.borrow_mut().push(Entry { time_us, what });
+    }
+
+    fn note_mqtt(&self, event: MqttEvent) {
+        if let MqttEvent::Gap { subscription, partition, to, .. } = event {
+            self.advance(subscription, partition, to);
+        } else if let MqttEvent::Received { subscription, topic, publish, .. } = event {
+            self.got(subscription, topic, publish);
+            // Other subscribers may miss the last messages while they reconnect.
+            let state = &mut self.subscriptions.borrow_mut()[subscription];
+            let knobs = self.plan.workload.subscribers[state.subscriber].client.interface.mqtt();
+            state.over |= state.fresh && knobs.is_some_and(|knobs| !knobs.is_durable());
+        }
+    }
+
+    /// The subscriptions of a subscriber: the index of each in the history, and its topic or filter.
+    pub(crate) fn subscriptions_of(&self, subscriber: usize) -> Vec<(usize, String)> {
+        let workload = &self.plan.workload;
+        let name =
+            |index: usize| workload.name_of(&workload.subscribers[subscriber].subscriptions[index].target);
+        let all = self.subscriptions.borrow();
+        let own = all.iter().enumerate().filter(|(_, state)| state.subscriber == subscriber);
+        own.map(|(subscription, state)| (subscription, name(state.index))).collect()
     }
 
     fn advance(&self, subscription: usize, partition: u32, position: Position) {

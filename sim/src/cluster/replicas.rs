@@ -128,6 +128,14 @@ impl Replicas {
         Ok(())
     }
 
+    /// How many generations the partitions of a class have had together.
+    pub(crate) fn generations(&self, class: usize) -> usize {
+        let is_counted = |(id, generation): &&(PartitionId, Generation)| {
+            usize::from(id.class.0) == class && generation.0 > 0
+        };
+        self.histories.keys().filter(is_counted).count()
+    }
+
     /// Whether the living replicas of the recorded in-sync sets have everything that was committed. Returns the first that
     /// does not.
     fn check_in_sync(&self, metadata: &ClusterMetadata, living: &[Replica]) -> Result<(), String> {

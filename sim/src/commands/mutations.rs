@@ -133,7 +133,7 @@ fn listed() -> Vec<Listed> {
         .chain(rows(CLUSTERS, Plan::is_cluster))
         .chain(rows(STORE, Plan::has_store))
         .chain(rows(HTTP, Plan::has_http))
-        .chain(rows(DEVICES, Plan::has_devices))
+        .chain(rows(DEVICES, Plan::has_mqtt))
         .chain(rows(JOURNAL, |seed| Plan::is_cluster(seed) && Plan::has_journal(seed)))
         .chain(rows(LASTING_FAULTS, |seed| Plan::is_cluster(seed) && Plan::has_lasting_faults(seed)))
         .collect()

@@ -44,6 +44,7 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
         HostileKind::BrokenTransport => broken_transport(raw, random).await,
         HostileKind::Crowd(_)
         | HostileKind::Flood(_)
+        | HostileKind::Mqtt
         | HostileKind::TokenAbuse
         | HostileKind::HttpTokenAbuse => {}
     }

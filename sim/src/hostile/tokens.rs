@@ -128,7 +128,7 @@ async fn post(world: &World, node: usize, token: &str, owner: &str) -> bool {
     tokio::time::timeout(10 * STEP, send).await == Ok(Some(true))
 }
 
-fn has_revocation(world: &World, node: usize, subject: &str) -> bool {
+pub(super) fn has_revocation(world: &World, node: usize, subject: &str) -> bool {
     let cluster = world.nodes[node].cluster.borrow();
     cluster.as_ref().is_some_and(|cluster| cluster.metadata().revoked().issued_up_to_s(subject).is_some())
 }

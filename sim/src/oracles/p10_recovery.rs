@@ -68,6 +68,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             | What::Refused { .. }
             | What::Blamed { .. }
             | What::HostileEnd(_)
+            | What::Mqtt(_)
             | What::Restored
             | What::Healed => {}
         }

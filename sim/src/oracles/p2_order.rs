@@ -8,6 +8,7 @@
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
 
+use super::mqtt::Publishes;
 use crate::history::{End, Entry, Failure, Places, PublishId, What};
 use crate::plan::{Plan, Target};
 use multibeam_wire::Position;
@@ -23,7 +24,12 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             return vec![Failure::new(ORACLE, format!("at {} us: {detail}", entry.time_us))];
         }
     }
-    checker.orders().err().map(|detail| Failure::new(ORACLE, detail)).into_iter().collect()
+    checker
+        .orders(&Publishes::of(plan, history))
+        .err()
+        .map(|detail| Failure::new(ORACLE, detail))
+        .into_iter()
+        .collect()
 }
 
 struct Checker<'a> {
@@ -105,6 +111,7 @@ impl<'a> Checker<'a> {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Mqtt(_)
             | What::Restored
             | What::Healed => {}
         }
@@ -174,8 +181,8 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn orders(&self) -> Result<(), String> {
-        let mut last: BTreeMap<(usize, usize, usize), (u64, Position)> = BTreeMap::new();
+    fn orders(&self, mqtt: &Publishes) -> Result<(), String> {
+        let mut last: BTreeMap<(usize, usize, usize, usize), (u64, Position)> = BTreeMap::new();
         // A topic that moves begins a later generation, but after a restore not in a partition with a higher number.
         let mut stored: Vec<_> = self.by_position.iter().collect();
         stored.sort_by_key(|((_, position), _)| position.generation);
@@ -192,9 +199,15 @@ impl<'a> Checker<'a> {
             {
                 continue;
             }
+            // `mqtt.rs` checks the order of copies. At QoS 2 there is one in each generation at most.
+            if mqtt.has_copies(*publish) || (mqtt.is_repeated(*publish) && !posted.insert((publish, topic))) {
+                continue;
+            }
             // Nobody may have seen where the first attempt of a request was stored before its generation ended.
-            let may_be_repeated = self.unknown.contains(publish) || self.plan.posts(publish.publisher);
-            let key = (*topic, publish.publisher, publish.process);
+            let may_be_repeated = self.unknown.contains(publish)
+                || self.plan.posts(publish.publisher)
+                || mqtt.is_repeated(*publish);
+            let key = (*topic, publish.publisher, publish.process, mqtt.session(*publish));
             if let Some((number, before)) = last.insert(key, (publish.number, *position))
                 && number > publish.number
                 && !(may_be_repeated && before.generation < position.generation)

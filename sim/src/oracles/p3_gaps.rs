@@ -8,6 +8,7 @@
 
 mod expiry;
 mod known;
+mod mqtt;
 mod reasons;
 mod retention;
 
@@ -32,8 +33,14 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
         );
     }
     failures.extend(expiry::check(&known, history).map(|detail| Failure::new(ORACLE, detail)));
+    failures.extend(mqtt::check(&known, history).map(|detail| Failure::new(ORACLE, detail)));
     failures.truncate(1);
     failures
+}
+
+/// The partition and the position of each message that a client has learnt.
+pub(super) fn positions(plan: &Plan, history: &[Entry]) -> BTreeMap<MessageId, (u32, Position)> {
+    Known::of(plan, history).position_of
 }
 
 /// Everything one subscription received.
@@ -113,13 +120,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
     for (at, entry) in history.iter().enumerate() {
         let (subscription, step) = match &entry.what {
             What::Subscribe { subscription, target, after, start } => {
-                subscription_logs.entry(*subscription).or_insert_with(|| SubscriptionLog {
-                    target: target.clone(),
-                    served: None,
-                    over: false,
-                    steps: Vec::new(),
-                    got: BTreeSet::new(),
-                });
+                subscription_logs.entry(*subscription).or_insert_with(|| SubscriptionLog::new(target));
                 start_of.insert(*subscription, if after.is_none() { *start } else { StartPlan::New });
                 (subscription, Step::Resume(after.clone()))
             }
@@ -155,6 +156,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Mqtt(_)
             | What::Restored
             | What::Healed => continue,
         };
@@ -172,6 +174,10 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
 }
 
 impl SubscriptionLog {
+    fn new(target: &Target) -> Self {
+        Self { target: target.clone(), served: None, over: false, steps: Vec::new(), got: BTreeSet::new() }
+    }
+
     /// Checks that no known message was skipped without a gap. Returns the last positions.
     fn walk(&self, known: &Known<'_>) -> Result<Places, String> {
         let mut last = Places::new();

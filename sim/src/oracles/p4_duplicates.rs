@@ -2,26 +2,36 @@
 //! new process resumes before it. A message is stored at one position, however often it was sent.
 //!
 //! The window of deduplication ends with the generation. A node refuses a later retry of the client library, but cannot tell that an
-//! HTTP request is a retry. So the message of such a request may be stored once in each generation.
+//! HTTP request is a retry. So the message of such a request may be stored once in each generation. The same holds for a
+//! publish that an MQTT client repeats at QoS 2. At QoS 1, each repetition may be stored.
 
+use super::mqtt::Publishes;
 use crate::history::{Entry, Failure, PublishId, What};
 use crate::plan::Plan;
-use multibeam_wire::{Generation, Position};
+use multibeam_wire::{Generation, Offset, Position};
 use std::collections::BTreeMap;
 
 const ORACLE: &str = "P4";
 
 /// A message: publish and topic. A publish with several keys makes one message per topic.
-/// For an HTTP request, the generation belongs to it too.
-type MessageId = (PublishId, usize, Option<Generation>);
+/// If it may be stored several times, what tells the copies apart belongs to it too.
+type MessageId = (PublishId, usize, Option<Generation>, Option<Offset>);
 
-fn message_id(plan: &Plan, publish: PublishId, topic: usize, position: Position) -> MessageId {
-    (publish, topic, plan.posts(publish.publisher).then_some(position.generation))
+fn message_id(
+    plan: &Plan,
+    mqtt: &Publishes,
+    publish: PublishId,
+    topic: usize,
+    position: Position,
+) -> MessageId {
+    let generation =
+        (plan.posts(publish.publisher) || mqtt.is_repeated(publish)).then_some(position.generation);
+    (publish, topic, generation, mqtt.has_copies(publish).then_some(position.offset))
 }
 
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let mut checker = Checker::default();
+    let mut checker = Checker { mqtt: Publishes::of(plan, history), ..Checker::default() };
     for entry in history {
         if let Err(detail) = checker.entry(plan, entry) {
             return vec![Failure::new(ORACLE, format!("at {} us: {detail}", entry.time_us))];
@@ -32,6 +42,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
 
 #[derive(Default)]
 struct Checker {
+    mqtt: Publishes,
     topics: BTreeMap<PublishId, Vec<usize>>,
     place: BTreeMap<MessageId, (u32, Position)>,
     got: BTreeMap<usize, BTreeMap<MessageId, (u32, Position)>>,
@@ -47,7 +58,7 @@ impl Checker {
                 let topics = self.topics.get(publish).cloned().unwrap_or_default();
                 for (topic, receipt) in topics.iter().zip(receipts) {
                     if let Some(place) = plan.place(*topic, *receipt) {
-                        self.check_position(message_id(plan, *publish, *topic, place.1), place)?;
+                        self.check_position(message_id(plan, &self.mqtt, *publish, *topic, place.1), place)?;
                     }
                 }
             }
@@ -67,7 +78,7 @@ impl Checker {
                 publish: Some(publish),
             } => {
                 let (message, place) =
-                    (message_id(plan, *publish, *topic, *position), (*partition, *position));
+                    (message_id(plan, &self.mqtt, *publish, *topic, *position), (*partition, *position));
                 self.check_position(message, place)?;
                 if self.got.entry(*subscription).or_default().insert(message, place).is_some() {
                     return Err(format!(
@@ -85,6 +96,7 @@ impl Checker {
             | What::Blamed { .. }
             | What::Killed { .. }
             | What::HostileEnd(_)
+            | What::Mqtt(_)
             | What::Restored
             | What::Healed => {}
         }

@@ -40,6 +40,7 @@ impl Plan {
             has_rooms: false,
             operator: Vec::new(),
             has_devices: false,
+            idle_devices: 0,
         };
         plan.hostile.extend(crowd(&mut Random::new(seed, "crowd"), times));
         plan.hostile.extend(flood(&mut Random::new(seed, "flood"), times));
@@ -55,9 +56,6 @@ impl Plan {
         if Self::has_journal(seed) {
             plan.add_journal(&mut Random::new(seed, "ledger"));
         }
-        if Self::has_devices(seed) {
-            plan.add_devices();
-        }
         plan.add_disaster(&mut Random::new(seed, "disaster"));
         if Self::has_transports(seed) {
             plan.add_transports(&mut Random::new(seed, "transports"));
@@ -70,6 +68,9 @@ impl Plan {
         }
         if Self::has_http(seed) {
             plan.add_http(&mut Random::new(seed, "http"));
+        }
+        if Self::has_mqtt(seed) {
+            plan.add_mqtt(&mut Random::new(seed, "mqtt"));
         }
         if Self::has_operator(seed) {
             plan.add_operator(&mut Random::new(seed, "operator"));

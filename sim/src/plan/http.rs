@@ -1,6 +1,6 @@
 //! Clients of the HTTP API and of event streams in a plan.
 
-use super::{HostileKind, HostilePlan, Plan, StartPlan, SubscriptionPlan, Target};
+use super::{HostileKind, HostilePlan, MqttKnobs, Plan, StartPlan, SubscriptionPlan, Target};
 use crate::random::Random;
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +14,8 @@ pub enum Interface {
     Http,
     /// A subscriber holds one stream of server-sent events for all its subscriptions.
     EventStream,
+    /// MQTT, with one connection for all publishes or subscriptions.
+    Mqtt(MqttKnobs),
 }
 
 /// Memory for sequence numbers with which no producer of a run is evicted. A node cannot tell that a request with an
@@ -78,7 +80,11 @@ impl Plan {
 
     /// Subscriptions of a subscriber that can share a stream. An event does not name its subscription, so no two of them match the same
     /// topic. They have one start, which is `New` with a filter: a stream does not say where the replay of a filter ends.
-    fn distinct_subscriptions(&self, subscriber: usize, random: &mut Random) -> Vec<SubscriptionPlan> {
+    pub(super) fn distinct_subscriptions(
+        &self,
+        subscriber: usize,
+        random: &mut Random,
+    ) -> Vec<SubscriptionPlan> {
         let all = &self.workload.subscribers[subscriber].subscriptions;
         let is_filter = |plan: &&SubscriptionPlan| matches!(plan.target, Target::Filter(_));
         let filter = all.iter().find(is_filter).filter(|_| random.chance(70));

@@ -2,34 +2,46 @@
 //!
 //! Each device publishes, subscribes to all that is published, and keeps changing its connection: it disconnects, vanishes, or connects
 //! again while the old connection is still open. Sensors connect once with a will, and never return. Pairs of
-//! clients with clean sessions use the same client id.
+//! clients with clean sessions use the same client id. Workers share a subscription, and a crowd of idle devices waits for faults.
 //!
 //! - A connection that was replaced can't change its session.
 //! - Of a pair, the first client is closed, and the second one stays.
 //! - A device gets every acknowledged message, unless it is told of a gap or of the loss of its session.
 //! - At QoS 2 it gets none twice.
+//! - One of the workers gets each acknowledged message, unless one is told of a gap or of the loss of its session.
+//! - Each idle device gets back in, and the wills of their former connections arrive.
 //! - The will of each sensor arrives once. A device's will never arrives after the device has announced a later connection.
 
-mod link;
+mod idle;
 mod pairs;
+mod workers;
 
 use super::Stage;
-use crate::plan::{ClassPlan, FaultEvent, NodeFault, OverflowPlan, Plan};
+use crate::plan::tokens::token;
+use crate::plan::{ClassPlan, OverflowPlan, Plan, TransportKind};
+use crate::random::Random;
+use crate::workload::mqtt::{KEEP_ALIVE_S, Link, SESSION_EXPIRY_S, encode_numbers};
 use crate::world::{Phase, World};
-use link::Link;
 use multibeam_testkit::core::OWN_PATTERN;
-use multibeam_wire::mqtt::{Ack, AckKind, Packet, Publish, Qos, Version};
+use multibeam_wire::mqtt::{
+    Ack, AckKind, Connect, Options, Packet, Properties, Property, Publish, Qos, Version, reason,
+};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::spawn_local;
 use tokio::time::Instant;
+use workers::WORKERS;
 
 const ORACLE: &str = "devices";
 
 const DEVICES: [(Version, Qos); 3] =
     [(Version::V3, Qos::AtLeastOnce), (Version::V5, Qos::ExactlyOnce), (Version::V3, Qos::ExactlyOnce)];
+
+/// The workers are one more receiver after the devices.
+const GROUP: usize = DEVICES.len();
+const RECEIVERS: usize = GROUP + 1;
 
 /// Sensors that are connected at the same time.
 const SENSORS: usize = 2;
@@ -40,6 +52,15 @@ const IN_FLIGHT_MAX: usize = 4;
 /// The packet ids of the two requests that are not publishes.
 const SUBSCRIBE_ID: u16 = 60_000;
 const ONLINE_ID: u16 = 60_001;
+
+/// The session that a client asks for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Session {
+    Clean,
+    /// It outlives its connection by two seconds, and its will is delayed by one. Only MQTT 5.0 has that.
+    Brief,
+    Persistent,
+}
 
 /// What a device knows about the completeness of its messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +75,7 @@ struct View {
 #[derive(Debug)]
 struct Sent {
     /// The views of all devices when it was first sent.
-    views: [View; DEVICES.len()],
+    views: [View; RECEIVERS],
     /// All devices have to get it in the end.
     is_due: bool,
     /// False for the will of a connection that was never accepted.
@@ -66,10 +87,12 @@ struct Sent {
 
 #[derive(Default)]
 struct Ledger {
-    views: [View; DEVICES.len()],
+    views: [View; RECEIVERS],
     sent: BTreeMap<String, Sent>,
     /// Publishes without an acknowledgement, and sensors that are connected.
     open: usize,
+    /// Idle devices that have had no connection since the faults.
+    missing: usize,
     /// The client id that two connections have at present.
     shared_id: Option<String>,
 }
@@ -89,13 +112,8 @@ struct Device {
 }
 
 impl Plan {
-    /// Whether the seed's plan has the devices: in one of fourteen, unless it has a scenario.
-    #[must_use]
-    pub fn has_devices(seed: u64) -> bool {
-        seed % 14 == 11 && super::Scenario::of(seed).is_none()
-    }
-
-    pub(crate) fn add_devices(&mut self) {
+    pub(crate) fn add_devices(&mut self, random: &mut Random) {
+        self.idle_devices = if random.chance(60) { random.length(10..=20) } else { 0 };
         let class = |pattern: &str, partitions, messages| ClassPlan {
             pattern: pattern.to_owned(),
             partitions,
@@ -111,7 +129,7 @@ impl Plan {
         // With one partition for the sessions, the devices notice when those of the sensors are lost.
         node.classes.splice(last..last, [class(OWN_PATTERN, 1, 1), class("plant.{device}.*", 2, retained)]);
         // Its clients come in addition to those that the limits were drawn for. Exactly once only holds while producers are remembered.
-        let connections = 4 * (DEVICES.len() + SENSORS + 1);
+        let connections = 4 * (DEVICES.len() + WORKERS.len() + SENSORS + 1) + 2 * self.idle_devices;
         (node.connections_max, node.users_bytes_max) = (node.connections_max + connections, 1 << 30);
         (node.topics_max, node.dedup_bytes_max) =
             (node.topics_max.max(1024), node.dedup_bytes_max.max(4 << 20));
@@ -133,6 +151,12 @@ pub(super) async fn run(stage: Rc<Stage>) {
     (0..DEVICES.len()).for_each(|index| drop(spawn_local(run.clone().device(index))));
     (0..SENSORS).for_each(|index| drop(spawn_local(run.clone().sensors(index))));
     drop(spawn_local(run.clone().pairs()));
+    for index in 0..WORKERS.len() {
+        spawn_local(run.clone().worker(index));
+    }
+    for index in 0..run.world().plan.idle_devices {
+        spawn_local(run.clone().idle_device(index));
+    }
     loop {
         run.stage.pause(100..=100).await;
         let awaited =
@@ -160,6 +184,8 @@ impl Ledger {
     fn awaited(&self) -> Option<String> {
         if let Some(id) = &self.shared_id {
             return Some(format!("two MQTT connections have the client id {id}"));
+        } else if self.missing > 0 {
+            return Some(format!("{} idle MQTT devices have not got back in", self.missing));
         } else if self.open > 0 || self.views.iter().any(|view| !view.is_subscribed) {
             return Some(format!(
                 "MQTT clients wait for {} acknowledgements, with {:?}",
@@ -170,9 +196,9 @@ impl Ledger {
             let lacks = |device: &usize| {
                 sent.views[*device] == self.views[*device] && !sent.received_by.contains(device)
             };
-            (0..DEVICES.len())
+            (0..RECEIVERS)
                 .find(lacks)
-                .map(|device| format!("device {device} has neither got {payload:?} nor a gap"))
+                .map(|device| format!("receiver {device} has neither got {payload:?} nor a gap"))
         })
     }
 
@@ -213,11 +239,7 @@ impl Run {
 
     /// An operator's restore takes sessions back to an earlier state, so the devices never rely on theirs in such a plan.
     fn has_disaster(&self) -> bool {
-        self.world()
-            .plan
-            .faults
-            .iter()
-            .any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::Disaster(_))))
+        self.world().plan.has_disaster()
     }
 
     /// Connects to any node, and returns the link and whether the session was present.
@@ -225,19 +247,52 @@ impl Run {
         &self,
         client_id: &str,
         version: Version,
-        is_clean: bool,
+        session: Session,
         will: Option<&str>,
     ) -> Option<(Link, bool)> {
         self.stage.pause(0..=300).await;
-        let node = self.stage.draw(0..=self.world().plan.cluster.nodes as u64 - 1) as usize;
+        let plan = &self.world().plan;
+        let node = self.stage.draw(0..=plan.cluster.nodes as u64 - 1) as usize;
+        // The handshakes of TLS are expensive.
+        let has_transport = plan.node.tls.is_some() && self.stage.draw(0..=3) == 0;
+        let transport = if has_transport {
+            self.stage.random.borrow_mut().pick(TransportKind::ALL)
+        } else {
+            TransportKind::Plain
+        };
+        let permit = self.stage.permits.acquire().await.ok()?;
+        let mut link = Link::open(self.world(), node, transport, version).await?;
+        drop(permit);
+        let (expiry_s, will_delay_s) = match session {
+            Session::Clean => (0, 0),
+            Session::Brief => (2, 1),
+            Session::Persistent => (SESSION_EXPIRY_S, 0),
+        };
+        let receive_max = self.stage.draw(2..=40) as u32;
+        let properties =
+            encode_numbers(&[(Property::SessionExpiry, expiry_s), (Property::ReceiveMaximum, receive_max)]);
+        let will_properties = encode_numbers(&[(Property::WillDelay, will_delay_s)]);
         let topic = format!("plant/{client_id}/status");
         let will = will.map(|will| Publish {
             qos: Qos::ExactlyOnce,
             topic: &topic,
+            properties: Properties::from_encoded(&will_properties),
             payload: will.as_bytes(),
             ..Publish::default()
         });
-        Link::connect(&self.stage, node, (client_id, version, is_clean), will).await
+        let token = plan.node.tokens.as_ref().map(|_| token("plant", SESSION_EXPIRY_S.into()).0);
+        let connect = Connect {
+            version,
+            is_clean: session != Session::Persistent,
+            keep_alive_s: KEEP_ALIVE_S,
+            properties: Properties::from_encoded(&properties),
+            client_id,
+            will,
+            username: token.as_ref().map(|_| "token"),
+            password: token.as_deref().map(str::as_bytes),
+        };
+        let is_present = link.connect(connect).await?;
+        Some((link, is_present))
     }
 
     /// One sensor after the other.
@@ -246,12 +301,16 @@ impl Run {
             let will = format!("gone {index} {number}");
             self.ledger.borrow_mut().add(&will, None);
             self.ledger.borrow_mut().open += 1;
+            let (version, session) =
+                if index == 0 { (Version::V3, Session::Clean) } else { (Version::V5, Session::Brief) };
             if let Some((mut link, _)) =
-                self.connect(&format!("s{index}-{number}"), Version::V3, true, Some(&will)).await
+                self.connect(&format!("s{index}-{number}"), version, session, Some(&will)).await
             {
                 self.ledger.borrow_mut().set_due(&will);
-                let until = Instant::now() + Duration::from_millis(self.stage.draw(200..=4_000));
-                while Instant::now() < until && link.poll(until).await.is_some() {}
+                link.idle(Duration::from_millis(self.stage.draw(200..=4_000))).await;
+                if version == Version::V5 && self.stage.draw(0..=1) == 0 {
+                    link.disconnect(reason::DISCONNECT_WITH_WILL).await;
+                }
             }
             self.ledger.borrow_mut().open -= 1;
         }
@@ -264,7 +323,7 @@ impl Run {
             let (name, will) = (format!("d{index}"), format!("will {index} {}", device.connections));
             self.ledger.borrow_mut().add(&will, Some(index));
             let Some((mut link, is_present)) =
-                self.connect(&name, DEVICES[index].0, false, Some(&will)).await
+                self.connect(&name, DEVICES[index].0, Session::Persistent, Some(&will)).await
             else {
                 // The node may take this attempt after a later one, so the order of its will is not defined.
                 self.ledger.borrow_mut().sent.entry(will).and_modify(|sent| sent.is_ordered = false);
@@ -278,9 +337,7 @@ impl Run {
                 device.held.clear();
             }
             match self.serve(&mut device, &mut link).await.map(|()| self.stage.draw(0..=2)) {
-                Some(0) => {
-                    _ = link.send(&Packet::Disconnect { reason: 0, properties: Default::default() }).await
-                }
+                Some(0) => link.disconnect(reason::SUCCESS).await,
                 Some(1) => replaced = Some(link),
                 Some(_) | None => {}
             }
@@ -289,7 +346,7 @@ impl Run {
 
     async fn check_fenced(self, mut old: Link) {
         let until = Instant::now() + Duration::from_secs(2);
-        old.subscribe(SUBSCRIBE_ID + 2, &[("other", Qos::AtLeastOnce)]).await;
+        old.subscribe(SUBSCRIBE_ID + 2, &[("other", Options(1))], Properties::NONE).await;
         while let Some(Some(bytes)) = old.poll(until).await {
             if matches!(old.decode(&bytes), Packet::SubAck { id, .. } if id == SUBSCRIBE_ID + 2) {
                 self.world().fail(
@@ -332,7 +389,8 @@ impl Run {
         }
         // Many applications subscribe after each connect.
         if !self.ledger.borrow().views[index].is_subscribed || self.stage.draw(0..=1) == 0 {
-            link.subscribe(SUBSCRIBE_ID, &[("$gap", Qos::AtLeastOnce), ("plant/+/#", qos)]).await?;
+            let filters = [("$gap", Options(1)), ("plant/+/#", Options(qos as u8))];
+            link.subscribe(SUBSCRIBE_ID, &filters, Properties::NONE).await?;
         }
         let (status, online) =
             (format!("plant/d{index}/status"), format!("online {index} {}", device.connections));

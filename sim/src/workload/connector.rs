@@ -166,6 +166,12 @@ impl SimConnector {
         Ok(transports.open(stream, seed))
     }
 
+    /// Opens a connection for MQTT, which the monitor of frames does not read.
+    pub(super) async fn connect_mqtt(&self, host: &str) -> io::Result<TransportStream<SimStream>> {
+        let (stream, seed) = self.open(host, CLIENT_PORT).await?;
+        Ok(self.transports.open(stream, seed))
+    }
+
     /// Returns the stream, and a seed for its transport.
     async fn open(&self, host: &str, port: u16) -> io::Result<(SimStream, u64)> {
         let _permit = self.permits.acquire().await.map_err(io::Error::other)?;

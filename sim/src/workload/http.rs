@@ -135,13 +135,13 @@ pub fn get(path: &str, query: &[(&str, &str)]) -> Builder {
 }
 
 /// Parses `class/index`.
-fn partition(json: &Value) -> Option<u32> {
+pub(super) fn partition(json: &Value) -> Option<u32> {
     let (class, index) = json.as_str()?.split_once('/')?;
     Some(class.parse::<u32>().ok()? << 16 | index.parse::<u32>().ok()?)
 }
 
 /// Parses `generation:offset`.
-fn position(json: &Value) -> Option<Position> {
+pub(super) fn position(json: &Value) -> Option<Position> {
     let (generation, offset) = json.as_str()?.split_once(':')?;
     Some(Position::new(generation.parse().ok()?, offset.parse().ok()?))
 }

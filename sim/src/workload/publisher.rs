@@ -1,6 +1,7 @@
 //! Publisher: publishes unique messages in bursts.
 
 use super::http::{self, HttpClient};
+use super::mqtt::{self, MqttPublisher};
 use crate::history::{PublishId, What};
 use crate::plan::{OverflowPlan, PublisherPlan, matches};
 use crate::random::Random;
@@ -32,6 +33,16 @@ const OPEN_MAX: usize = 20;
 pub(super) enum Sender {
     Sdk(Client),
     Http(Box<HttpClient>),
+    Mqtt(Box<MqttPublisher>),
+}
+
+impl Sender {
+    async fn pause(&mut self, duration: Duration) {
+        match self {
+            Self::Sdk(_) | Self::Http(_) => tokio::time::sleep(duration).await,
+            Self::Mqtt(publisher) => publisher.wait(duration).await,
+        }
+    }
 }
 
 /// A publish that the history has, and that is not sent yet.
@@ -72,13 +83,17 @@ pub(super) async fn run(world: Rc<World>, mut sender: Sender, index: usize, proc
     let mut publisher = Publisher { world, index, process, number: 0, random };
     let plan = publisher.world.plan.workload.publishers[index].clone();
     let mut last_said = false;
+    if let Sender::Mqtt(publisher) = &mut sender {
+        // It has to be connected before it publishes.
+        publisher.wait(Duration::ZERO).await;
+    }
     loop {
         match publisher.world.phase.get() {
             Phase::Faults | Phase::Availability | Phase::Healing => {
                 publisher.publish_burst(&plan, &mut sender).await;
                 let pause_ms = publisher.random.range(1..=2 * plan.pause_ms);
                 let pause_ms = if publisher.floods() { FLOOD_PAUSE_MS } else { pause_ms };
-                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                sender.pause(Duration::from_millis(pause_ms)).await;
             }
             Phase::Settling
                 if index == 0
@@ -88,7 +103,7 @@ pub(super) async fn run(world: Rc<World>, mut sender: Sender, index: usize, proc
                 publisher.publish_last_messages(client).await;
                 last_said = true;
             }
-            Phase::Draining | Phase::Settling | Phase::Over => tokio::time::sleep(POLL_INTERVAL).await,
+            Phase::Draining | Phase::Settling | Phase::Over => sender.pause(POLL_INTERVAL).await,
         }
     }
 }
@@ -96,7 +111,11 @@ pub(super) async fn run(world: Rc<World>, mut sender: Sender, index: usize, proc
 impl Publisher {
     /// Whether a flood is active and below its limit.
     fn floods(&self) -> bool {
-        self.world.time_us() < self.world.flood_until_us.borrow()[self.index] && self.open() < FLOOD_OPEN_MAX
+        // Nothing would limit a flood at QoS 0.
+        let has_answers = self.world.plan.mqtt_publisher(self.index).is_none_or(|knobs| knobs.qos > 0);
+        has_answers
+            && self.world.time_us() < self.world.flood_until_us.borrow()[self.index]
+            && self.open() < FLOOD_OPEN_MAX
     }
 
     /// Publishes without a result.
@@ -119,8 +138,10 @@ impl Publisher {
                 world.publish_ended(publish, result);
             });
         }
-        if let Sender::Http(client) = sender {
-            http::post(client, &batch).await;
+        match sender {
+            Sender::Sdk(_) => {}
+            Sender::Http(client) => http::post(client, &batch).await,
+            Sender::Mqtt(publisher) => publisher.publish(batch).await,
         }
     }
 
@@ -132,7 +153,8 @@ impl Publisher {
         let many = self.random.chance(plan.many_percent).then(|| self.template_for(topic)).flatten();
         // Messages that prove recovery must not expire before they arrive.
         let expiring = self.random.chance(plan.ttl_percent) && self.world.phase.get() == Phase::Faults;
-        let ttl_ms = expiring.then(|| self.random.range(1..=plan.ttl_ms));
+        let unit_ms = if plan.client.interface.mqtt().is_some() { 1_000 } else { 1 };
+        let ttl_ms = expiring.then(|| self.random.range(1..=plan.ttl_ms).next_multiple_of(unit_ms));
         let (topics, template) = many.map_or((vec![topic], None), |(topics, it)| (topics, Some(it)));
         Some(self.invoke(topics, template, ttl_ms, plan.body_bytes))
     }
@@ -176,7 +198,9 @@ impl Publisher {
         let keys_for =
             |template| topics.iter().map(|topic| key(template, &names[*topic]).to_owned()).collect();
         let keys = template.map(keys_for).unwrap_or_default();
-        self.world.record(What::Invoke { publish, topics: topics.clone(), ttl_ms, bytes: body.len() });
+        let header_bytes = self.world.plan.mqtt_publisher(self.index).map_or(0, |_| mqtt::HEADER_BYTES_MAX);
+        let bytes = body.len() + header_bytes;
+        self.world.record(What::Invoke { publish, topics: topics.clone(), ttl_ms, bytes });
         Draft { publish, topics, name, keys, ttl_ms, body }
     }
 

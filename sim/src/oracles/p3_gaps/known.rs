@@ -1,6 +1,6 @@
 //! Known messages of a history: all publishes, and all positions from deliveries and receipts.
 
-use crate::history::{End, Entry, PublishId, What};
+use crate::history::{End, Entry, MqttEvent, PublishId, What};
 use crate::plan::Plan;
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +16,8 @@ pub(super) struct PublishInfo {
     pub(super) bytes: usize,
     /// Whether one of its topics is on disk.
     pub(super) is_on_disk: bool,
+    /// How often an MQTT client has sent it again.
+    pub(super) repeats: usize,
     pub(super) ended: Option<(u64, End)>,
 }
 
@@ -23,7 +25,7 @@ pub(super) struct Known<'a> {
     pub(super) plan: &'a Plan,
     pub(super) by_position: BTreeMap<(u32, Position), MessageId>,
     pub(super) position_of: BTreeMap<MessageId, (u32, Position)>,
-    /// Messages of HTTP requests that are stored in more than one generation; see P4.
+    /// Messages of HTTP requests that are stored in more than one generation, and those that an MQTT client has repeated; see P4.
     pub(super) repeated: BTreeSet<MessageId>,
     /// Acknowledged messages, with the index of the call in the history.
     pub(super) acked: Vec<(MessageId, usize)>,
@@ -57,6 +59,7 @@ impl<'a> Known<'a> {
                         invoked_us: entry.time_us,
                         ttl_ms: *ttl_ms,
                         bytes: *bytes,
+                        repeats: 0,
                         is_on_disk: topics.iter().any(|topic| plan.class(*topic).is_on_disk),
                         ended: None,
                     };
@@ -79,6 +82,11 @@ impl<'a> Known<'a> {
                         }
                     }
                 }
+                What::Mqtt(MqttEvent::Repeated { publish }) => {
+                    let Some((topics, _)) = calls.get(publish) else { continue };
+                    known.repeated.extend(topics.iter().map(|topic| (*publish, *topic)));
+                    known.publishes.entry(*publish).and_modify(|info| info.repeats += 1);
+                }
                 What::Delivered { .. }
                 | What::Subscribe { .. }
                 | What::Subscribed { .. }
@@ -90,6 +98,7 @@ impl<'a> Known<'a> {
                 | What::Blamed { .. }
                 | What::Killed { .. }
                 | What::HostileEnd(_)
+                | What::Mqtt(_)
                 | What::Restored
                 | What::Healed => {}
             }

@@ -51,10 +51,13 @@ impl Known<'_> {
         let own = self.publishes.get(&message.0);
         let others =
             self.of_topic.get(&message.1).into_iter().flatten().filter(move |publish| **publish != message.0);
-        others.filter_map(move |publish| {
+        let others = others.filter_map(move |publish| {
             let asked = self.publishes.get(publish).filter(|asked| asked.invoked_us <= now_us + COARSE_US)?;
             (!lies_before(self, (*publish, message.1), asked, message, own?)).then_some(asked)
-        })
+        });
+        // Each repetition of an MQTT client may be stored as well.
+        let own_copies = own.into_iter().flat_map(|own| std::iter::repeat_n(own, own.repeats));
+        others.flat_map(|asked| std::iter::repeat_n(asked, 1 + asked.repeats)).chain(own_copies)
     }
 }
 

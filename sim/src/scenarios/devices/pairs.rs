@@ -1,7 +1,7 @@
 //! Pairs of clients with one client id and clean sessions. A client with a will has a record, and the others are transient.
 
-use super::link::Link;
-use super::{ORACLE, Run};
+use super::{ORACLE, Run, Session};
+use crate::workload::mqtt::Link;
 use multibeam_wire::mqtt::{Packet, Version, reason};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ impl Run {
     async fn connect_one(&self, id: &str, has_will: bool) -> Option<Link> {
         let will = has_will.then(|| format!("left {id} {}", self.ledger.borrow().sent.len()));
         will.iter().for_each(|will| self.ledger.borrow_mut().add(will, None));
-        Some(self.connect(id, Version::V5, true, will.as_deref()).await?.0)
+        Some(self.connect(id, Version::V5, Session::Clean, will.as_deref()).await?.0)
     }
 
     async fn is_open(&self, second: &mut Link, must_stay: bool) -> bool {

@@ -60,13 +60,7 @@ pub(in crate::workload) async fn read_history(client: HttpClient, subscriber: us
 
 impl Reader {
     fn new(client: HttpClient, subscriber: usize) -> Self {
-        let plan = &client.world.plan.workload;
-        let subscriptions = (client.world.subscriptions.borrow().iter().enumerate())
-            .filter(|(_, state)| state.subscriber == subscriber)
-            .map(|(at, state)| {
-                (at, plan.name_of(&plan.subscribers[subscriber].subscriptions[state.index].target))
-            })
-            .collect();
+        let subscriptions = client.world.subscriptions_of(subscriber);
         Self { client, subscriber, subscriptions }
     }
 

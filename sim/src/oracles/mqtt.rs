@@ -1,0 +1,221 @@
+//! What is particular to MQTT in P2 and P4. `p3_gaps/mqtt.rs` has the same for P3.
+//!
+//! A publisher repeats what is not acknowledged, and at QoS 1 each repetition may be stored. The first copies of its messages are still
+//! in order, and so are the last ones. A subscriber gets no positions, so its messages are compared with those that other clients have seen.
+
+use super::p3_gaps;
+use crate::history::{End, Entry, Failure, MqttEvent, PublishId, What};
+use crate::plan::{FaultEvent, NodeFault, Plan};
+use multibeam_wire::Position;
+use multibeam_wire::mqtt::Qos;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The publishes of a history, with what MQTT adds to them.
+#[derive(Default)]
+pub(super) struct Publishes {
+    all: BTreeMap<PublishId, Published>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Published {
+    /// Index of the call in the history.
+    invoked: usize,
+    /// The sessions that its publisher had begun by then.
+    session: usize,
+    repeats: usize,
+    /// It was repeated at QoS 1.
+    has_copies: bool,
+    is_stored: bool,
+}
+
+impl Publishes {
+    pub(super) fn of(plan: &Plan, history: &[Entry]) -> Self {
+        let mut all = BTreeMap::<PublishId, Published>::new();
+        let mut sessions = BTreeMap::<usize, usize>::new();
+        for (invoked, entry) in history.iter().enumerate() {
+            if let What::Invoke { publish, .. } = entry.what {
+                let session = sessions.get(&publish.publisher).copied().unwrap_or_default();
+                all.insert(publish, Published { invoked, session, ..Published::default() });
+            } else if let What::Ended { publish, end, .. } = entry.what {
+                all.entry(publish).or_default().is_stored = end == End::Stored;
+            } else if let What::Mqtt(MqttEvent::NewSession { publisher }) = entry.what {
+                *sessions.entry(publisher).or_default() += 1;
+            } else if let What::Mqtt(MqttEvent::Repeated { publish }) = entry.what {
+                let published = all.entry(publish).or_default();
+                published.repeats += 1;
+                published.has_copies =
+                    plan.mqtt_publisher(publish.publisher).is_some_and(|knobs| knobs.qos == 1);
+            }
+        }
+        Self { all }
+    }
+
+    fn get(&self, publish: PublishId) -> Published {
+        self.all.get(&publish).copied().unwrap_or_default()
+    }
+
+    /// Messages are in order only within one session of their publisher. It is 0 without MQTT.
+    pub(super) fn session(&self, publish: PublishId) -> usize {
+        self.get(publish).session
+    }
+
+    /// Whether it was repeated. At QoS 2 it is then stored once in each generation, like an HTTP request.
+    pub(super) fn is_repeated(&self, publish: PublishId) -> bool {
+        self.get(publish).repeats > 0
+    }
+
+    /// Whether it may be stored several times in one generation.
+    pub(super) fn has_copies(&self, publish: PublishId) -> bool {
+        self.get(publish).has_copies
+    }
+}
+
+#[must_use]
+pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
+    let publishes = Publishes::of(plan, history);
+    let checked =
+        check_copies(plan, history, &publishes).and_then(|()| check_subscribers(plan, history, &publishes));
+    checked.err().into_iter().collect()
+}
+
+/// The stored messages that a subscription with positions has received since its last gap.
+#[derive(Default)]
+struct Stretch {
+    /// Index in the history at which it began. It has all copies of the messages that were published later.
+    began: usize,
+    /// By topic and position.
+    messages: BTreeMap<(usize, Position), PublishId>,
+}
+
+fn check_copies(plan: &Plan, history: &[Entry], publishes: &Publishes) -> Result<(), Failure> {
+    let mut stretches = BTreeMap::<usize, Stretch>::new();
+    for (index, entry) in history.iter().enumerate() {
+        if let What::Subscribed { subscription, .. } | What::Gap { subscription, .. } = entry.what {
+            if let Some(ended) =
+                stretches.insert(subscription, Stretch { began: index, ..Stretch::default() })
+            {
+                ended.check(plan, publishes, false)?;
+            }
+        } else if let What::Over { subscription } = entry.what {
+            stretches.remove(&subscription);
+        } else if let What::Delivered {
+            subscription,
+            topic: Some(topic),
+            position,
+            publish: Some(publish),
+            ..
+        } = entry.what
+            && let Some(stretch) = stretches.get_mut(&subscription)
+            && publishes.get(publish).invoked > stretch.began
+            && keeps_order_of_copies(plan, publish.publisher)
+        {
+            stretch.messages.insert((topic, position), publish);
+        }
+    }
+    stretches.values().try_for_each(|stretch| stretch.check(plan, publishes, true))
+}
+
+/// In MQTT 5.0, later messages pass one that is refused for a full disk. If that refusal gets lost, the client repeats the message.
+fn keeps_order_of_copies(plan: &Plan, publisher: usize) -> bool {
+    let fills_disk =
+        plan.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::DiskFull { .. })));
+    plan.mqtt_publisher(publisher).is_some_and(|knobs| !(knobs.is_version_5 && fills_disk))
+}
+
+impl Stretch {
+    /// The last copies are known only if the stretch `is_last` in its subscription.
+    fn check(&self, plan: &Plan, publishes: &Publishes, is_last: bool) -> Result<(), Failure> {
+        if self.messages.is_empty() {
+            return Ok(());
+        }
+        let mut copies = BTreeMap::<(usize, PublishId), Vec<Position>>::new();
+        for ((topic, position), publish) in &self.messages {
+            copies.entry((*topic, *publish)).or_default().push(*position);
+        }
+        let stream = |topic: usize, id: PublishId| (topic, id.publisher, id.process, publishes.session(id));
+        for ((&(topic, earlier), first), (&(next_topic, later), second)) in
+            copies.iter().zip(copies.iter().skip(1))
+        {
+            if first.len() > 1 + publishes.get(earlier).repeats {
+                return Err(Failure::new(
+                    "P4",
+                    format!("{earlier:?} is stored more often than it was sent: {first:?}"),
+                ));
+            }
+            let is_complete = is_last && publishes.get(later).is_stored && plan.moving_topic().is_none();
+            let is_overtaken =
+                first.first() > second.first() || (is_complete && first.last() > second.last());
+            if stream(topic, earlier) == stream(next_topic, later) && is_overtaken {
+                let detail =
+                    format!("{earlier:?} is stored at {first:?}, and the later {later:?} at {second:?}");
+                return Err(Failure::new("P2", detail));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// What an MQTT subscription has received of one topic in its present session, apart from retained messages.
+#[derive(Default)]
+struct Received {
+    publishes: BTreeSet<PublishId>,
+    /// The highest position of a message at QoS 1 or 2.
+    acknowledged: Position,
+    /// The present connection, and the position of its last message.
+    connection: u64,
+    last: Position,
+}
+
+fn check_subscribers(plan: &Plan, history: &[Entry], publishes: &Publishes) -> Result<(), Failure> {
+    let positions = p3_gaps::positions(plan, history);
+    let mut sessions = BTreeMap::<usize, BTreeMap<usize, Received>>::new();
+    for entry in history {
+        if let What::Mqtt(MqttEvent::Subscribe { subscription }) = entry.what {
+            sessions.remove(&subscription);
+        }
+        let What::Mqtt(MqttEvent::Received {
+            subscription,
+            connection,
+            topic,
+            publish,
+            qos,
+            is_retained: false,
+        }) = entry.what
+        else {
+            continue;
+        };
+        // These may have other positions than the known one.
+        if plan.posts(publish.publisher) || publishes.is_repeated(publish) {
+            continue;
+        }
+        let fail = |oracle, what: &str| {
+            let time_us = entry.time_us;
+            Err(Failure::new(
+                oracle,
+                format!("at {time_us} us: MQTT subscription {subscription} received {publish:?} {what}"),
+            ))
+        };
+        let received = sessions.entry(subscription).or_default().entry(topic).or_default();
+        let is_new = received.publishes.insert(publish);
+        // A disaster may take a session back to an earlier state.
+        if !is_new && qos == Qos::ExactlyOnce && !plan.has_disaster() {
+            return fail("P4", "twice at QoS 2");
+        }
+        let Some(&(_, position)) = positions.get(&(publish, topic)) else { continue };
+        if received.connection == connection && position <= received.last {
+            return fail("P2", &format!("at {position}, after {} on the same connection", received.last));
+        }
+        received.connection = connection;
+        received.last = position;
+        if qos > Qos::AtMostOnce {
+            if is_new && position < received.acknowledged {
+                return fail(
+                    "P2",
+                    &format!("at {position} for the first time, after {}", received.acknowledged),
+                );
+            }
+            received.acknowledged = received.acknowledged.max(position);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,37 @@
+//! Idle devices: a small crowd with wills that only connects again when a fault has closed its connections, often all at once.
+
+use super::{Run, Session};
+use multibeam_wire::mqtt::Version;
+use std::time::Duration;
+
+impl Run {
+    pub(super) async fn idle_device(self, index: usize) {
+        let version = if index.is_multiple_of(2) { Version::V3 } else { Version::V5 };
+        let mut client_id = format!("i{index}");
+        let mut is_missing = true;
+        self.ledger.borrow_mut().missing += 1;
+        for number in 0.. {
+            // A will is due only to the devices that are subscribed when it is set.
+            while !self.ledger.borrow().views.iter().any(|view| view.is_subscribed) {
+                self.stage.pause(100..=100).await;
+            }
+            let will = format!("idle {index} {number}");
+            self.ledger.borrow_mut().add(&will, None);
+            let Some((mut link, _)) = self.connect(&client_id, version, Session::Clean, Some(&will)).await
+            else {
+                continue;
+            };
+            while link.idle(Duration::from_millis(500)).await.is_some() {
+                // It is back for good once its connection has worked after the faults.
+                if self.is_over() && std::mem::take(&mut is_missing) {
+                    self.ledger.borrow_mut().missing -= 1;
+                }
+            }
+            // A client that returns in time cancels its will. So half of them come back under another client id.
+            if is_missing && self.stage.draw(0..=1) == 0 {
+                self.ledger.borrow_mut().set_due(&will);
+                client_id = format!("i{index}-{number}");
+            }
+        }
+    }
+}
