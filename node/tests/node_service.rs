@@ -6,6 +6,7 @@ use multibeam_client::{
 use multibeam_node::config::{NodeConfig, Reload};
 use multibeam_node::linux::os::{OsPlatform, StopHandle};
 use multibeam_node::{Ready, RunError, run};
+use multibeam_proto::monitoring::WatchdogSettings;
 use multibeam_wire::{CloseCode, Generation};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -382,4 +383,18 @@ fn node_answers_while_a_reload_waits_for_the_file_system() {
     });
     node.stop();
     std::fs::remove_dir_all(&dir).unwrap();
+}
+
+#[test]
+fn healthz_fails_with_the_reason_once_the_watchdog_finds_the_node_stuck() {
+    let dir = scratch("stuck");
+    let mut config = NodeConfig::with_data_dir(dir.to_path_buf());
+    // No check can pass within this limit.
+    config.watchdog = WatchdogSettings { interval: Duration::from_millis(10), limit_min: Duration::ZERO };
+    let node = Node::with_config(config);
+    let pause = || std::thread::sleep(Duration::from_millis(10));
+    let mut answers = (0..3000).inspect(|_| pause()).map(|_| node.get("/healthz"));
+    let (status, body) = answers.find(|(_, body)| body.contains(r#""status":"stuck""#)).unwrap();
+    assert_eq!(status, 503);
+    assert!(body.contains("shard 0 has passed no self-check"), "{body}");
 }

@@ -1,8 +1,10 @@
 //! A short sweep passes, and its runs differ.
 
 use multibeam_sim::commands::in_parallel;
+use multibeam_sim::plan::{FaultEvent, Plan};
 use multibeam_sim::report::Summary;
-use multibeam_sim::run::{Options, run_seed};
+use multibeam_sim::run::{Options, run_plan, run_seed};
+use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeSet;
 
 /// Two single nodes and four clusters. `.ci/run` has a longer sweep.
@@ -34,4 +36,17 @@ fn trace_does_not_change_run() {
     let plain = run_seed(3, Options::default());
     assert_eq!(traced.hash, plain.hash);
     assert_eq!(traced.trace.len() as u64, traced.events);
+}
+
+#[test]
+fn watchdog_reports_a_shard_whose_internal_client_is_stuck() {
+    let mut plan = Plan::of(0);
+    // Nothing else may need the internal client, and no restart may reset the watchdog.
+    plan.operator.clear();
+    plan.faults.retain(|(_, fault)| matches!(fault, FaultEvent::Client(_)));
+    plan.host.disk_fails_percent = 0;
+    plan.heal_at_ms = 12_000;
+    let outcome =
+        run_plan(&plan, Options { mutation: Some(Mutation::InternalClientNotWoken), ..Options::default() });
+    assert!(outcome.line().contains("the node is stuck; shard"), "{}", outcome.line());
 }

@@ -50,6 +50,8 @@ mutations! {
     EndCutsOutput "end-cuts-output",
     /// When the last socket of a shard closes, the clients that wait for a ring are dropped from their queue.
     RingQueueDropped "ring-queue-dropped",
+    /// The internal client is not woken for its answers, so the shard is stuck.
+    InternalClientNotWoken "internal-client-not-woken",
     /// A close with a reason does not read the remaining input, which resets the connection.
     NoLinger "no-linger",
     /// A subscriber that was overrun gets no GAP.

@@ -74,11 +74,11 @@ fn internal_client_goes_on_after_the_last_socket_has_closed() {
 fn self_check_does_not_wait_for_the_window_of_the_services() {
     let (mut node, _devices) =
         node_with_devices(ShardConfig { requests_in_flight_max: 2, ..ShardConfig::default() });
-    assert_eq!(check(&mut node), SelfChecks { passed: 1, pending: None });
+    assert_eq!(check(&mut node), SelfChecks { passed: 1, ..SelfChecks::default() });
 }
 
 #[test]
-fn self_check_that_waits_for_replies_of_another_shard_is_no_failure() {
+fn self_check_names_the_shard_whose_replies_it_waits_for() {
     let (mut node, _devices) = node_with_devices(ShardConfig { ring_replies: 2, ..ShardConfig::default() });
-    assert_eq!(check(&mut node).pending, Some(PendingCheck::AwaitsReplies));
+    assert_eq!(check(&mut node).pending, Some(PendingCheck::AwaitsReplies { shard: NEIGHBOUR, replies: 0 }));
 }

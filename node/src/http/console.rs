@@ -18,6 +18,7 @@ use std::collections::VecDeque;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::task::JoinHandle;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -60,6 +61,7 @@ pub(super) async fn request(State(admin): State<Admin>) -> Response {
 
 pub(super) async fn feed(admin: Admin) {
     let console = &admin.console;
+    let mut publishing: Option<JoinHandle<()>> = None;
     loop {
         console.requested.notified().await;
         let mut history = VecDeque::new();
@@ -76,11 +78,14 @@ pub(super) async fn feed(admin: Admin) {
             let body = summary(&overviews, history.back().unwrap_or(&overviews)).to_string().into_bytes();
             history.truncate(SECONDS - 1);
             history.push_front(overviews);
+            // While a summary waits for a failover, the next ones are left out.
+            let is_free = publishing.as_ref().is_none_or(JoinHandle::is_finished);
             // Without that class, filters of clients could match the topic.
-            if classes.internal_class().is_some() && body.len() <= BODY_BYTES_MAX {
+            if is_free && classes.internal_class().is_some() && body.len() <= BODY_BYTES_MAX {
                 let message = CallMessage { topic: console.topic.clone(), body, ..CallMessage::default() };
-                // A summary that fails is replaced by the next one.
-                admin.calls.publish_as_node(vec![message], None).await;
+                let calls = admin.calls.clone();
+                let publish = async move { drop(calls.publish_as_node(vec![message], None).await) };
+                publishing = Some(tokio::task::spawn_local(publish));
             }
         }
     }

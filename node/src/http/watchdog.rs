@@ -18,7 +18,8 @@ const REPORTS_PER_TIMEOUT: u32 = 4;
 #[derive(Debug)]
 pub struct WatchdogTask {
     watchdog: Watchdog,
-    shards: usize,
+    /// The last report of each shard.
+    reports: Vec<SelfChecks>,
     interval: Duration,
     supervisor: Arc<dyn Supervisor>,
 }
@@ -36,13 +37,13 @@ impl WatchdogTask {
             supervisor.timeout().map_or(Duration::MAX, |timeout| timeout / REPORTS_PER_TIMEOUT);
         Self {
             watchdog: Watchdog::new(shards, settings.limit_min, random),
-            shards,
+            reports: vec![SelfChecks::default(); shards],
             interval: settings.interval.min(interval_max),
             supervisor,
         }
     }
 
-    /// Runs as long as the admin thread.
+    /// Runs until the node stops.
     pub async fn run(mut self, admin: Admin) {
         self.supervisor.report(Liveness::Started);
         loop {
@@ -50,9 +51,11 @@ impl WatchdogTask {
             let probe = tokio::time::timeout(2 * PROBE_TIMEOUT, admin.control.health());
             let (health, ()) = tokio::join!(probe, tokio::time::sleep(self.interval));
             let health = health.ok().flatten();
-            // Shards end when the node stops, which has a deadline of its own.
-            let is_stopping = health.as_ref().is_some_and(|health| health.stopping);
-            let reason = if is_stopping { None } else { self.end_round(health.as_ref()) };
+            // Shards end when the node stops. If the stop hangs, the service manager notices the missing reports.
+            if health.as_ref().is_some_and(|health| health.stopping) {
+                return;
+            }
+            let reason = self.end_round(health);
             let was_stuck = std::mem::replace(&mut *lock(&admin.stuck), reason.clone()).is_some();
             match &reason {
                 Some(reason) if !was_stuck => tracing::error!("{reason}; restart the node"),
@@ -64,31 +67,29 @@ impl WatchdogTask {
     }
 
     /// Returns why the node is stuck, if it is. `health` is `None` if the runtime thread has not answered.
-    fn end_round(&mut self, health: Option<&Health>) -> Option<String> {
-        let mut reasons = Vec::new();
-        for shard in 0..self.shards {
-            let report = health.and_then(|health| last_report(health, shard));
-            if self.watchdog.handle_round(shard, report, self.interval) {
-                let seconds = self.watchdog.limit().as_secs();
-                let detail = describe(health, shard);
-                reasons.push(format!("shard {shard} has passed no self-check for {seconds} s: {detail}"));
-            }
+    fn end_round(&mut self, health: Option<Health>) -> Option<String> {
+        let has_answered = health.is_some();
+        let silent =
+            health.as_ref().map_or_else(|| (0..self.reports.len()).collect(), |it| it.silent.clone());
+        if let Some(health) = health {
+            self.reports = health.self_checks;
         }
+        let describe = |shard: usize| match &self.reports[shard].pending {
+            _ if !has_answered => "the runtime thread does not pass probes on".to_owned(),
+            _ if silent.contains(&shard) => {
+                "it does not answer the runtime thread, which also brings its routes".to_owned()
+            }
+            Some(PendingCheck::AwaitsReplies { shard, .. }) => {
+                format!("it gets no replies from shard {shard}")
+            }
+            Some(PendingCheck::Waits(description)) => description.clone(),
+            None => "its check has only just begun".to_owned(),
+        };
+        let seconds = self.watchdog.limit().as_secs();
+        let stuck = self.watchdog.handle_round(&self.reports, &silent, self.interval);
+        let reason =
+            |shard| format!("shard {shard} has passed no self-check for {seconds} s: {}", describe(shard));
+        let reasons: Vec<String> = stuck.into_iter().map(reason).collect();
         (!reasons.is_empty()).then(|| format!("the node is stuck; {}", reasons.join("; ")))
-    }
-}
-
-/// An overloaded shard answers late, so an old report may still show progress. It no longer tells what the shard waits for.
-fn last_report(health: &Health, shard: usize) -> Option<&SelfChecks> {
-    let report = &health.self_checks[shard];
-    let is_outdated = health.silent.contains(&shard) && report.pending == Some(PendingCheck::AwaitsReplies);
-    (!is_outdated).then_some(report)
-}
-
-fn describe(health: Option<&Health>, shard: usize) -> &str {
-    let Some(health) = health else { return "the runtime thread does not pass probes on" };
-    match &health.self_checks[shard].pending {
-        Some(PendingCheck::Waits(description)) if !health.silent.contains(&shard) => description,
-        Some(_) | None => "it does not answer the runtime thread, so it gets no new routes either",
     }
 }

@@ -45,6 +45,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::HalfOpenNeverClosed, 3),
     (Mutation::HeartbeatHasty, 0),
     (Mutation::DescriptorReserveTaken, 216),
+    (Mutation::InternalClientNotWoken, 0),
     (Mutation::FilterIndexFree, 528),
 ];
 
@@ -108,6 +109,7 @@ const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 29)];
 
 const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::WillNotDeduplicated, 67),
+    (Mutation::RingQueueDropped, 0),
     (Mutation::OrphansKept, 67),
     (Mutation::InFlightForgotten, 25),
     (Mutation::RepeatedPublishStored, 11),

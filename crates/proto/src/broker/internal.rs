@@ -4,7 +4,7 @@
 //! delivery at once.
 //!
 //! It also runs the shard's *self-check* for the watchdog: a request that the broker refuses without asking another node or a disk.
-//! The request and its answer pass through the same queues as those of all services, so the check fails if one of them is stuck.
+//! It skips the window for requests, but otherwise waits for whatever stalls this client, and its answer comes in the usual way.
 
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::numbers::RequestNumber;
@@ -20,6 +20,7 @@ use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::delivery::Next;
 use crate::class::is_internal;
 use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::{
@@ -56,8 +57,8 @@ impl InternalState {
     }
 
     /// It may have output, or may send requests again.
-    pub(crate) const fn handle_touched(&mut self) {
-        self.is_due = true;
+    pub(crate) fn handle_touched(&mut self) {
+        self.is_due = !mutations::on(Mutation::InternalClientNotWoken);
     }
 
     /// It has to run if it was touched, or if the services have queued a task that it can take.
@@ -271,26 +272,30 @@ impl Internal<'_> {
 
     /// Begins the next self-check unless one is pending, and reports on those before it.
     pub(crate) fn check_self(&mut self) -> SelfChecks {
-        let passed = self.services.state.topics().self_checks_passed();
-        if self.services.state.topics().begin_self_check() {
-            return SelfChecks { passed, pending: None };
+        let is_begun = self.services.state.topics().begin_self_check();
+        SelfChecks {
+            passed: self.services.state.topics().self_checks_passed(),
+            pending: (!is_begun).then(|| self.pending_check()),
+            keeps_reply_slots: self.services.partitions().has_too_many_publishes(),
         }
+    }
+
+    fn pending_check(&mut self) -> PendingCheck {
         let id = self.state.id();
         let stall = self.broker().client(id).and_then(Client::stalled);
-        // Under load, a home shard keeps the reply slots of publishes for as long as it can't commit them.
+        let quotas = self.services.outbox.quotas();
         if let Some(Stall::RingFull(to)) = stall
-            && self.services.outbox.quotas().awaits_replies(to)
+            && quotas.are_reply_slots_full(to)
         {
-            return SelfChecks { passed, pending: Some(PendingCheck::AwaitsReplies) };
+            return PendingCheck::AwaitsReplies { shard: to.0.into(), replies: quotas.replies(to) };
         }
-        let description = format!(
+        PendingCheck::Waits(format!(
             "its internal client is {}, with {} probes and {} other tasks queued and {} publishes in progress",
             stall.map_or_else(|| "not stalled".to_owned(), |stall| format!("stalled ({stall:?})")),
             self.services.state.queued(Lane::Probes),
             self.services.state.queued(Lane::Services),
             self.state.publishes.len(),
-        );
-        SelfChecks { passed, pending: Some(PendingCheck::Waits(description)) }
+        ))
     }
 
     fn send_task(&mut self, id: ConnectionId, lane: Lane, task: Task, now: Time) -> Result<(), Halted> {

@@ -71,7 +71,7 @@ impl Elections {
             Stage::NewTerm if has_rival => last.since + election,
             Stage::NewTerm => last.since,
         });
-        // The end of the last election moves with each measurement, so the time-out is not drawn from it.
+        // The random time-out is seeded with the start of the last election, because its estimated end changes.
         let timeout = timeout(input, self.last.map_or(since, |last| last.since.max(since)));
         // The logs of the others only lag for a moment while a controller that has resigned still replicates to them.
         let delay = if is_reluctant && (has_rival || input.raft.leads) {

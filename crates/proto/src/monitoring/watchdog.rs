@@ -33,6 +33,8 @@ pub struct Watchdog {
 struct Progress {
     /// [`SelfChecks::passed`] in the last round.
     passed: u64,
+    /// The replies in the last [`PendingCheck::AwaitsReplies`].
+    replies: u64,
     /// The length of the rounds since the last success.
     waited: Duration,
 }
@@ -52,17 +54,26 @@ impl Watchdog {
         self.limit
     }
 
-    /// Ends a round that was meant to take `interval`, and returns whether the shard is stuck. `report` is the shard's answer to a
-    /// probe, if it has given one since the last round.
-    pub fn handle_round(&mut self, shard: usize, report: Option<&SelfChecks>, interval: Duration) -> bool {
-        let progress = &mut self.shards[shard];
-        match report {
-            Some(it) if it.passed > progress.passed || it.pending == Some(PendingCheck::AwaitsReplies) => {
-                *progress = Progress { passed: it.passed, waited: Duration::ZERO };
+    /// Ends a round that was meant to take `interval`, and returns the shards that are stuck. `reports` has the last answer of each shard
+    /// to a probe, and `silent` lists the shards that have not answered in this round. An overloaded shard answers late, so its answer to an
+    /// earlier round may still show progress.
+    pub fn handle_round(
+        &mut self,
+        reports: &[SelfChecks],
+        silent: &[usize],
+        interval: Duration,
+    ) -> Vec<usize> {
+        for (shard, (progress, report)) in self.shards.iter_mut().zip(reports).enumerate() {
+            let mut is_working = std::mem::replace(&mut progress.passed, report.passed) < report.passed;
+            if let Some(PendingCheck::AwaitsReplies { shard: other, replies }) = report.pending {
+                let gets_replies = std::mem::replace(&mut progress.replies, replies) != replies;
+                // The other shard waits for other nodes or a disk then, and a restart would not help.
+                let is_excused = reports[other].keeps_reply_slots && !silent.contains(&shard);
+                is_working |= gets_replies || is_excused;
             }
-            Some(_) | None => progress.waited += interval,
+            progress.waited = if is_working { Duration::ZERO } else { progress.waited + interval };
         }
-        progress.waited >= self.limit
+        (0..self.shards.len()).filter(|shard| self.shards[*shard].waited >= self.limit).collect()
     }
 }
 
@@ -73,7 +84,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     fn report(passed: u64, pending: Option<PendingCheck>) -> SelfChecks {
-        SelfChecks { passed, pending }
+        SelfChecks { passed, pending, keeps_reply_slots: false }
     }
 
     #[test]
@@ -86,23 +97,30 @@ mod tests {
     #[test]
     fn shard_is_stuck_if_it_answers_but_passes_no_check() {
         let mut watchdog = Watchdog::new(1, MINUTE, 0);
-        let waits = report(1, Some(PendingCheck::Waits(String::new())));
-        let rounds = [&waits, &waits, &waits, &report(2, None)];
-        let verdicts = rounds.map(|report| watchdog.handle_round(0, Some(report), MINUTE / 2));
+        let waits = || report(1, Some(PendingCheck::Waits(String::new())));
+        let rounds = [waits(), waits(), waits(), report(2, None)];
+        let verdicts = rounds.map(|report| !watchdog.handle_round(&[report], &[], MINUTE / 2).is_empty());
         assert_eq!(verdicts, [false, false, true, false]);
     }
 
     #[test]
-    fn silent_shard_is_stuck_while_the_others_are_not() {
+    fn silent_shard_is_stuck_unless_a_late_answer_shows_progress() {
         let mut watchdog = Watchdog::new(2, MINUTE, 0);
-        assert!(!watchdog.handle_round(0, Some(&report(1, None)), MINUTE));
-        assert!(watchdog.handle_round(1, None, MINUTE));
+        assert_eq!(watchdog.handle_round(&[report(1, None), report(0, None)], &[0, 1], MINUTE), [1]);
     }
 
     #[test]
-    fn shard_that_waits_for_other_nodes_is_not_stuck() {
-        let mut watchdog = Watchdog::new(1, MINUTE, 0);
-        let waits = report(0, Some(PendingCheck::AwaitsReplies));
-        assert!((0..10).all(|_| !watchdog.handle_round(0, Some(&waits), MINUTE)));
+    fn wait_for_replies_is_excused_only_while_they_come_or_are_kept_for_a_reason() {
+        let mut watchdog = Watchdog::new(2, MINUTE, 0);
+        let mut passed = 0;
+        let mut is_stuck = |replies, keeps_reply_slots| {
+            passed += 1;
+            let waiting = report(0, Some(PendingCheck::AwaitsReplies { shard: 1, replies }));
+            let other = SelfChecks { keeps_reply_slots, ..report(passed, None) };
+            watchdog.handle_round(&[waiting, other], &[], MINUTE) == [0]
+        };
+        assert!(!is_stuck(5, false));
+        assert!(!is_stuck(5, true));
+        assert!(is_stuck(5, false));
     }
 }

@@ -19,6 +19,8 @@ struct Quota {
     commands: usize,
     /// Requests that have not been answered yet.
     pending_replies: usize,
+    /// Requests that have been answered.
+    replies: u64,
     /// Whether work waits for a free slot in the ring. Waiting for a reply slot needs no flag, as each reply resumes such work.
     wanted: bool,
     /// Whether the waiting work includes a request.
@@ -108,6 +110,7 @@ impl RingQuotas {
         let quota = &mut self.to[usize::from(from.0)];
         assert!(quota.pending_replies > 0, "unexpected reply from {from:?}");
         quota.pending_replies -= 1;
+        quota.replies += 1;
     }
 
     pub(super) fn invariants(&self) {
@@ -117,8 +120,12 @@ impl RingQuotas {
         );
     }
 
-    /// Whether all reply slots for `to` are in use.
-    pub(crate) fn awaits_replies(&self, to: ShardId) -> bool {
+    /// The number of replies that have come from a thread since the start.
+    pub(crate) fn replies(&self, from: ShardId) -> u64 {
+        self.to[usize::from(from.0)].replies
+    }
+
+    pub(crate) fn are_reply_slots_full(&self, to: ShardId) -> bool {
         self.to[usize::from(to.0)].pending_replies == self.replies_max
     }
 

@@ -7,13 +7,19 @@ pub struct SelfChecks {
     pub passed: u64,
     /// Set if the check that an earlier probe has begun has not ended.
     pub pending: Option<PendingCheck>,
+    /// The shard has too many publishes that it can't commit, and keeps the reply slots of other shards until it has fewer.
+    pub keeps_reply_slots: bool,
 }
 
 /// Why a self-check has not ended.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PendingCheck {
-    /// It is queued after a publish that needs a reply from another shard, which may depend on other nodes. That is no failure.
-    AwaitsReplies,
+    /// It is queued after a publish for another shard, and all reply slots for that shard are in use.
+    AwaitsReplies {
+        shard: usize,
+        /// The number of replies that have come from there since the start.
+        replies: u64,
+    },
     /// A description of what waits, for the log.
     Waits(String),
 }

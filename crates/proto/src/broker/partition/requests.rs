@@ -134,8 +134,7 @@ impl Partitions<'_> {
             debug_assert!(checked.is_ok(), "{key:?} was checked");
             store(&filled, request.number + later, at);
         }
-        // The runtime thread has one publish at a time.
-        let is_of_shard = from != own && from.0 < self.turn.setup.shards;
+        let is_of_shard = from != own;
         self.state.requests.insert(PendingRequest { from, request, missing, is_of_shard, waits: false }, now);
         for (partition, index) in moved {
             let refusal = PublishRefusal::of_attempt(ErrorCode::Offline, retry_of.is_some());
@@ -210,7 +209,7 @@ impl Partitions<'_> {
     }
 
     /// Whether the publishes without a result exceed their memory.
-    pub(super) fn has_too_many_publishes(&self) -> bool {
+    pub(crate) fn has_too_many_publishes(&self) -> bool {
         self.state.publish_bytes > ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max)
     }
 

@@ -6,7 +6,7 @@
 //! topics.
 //!
 //! Probes have a queue of their own. The other tasks can fill the window of the internal client while they wait for another node or a
-//! disk, and that must not make a node look unready or stuck.
+//! disk, and probes do not wait for that window.
 
 use super::client_ids::Check;
 use super::groups::GroupKey;
@@ -96,7 +96,7 @@ pub(crate) enum Task {
 /// One of the two queues of tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lane {
-    /// The readiness probe and the self-check. They are limited by having one of each at a time, and not by the window.
+    /// The readiness probe and the self-check. At most one of each is pending, so they skip the window.
     Probes,
     Services,
 }
