@@ -119,6 +119,8 @@ pub struct Loop<K: Kernel> {
     events: Vec<Event>,
     /// Slots whose timers have expired.
     due: VecDeque<u32>,
+    /// These timers have expired while the process was suspended, so they do not show that a client is silent.
+    was_suspended: bool,
     partial: PartialFrames,
     /// The buffer for reads. It holds a partial frame, the bytes that its transport has not decoded, and one further
     /// read.
@@ -183,6 +185,7 @@ impl<K: Kernel> Loop<K> {
             staged_frames: Vec::new(),
             events: Vec::new(),
             due: VecDeque::new(),
+            was_suspended: false,
             partial: PartialFrames::new(),
             scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
             transports: multibeam_transport::Settings::default(),

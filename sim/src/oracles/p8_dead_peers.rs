@@ -173,9 +173,7 @@ impl Liveness {
             late::ACK => (self.ack_pause_us.max(now_us - self.acked_us), knobs.ack_timeout_ms),
             _ => return Ok(()),
         };
-        // A node that resumes may run its timers before it has read what arrived meanwhile.
-        let was_suspended = self.suspended_us > 0 && now_us <= self.suspended_us + allowed_ms * 1000;
-        if !was_suspended && pause_us.saturating_add(COARSE_US) < allowed_ms * 1000 {
+        if pause_us.saturating_add(COARSE_US) < allowed_ms * 1000 {
             return Err(format!(
                 "closed a connection with code {code}, but the longest pause was {pause_us} us"
             ));

@@ -6,10 +6,17 @@ use crate::shard::close::CloseReason;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
 use multibeam_wire::CloseCode;
+use std::time::Duration;
+
+/// No turn takes so long. If a timer is later than this, or than half a heartbeat interval, the process was suspended.
+const DELAY_MAX: Duration = Duration::from_secs(1);
 
 impl<K: Kernel> Loop<K> {
     /// Handles timers until they have used one share of the turn's work, or have caused half of its sends and closes.
     pub(super) fn run_timers(&mut self, now: Time) {
+        let delay_max = (self.shard.config().heartbeat_interval / 2).min(DELAY_MAX);
+        let is_late = self.timers.next().is_some_and(|at| now.since(at) > delay_max);
+        self.was_suspended = is_late || (self.was_suspended && !self.due.is_empty());
         self.timers.due(now, &mut self.due);
         self.shard.tick(now);
         let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
@@ -41,7 +48,9 @@ impl<K: Kernel> Loop<K> {
             connection.flags.set(Flags::WRITABLE);
         }
         connection.free_unused();
-        let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+        // After a suspension, the kernel may take many turns to report all sockets that have received something meanwhile.
+        let unread =
+            self.was_suspended || connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
         self.measure_buffers(slot, now);
         if self.shard.timeout(id, unread, now) {
             self.close(slot, CloseReason::PeerEnded, true);

@@ -141,7 +141,7 @@ impl Model {
                     if is_run && is_confirmed { result } else { Err(ErrorCode::Deadline) },
                 ));
             }
-            Task::Subscribe(_) | Task::Publish(_) => {}
+            Task::Subscribe(_) | Task::Publish(_) | Task::SelfCheck => {}
         }
     }
 
