@@ -2,6 +2,7 @@
 
 use crate::random::Random;
 use multibeam_store::{DiskJob, MemoryDisk, OpenMemoryDisk};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc::unbounded_channel;
@@ -95,14 +96,10 @@ impl SimDisk {
         let (bytes, mut random) = (self.file.copy(), Random::new(seed, "bits"));
         let blocks = multibeam_store::stored_blocks(&bytes).unwrap_or_default();
         let chosen: Vec<_> = blocks.into_iter().filter(|_| random.chance(33)).collect();
-        for block in &chosen {
+        for (block, offsets) in chosen.iter().zip(find_all(&bytes, &chosen)) {
             // A page that was freed may have the same bytes.
-            for (at, _) in bytes
-                .windows(block.len())
-                .enumerate()
-                .filter(|(_, window)| window[0] == block[0] && window == block)
-            {
-                self.file.flip_bit(8 * at + random.length(0..=8 * block.len() - 1));
+            for offset in offsets {
+                self.file.flip_bit(8 * offset + random.length(0..=8 * block.len() - 1));
             }
         }
         !chosen.is_empty()
@@ -132,4 +129,25 @@ impl SimDisk {
     pub fn is_stalled(&self) -> bool {
         *self.faults().stalled.borrow()
     }
+}
+
+/// For each block, all offsets at which the file has its bytes. It reads the file only once, because there may be thousands of blocks.
+fn find_all(file: &[u8], blocks: &[Vec<u8>]) -> Vec<Vec<usize>> {
+    let mut by_prefix: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+    for (index, block) in blocks.iter().enumerate() {
+        by_prefix.entry(prefix(block).expect("a block has a checksum")).or_default().push(index);
+    }
+    let mut offsets = vec![Vec::new(); blocks.len()];
+    for offset in 0..file.len() {
+        let rest = &file[offset..];
+        let candidates = prefix(rest).and_then(|prefix| by_prefix.get(&prefix));
+        for &index in candidates.into_iter().flatten().filter(|index| rest.starts_with(&blocks[**index])) {
+            offsets[index].push(offset);
+        }
+    }
+    offsets
+}
+
+fn prefix(bytes: &[u8]) -> Option<u32> {
+    bytes.first_chunk().map(|chunk| u32::from_le_bytes(*chunk))
 }

@@ -28,16 +28,16 @@ async fn read_summary(operator: &Operator, node: usize) -> Result<(), String> {
     let read = async {
         let mut summaries = client.subscribe(answer["topic"].as_str()?, Start::New).ok()?;
         loop {
-            match summaries.next().await? {
-                Event::Message(message) => {
-                    let summary: Value = serde_json::from_slice(&message.body).ok()?;
-                    if summary["nodes"].as_object()?.len() == operator.nodes().len() {
-                        return Some(());
-                    }
+            let event = summaries.next().await?;
+            if let Event::Message(message) = &event {
+                let summary: Value = serde_json::from_slice(&message.body).ok()?;
+                if summary["nodes"].as_object()?.len() == operator.nodes().len() {
+                    return Some(());
                 }
-                // With little memory for messages, a summary is evicted as soon as it is stored.
-                Event::Gap { .. } if operator.world().plan.node.is_short_of_memory() => return Some(()),
-                _ => {}
+            }
+            // With little memory for messages, a summary is evicted as soon as it is stored.
+            if matches!(event, Event::Gap { .. }) && operator.world().plan.node.is_short_of_memory() {
+                return Some(());
             }
         }
     };
