@@ -4,10 +4,11 @@ use crate::support::{Node, Peer};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Command, PendingCheck, SelfChecks, ShardConfig};
+use multibeam_proto::{Command, PendingCheck, SelfChecks, ShardConfig, Stat};
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};
+use std::time::Duration;
 
 /// The shard that never runs.
 const NEIGHBOUR: usize = 1;
@@ -60,7 +61,9 @@ fn internal_client_goes_on_after_the_last_socket_has_closed() {
         for device in devices {
             node.sockets.borrow_mut().reset(device.socket);
         }
-        node.run();
+        // The shard reads nothing from a device that waits for its session, and notices the reset only at a time-out.
+        node.advance(Duration::from_secs(30));
+        assert_eq!(node.stat(Stat::Connections), 0);
         let Some(PendingCheck::Waits(description)) = check(&mut node).pending else {
             panic!("it does not wait")
         };

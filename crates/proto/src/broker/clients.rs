@@ -73,7 +73,7 @@ use rates::Rates;
 use requests::Answer;
 use ring_queue::RingQueue;
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use subscription_tokens::SubscriptionTokens;
 use window::Runs;
@@ -342,11 +342,13 @@ impl ClientsState {
     }
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
+        let dismissal = Wake::at(self.next_dismissal(turn));
         Wake::earliest([
             Wake::now_if(!self.touched.is_empty() || !self.awaiting_turn.is_empty()),
             Wake::now_if(self.checks.has_backlog() || self.redirects.has_backlog()),
             Wake::at(self.next_admission(turn)),
-            Wake::at(self.next_dismissal(turn)),
+            // A turn closes only some of the clients whose time has come.
+            if dismissal.is_due(turn.now) { Wake::Now } else { dismissal },
             Wake::at(self.next_token_expiry(turn)),
         ])
     }
@@ -382,33 +384,47 @@ impl ClientsState {
 
     /// Checks that each client that waits for something is in the queue that will wake it.
     pub(crate) fn check_wake_ups(&self, outbox: &Outbox) {
-        let touched: BTreeSet<_> = self.touched.iter().copied().collect();
-        let dismissed: BTreeSet<_> = self.dismissals.queued().collect();
-        let awaiting_turn: BTreeSet<_> = self.awaiting_turn.iter().copied().collect();
-        let awaiting_admission: BTreeSet<_> = self.admission.queued().collect();
-        let awaiting_login: BTreeSet<_> = self.logins.unsent().collect();
-        let awaiting_ring: Vec<BTreeSet<_>> =
-            self.awaiting_ring.iter().map(|queue| queue.queued().collect()).collect();
-        let internal = self.at(EXTRA_SLOT).map(|(id, _)| id);
-        for id in self.ids().chain(internal) {
-            let client = &self[id.slot];
-            assert!(!client.is_touched || touched.contains(&id), "{id:?} is touched, but not queued");
-            let awaits_close = client.phase == Phase::Open && client.dismissal.is_some();
-            assert!(!awaits_close || dismissed.contains(&id), "{id:?} is dismissed, but not queued");
-            let Some(stall) = client.stalled else { continue };
-            let will_be_resumed = match stall {
-                Stall::RingFull(to) => {
-                    awaiting_ring[usize::from(to.0)].contains(&id) && outbox.quotas().will_resume(to)
-                }
-                Stall::Turn => awaiting_turn.contains(&id),
-                Stall::Admission => awaiting_admission.contains(&id),
-                Stall::Login => awaiting_login.contains(&id) || self.logins.is_sent(id.slot),
-                Stall::Requests => !client.requests.is_idle(),
-                // Its protocol checks it whenever it is touched.
-                Stall::Protocol => true,
-            };
-            assert!(will_be_resumed, "{id:?} is stalled by {stall:?}, and nothing will resume it");
+        let is_stalled = |stall| move |id: ConnectionId| self[id.slot].stalled == Some(stall);
+        self.check_queue("output", |id| self[id.slot].is_touched, self.touched.iter().copied());
+        let is_dismissed =
+            |id: ConnectionId| self[id.slot].phase == Phase::Open && self[id.slot].dismissal.is_some();
+        self.check_queue("their dismissal", is_dismissed, self.dismissals.queued());
+        self.check_queue("the next turn", is_stalled(Stall::Turn), self.awaiting_turn.iter().copied());
+        self.check_queue("admission", is_stalled(Stall::Admission), self.admission.queued());
+        let has_unsent_login = |id| is_stalled(Stall::Login)(id) && !self.logins.is_sent(id.slot);
+        self.check_queue("their login", has_unsent_login, self.logins.unsent());
+        for (to, queue) in (0..).map(ShardId).zip(&self.awaiting_ring) {
+            let waiting = self.check_queue("a ring", is_stalled(Stall::RingFull(to)), queue.queued());
+            assert!(
+                waiting == 0 || outbox.quotas().will_resume(to),
+                "nothing resumes the clients that wait for {to:?}"
+            );
         }
+        // A protocol checks its own stall whenever the client is touched.
+        for id in self.all_ids().filter(|id| is_stalled(Stall::Requests)(*id)) {
+            assert!(!self[id.slot].requests.is_idle(), "{id:?} waits for an answer, but has no request");
+        }
+    }
+
+    /// Checks that `queue` has the clients that wait, and returns their number. It only counts, because it must not allocate.
+    fn check_queue(
+        &self,
+        awaited: &str,
+        waits: impl Fn(ConnectionId) -> bool,
+        queue: impl Iterator<Item = ConnectionId>,
+    ) -> usize {
+        let waiting = self.all_ids().filter(|id| waits(*id)).count();
+        let queued = queue.filter(|id| self.get(*id).is_some() && waits(*id)).count();
+        assert!(
+            queued >= waiting,
+            "{waiting} clients wait for {awaited}, but only {queued} are in that queue"
+        );
+        waiting
+    }
+
+    /// All clients, with the internal one.
+    fn all_ids(&self) -> impl Iterator<Item = ConnectionId> {
+        self.ids().chain(self.at(EXTRA_SLOT).map(|(id, _)| id))
     }
 }
 
