@@ -29,6 +29,9 @@ use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
+/// Time to send the answer to a publish that has reached its deadline, if the client has already closed its sending direction.
+const LAST_ANSWER_MAX: Duration = Duration::from_millis(250);
+
 /// The state that [`Native`] works on. Indexing by the slot of a client gives its session.
 #[derive(Debug, Default)]
 pub(crate) struct NativeState {
@@ -109,9 +112,13 @@ impl Native<'_> {
     /// See [`crate::Shard::timeout`].
     pub(crate) fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
+        let has_late_request = self.session(id).1.requests.next_deadline().is_some_and(|at| at <= now);
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
+        if phase == Phase::Ending && has_late_request {
+            session.heartbeat_at = session.heartbeat_at.max(now + LAST_ANSWER_MAX);
+        }
         if is_unread && phase != Phase::Connecting {
             session.received_at = now;
         }
