@@ -20,6 +20,9 @@ pub(super) const CASES: &[Case] = cases![
 
 const NODES: usize = 5;
 
+/// Runs of each plan within which a bug has to be detected.
+const ATTEMPTS_MAX: u64 = 8;
+
 /// The clients of a seed, spread over five nodes that keep all messages. No other faults than `faults`.
 fn plan(seed: u64, replicas: usize, faults: &[(u64, NodeFault)]) -> Plan {
     let mut plan = Plan::of(seed);
@@ -59,8 +62,12 @@ fn check(plans: &[Plan], bug: Mutation) {
         assert!(outcome.failures.is_empty(), "{}", outcome.line());
         assert!(outcome.proxied * 20 > outcome.deliveries, "hardly any proxy: {}", outcome.line());
     }
-    let detects = |plan: &Plan| !run(plan, Some(bug)).failures.is_empty();
-    assert!(plans.iter().any(detects), "{} was not detected", bug.name());
+    // Whether a run meets the bug depends on its timing, which any change of the code moves. So the plans get several attempts.
+    let with_other_timing = |attempt: u64| {
+        plans.iter().map(move |plan| Plan { seed: plan.seed + 1_000 * attempt, ..plan.clone() })
+    };
+    let detects = |plan: Plan| !run(&plan, Some(bug)).failures.is_empty();
+    assert!((0..ATTEMPTS_MAX).flat_map(with_other_timing).any(detects), "{} was not detected", bug.name());
 }
 
 /// The nodes that follow it go on with its successor.

@@ -81,10 +81,11 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 
-    /// Whether a fault explains it: the node is busy, lacks its cluster or disk space, or can't check tokens yet.
+    /// Whether a fault explains it: the node is busy, lacks its cluster or some capacity, or has lost track of a publish in a failover.
     fn is_temporary(&self) -> bool {
         let code = &self.json()["code"];
-        matches!(self.status, 429 | 503) || code == "DISK_FULL" || code == "TOPICS_MAX"
+        matches!(self.status, 429 | 503)
+            || ["DISK_FULL", "TOPICS_MAX", "DEDUP_EXPIRED"].iter().any(|it| code == it)
     }
 
     fn describe(&self) -> String {

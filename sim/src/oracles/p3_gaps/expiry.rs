@@ -4,9 +4,10 @@
 //! is not added. For a message on disk, the node uses its wall clock.
 
 use super::known::Known;
-use crate::history::{End, Entry, What};
+use crate::history::{End, Entry, PublishId, What};
 use crate::oracles::p13_access::CLOCK_ERROR_MS;
 use crate::plan::{Disaster, FaultEvent, LastingKind, NodeFault, Plan};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Resolution of the node's clock and of the time to live.
@@ -26,9 +27,10 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
     let plan = known.plan;
     let healed = history.iter().find(|entry| entry.what == What::Healed);
     let delays = delays(plan, healed.map_or(u64::MAX, |entry| entry.time_us / 1000));
+    let stored_again = stored_again(history);
     history.iter().find_map(|entry| {
         let What::Sent { publish, after_us } = &entry.what else { return None };
-        let asked = known.publishes.get(publish)?;
+        let asked = known.publishes.get(publish).filter(|_| !stored_again.contains(publish))?;
         let (ended_us, End::Stored) = asked.ended? else { return None };
         let clock_error_us = clock_error_us(plan, asked.is_on_disk)?;
         let on_the_way_us = on_the_way_us(plan, &delays, ended_us / 1000..after_us / 1000);
@@ -40,6 +42,20 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
             )
         })
     })
+}
+
+/// The publishes that a retry has stored a second time. Each copy has a time to live of its own, and P4 decides whether it may exist.
+fn stored_again(history: &[Entry]) -> BTreeSet<PublishId> {
+    let mut first_places = BTreeMap::new();
+    let mut stored_again = BTreeSet::new();
+    for entry in history {
+        if let What::Delivered { publish: Some(publish), topic, partition, position, .. } = entry.what
+            && *first_places.entry((publish, topic)).or_insert((partition, position)) != (partition, position)
+        {
+            stored_again.insert(publish);
+        }
+    }
+    stored_again
 }
 
 /// The shortest simulated time after which a node may take a message to be `age_ms` old.
