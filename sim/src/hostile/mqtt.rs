@@ -273,7 +273,7 @@ impl Attacker<'_> {
         None
     }
 
-    /// Sends more pings than the node queues answers for, behind a publish, and closes its half of the connection.
+    /// Sends a publish and then more pings than the node queues answers for, and closes its half of the connection.
     async fn flood(&mut self) -> Option<()> {
         let mut link = self.connect(false).await?;
         let mut bytes = Vec::new();

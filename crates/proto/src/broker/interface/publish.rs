@@ -288,11 +288,14 @@ impl Broker<'_> {
         topic: SmolStr,
     ) -> Box<PublishRequest> {
         let mut request = self.0.outbox.spare_request();
-        (request.connection, request.request, request.producer) =
-            (id, number, self.0.clients[id.slot].producer());
-        (request.number, request.retry_of) = (publish.number, publish.retry_of);
+        request.connection = id;
+        request.request = number;
+        request.producer = self.0.clients[id.slot].producer();
+        request.number = publish.number;
+        request.retry_of = publish.retry_of;
         request.properties.set(self.0.clients.properties(id, publish));
-        (request.topic, request.accepted_at) = (topic, self.0.turn.now);
+        request.topic = topic;
+        request.accepted_at = self.0.turn.now;
         request.keys.clear();
         request.predecessors.clear();
         request.results.clear();
