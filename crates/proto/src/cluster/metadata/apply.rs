@@ -545,6 +545,9 @@ impl ClusterMetadata {
         if let Some(stale) = in_sync.iter().filter(is_new).find(|replica| !self.is_current(replica)) {
             return Err(Refusal::NotCurrent(stale.node));
         }
+        // A node that drains may already have seen that it has no replica, and is about to stop.
+        let is_up = |replica: &Replica| self.members[&replica.node].state == MemberState::Up;
+        in_sync.retain(|replica| record.in_sync.contains(replica) || is_up(replica));
         self.check_leader(leader, &in_sync)?;
         check_in_sync(leader, &record.in_sync)?;
         if in_sync == record.in_sync && mutations::on(Mutation::EqualSetIgnored) {

@@ -88,6 +88,21 @@ fn epoch_advances_to_the_time_of_a_batch_and_never_goes_back() {
 }
 
 #[test]
+fn late_proposal_does_not_add_a_replica_on_a_stopping_member() {
+    let mut metadata = three();
+    let epoch = |metadata: &ClusterMetadata| metadata.records()[&P].partition_epoch;
+    let [first, second, third] = [1, 2, 3].map(|id| replica(id, 1));
+    let drop_two = change(epoch(&metadata), 1, 1, &[first]);
+    assert_eq!(apply(&mut metadata, drop_two), None);
+    let before = epoch(&metadata);
+    let stop = Op::Drain { node: node(3), incarnation: Incarnation(1), for_good: false };
+    assert_eq!(apply(&mut metadata, stop), None);
+    assert_eq!(apply(&mut metadata, change(before, 1, 1, &[first, second, third])), None);
+    assert_eq!(metadata.records()[&P].in_sync, [first, second]);
+    assert!(epoch(&metadata) > before, "the proposal is not settled");
+}
+
+#[test]
 fn last_member_cannot_be_drained_but_may_stop() {
     let mut metadata = three();
     let drain = |id, for_good| Op::Drain { node: node(id), incarnation: Incarnation(1), for_good };
@@ -358,7 +373,10 @@ impl Model {
             Op::Change { partition, in_sync, .. } => {
                 let Some(holders) = self.holders.get_mut(partition) else { return };
                 let old = &before.records[partition].in_sync;
-                let holds = |replica: &&Replica| holders.contains(replica) || !old.contains(replica);
+                let is_added = |replica: &Replica| {
+                    !old.contains(replica) && before.members[&replica.node].state == MemberState::Up
+                };
+                let holds = |replica: &&Replica| holders.contains(replica) || is_added(replica);
                 *holders = in_sync.iter().filter(holds).copied().collect();
             }
             // Its process may still run, and never joins again.
