@@ -205,7 +205,7 @@ impl Services<'_> {
             let code = result.map_err(|refusal| refusal.code);
             match sender {
                 Sender::Session(id) => sessions.handle_result(id, result, client_ids, self.turn, now),
-                Sender::Eviction => sessions.handle_eviction_sent(),
+                Sender::Eviction(by) => sessions.handle_eviction_sent(by, code.is_ok(), now),
                 Sender::Member(connection) => sessions.handle_group_begun(connection, code),
                 Sender::Announcements => client_ids.handle_sent(code, now),
                 Sender::Check(check) => client_ids.handle_checked(check, code, self.turn),

@@ -65,6 +65,9 @@ const EVICTIONS_MAX: u8 = 8;
 /// A read is given up after this time, so that a partition that is out of reach does not occupy all operations.
 const READ_MAX: Duration = Duration::from_secs(2);
 
+/// An eviction is repeated only while fewer messages are in progress, so that an unavailable partition does not occupy all operations.
+const REPEATED_EVICTIONS_MAX: usize = OPERATIONS_MAX / 4;
+
 const EVICTION_TTL: Duration = Duration::from_secs(60);
 
 const ORPHANS: Rules = Rules {
@@ -129,6 +132,16 @@ enum Timer {
     Pause,
     Read,
     Will,
+    Eviction,
+}
+
+/// A request to another shard to give up a session.
+#[derive(Debug)]
+struct Eviction {
+    /// The claim that wants the session, and its user.
+    by: SessionId,
+    user: UserId,
+    owner: Owner,
 }
 
 #[derive(Debug)]
@@ -162,8 +175,9 @@ pub(crate) struct Sessions {
     timers: BTreeSet<(Time, SessionId, Timer)>,
     reads: BTreeMap<SessionId, Read>,
     finished_reads: Vec<SessionId>,
-    /// Owners that have to be evicted, each with the user who wants that.
-    evictions: VecDeque<(UserId, Owner)>,
+    evictions: VecDeque<Eviction>,
+    /// For each claim that has taken a record, the former owner, until the eviction that tells it so is stored.
+    replaced: BTreeMap<SessionId, Owner>,
     news: VecDeque<(ConnectionId, News)>,
     inbox: Option<Inbox>,
     /// While all claims are verified: the last one that was queued for that.
@@ -332,15 +346,35 @@ impl Sessions {
                 Event::News(news) => {
                     self.news.extend(session.connection.map(|connection| (connection, news)))
                 }
-                Event::Evict(owner) => self.evictions.push_back((session.user, owner)),
+                Event::Evict(owner) => {
+                    if session.claim.is_owner() {
+                        self.replaced.insert(id, owner);
+                    }
+                    self.evictions.push_back(Eviction { by: id, user: session.user, owner });
+                }
             }
         }
         self.enqueue(id, is_urgent);
     }
 
-    /// An eviction has its result.
-    pub(super) const fn handle_eviction_sent(&mut self) {
+    /// Handles the result of an eviction. `by` is the claim that has sent it after taking the record.
+    ///
+    /// Such an eviction is repeated, because an idle former owner would otherwise keep its connection for good.
+    pub(super) fn handle_eviction_sent(&mut self, by: Option<SessionId>, is_stored: bool, now: Time) {
         self.sending -= 1;
+        match by {
+            Some(id) if is_stored => _ = self.replaced.remove(&id),
+            Some(id) => _ = self.timers.insert((now + PAUSE_MAX, id, Timer::Eviction)),
+            None => {}
+        }
+    }
+
+    fn repeat_eviction(&mut self, by: SessionId, user: UserId, now: Time) {
+        if self.sending >= REPEATED_EVICTIONS_MAX {
+            self.timers.insert((now + PAUSE_MAX, by, Timer::Eviction));
+        } else if let Some(&owner) = self.replaced.get(&by) {
+            self.evictions.push_back(Eviction { by, user, owner });
+        }
     }
 
     /// Handles the result of the write with which a client begins a group.
@@ -398,11 +432,9 @@ impl Sessions {
         Some(read)
     }
 
-    /// Sends the next eviction. It is not repeated if it fails, because the write of its claim fences the former owner anyway.
     fn evict_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
-        let Some((user, Owner { membership, shard, claim })) = self.evictions.pop_front() else {
-            return false;
-        };
+        let Some(Eviction { by, user, owner }) = self.evictions.pop_front() else { return false };
+        let Owner { membership, shard, claim } = owner;
         turn.work += work::FRAME;
         let message = Message {
             topic: format_smolstr!("$.mqtt-{:x}-{shard}.live.{claim:x}", membership.node.0),
@@ -411,7 +443,7 @@ impl Sessions {
             producer: None,
         };
         self.sending += 1;
-        topics.send(Sender::Eviction, message);
+        topics.send(Sender::Eviction(self.replaced.contains_key(&by).then_some(by)), message);
         true
     }
 
@@ -425,6 +457,10 @@ impl Sessions {
         match timer {
             Timer::Pause => session.is_paused = false,
             Timer::Will => session.claim.end_will_delay(),
+            Timer::Eviction => {
+                let user = session.user;
+                self.repeat_eviction(id, user, now);
+            }
             Timer::Read => {
                 session.claim.handle_read_timeout();
                 self.end_read(id, topics);
@@ -497,7 +533,7 @@ impl Sessions {
         session.is_queued[usize::from(is_urgent)] = false;
         if session.claim.is_done() {
             self.timers.remove(&(session.will_at, id, Timer::Will));
-
+            self.replaced.remove(&id);
             self.all.remove(&id);
             self.taking.remove(&id);
             self.end_read(id, topics);

@@ -50,8 +50,8 @@ pub(crate) enum Watcher {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Sender {
     Session(SessionId),
-    /// A request to give up a session.
-    Eviction,
+    /// A request to give up a session. It names the claim that sends it if that has already taken the record.
+    Eviction(Option<SessionId>),
     Announcements,
     /// A client with a transient session, which checks that there is no record.
     Check(Check),

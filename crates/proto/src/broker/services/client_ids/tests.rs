@@ -98,7 +98,7 @@ impl Model {
             match topics.poll_result().unwrap().0 {
                 Sender::Check(check) => ids.handle_checked(check, result, turn),
                 Sender::Announcements => ids.handle_sent(result, turn.now),
-                other @ (Sender::Session(_) | Sender::Eviction | Sender::Member(_)) => panic!("{other:?}"),
+                other @ (Sender::Session(_) | Sender::Eviction(_) | Sender::Member(_)) => panic!("{other:?}"),
             }
         }
         // Without a pending timer, a shard would sleep.
