@@ -279,6 +279,11 @@ impl<'a> Broker<'a> {
         }
     }
 
+    /// Gives the client the full time again to acknowledge the deliveries in flight.
+    pub(crate) fn restart_ack_timeout(&mut self, id: ConnectionId, now: Time) {
+        self.0.clients[id.slot].window.restart_wait(now);
+    }
+
     /// The client will send nothing more. Its subscriptions end, and its other requests are still answered.
     pub(crate) fn end_input(&mut self, id: ConnectionId) {
         self.0.clients[id.slot].end_input();

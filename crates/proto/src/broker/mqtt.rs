@@ -327,6 +327,12 @@ impl Mqtt<'_> {
         false
     }
 
+    /// See [`crate::Shard::restart_timeouts`].
+    pub(crate) fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+        self.connection(id).received_at = now;
+        self.broker.restart_ack_timeout(id, now);
+    }
+
     /// The connection is gone. This is called before its client is removed.
     pub(crate) fn remove(&mut self, id: ConnectionId, now: Time) {
         self.close_session(id, now);

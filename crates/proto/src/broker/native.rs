@@ -137,6 +137,12 @@ impl Native<'_> {
         phase == Phase::Ending && now >= session.heartbeat_at
     }
 
+    /// See [`crate::Shard::restart_timeouts`].
+    pub(crate) fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+        self.state.sessions[id.slot].received_at = now;
+        self.broker.restart_ack_timeout(id, now);
+    }
+
     /// A heartbeat is due, which means that the session has been idle.
     fn owe_heartbeat(&mut self, id: ConnectionId) {
         self.state.sessions[id.slot].is_heartbeat_owed = true;

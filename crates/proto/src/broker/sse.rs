@@ -381,6 +381,14 @@ impl Sse<'_> {
         self.broker.touch(id);
     }
 
+    /// See [`crate::Shard::restart_timeouts`].
+    pub(crate) fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+        let stream = &mut self.state.streams[id.slot];
+        if matches!(stream.step, Step::Requesting(_)) {
+            stream.timer = now;
+        }
+    }
+
     /// See [`crate::Shard::timeout`].
     pub(crate) fn handle_timeout(&mut self, id: ConnectionId, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;

@@ -48,9 +48,10 @@ impl<K: Kernel> Loop<K> {
             connection.flags.set(Flags::WRITABLE);
         }
         connection.free_unused();
-        // After a suspension, the kernel may take many turns to report all sockets that have received something meanwhile.
-        let unread =
-            self.was_suspended || connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+        if self.was_suspended {
+            self.shard.restart_timeouts(id, now);
+        }
+        let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
         self.measure_buffers(slot, now);
         if self.shard.timeout(id, unread, now) {
             self.close(slot, CloseReason::PeerEnded, true);

@@ -232,6 +232,10 @@ impl Window {
         if self.deliveries == 0 { None } else { Some(self.since) }
     }
 
+    pub(crate) const fn restart_wait(&mut self, now: Time) {
+        self.since = now;
+    }
+
     /// Number of runs, in constant time: it is needed for each delivery whose size differs from that of the last one.
     fn records(&self, runs: &Runs) -> u16 {
         let number = |at: u32| runs.at(at).map(|run| run.number);

@@ -180,6 +180,17 @@ impl Shard {
         }
     }
 
+    /// Restarts the time-outs for the handshake, for heartbeats and for acknowledgements, because the process was suspended. The
+    /// client may have sent them meanwhile, and the kernel may take many turns to report that.
+    pub fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+        match self.protocol(id) {
+            Some(Protocol::Native) => self.native().restart_timeouts(id, now),
+            Some(Protocol::Sse) => self.sse().restart_timeouts(id, now),
+            Some(Protocol::Mqtt) => self.mqtt().restart_timeouts(id, now),
+            None => {}
+        }
+    }
+
     /// Closes the session. It sends its queued answers, and then BYE with `code`.
     pub fn close(&mut self, id: ConnectionId, code: CloseCode) {
         if self.exists(id) {
