@@ -282,6 +282,7 @@ fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
     let refused = publish(node, Caller::Token(&claims("ann")), "", messages());
     assert_eq!(refused, [Err(ErrorCode::TopicReserved), Err(ErrorCode::HeadersInvalid)]);
 
+    let connections = node.stat(Stat::Connections);
     let call = Call { sender: CallSender::Node, token: String::new(), request: request("", messages()) };
     let mut admin = node.mailbox_of(ADMIN);
     admin.push(0, Command::Call(1, Box::new(call)));
@@ -289,4 +290,5 @@ fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
     node.run();
     let Some(CallResult::Published(results)) = result(node) else { panic!("no results") };
     assert!(results.len() == 2 && results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(node.stat(Stat::Connections), connections, "the node's own client counts as a connection");
 }

@@ -364,7 +364,8 @@ impl ClientsState {
 
     pub(crate) fn invariants(&self, turn: &Turn) {
         let rows = || self.rows.iter().map(|(_, client)| client);
-        assert_eq!(rows().count() as u64, turn.stats.load(Stat::Connections), "connections are miscounted");
+        let connections = rows().filter(|client| !client.is_trusted()).count();
+        assert_eq!(connections as u64, turn.stats.load(Stat::Connections), "connections are miscounted");
         let sessions = rows().filter(|client| client.was_connected).count();
         assert_eq!(sessions as u64, turn.stats.load(Stat::Sessions), "sessions are miscounted");
         for client in rows().filter(|client| client.phase != Phase::Open || client.dismissal.is_some()) {
@@ -449,7 +450,7 @@ impl Clients<'_> {
         self.state.pending.remove(id.slot);
         self.state.subscription_tokens.remove_client(id.slot);
         client.window.release_all(&mut self.state.runs);
-        let connections = u64::from(!id.is_internal());
+        let connections = u64::from(!client.is_trusted());
         self.turn.stats.sub(Stat::Connections, connections);
         self.turn.stats.add(Stat::Closed, connections);
         self.turn.stats.sub(Stat::Sessions, client.was_connected.into());

@@ -504,7 +504,7 @@ impl Shard {
     /// Frees memory after the last socket was closed. Owners only shrink their containers and drop caches for this. They never drop
     /// an entry, because the internal client and the clients of the HTTP API go on.
     pub fn release_memory(&mut self) {
-        debug_assert_eq!(self.turn.stats.load(Stat::Connections), self.api.clients() as u64);
+        debug_assert!(self.turn.stats.load(Stat::Connections) <= self.api.clients() as u64);
         self.outbox.release_memory();
         self.partitions.release_memory();
         self.clients.release_memory();

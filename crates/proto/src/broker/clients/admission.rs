@@ -284,16 +284,16 @@ impl Clients<'_> {
     }
 
     /// Opens a client of the node itself. Operators have to be served during a surge too, and the admin server limits their requests.
+    /// Like the internal client, it counts as no connection in metrics and queries.
     pub(crate) fn admit_trusted(&mut self, id: ConnectionId) {
         let client = &mut self.state.rows[id.slot];
         client.phase = Phase::Open;
-        client.was_connected = true;
         client.gate = Gate::Trusted;
         client.requests.wants_receipts = true;
         if self.state.redirects.all() == Redirect::None {
             self.state.redirects.mark_seen(client);
         }
-        self.turn.stats.add(Stat::Sessions, 1);
+        self.turn.stats.sub(Stat::Connections, 1);
     }
 
     /// Whether the surge control lets a client pass now.
