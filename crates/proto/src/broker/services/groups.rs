@@ -4,8 +4,8 @@
 //! partition, so every shard sees them in the same order:
 //!
 //! ```text
-//!  $.GROUP.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
-//!  $.GROUP.cursor.PARTITION   progress: members have acknowledged everything up to this position
+//!  $.group-KEY.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
+//!  $.group-KEY.cursor.PARTITION   progress: members have acknowledged everything up to this position
 //! ```
 //!
 //! Progress is a last value, so it is never evicted. Its time to live is renewed while the partition is claimed.
@@ -237,6 +237,9 @@ impl Groups {
     }
 }
 
+/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
+const KEY_PREFIX: &str = "$.group-";
+
 fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
     // The records of a group on internal topics would be messages of that group.
     if is_internal(text) {
@@ -251,12 +254,12 @@ fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
     } else {
         digest(&[text.as_bytes()])
     };
-    Ok(format_smolstr!("$.{name}-{hash:032x}"))
+    Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}"))
 }
 
 /// The name of a group in its key, or in the beginning of one of its topics.
 fn name_of(key: &str) -> &str {
-    let segment = key.split('.').nth(1).unwrap_or_default();
+    let segment = key.strip_prefix(KEY_PREFIX).and_then(|rest| rest.split('.').next()).unwrap_or_default();
     segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
 }
 

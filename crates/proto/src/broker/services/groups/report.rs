@@ -1,7 +1,7 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
 use super::claim::decode_progress;
-use super::name_of;
+use super::{KEY_PREFIX, name_of};
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::groups::{GroupList, Lag, MemberRow, NAMED_ENTRIES};
@@ -14,7 +14,8 @@ impl Services<'_> {
     /// Lists the groups with members here, and those whose progress is in a partition that this shard leads. With `only`, it lists those
     /// of that name.
     pub(crate) fn list_groups(&mut self, only: Option<&str>) -> GroupList {
-        let prefix = only.map_or(SmolStr::new_static("$."), |name| format_smolstr!("$.{name}-"));
+        let prefix =
+            only.map_or(SmolStr::new_static(KEY_PREFIX), |name| format_smolstr!("{KEY_PREFIX}{name}-"));
         let is_listed = |key: &str| only.is_none_or(|name| name == name_of(key));
         let (mut list, routes) = (GroupList::default(), self.turn.routes());
         let groups =
