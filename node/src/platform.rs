@@ -5,7 +5,7 @@
 //! [`crate::linux::os::OsPlatform`], so implementations stay thin: no decisions, no retries, no policy.
 
 use crate::config::Backend;
-use crate::linux::monitor::{Monitor, MonitorSetup};
+use crate::linux::monitor::{Monitor, MonitorSetup, Usage};
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
 use multibeam_proto::Time;
@@ -259,6 +259,9 @@ pub trait Platform: Clone + 'static {
     fn start_monitor(&self, _setup: MonitorSetup) -> io::Result<Option<Monitor>> {
         Ok(None)
     }
+
+    /// The memory and CPU time that the process uses.
+    fn usage(&self) -> Usage;
 
     /// Completes when shutdown is requested. Requests are noticed from this call on, not only from the first
     /// poll.

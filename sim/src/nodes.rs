@@ -272,6 +272,14 @@ impl World {
     }
 
     fn config(&self, node: usize) -> NodeConfig {
+        let mut config = self.initial_config(node);
+        if self.plan.operator.contains(&Duty::Reloads) {
+            crate::scenarios::operator::add_reload_source(&mut config);
+        }
+        config
+    }
+
+    fn initial_config(&self, node: usize) -> NodeConfig {
         let plan = &self.plan.cluster;
         let mut config = self.plan.node.config();
         config.shard.goaway_spread = Duration::from_millis(plan.goaway_spread_ms);

@@ -30,9 +30,10 @@ use crate::oracles::p7_memory::Memory;
 use crate::random::Random;
 use crate::world::World;
 use multibeam_node::config::Backend;
-use multibeam_node::platform::Background;
-use multibeam_node::platform::Supervisor;
-use multibeam_node::platform::{LinkThread, MonotonicClock, Platform, ShardsSetup, Started};
+use multibeam_node::linux::monitor::Usage;
+use multibeam_node::platform::{
+    Background, LinkThread, MonotonicClock, Platform, ShardsSetup, Started, Supervisor,
+};
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_store::OpenMemoryDisk;
@@ -436,6 +437,11 @@ impl Platform for SimPlatform {
         let admin_mailbox = SimMailbox::new(&mailboxes, setup.shards + 2);
         let store_mailbox = SimMailbox::new(&mailboxes, setup.shards + 3);
         Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended })
+    }
+
+    /// Simulated nodes share one process, and their work takes no time.
+    fn usage(&self) -> Usage {
+        Usage::default()
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

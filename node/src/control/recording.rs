@@ -4,7 +4,7 @@
 //! which are not asked while no message is published or delivered.
 
 use super::{Cluster, requests};
-use crate::linux::monitor::{Monitor, Trouble, Usage};
+use crate::linux::monitor::Trouble;
 use crate::platform::Platform;
 use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading, Recording};
 use multibeam_proto::store::Space;
@@ -38,12 +38,10 @@ impl<P: Platform> Cluster<P> {
         self.inner.recorder.borrow().recording(span, self.inner.platform.wall_ms(), self.now())
     }
 
-    /// A node without a monitor, as in the simulator, records nothing.
     pub(super) fn record_if_due(&self) {
-        let Some(monitor) = &self.inner.monitor else { return };
         let time_ms = self.inner.platform.wall_ms();
         if self.inner.recorder.borrow_mut().poll_due(time_ms) {
-            self.inner.platform.spawn(self.clone().record(self.read(monitor, time_ms)));
+            self.inner.platform.spawn(self.clone().record(self.read(time_ms)));
         }
     }
 
@@ -65,8 +63,10 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Reads everything but the latencies.
-    fn read(&self, monitor: &Monitor, time_ms: u64) -> Reading {
-        let (usage, tracked) = (Usage::read(), monitor.tracker.tracked());
+    fn read(&self, time_ms: u64) -> Reading {
+        let usage = self.inner.platform.usage();
+        let tracked =
+            self.inner.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
         let sum = |stat| self.inner.metrics.iter().map(|shard| shard.load(stat)).sum::<u64>();
         let troubled = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
         let (store, syncs) = (self.inner.storage.metrics(), self.inner.storage.sync_times());

@@ -24,7 +24,7 @@ pub use signals::Signals;
 use crate::config::{Backend, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
-use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker};
+use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage};
 use crate::platform::{Background, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::{Ready, RunError, run};
 use crate::shard::event_loop::Loop;
@@ -377,6 +377,10 @@ impl Platform for OsPlatform {
     fn start_monitor(&self, setup: MonitorSetup) -> io::Result<Option<Monitor>> {
         let tracker = Tracker::start(setup, self.inner.clock)?;
         Ok(Some(Monitor { tracker, profile: Arc::clone(&self.inner.profile) }))
+    }
+
+    fn usage(&self) -> Usage {
+        Usage::read()
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

@@ -114,6 +114,7 @@ const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::InFlightForgotten, 25),
     (Mutation::RepeatedPublishStored, 11),
     (Mutation::AnnouncementIgnored, 11),
+    (Mutation::MqttPublishOvertakes, 0),
 ];
 
 /// A row of one of the tables.

@@ -30,6 +30,10 @@ pub enum Duty {
     Revocations,
     /// Logs in with passwords that a back end checks.
     Logins,
+    /// Publishes faster than a token allows.
+    Rates,
+    /// Changes settings, and has the nodes reload them.
+    Reloads,
 }
 
 impl Plan {
@@ -40,9 +44,10 @@ impl Plan {
     }
 
     pub(super) fn add_operator(&mut self, random: &mut Random) {
-        let mut duties = vec![Duty::Console, Duty::Notices, Duty::Purges, Duty::Queries, Duty::Backups];
+        let mut duties =
+            vec![Duty::Console, Duty::Notices, Duty::Purges, Duty::Queries, Duty::Backups, Duty::Reloads];
         if self.node.tokens.is_some() {
-            duties.extend([Duty::Revocations, Duty::Logins]);
+            duties.extend([Duty::Revocations, Duty::Logins, Duty::Rates]);
         }
         duties.retain(|_| random.chance(60));
         self.operator = duties;

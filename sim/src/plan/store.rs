@@ -1,6 +1,6 @@
 //! Classes on disk: which classes of a plan are, the settings of the store, and the faults of its disks.
 
-use super::{Disaster, FaultEvent, Interface, NodeFault, Plan, StartPlan};
+use super::{Disaster, FaultEvent, Flood, HostileKind, Interface, NodeFault, Plan, StartPlan};
 use crate::random::Random;
 use multibeam_store::StoreSettings;
 use multibeam_testkit::core::LIVE_PATTERN;
@@ -19,11 +19,18 @@ pub struct StoreKnobs {
     pub summary_bytes_min: usize,
     pub sweep_bytes: usize,
     pub check_interval_ms: u64,
+    /// `None` for the default.
+    pub topics_max: Option<usize>,
 }
+
+/// Topics on disk in plans with a flood of topics. The flood reaches this limit, and the other users do not.
+const FLOODED_TOPICS_MAX: usize = 400;
 
 impl StoreKnobs {
     pub(super) fn settings(&self) -> StoreSettings {
+        let default = StoreSettings::default();
         StoreSettings {
+            topics_max: self.topics_max.unwrap_or(default.topics_max),
             // Otherwise reads would not meet flipped bits.
             cache_bytes: 0,
             journal_bytes: self.journal_bytes,
@@ -36,7 +43,7 @@ impl StoreKnobs {
                 check_interval: Duration::from_millis(self.check_interval_ms),
                 purge_interval: Duration::from_millis(self.check_interval_ms),
             },
-            ..StoreSettings::default()
+            ..default
         }
     }
 }
@@ -66,6 +73,7 @@ impl Plan {
         {
             subscriber.subscriptions.iter_mut().for_each(|subscription| subscription.start = StartPlan::New);
         }
+        let has_topic_flood = self.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Topics));
         self.node.store = Some(StoreKnobs {
             delay_ms_max: random.pick(&[0, 2, 10]),
             journal_bytes: random.pick(&[4_000, 30_000, 1 << 20]),
@@ -74,6 +82,7 @@ impl Plan {
             summary_bytes_min: random.pick(&[300, 1 << 20]),
             sweep_bytes: random.pick(&[2_000, 1 << 20]),
             check_interval_ms: random.pick(&[2_000, 1 << 40]),
+            topics_max: has_topic_flood.then_some(FLOODED_TOPICS_MAX),
         });
         let (nodes, first_ms) = (self.cluster.nodes, self.faults.first().map_or(0, |(at_ms, _)| *at_ms));
         let is_calm = !self.has_fault(|fault| matches!(fault, NodeFault::Disaster(_)));

@@ -9,9 +9,12 @@ mod logins;
 mod notices;
 mod purges;
 mod queries;
+mod rates;
+mod reloads;
 mod revocations;
 
 pub(crate) use logins::answer_login;
+pub(crate) use reloads::add_reload_source;
 
 use super::Stage;
 use crate::plan::tokens::{sign, wall_ms};
@@ -19,6 +22,7 @@ use crate::plan::{ADMIN_PORT, Duty};
 use crate::workload::http::{next_chunk, place, send};
 use crate::world::{Phase, World};
 use hyper::Request;
+use hyper::http::request::Builder;
 use multibeam_client::{Client, TokenSource};
 use multibeam_token::{Claims, Manage};
 use multibeam_wire::Position;
@@ -55,6 +59,8 @@ pub(crate) async fn run_host(world: Rc<World>) {
                 Duty::Backups => backups::run(&operator).await,
                 Duty::Revocations => revocations::run(&operator).await,
                 Duty::Logins => logins::run(&operator).await,
+                Duty::Rates => rates::run(&operator).await,
+                Duty::Reloads => reloads::run(&operator).await,
             }
             operator.world().operator_awaits.borrow_mut().remove(&duty);
         });
@@ -169,18 +175,19 @@ impl Operator {
 
     /// Returns the response, whatever its status. A `body` that is a string is sent as it is.
     async fn send(&self, node: usize, target: &str, token: &str, body: Value) -> Result<Answer, String> {
-        let name = self.world().name(node);
-        let (method, path) = target.split_once(' ').expect("a target has a method and a path");
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("content-type", "application/json")
-            .header("authorization", format!("Bearer {token}"));
+        let request = request(target, token).header("content-type", "application/json");
         let text = match body {
             Value::Null => String::new(),
             Value::String(text) => text,
             Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => body.to_string(),
         };
+        self.exchange(node, request, text).await
+    }
+
+    /// Returns the response to a request with any headers.
+    async fn exchange(&self, node: usize, request: Builder, text: String) -> Result<Answer, String> {
+        let name = self.world().name(node);
+        let target = request.uri_ref().map(ToString::to_string).unwrap_or_default();
         let exchange = async {
             let mut response =
                 send(TcpStream::connect((name, ADMIN_PORT)).await.ok()?, request, text).await?;
@@ -208,6 +215,12 @@ impl Operator {
         let answer = self.call(node, &format!("POST /v1/publish/{target}"), text.into()).await?;
         Ok(receipt(&answer))
     }
+}
+
+/// `target` is the method and the path, as in `GET /cluster`.
+fn request(target: &str, token: &str) -> Builder {
+    let (method, path) = target.split_once(' ').expect("a target has a method and a path");
+    Request::builder().method(method).uri(path).header("authorization", format!("Bearer {token}"))
 }
 
 /// A new token with all rights. Nodes without keys ignore it.

@@ -20,6 +20,11 @@ pub(super) fn add_source(config: &mut NodeConfig) {
     (shard.publish_deadline, shard.goaway_spread) =
         (shard.publish_deadline / 10 * 9, shard.goaway_spread / 2);
     (limits.connections_max, limits.stop_deadline) = (500, limits.stop_deadline / 2);
+    alternate(config, changed);
+}
+
+/// Makes each reload switch between the present settings and `changed`.
+pub(super) fn alternate(config: &mut NodeConfig, changed: NodeConfig) {
     let versions = Mutex::new([config.clone(), changed]);
     let load = move || {
         let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);

@@ -4,7 +4,7 @@ use crate::linux::heap;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     pub resident_bytes: usize,
     /// The sum over all threads since the start, including their time in the kernel.

@@ -19,6 +19,15 @@ struct Notice {
     place: Option<Place>,
     is_refused: bool,
     is_delivered: bool,
+    /// The subscriber has got a gap since the notice was sent.
+    has_gap: bool,
+}
+
+impl Notice {
+    /// With little memory for messages, a notice may be evicted as soon as it is stored.
+    fn has_arrived(&self, operator: &Operator) -> bool {
+        self.is_delivered || (self.has_gap && operator.world().plan.node.is_short_of_memory())
+    }
 }
 
 /// The notices by their texts.
@@ -40,7 +49,7 @@ pub(super) async fn run(operator: &Operator) {
         let send_and_receive = async || {
             let text = notices.send(operator, node).await?;
             for _ in 0..20 {
-                if notices.0.borrow()[&text].is_delivered || operator.world().plan.node.is_short_of_memory() {
+                if notices.0.borrow()[&text].has_arrived(operator) {
                     return Ok(());
                 }
                 operator.stage.pause(50..=50).await;
@@ -71,6 +80,9 @@ impl Notices {
         while !operator.world().operator_awaits.borrow().is_empty() {
             let Ok(mut subscription) = client.subscribe(TOPIC, Start::New) else { return };
             while let Some(event) = subscription.next().await {
+                if matches!(event, Event::Gap { .. }) {
+                    self.0.borrow_mut().values_mut().for_each(|notice| notice.has_gap = true);
+                }
                 if let Event::Message(message) = event {
                     let place = (message.partition.0, message.position);
                     let text = String::from_utf8_lossy(&message.body);

@@ -3,7 +3,7 @@
 //! Each request has to get its usual status, or one that asks for a retry. A subscriber of the operator stays connected meanwhile. After
 //! the faults, no node may be silent, and the answers have to show that subscriber and its topic.
 
-use super::{HOST, Operator};
+use super::{HOST, Operator, operator_token, request};
 use crate::run::CLIENTS;
 use multibeam_client::{Client, Start};
 use serde_json::{Value, json};
@@ -62,9 +62,10 @@ pub(super) async fn run(operator: &Operator) {
     while !operator.are_faults_over() {
         let node = operator.any_node();
         let (target, statuses) = operator.stage.random.borrow_mut().pick(REQUESTS);
-        _ = match operator.stage.draw(0..=5) {
+        _ = match operator.stage.draw(0..=6) {
             0 => trace_message(operator, node).await,
             1 => ask_about_workload(operator, node).await,
+            2 => command_from_web_page(operator, node).await,
             _ => operator.expect(node, target, Value::Null, statuses).await.map(drop),
         };
         operator.stage.pause(50..=400).await;
@@ -104,6 +105,21 @@ async fn ask_about_workload(operator: &Operator, node: usize) -> Result<(), Stri
     let name = turmoil::lookup(operator.stage.random.borrow_mut().pick(&CLIENTS));
     operator.call(node, &format!("GET /why?client={name}&topic={topic}&last=20"), Value::Null).await?;
     operator.call(node, &format!("GET /subscriptions?client={name}"), Value::Null).await.map(drop)
+}
+
+/// Sends a command as a foreign web page could make a browser do. No node may run it.
+async fn command_from_web_page(operator: &Operator, node: usize) -> Result<(), String> {
+    let command = request("POST /cluster/backup", &operator_token());
+    let (command, status) = if operator.stage.draw(0..=1) == 0 {
+        (command.header("content-type", "application/json").header("origin", "https://example.com"), 403)
+    } else {
+        (command.header("content-type", "text/plain"), 415)
+    };
+    let answer = operator.exchange(node, command, String::new()).await?;
+    if answer.status != status && !answer.is_temporary() {
+        operator.fail(format!("the command of a web page was answered with {}", answer.describe()));
+    }
+    Ok(())
 }
 
 /// Checks that the answers of a node are complete, and agree with what the operator knows.
