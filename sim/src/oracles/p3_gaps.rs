@@ -45,6 +45,8 @@ pub(super) fn positions(plan: &Plan, history: &[Entry]) -> BTreeMap<MessageId, (
 
 /// Everything one subscription received.
 struct SubscriptionLog {
+    /// Its number in the history.
+    subscription: usize,
     target: Target,
     /// Index of the entry at which the node first accepted it.
     served: Option<usize>,
@@ -120,7 +122,9 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
     for (at, entry) in history.iter().enumerate() {
         let (subscription, step) = match &entry.what {
             What::Subscribe { subscription, target, after, start } => {
-                subscription_logs.entry(*subscription).or_insert_with(|| SubscriptionLog::new(target));
+                subscription_logs
+                    .entry(*subscription)
+                    .or_insert_with(|| SubscriptionLog::new(*subscription, target));
                 start_of.insert(*subscription, if after.is_none() { *start } else { StartPlan::New });
                 (subscription, Step::Resume(after.clone()))
             }
@@ -174,8 +178,15 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
 }
 
 impl SubscriptionLog {
-    fn new(target: &Target) -> Self {
-        Self { target: target.clone(), served: None, over: false, steps: Vec::new(), got: BTreeSet::new() }
+    fn new(subscription: usize, target: &Target) -> Self {
+        Self {
+            subscription,
+            target: target.clone(),
+            served: None,
+            over: false,
+            steps: Vec::new(),
+            got: BTreeSet::new(),
+        }
     }
 
     /// Checks that no known message was skipped without a gap. Returns the last positions.

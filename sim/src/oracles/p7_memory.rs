@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 /// Memory that an empty shard keeps for its tables.
 const RESERVED_BYTES: u64 = 16 << 10;
 
-/// What a shard may hold without a charge: the first chunks of its tables, which take about 600 KiB, its partitions, the buffers of its
+/// What a shard may hold without a charge: the first chunks of its tables, which take about 750 KiB with all protocols, its partitions, the buffers of its
 /// event loop, commands on their way, and the send buffers of the kernel model.
-const OVERHEAD_BYTES: u64 = 1 << 20;
+const OVERHEAD_BYTES: u64 = 1280 << 10;
 
 /// In a cluster also the buffers in which it encodes messages and snapshots for other nodes. They keep their largest size.
 const CLUSTER_OVERHEAD_BYTES: u64 = 2 << 20;

@@ -30,8 +30,9 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
     let stored_again = stored_again(history);
     history.iter().find_map(|entry| {
         let What::Sent { publish, after_us } = &entry.what else { return None };
-        let asked = known.publishes.get(publish).filter(|_| !stored_again.contains(publish))?;
-        let (ended_us, End::Stored) = asked.ended? else { return None };
+        let asked = known.publishes.get(publish)?;
+        let (acknowledged_us, End::Stored) = asked.ended? else { return None };
+        let ended_us = stored_again.get(publish).map_or(acknowledged_us, |at_us| acknowledged_us.max(*at_us));
         let clock_error_us = clock_error_us(plan, asked.is_on_disk)?;
         let on_the_way_us = on_the_way_us(plan, &delays, ended_us / 1000..after_us / 1000);
         let lifetime_us = plan.cluster.longest_us(asked.ttl_ms?);
@@ -44,15 +45,17 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
     })
 }
 
-/// The publishes that a retry has stored a second time. Each copy has a time to live of its own, and P4 decides whether it may exist.
-fn stored_again(history: &[Entry]) -> BTreeSet<PublishId> {
-    let mut first_places = BTreeMap::new();
-    let mut stored_again = BTreeSet::new();
+/// The publishes that a retry has stored again, each with the time at which its newest copy was first delivered. Each copy has a time to
+/// live of its own, which has begun by then. P4 decides whether it may exist.
+fn stored_again(history: &[Entry]) -> BTreeMap<PublishId, u64> {
+    let mut copies: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    let mut stored_again = BTreeMap::new();
     for entry in history {
-        if let What::Delivered { publish: Some(publish), topic, partition, position, .. } = entry.what
-            && *first_places.entry((publish, topic)).or_insert((partition, position)) != (partition, position)
-        {
-            stored_again.insert(publish);
+        if let What::Delivered { publish: Some(publish), topic, partition, position, .. } = entry.what {
+            let positions = copies.entry((publish, topic)).or_default();
+            if positions.insert((partition, position)) && positions.len() > 1 {
+                stored_again.insert(publish, entry.time_us);
+            }
         }
     }
     stored_again

@@ -1,7 +1,7 @@
 //! Known messages of a history: all publishes, and all positions from deliveries and receipts.
 
 use crate::history::{End, Entry, MqttEvent, PublishId, What};
-use crate::plan::Plan;
+use crate::plan::{Interface, Plan, Target};
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -104,6 +104,14 @@ impl<'a> Known<'a> {
             }
         }
         known
+    }
+
+    /// The interface and the target of a subscription of the history.
+    pub(super) fn subscription(&self, number: usize) -> Option<(Interface, &'a Target)> {
+        let subscribers = self.plan.workload.subscribers.iter();
+        subscribers
+            .flat_map(|it| it.subscriptions.iter().map(|plan| (it.client.interface, &plan.target)))
+            .nth(number)
     }
 
     fn add(&mut self, message: MessageId, place: (u32, Position)) {

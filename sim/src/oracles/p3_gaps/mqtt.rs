@@ -76,14 +76,11 @@ impl Session {
         subscription: usize,
         retained: &BTreeSet<PublishId>,
     ) -> Result<(), String> {
-        let subscribers = known.plan.workload.subscribers.iter();
-        let mut all = subscribers
-            .flat_map(|it| it.subscriptions.iter().map(|plan| (it.client.interface, &plan.target)));
-        let Some((interface, target)) = all.nth(subscription) else { return Ok(()) };
+        let Some((interface, target)) = known.subscription(subscription) else { return Ok(()) };
         let Some(knobs) = interface.mqtt() else { return Ok(()) };
         // A message that is longer than the client allows is reported as a gap too.
         if !knobs.is_version_5 || knobs.packet_bytes_max.is_none() {
-            self.check_reasons(known, target)?;
+            self.check_reasons(known, subscription, target)?;
         }
         let Some(served) = self.served.filter(|_| knobs.is_durable()) else { return Ok(()) };
         for &(message, invoked) in
@@ -103,8 +100,8 @@ impl Session {
         Ok(())
     }
 
-    fn check_reasons(&self, known: &Known<'_>, target: &Target) -> Result<(), String> {
-        let log = SubscriptionLog::new(target);
+    fn check_reasons(&self, known: &Known<'_>, subscription: usize, target: &Target) -> Result<(), String> {
+        let log = SubscriptionLog::new(subscription, target);
         self.gaps.iter().try_for_each(|gap| {
             let replays = Replays { now_us: gap.time_us, ..Replays::default() };
             log.gap(known, &replays, gap.partition, gap.from, gap.to, Some(gap.reason))

@@ -28,8 +28,7 @@ impl SubscriptionLog {
         if reason == GapReason::Generation && from.generation == to.generation {
             return Err(format!("received a gap for a new generation within one, from {from} to {to}"));
         }
-        let has_pages =
-            known.plan.workload.subscribers.iter().any(|it| it.client.interface == Interface::Http);
+        let has_pages = matches!(known.subscription(self.subscription), Some((Interface::Http, _)));
         for (position, message) in self.between(known, partition, from, to) {
             // A replay does not know of the messages that were evicted before it began.
             let is_earlier = replays.may_omit(known, partition, position, message)
