@@ -12,7 +12,7 @@ use crate::platform::{LinkThread, Platform, RuntimeMailbox};
 use multibeam_proto::latency::Histogram;
 use multibeam_proto::replication::REPLICA_STALL_MAX;
 use multibeam_proto::store::{ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write};
-use multibeam_proto::{Command, Time};
+use multibeam_proto::{ShardCommand, StoreCommand, Time};
 use multibeam_store::{Disk, DiskJob, MessageStore, StorageError, StoreMetrics, StoreSettings};
 use multibeam_wire::link::StoreId;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -154,10 +154,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     /// Takes the requests of the shards, and starts the jobs that can start. Returns whether the thread may sleep.
     fn settle(&mut self, now: Time) -> bool {
         self.mailbox.disarm();
-        while let Some((shard, command)) = self.mailbox.pop() {
-            let Command::ToStore(request) = command else {
-                unreachable!("{command:?} is for another kind of thread")
-            };
+        while let Some((shard, StoreCommand::ToStore(request))) = self.mailbox.receive() {
             match *request {
                 StoreRequest::Write(write) => self.writes.push((shard, write)),
                 StoreRequest::Read(number, read) => {
@@ -215,7 +212,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         }
         for (shard, told) in self.told.iter_mut().enumerate().filter(|(_, told)| **told != status) {
             if self.mailbox.free_capacity(shard) > 0 {
-                self.mailbox.push(shard, Command::StoreStatus(Arc::clone(&status)));
+                self.mailbox.send_to_shard(shard, ShardCommand::StoreStatus(Arc::clone(&status)));
                 *told = Arc::clone(&status);
             } else {
                 is_done &= !self.mailbox.want_capacity(shard);
@@ -227,7 +224,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     fn handle_done(&mut self, done: Done, now: Time) {
         // A shard learns of a damaged block before it gets the result of the read that has found it.
         self.tell_status(now);
-        let mut reply = |shard, reply| self.mailbox.push(shard, Command::FromStore(Box::new(reply)));
+        let mut reply =
+            |shard, reply| self.mailbox.send_to_shard(shard, ShardCommand::FromStore(Box::new(reply)));
         match done {
             Done::Written(shards) => {
                 shards.into_iter().for_each(|shard| reply(shard, StoreReply::Written));

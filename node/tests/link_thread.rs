@@ -7,7 +7,7 @@ use multibeam_node::peer::link_thread::{DataLinks, LinkEnd, LinkSetup, data_link
 use multibeam_node::peer::link_tls::MaybeTls;
 use multibeam_node::platform::LinkThread;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{Command, NodeId, PeerMessages, Replica, Time};
+use multibeam_proto::{Command, LinksCommand, NodeId, PeerMessages, Replica, ShardCommand, Time};
 use multibeam_wire::link::Incarnation;
 use std::io;
 use std::sync::Arc;
@@ -69,15 +69,15 @@ impl Node {
         spawn_local(async move { links.run(peer, MaybeTls::Plain(stream), Vec::new()).await })
     }
 
-    fn push(&mut self, command: Command) {
-        self.shard.push(LINK_THREAD, command);
+    fn push(&mut self, command: LinksCommand) {
+        self.shard.push(LINK_THREAD, Command::Links(command));
         self.shard.flush();
     }
 
-    async fn next(&mut self) -> Command {
+    async fn next(&mut self) -> ShardCommand {
         let command = async {
             loop {
-                if let Some((_, command)) = self.shard.pop() {
+                if let Some((_, command)) = self.shard.receive() {
                     self.shard.drained();
                     return command;
                 }
@@ -95,19 +95,19 @@ impl Node {
     /// The number of the link that is announced to the shard.
     async fn next_link(&mut self) -> Option<u64> {
         let command = self.next().await;
-        let Command::PeerLink { link, .. } = command else { panic!("{command:?}") };
+        let ShardCommand::PeerLink { link, .. } = command else { panic!("{command:?}") };
         link
     }
 
     async fn received(&mut self) -> Box<PeerMessages> {
         let command = self.next().await;
-        let Command::FromPeer(messages) = command else { panic!("{command:?}") };
+        let ShardCommand::FromPeer(messages) = command else { panic!("{command:?}") };
         messages
     }
 
     async fn sent(&mut self) -> Box<PeerMessages> {
         let command = self.next().await;
-        let Command::SentToPeer(messages) = command else { panic!("{command:?}") };
+        let ShardCommand::SentToPeer(messages) = command else { panic!("{command:?}") };
         messages
     }
 }
@@ -117,8 +117,8 @@ fn message(body: &[u8]) -> Vec<u8> {
     [&(body.len() as u32).to_be_bytes()[..], &[0; 4], body].concat()
 }
 
-fn messages(peer: Replica, link: u64, body: &[u8]) -> Command {
-    Command::SendToPeer(Box::new(PeerMessages { peer, link, bytes: message(body) }))
+fn messages(peer: Replica, link: u64, body: &[u8]) -> LinksCommand {
+    LinksCommand::SendToPeer(Box::new(PeerMessages { peer, link, bytes: message(body) }))
 }
 
 fn connect(a: &Node, b: &Node) -> [JoinHandle<LinkEnd>; 2] {
@@ -153,7 +153,7 @@ fn messages_arrive_in_order_and_their_buffers_return() {
             let messages = b.received().await;
             assert_eq!(messages.peer, a.replica);
             received.extend_from_slice(&messages.bytes);
-            b.push(Command::HandledFromPeer(messages));
+            b.push(LinksCommand::HandledFromPeer(messages));
         }
         assert!(received == expected);
         for body in bodies {
@@ -181,7 +181,7 @@ fn slow_shard_holds_back_its_peer_and_no_other() {
         c.push(messages(b.replica, link, b"of another node"));
         assert_eq!(b.received().await.peer, c.replica);
         for messages in waiting {
-            b.push(Command::HandledFromPeer(messages));
+            b.push(LinksCommand::HandledFromPeer(messages));
         }
         assert_eq!(b.received().await.peer, a.replica);
     });

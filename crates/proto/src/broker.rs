@@ -67,8 +67,9 @@ pub use mail::call::{
     HistoryRequest,
 };
 pub use mail::command::{
-    Command, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, Predecessor, PublishRefusal,
-    PublishRequest, Redirect, SpareCapacity, Stored,
+    AdminCommand, Command, LinksCommand, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages,
+    Predecessor, PublishRefusal, PublishRequest, Redirect, RuntimeCommand, ShardCommand, SpareCapacity,
+    StoreCommand, Stored,
 };
 pub use mail::groups::{GroupList, GroupRow, Lag, MemberRow};
 pub use mail::login::{Login, LoginResult};

@@ -11,7 +11,9 @@ use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::kernel::{Errno, Event, Io, Kernel, Mailbox, Read, Send, Token};
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
-use multibeam_proto::{Command, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup};
+use multibeam_proto::{
+    Command, Replica, Routes, RuntimeCommand, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup,
+};
 use multibeam_wire::Generation;
 use std::cell::RefCell;
 use std::io::IoSlice;
@@ -460,7 +462,7 @@ fn commands_keep_order_and_wake_receiver<R: Rig>(rig: &mut R) {
     rig.woken();
     for id in 0..2 {
         assert!(rig.other().free_capacity(0) > 0);
-        rig.other().push(0, Command::Probe { id });
+        rig.other().push(0, Command::Shard(ShardCommand::Probe { id }));
     }
     rig.other().flush();
     rig.other().arm();
@@ -471,17 +473,20 @@ fn commands_keep_order_and_wake_receiver<R: Rig>(rig: &mut R) {
     });
     rig.kernel().disarm();
     for id in 0..2 {
-        assert_eq!(rig.kernel().pop(), Some((1, Command::Probe { id })));
+        assert_eq!(rig.kernel().pop(), Some((1, Command::Shard(ShardCommand::Probe { id }))));
     }
     assert_eq!(rig.kernel().pop(), None);
     rig.kernel().drained();
-    rig.kernel().push(1, Command::Probed { id: 0, self_checks: Box::default() });
-    rig.kernel().push(1, Command::Probed { id: 1, self_checks: Box::default() });
+    rig.kernel().push(1, Command::Runtime(RuntimeCommand::Probed { id: 0, self_checks: Box::default() }));
+    rig.kernel().push(1, Command::Runtime(RuntimeCommand::Probed { id: 1, self_checks: Box::default() }));
     rig.kernel().flush();
     rig.kernel().arm();
     rig.other().disarm();
     for id in 0..2 {
-        assert_eq!(rig.other().pop(), Some((0, Command::Probed { id, self_checks: Box::default() })));
+        assert_eq!(
+            rig.other().pop(),
+            Some((0, Command::Runtime(RuntimeCommand::Probed { id, self_checks: Box::default() })))
+        );
     }
     rig.other().drained();
 }
@@ -490,7 +495,7 @@ fn released_capacity_wakes_sender<R: Rig>(rig: &mut R) {
     let free = rig.kernel().free_capacity(1);
     assert!(free > 0);
     for _ in 0..free {
-        rig.kernel().push(1, Command::Stop);
+        rig.kernel().push(1, Command::Shard(ShardCommand::Stop));
     }
     assert_eq!(rig.kernel().free_capacity(1), 0);
     assert!(!rig.kernel().want_capacity(1), "free capacity that commands take up before they are flushed");
@@ -498,7 +503,7 @@ fn released_capacity_wakes_sender<R: Rig>(rig: &mut R) {
     rig.woken();
     assert!(!rig.kernel().want_capacity(1), "free capacity without a release");
     rig.other().disarm();
-    assert_eq!(rig.other().pop(), Some((0, Command::Stop)));
+    assert_eq!(rig.other().pop(), Some((0, Command::Shard(ShardCommand::Stop))));
     rig.other().drained();
     rig.other().arm();
     let mut woken = false;

@@ -4,7 +4,7 @@
 //! call of another thread. As in the real ring, claimed and unpublished slots hide everything after them.
 
 use crate::chooser::{Chooser, Fault};
-use multibeam_proto::{Command, ConnectionId};
+use multibeam_proto::{Command, ConnectionId, ShardCommand};
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -270,7 +270,9 @@ impl multibeam_node::shard::kernel::Mailbox for ModelMailbox {
         let mut digest = DefaultHasher::new();
         (mailboxes.counts.digest, from, self.own, &command).hash(&mut digest);
         mailboxes.counts.digest = digest.finish();
-        if let Command::Published(request) | Command::PublishedLate(request) = &command {
+        if let Command::Shard(ShardCommand::Published(request) | ShardCommand::PublishedLate(request)) =
+            &command
+        {
             mailboxes.answered.insert((self.own, request.connection, request.request.0));
         }
         if command.is_reply() {

@@ -119,7 +119,11 @@ impl Shards {
         });
         for from in 0..count {
             while let Some((to, command)) = self.shards[from].poll_command() {
-                self.shards[usize::from(to.0)].command(ShardId(from as u16), command, now);
+                self.shards[usize::from(to.0)].command(
+                    ShardId(from as u16),
+                    command.try_into().unwrap(),
+                    now,
+                );
             }
         }
     }

@@ -6,8 +6,8 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{
-    Call, CallMessage, CallRequest, CallResult, CallSender, Command, HISTORY_BYTES_MAX, HistoryRange,
-    HistoryRequest, ShardConfig, Stat,
+    AdminCommand, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
+    HistoryRequest, ShardCommand, ShardConfig, Stat,
 };
 use multibeam_proto::{ClassSet, built_in};
 use multibeam_testkit::detects;
@@ -45,14 +45,14 @@ fn send(node: &mut Node, from: Caller<'_>, request: CallRequest) {
     let sender = CallSender::Caller { subject, address: IpAddr::from([192, 0, 2, host]).into() };
     let call = Call { sender, token, request };
     let mut admin = node.mailbox_of(ADMIN);
-    admin.push(0, Command::Call(1, Box::new(call)));
+    admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
     admin.flush();
     node.run();
 }
 
 fn result(node: &Node) -> Option<CallResult> {
     let mut admin = node.mailbox_of(ADMIN);
-    let Command::CallResult(1, result) = admin.pop()?.1 else { panic!("not a result") };
+    let AdminCommand::CallResult(1, result) = admin.receive()?.1 else { panic!("not a result") };
     admin.drained();
     Some(*result)
 }
@@ -285,7 +285,7 @@ fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
     let connections = node.stat(Stat::Connections);
     let call = Call { sender: CallSender::Node, token: String::new(), request: request("", messages()) };
     let mut admin = node.mailbox_of(ADMIN);
-    admin.push(0, Command::Call(1, Box::new(call)));
+    admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
     admin.flush();
     node.run();
     let Some(CallResult::Published(results)) = result(node) else { panic!("no results") };

@@ -163,7 +163,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     }),
     (CloseCode::Excluded, |node| {
         let peer = node.client();
-        node.command(multibeam_proto::Command::Redirect(multibeam_proto::Redirect::Closed));
+        node.command(multibeam_proto::ShardCommand::Redirect(multibeam_proto::Redirect::Closed));
         peer
     }),
     (CloseCode::TopicsMoved, |node| {

@@ -3,7 +3,7 @@
 use crate::support::{Node, Peer, publish};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, Command, PartitionId, ShardConfig, Stat, Stored, built_in};
+use multibeam_proto::{ClassSet, PartitionId, ShardCommand, ShardConfig, Stat, Stored, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Position;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ fn room_for_one_command_wakes_one_session() {
     // The home shard answers one publish after the other.
     let mut home = node.mailbox_of(1);
     let mut answered = Vec::new();
-    while let Some((from, command)) = home.pop() {
-        let Command::Publish(mut request) = command else { panic!("{command:?}") };
+    while let Some((from, command)) = home.receive() {
+        let ShardCommand::Publish(mut request) = command else { panic!("{command:?}") };
         home.drained();
         answered.push(request.connection.slot);
         let (partition, position) = (PartitionId::default(), Position::new(1, 1));
         request.results.push(Ok(Stored { partition, position, replicas: 1 }));
-        home.push(from, Command::Published(request));
+        home.send_to_shard(from, ShardCommand::Published(request));
         home.flush();
         home.arm();
         node.run();

@@ -3,7 +3,7 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, TopicLogId, TopicLogName};
+use multibeam_proto::{ClassSet, ShardCommand, ShardConfig, Stat, TopicLogId, TopicLogName};
 use multibeam_testkit::classes_keeping;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Position, Seq, Start, SubscriptionId};
@@ -182,9 +182,9 @@ fn eviction_makes_gap_certain_for_followers() {
     let mut state_after = |node: &mut Node, publisher: &mut Peer, first, count| {
         fill(node, publisher, &topics[0], first, count);
         let name = TopicLogName { text: topics[0].as_str().into(), partition, filter: false };
-        follower.push(
+        follower.send_to_shard(
             0,
-            Command::Follow {
+            ShardCommand::Follow {
                 topic_log: TopicLogId { slot: 0, generation: 0 },
                 name,
                 client: 0,
@@ -195,8 +195,8 @@ fn eviction_makes_gap_certain_for_followers() {
         follower.arm();
         node.run();
         let mut followed = None;
-        while let Some((_, command)) = follower.pop() {
-            if let Command::Followed { result, .. } = command {
+        while let Some((_, command)) = follower.receive() {
+            if let ShardCommand::Followed { result, .. } = command {
                 followed = Some(result.unwrap());
             }
             follower.drained();

@@ -5,7 +5,7 @@ use crate::{tokens, why};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::why::Verdict;
-use multibeam_proto::{Class, ClassSet, Command, Overflow, Redirect, ShardConfig, Stat, built_in};
+use multibeam_proto::{Class, ClassSet, Overflow, Redirect, ShardCommand, ShardConfig, Stat, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{classes_keeping, detects};
 use multibeam_transport::Settings;
@@ -305,13 +305,13 @@ fn drain_and_isolation_end_streams_so_that_they_are_retried() {
         let mut node = node();
         let mut streams: Vec<_> = (0..20).map(|_| Stream::open(&mut node, "topic=a", "")).collect();
         let within = Duration::from_secs(2);
-        node.command(Command::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));
+        node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));
         node.advance(within / 2);
         assert!((1..20).contains(&node.stat(Stat::Subscriptions)), "the streams do not leave over time");
         node.advance(within);
         assert!(streams.iter_mut().all(|stream| stream.summary(&mut node) == ["subscribed", "SHUTDOWN"]));
         for redirect in [Redirect::Isolated, Redirect::Closed] {
-            node.command(Command::Redirect(redirect));
+            node.command(ShardCommand::Redirect(redirect));
             assert_eq!(Stream::open(&mut node, "topic=a", "").summary(&mut node).last().unwrap(), "EXCLUDED");
         }
     });

@@ -4,7 +4,7 @@ use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{Mutation, activate};
-use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, built_in};
+use multibeam_proto::{ClassSet, ShardCommand, ShardConfig, Stat, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Payload, Start};
 use std::sync::Arc;
@@ -205,8 +205,8 @@ fn request_to_follow_names_the_client() {
         clients[usize::from(subscription == 3)].send(&mut node, &subscribe(subscription, &topic, Start::New));
     }
     let (mut home, mut named) = (node.mailbox_of(1), Vec::new());
-    while let Some((_, command)) = home.pop() {
-        if let Command::Follow { name, client, .. } = command
+    while let Some((_, command)) = home.receive() {
+        if let ShardCommand::Follow { name, client, .. } = command
             && !name.filter
         {
             named.push(client);

@@ -3,7 +3,7 @@
 use crate::support::{Node, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, Command, ShardConfig, Stat, TopicLogName, TopicLogState};
+use multibeam_proto::{ClassSet, ShardCommand, ShardConfig, Stat, TopicLogName, TopicLogState};
 use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, SystemStart};
@@ -12,16 +12,16 @@ use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, System
 fn answer(node: &mut Node, home: usize, newest: u64) -> Option<TopicLogName> {
     let mut home = node.mailbox_of(home);
     let followed = loop {
-        let (from, command) = home.pop()?;
+        let (from, command) = home.receive()?;
         home.drained();
-        let Command::Follow { topic_log, name, .. } = command else { continue };
+        let ShardCommand::Follow { topic_log, name, .. } = command else { continue };
         let state = TopicLogState {
             generation: Generation(1),
             head: Offset(newest),
             newest: Some(Position::new(1, newest)),
             ..TopicLogState::default()
         };
-        home.push(from, Command::Followed { topic_log, result: Ok(state) });
+        home.send_to_shard(from, ShardCommand::Followed { topic_log, result: Ok(state) });
         break name;
     };
     home.flush();

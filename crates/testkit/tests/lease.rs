@@ -3,7 +3,7 @@
 use crate::support;
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Command, Redirect, Replica, Routes, ShardConfig, Time};
+use multibeam_proto::{Redirect, Replica, Routes, ShardCommand, ShardConfig, Time};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Start};
 use std::sync::Arc;
@@ -94,9 +94,9 @@ fn isolated_node_redirects_each_client_once() {
     let mut old: Vec<Peer> = (0..40).map(|_| node.client()).collect();
     let routes = Routes::alone(Replica::default(), Generation(3));
     let others = ["n2:7400".into()].into_iter();
-    node.command(Command::Routes(Arc::new(routes.with_others(others))));
-    node.command(Command::Redirect(Redirect::Isolated));
-    node.command(Command::Redirect(Redirect::Isolated));
+    node.command(ShardCommand::Routes(Arc::new(routes.with_others(others))));
+    node.command(ShardCommand::Redirect(Redirect::Isolated));
+    node.command(ShardCommand::Redirect(Redirect::Isolated));
     let mut slots = Vec::new();
     for client in &mut old {
         let received = client.receive(&mut node);
@@ -113,7 +113,7 @@ fn isolated_node_redirects_each_client_once() {
     let received = new.receive(&mut node);
     assert!(received[0].starts_with("Welcome") && redirects(&received[1..]).len() == 1, "{received:?}");
 
-    node.command(Command::Redirect(Redirect::None));
+    node.command(ShardCommand::Redirect(Redirect::None));
     for client in old.iter_mut().chain([&mut new]) {
         assert_eq!(redirects(&client.receive(&mut node)).last(), Some(&(4, 0, 0)));
     }
@@ -125,7 +125,7 @@ fn isolated_node_redirects_each_client_once() {
 fn some_clients_are_asked_to_leave_for_the_sake_of_balance() {
     let mut node = node();
     let mut clients: Vec<Peer> = (0..12).map(|_| node.client()).collect();
-    let balance = || Command::Balance { clients: 4, to: ["n2:7400".into()].into() };
+    let balance = || ShardCommand::Balance { clients: 4, to: ["n2:7400".into()].into() };
     let mut asked = [0; 12];
     for round in 1..=3 {
         node.command(balance());
@@ -141,7 +141,7 @@ fn some_clients_are_asked_to_leave_for_the_sake_of_balance() {
     assert_eq!(asked, [1; 12], "each in turn");
     // A client that was asked still learns that the node has become isolated.
     node.command(balance());
-    node.command(Command::Redirect(Redirect::Isolated));
+    node.command(ShardCommand::Redirect(Redirect::Isolated));
     for client in &mut clients {
         assert_eq!(redirects(&client.receive(&mut node)).last().map(|it| it.0), Some(2));
     }
@@ -153,7 +153,7 @@ fn stopping_node_spreads_its_clients() {
     let mut clients: Vec<Peer> = (0..40).map(|_| node.client()).collect();
     let within = Duration::from_secs(2);
     let until = node.now + Duration::from_secs(20);
-    node.command(Command::Redirect(Redirect::Drain { until, within }));
+    node.command(ShardCommand::Redirect(Redirect::Drain { until, within }));
     for client in &mut clients {
         let received = client.receive(&mut node);
         let [(reason, deadline, slot)] = redirects(&received)[..] else { panic!("{received:?}") };

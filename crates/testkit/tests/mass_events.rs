@@ -9,8 +9,8 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
-    Command, ConnectionFilter, NodeId, PartitionId, Query, Redirect, Replica, Routes, ShardConfig, Stat,
-    built_in,
+    Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query, Redirect, Replica, Routes,
+    RuntimeCommand, ShardCommand, ShardConfig, Stat, built_in,
 };
 use multibeam_testkit::raw_client::{self, RawClient};
 use multibeam_testkit::sockets::{Caps, SocketId};
@@ -194,7 +194,7 @@ impl World {
         };
         let records = classes.partitions_of_filter(">").map(record).collect();
         let routes = Routes::new(Replica::default(), epoch, Some(Arc::clone(&classes)), records);
-        self.node.send(Command::Routes(Arc::new(routes)));
+        self.node.send(ShardCommand::Routes(Arc::new(routes)));
     }
 
     fn change_classes(&mut self) {
@@ -202,7 +202,7 @@ impl World {
         classes.last_mut().unwrap().partitions += 1;
         let mut routes = Routes::alone(Replica::default(), Generation(4));
         routes.classes = Some(Arc::new(ShardConfig::default().classes.replaced_by(classes).unwrap()));
-        self.node.send(Command::Routes(Arc::new(routes)));
+        self.node.send(ShardCommand::Routes(Arc::new(routes)));
     }
 }
 
@@ -221,7 +221,7 @@ fn broadcast_reload_redirects_and_queries_are_spread_over_turns_and_so_is_the_st
     access.policy = Arc::new(Policy { anonymous: Some(Default::default()), ..Policy::clone(&access.policy) });
     world.node.reload(access);
     let filter = ConnectionFilter { topic: Some("chat.7".into()), ..ConnectionFilter::default() };
-    world.node.send(Command::Query(1, Arc::new(Query::Connections(filter))));
+    world.node.send(ShardCommand::Query(1, Arc::new(Query::Connections(filter))));
     assert!(world.settle() <= 2);
     assert_eq!(world.discard_output(), 0);
 
@@ -229,11 +229,11 @@ fn broadcast_reload_redirects_and_queries_are_spread_over_turns_and_so_is_the_st
     for redirect in
         [Redirect::Isolated, Redirect::None, Redirect::Drain { until: world.node.now + within, within }]
     {
-        world.node.send(Command::Redirect(redirect));
+        world.node.send(ShardCommand::Redirect(redirect));
         world.expect_all_told();
     }
 
-    world.node.send(Command::Stop);
+    world.node.send(ShardCommand::Stop);
     world.settle_alone();
     assert_eq!(world.discard_output(), world.crowd.len());
     world.node.now = world.node.now + Duration::from_secs(4);
@@ -243,7 +243,7 @@ fn broadcast_reload_redirects_and_queries_are_spread_over_turns_and_so_is_the_st
 #[test]
 fn exclusion_is_spread_over_turns() {
     let mut world = world();
-    world.node.send(Command::Redirect(Redirect::Closed));
+    world.node.send(ShardCommand::Redirect(Redirect::Closed));
     world.settle_alone();
     assert_eq!(world.discard_output(), world.crowd.len());
 }
@@ -254,7 +254,10 @@ fn class_change_is_spread_over_turns() {
     world.change_classes();
     world.turn();
     // The lease of the node depends on this answer.
-    assert!(matches!(world.node.runtime.pop(), Some((_, Command::RoutesApplied { .. }))));
+    assert!(matches!(
+        world.node.runtime.pop(),
+        Some((_, Command::Runtime(RuntimeCommand::RoutesApplied { .. })))
+    ));
     world.expect_all_closed();
 }
 
@@ -264,12 +267,11 @@ fn change_of_leader_is_spread_over_turns() {
     let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
     // The node has lost its replicas, and follows each of these nodes in turn.
     for leader in [replica(2), replica(3)] {
-        world.node.send(Command::PeerLink { peer: leader, link: Some(leader.node.0) });
+        world.node.send(ShardCommand::PeerLink { peer: leader, link: Some(leader.node.0) });
         world.set_leader(leader, Generation(3));
         let turns = std::iter::repeat_with(|| world.turn()).take_while(|next| *next == Next::Again).count();
         assert!(turns >= world.crowd.len() / 8_000, "all logs were requested in {turns} turns");
-        let is_asked =
-            |(_, command): &(_, Command)| matches!(command, Command::SendToPeer(it) if it.peer == leader);
+        let is_asked = |(_, command): &(_, Command)| matches!(command, Command::Links(LinksCommand::SendToPeer(it)) if it.peer == leader);
         assert_ne!(std::iter::from_fn(|| world.node.link_thread.pop()).filter(is_asked).count(), 0);
         assert!(world.settle() <= 2);
     }
@@ -289,7 +291,7 @@ fn revocation_is_spread_over_turns() {
         (Routes::alone(Replica::default(), Generation(3)), Revocations::default());
     revoked.add(&Revocation::new("crowd", START_S, START_S, Duration::from_secs(LIFETIME_S)));
     routes.revoked = Arc::new(revoked);
-    world.node.send(Command::Routes(Arc::new(routes)));
+    world.node.send(ShardCommand::Routes(Arc::new(routes)));
     world.expect_all_closed();
 }
 

@@ -3,7 +3,7 @@
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::{ClassSet, Command, NodeId, PartitionId, Replica, Routes, ShardConfig};
+use multibeam_proto::{ClassSet, NodeId, PartitionId, Replica, Routes, ShardCommand, ShardConfig};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, Start};
@@ -32,7 +32,7 @@ fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
     let partitions = classes.partitions_of_filter(">");
     let records: BTreeMap<_, _> = partitions.map(|partition| (partition, facts(partition))).collect();
     let routes = Routes::new(OWN, epoch, Some(Arc::new(classes)), records);
-    node.command(Command::Routes(Arc::new(routes)));
+    node.command(ShardCommand::Routes(Arc::new(routes)));
 }
 
 /// Two topics of the same class in different partitions.

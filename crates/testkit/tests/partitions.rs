@@ -8,8 +8,9 @@ mod early_lease;
 
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
-    ClassSet, Command, NodeId, PartitionId, PeerMessages, PublishRefusal, PublishRequest, Replica, Routes,
-    Shard, ShardConfig, ShardId, ShardSetup, Stored, Time, TopicLogId, TopicLogName,
+    ClassSet, Command, LinksCommand, NodeId, PartitionId, PeerMessages, PublishRefusal, PublishRequest,
+    Replica, Routes, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup, Stored, Time, TopicLogId,
+    TopicLogName,
 };
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, ProducerId};
@@ -104,10 +105,10 @@ impl Nodes {
         let classes = Some(Arc::new(ClassSet::default()));
         let mut routes = Routes::new(replica(at), self.epoch, classes, [(self.partition, facts)].into());
         routes.removed.extend(self.removed);
-        self.command(at, RUNTIME, Command::Routes(Arc::new(routes)));
+        self.command(at, RUNTIME, ShardCommand::Routes(Arc::new(routes)));
     }
 
-    fn command(&mut self, at: usize, from: ShardId, command: Command) {
+    fn command(&mut self, at: usize, from: ShardId, command: ShardCommand) {
         self.homes[at].shard.command(from, command, self.now);
         self.turn(at);
     }
@@ -119,12 +120,15 @@ impl Nodes {
             home.shard.turn_started(self.now);
             home.shard.commit_publishes(true, self.now);
             while let Some((to, command)) = home.shard.poll_command() {
-                if let Command::SendToPeer(messages) = command {
+                if let Command::Links(LinksCommand::SendToPeer(messages)) = command {
                     home.messages.push_back(messages.clone());
-                    home.shard.command(to, Command::SentToPeer(messages), self.now);
-                } else if let Command::Published(request) | Command::PublishedLate(request) = command {
+                    home.shard.command(to, ShardCommand::SentToPeer(messages), self.now);
+                } else if let Command::Shard(
+                    ShardCommand::Published(request) | ShardCommand::PublishedLate(request),
+                ) = command
+                {
                     home.results.extend(request.results);
-                } else if let Command::Append { entry, .. } = command {
+                } else if let Command::Shard(ShardCommand::Append { entry, .. }) = command {
                     home.delivered.push(String::from_utf8(entry.body.clone()).unwrap());
                 }
             }
@@ -136,7 +140,7 @@ impl Nodes {
         self.links += 1;
         for (at, other) in [(A, B), (B, A)] {
             let link = Some(self.links);
-            self.command(at, LINKS, Command::PeerLink { peer: replica(other), link });
+            self.command(at, LINKS, ShardCommand::PeerLink { peer: replica(other), link });
         }
     }
 
@@ -149,7 +153,7 @@ impl Nodes {
     fn deliver(&mut self, from: usize, messages: VecDeque<Box<PeerMessages>>) {
         for mut messages in messages {
             messages.peer = replica(from);
-            self.command(1 - from, LINKS, Command::FromPeer(messages));
+            self.command(1 - from, LINKS, ShardCommand::FromPeer(messages));
         }
     }
 
@@ -161,7 +165,7 @@ impl Nodes {
 
     fn publish(&mut self, at: usize, number: u64, retry_of: Option<Generation>) {
         let request = PublishRequest { retry_of, ..self.request(number) };
-        self.command(at, CLIENTS, Command::Publish(Box::new(request)));
+        self.command(at, CLIENTS, ShardCommand::Publish(Box::new(request)));
     }
 
     fn request(&self, number: u64) -> PublishRequest {
@@ -181,7 +185,7 @@ impl Nodes {
         self.command(
             at,
             CLIENTS,
-            Command::Follow { topic_log: TopicLogId::default(), name, client: 0, user_bytes: 0 },
+            ShardCommand::Follow { topic_log: TopicLogId::default(), name, client: 0, user_bytes: 0 },
         );
         std::mem::take(&mut self.homes[at].delivered)
     }

@@ -4,7 +4,7 @@ use crate::support::{Node, Peer};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Command, PendingCheck, SelfChecks, ShardConfig, Stat};
+use multibeam_proto::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand, ShardConfig, Stat};
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};
@@ -34,9 +34,9 @@ fn node_with_devices(config: ShardConfig) -> (Node, Vec<Peer>) {
 /// Returns the report of the second of two probes, which tells what has become of the self-check of the first.
 fn check(node: &mut Node) -> SelfChecks {
     let mut probe = || {
-        node.command(Command::Probe { id: 1 });
-        let report = std::iter::from_fn(|| node.runtime.pop()).find_map(|(_, command)| {
-            if let Command::Probed { self_checks, .. } = command { Some(*self_checks) } else { None }
+        node.command(ShardCommand::Probe { id: 1 });
+        let report = std::iter::from_fn(|| node.runtime.receive()).find_map(|(_, command)| {
+            if let RuntimeCommand::Probed { self_checks, .. } = command { Some(*self_checks) } else { None }
         });
         node.runtime.drained();
         report.unwrap()

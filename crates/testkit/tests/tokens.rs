@@ -4,8 +4,8 @@ use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    Access, CONSOLE_PREFIX, Class, ClassSet, Command, Replica, Routes, ShardConfig, Stat, Time, built_in,
-    progress_topics,
+    Access, CONSOLE_PREFIX, Class, ClassSet, Replica, Routes, ShardCommand, ShardConfig, Stat, Time,
+    built_in, progress_topics,
 };
 use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
@@ -92,7 +92,7 @@ pub(crate) fn revoke_for(node: &mut Node, subject: &str, topic: Option<&str>) {
     let revocation = Revocation::new(subject, START_S, START_S, Duration::from_secs(60));
     revoked.add(&revocation.for_topic(topic.map(Into::into)));
     routes.revoked = Arc::new(revoked);
-    node.command(Command::Routes(Arc::new(routes)));
+    node.command(ShardCommand::Routes(Arc::new(routes)));
 }
 
 /// The subscriptions that the node has ended since the last frames were received, with the codes. The connection must be open.

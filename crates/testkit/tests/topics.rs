@@ -4,7 +4,8 @@ use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{
-    ClientName, Command, Query, QueryResult, ShardConfig, Stat, TOPICS_LISTED_MAX, TopicList, TopicOrder,
+    ClientName, Query, QueryResult, RuntimeCommand, ShardCommand, ShardConfig, Stat, TOPICS_LISTED_MAX,
+    TopicList, TopicOrder,
 };
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Start;
@@ -12,8 +13,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 fn ask(node: &mut Node, query: Query) -> QueryResult {
-    node.command(Command::Query(1, Arc::new(query)));
-    let Some((_, Command::QueryResult(1, result))) = node.mailbox_of(1).pop() else { panic!("no answer") };
+    node.command(ShardCommand::Query(1, Arc::new(query)));
+    let Some((_, RuntimeCommand::QueryResult(1, result))) = node.mailbox_of(1).receive() else {
+        panic!("no answer")
+    };
     *result
 }
 

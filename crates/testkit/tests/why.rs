@@ -4,7 +4,7 @@ use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
-use multibeam_proto::{ClientName, Command, Query, QueryResult, ShardConfig};
+use multibeam_proto::{ClientName, Query, QueryResult, RuntimeCommand, ShardCommand, ShardConfig};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq, Start};
 use std::net::IpAddr;
@@ -12,11 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) fn verdicts(node: &mut Node) -> Vec<Verdict> {
-    node.command(Command::Query(
+    node.command(ShardCommand::Query(
         1,
         Arc::new(Query::Why { client: ClientName::new("10.0.0.1"), topic: "a".into(), last: 9 }),
     ));
-    let Some((_, Command::QueryResult(1, result))) = node.mailbox_of(1).pop() else { panic!("no answer") };
+    let Some((_, RuntimeCommand::QueryResult(1, result))) = node.mailbox_of(1).receive() else {
+        panic!("no answer")
+    };
     let QueryResult::Why(report) = *result else { panic!("{result:?}") };
     report.verdicts().iter().map(|line| line.verdict).collect()
 }
@@ -55,8 +57,8 @@ fn shard_without_a_record_judges_and_times_nothing() {
     for (history_entries, verdict, classes) in [(1024, InFlight, 1), (0, Unknown, 0)] {
         let (mut node, _reader) = reader(history_entries);
         assert_eq!(verdicts(&mut node)[3], verdict);
-        node.command(Command::Query(2, Arc::new(Query::Load)));
-        let Some((_, Command::QueryResult(2, result))) = node.mailbox_of(1).pop() else {
+        node.command(ShardCommand::Query(2, Arc::new(Query::Load)));
+        let Some((_, RuntimeCommand::QueryResult(2, result))) = node.mailbox_of(1).receive() else {
             panic!("no answer")
         };
         let QueryResult::Load { latencies, .. } = *result else { panic!("{result:?}") };

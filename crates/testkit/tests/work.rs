@@ -4,7 +4,7 @@ use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{ClassSet, Command, PartitionId, ShardConfig, Stat, Stored, built_in};
+use multibeam_proto::{ClassSet, PartitionId, ShardCommand, ShardConfig, Stat, Stored, built_in};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{detects, raw_client};
 use multibeam_wire::{ErrorCode, Generation, Keys, Payload, Position, Publish, Start};
@@ -102,7 +102,10 @@ fn subscriptions_leave_slots_of_a_ring_to_publishes() {
         }
         neighbour.send(&mut node, &publish(1, &topics.next().unwrap(), b"x"));
         let mut home = node.mailbox_of(1);
-        assert!(std::iter::from_fn(|| home.pop()).any(|(_, command)| matches!(command, Command::Publish(_))));
+        assert!(
+            std::iter::from_fn(|| home.receive())
+                .any(|(_, command)| matches!(command, ShardCommand::Publish(_)))
+        );
     });
 }
 
@@ -120,11 +123,11 @@ fn slots_of_a_full_ring_are_shared_by_user() {
         // The home shard answers all requests at once, so each user could take all slots.
         let (mut home, mut topics) = (node.mailbox_of(1), Vec::new());
         for _ in 0..2 {
-            while let Some((from, Command::Publish(mut request))) = home.pop() {
+            while let Some((from, ShardCommand::Publish(mut request))) = home.receive() {
                 topics.push(request.topic.to_string());
                 let (partition, position) = (PartitionId::default(), Position::new(1, 1));
                 request.results.push(Ok(Stored { partition, position, replicas: 1 }));
-                home.push(from, Command::Published(request));
+                home.send_to_shard(from, ShardCommand::Published(request));
             }
             home.drained();
             home.flush();

@@ -15,8 +15,8 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    ClassSet, Command, ConnectionId, Login, LoginResult, PartitionId, Redirect, Replica, Routes, SelfChecks,
-    SpareCapacity, Time,
+    ClassSet, ConnectionId, Login, LoginResult, PartitionId, Redirect, Replica, Routes, RuntimeCommand,
+    SelfChecks, ShardCommand, SpareCapacity, Time,
 };
 use queries::PendingQuery;
 use std::collections::{BTreeMap, VecDeque};
@@ -75,7 +75,7 @@ pub struct Control {
     served: watch::Receiver<u64>,
     slow: watch::Receiver<SlowUntil>,
     stop: mpsc::Sender<()>,
-    login_results: mpsc::UnboundedSender<(usize, Command)>,
+    login_results: mpsc::UnboundedSender<(usize, ShardCommand)>,
 }
 
 /// A login with its shard and its connection. Each shard limits the number of its logins.
@@ -111,7 +111,7 @@ pub struct Requests {
     proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
     stop: mpsc::Receiver<()>,
     logins: mpsc::UnboundedSender<ShardLogin>,
-    login_results: mpsc::UnboundedReceiver<(usize, Command)>,
+    login_results: mpsc::UnboundedReceiver<(usize, ShardCommand)>,
 }
 
 #[must_use]
@@ -210,7 +210,7 @@ impl Control {
 
     /// Answers a login of a shard.
     pub fn end_login(&self, shard: usize, connection: ConnectionId, result: LoginResult) {
-        let _ = self.login_results.send((shard, Command::LoginResult(Box::new((connection, result)))));
+        let _ = self.login_results.send((shard, ShardCommand::LoginResult(Box::new((connection, result)))));
     }
 
     /// Makes every shard stop. Repeating the call has no effect.
@@ -254,9 +254,9 @@ pub async fn serve_mailbox<P: Platform>(
             Ok(()) = inbox.balance.changed() => task.balance(inbox.balance.borrow_and_update().clone()),
             Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
             Ok(()) = inbox.room.changed() => {
-                task.tell_all(&Command::SpareCapacity(inbox.room.borrow_and_update().clone()));
+                task.tell_all(&ShardCommand::SpareCapacity(inbox.room.borrow_and_update().clone()));
             }
-            Ok(()) = inbox.settings_changed.changed() => task.tell_all(&Command::SettingsChanged),
+            Ok(()) = inbox.settings_changed.changed() => task.tell_all(&ShardCommand::SettingsChanged),
             Some((shard, result)) = inbox.login_results.recv() => task.shards[shard].unsent.push_back(result),
             () = timed_out => task.end_round(),
             request = inbox.requests.recv() => match request {
@@ -284,7 +284,7 @@ struct ShardState {
     answered: bool,
     self_checks: SelfChecks,
     /// The latest value of each kind, the pending queries, and the results of logins.
-    unsent: VecDeque<Command>,
+    unsent: VecDeque<ShardCommand>,
     routes_pending: bool,
     /// The epoch of the metadata that the shard has applied.
     served: u64,
@@ -341,7 +341,7 @@ impl<M: Mailbox> MailboxTask<M> {
     /// whether the task can wait now.
     fn settle(&mut self) -> bool {
         self.mailbox.disarm();
-        while let Some((from, command)) = self.mailbox.pop() {
+        while let Some((from, command)) = self.mailbox.receive() {
             self.take(from, command);
         }
         self.mailbox.drained();
@@ -356,42 +356,46 @@ impl<M: Mailbox> MailboxTask<M> {
         self.mailbox.is_empty()
     }
 
-    /// Handles an answer, which also shows that the shard is running, whatever it was asked and when.
-    fn take(&mut self, from: usize, command: Command) {
-        if let Command::Propose(proposals) = command {
-            // If the queue is full, the shards repeat their proposals later.
-            let _ = self.proposals.try_send(proposals);
-            return;
-        }
-        if let Command::SlowReplica { replica, until } = command {
-            return self.slow.send_modify(|slow| {
+    fn take(&mut self, from: usize, command: RuntimeCommand) {
+        match command {
+            RuntimeCommand::Propose(proposals) => {
+                // If the queue is full, the shards repeat their proposals later.
+                let _ = self.proposals.try_send(proposals);
+            }
+            RuntimeCommand::SlowReplica { replica, until } => self.slow.send_modify(|slow| {
                 // An entry that expires this long before the new one has expired by now.
                 slow.retain(|_, other| *other + PROBATION_MAX > until);
                 slow.entry(replica).and_modify(|value| *value = until.max(*value)).or_insert(until);
-            });
+            }),
+            RuntimeCommand::Login(login) => {
+                let _ = self.logins.send((from, login));
+            }
+            RuntimeCommand::QueryResult(id, result) => self.handle_answer(id, *result),
+            RuntimeCommand::Probed { id, self_checks } => {
+                if self.note_answer(from, InFlight::Probe(id)) {
+                    let shard = &mut self.shards[from];
+                    shard.probe_pending = false;
+                    shard.self_checks = *self_checks;
+                }
+            }
+            RuntimeCommand::RoutesApplied { epoch } => {
+                if self.note_answer(from, InFlight::Routes) {
+                    self.shards[from].served = epoch;
+                    let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
+                    self.served.send_if_modified(|value| std::mem::replace(value, served) != served);
+                }
+            }
         }
-        if let Command::Login(login) = command {
-            let _ = self.logins.send((from, login));
-            return;
-        }
-        if let Command::QueryResult(id, result) = command {
-            return self.handle_answer(id, *result);
-        }
+    }
+
+    /// Notes an answer, which shows that the shard is running, whatever it was asked and when. Returns whether the answer
+    /// belongs to the request that was in flight.
+    fn note_answer(&mut self, from: usize, answered: InFlight) -> bool {
         let shard = &mut self.shards[from];
         let asked = shard.in_flight.take();
         shard.answered = true;
-        match (asked, command) {
-            (Some(InFlight::Probe(asked)), Command::Probed { id, self_checks }) if asked == id => {
-                shard.probe_pending = false;
-                shard.self_checks = *self_checks;
-            }
-            (Some(InFlight::Routes), Command::RoutesApplied { epoch }) => {
-                shard.served = epoch;
-                let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
-                self.served.send_if_modified(|value| std::mem::replace(value, served) != served);
-            }
-            (asked, command) => debug_assert!(false, "shard {from} answered {asked:?} with {command:?}"),
-        }
+        debug_assert_eq!(asked, Some(answered), "shard {from} has answered another request");
+        asked == Some(answered)
     }
 
     fn send(&mut self, to: usize) {
@@ -413,18 +417,18 @@ impl<M: Mailbox> MailboxTask<M> {
             let shard = &mut self.shards[to];
             if shard.stop_pending {
                 shard.stop_pending = false;
-                self.mailbox.push(to, Command::Stop);
+                self.mailbox.send_to_shard(to, ShardCommand::Stop);
             } else if routes {
                 shard.routes_pending = false;
                 shard.in_flight = Some(InFlight::Routes);
-                self.mailbox.push(to, Command::Routes(Arc::clone(&self.routes)));
+                self.mailbox.send_to_shard(to, ShardCommand::Routes(Arc::clone(&self.routes)));
             } else if probe {
                 self.probes_sent += 1;
                 shard.probe_pending = false;
                 shard.in_flight = Some(InFlight::Probe(self.probes_sent));
-                self.mailbox.push(to, Command::Probe { id: self.probes_sent });
+                self.mailbox.send_to_shard(to, ShardCommand::Probe { id: self.probes_sent });
             } else if let Some(command) = shard.unsent.pop_front() {
-                self.mailbox.push(to, command);
+                self.mailbox.send_to_shard(to, command);
             }
         }
     }
@@ -437,7 +441,7 @@ impl<M: Mailbox> MailboxTask<M> {
     }
 
     /// Sends a value to all shards, in place of an unsent one of its kind.
-    fn tell_all(&mut self, value: &Command) {
+    fn tell_all(&mut self, value: &ShardCommand) {
         for shard in &mut self.shards {
             shard.unsent.retain(|unsent| discriminant(unsent) != discriminant(value));
             shard.unsent.push_back(value.clone());
@@ -447,13 +451,13 @@ impl<M: Mailbox> MailboxTask<M> {
     fn set_redirect(&mut self, redirect: Redirect) {
         if self.redirect != redirect {
             self.redirect = redirect;
-            self.tell_all(&Command::Redirect(redirect));
+            self.tell_all(&ShardCommand::Redirect(redirect));
         }
     }
 
     fn balance(&mut self, surplus: Surplus) {
         let clients = surplus.clients.div_ceil(u32::try_from(self.shards.len()).unwrap_or(u32::MAX));
-        self.tell_all(&Command::Balance { clients, to: surplus.to_nodes });
+        self.tell_all(&ShardCommand::Balance { clients, to: surplus.to_nodes });
     }
 
     fn set_routes(&mut self, routes: Arc<Routes>) {
@@ -495,11 +499,12 @@ impl<M: Mailbox> MailboxTask<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use multibeam_proto::Command;
 
     /// A mailbox with one slot per ring, which is freed only by the test.
     #[derive(Default)]
     struct Script {
-        sent: Vec<(usize, Command)>,
+        sent: Vec<(usize, ShardCommand)>,
         inbox: VecDeque<(usize, Command)>,
         full: Vec<bool>,
         wanted: Vec<usize>,
@@ -516,7 +521,7 @@ mod tests {
         fn push(&mut self, to: usize, command: Command) {
             assert!(!self.full[to], "pushed without room");
             self.full[to] = true;
-            self.sent.push((to, command));
+            self.sent.push((to, command.try_into().unwrap()));
         }
         fn flush(&mut self) {}
         fn pop(&mut self) -> Option<(usize, Command)> {
@@ -536,7 +541,7 @@ mod tests {
     }
 
     fn probed(id: u64) -> Command {
-        Command::Probed { id, self_checks: Box::default() }
+        Command::Runtime(RuntimeCommand::Probed { id, self_checks: Box::default() })
     }
 
     fn ask(task: &mut MailboxTask<Script>) -> oneshot::Receiver<Health> {
@@ -550,7 +555,10 @@ mod tests {
         let mut task = task(2);
         let mut answered = ask(&mut task);
         assert!(task.begin_round() && task.settle());
-        assert_eq!(task.mailbox.sent, [(0, Command::Probe { id: 1 }), (1, Command::Probe { id: 2 })]);
+        assert_eq!(
+            task.mailbox.sent,
+            [(0, ShardCommand::Probe { id: 1 }), (1, ShardCommand::Probe { id: 2 })]
+        );
         task.mailbox.inbox.extend([(1, probed(2))]);
         task.settle();
         assert!(answered.try_recv().is_err());
@@ -587,7 +595,7 @@ mod tests {
         task.set_redirect(Redirect::Isolated);
         task.set_routes(Arc::default());
         task.settle();
-        assert_eq!(task.mailbox.sent, [(0, Command::Routes(Arc::default()))]);
+        assert_eq!(task.mailbox.sent, [(0, ShardCommand::Routes(Arc::default()))]);
     }
 
     #[test]
@@ -600,7 +608,7 @@ mod tests {
         task.set_redirect(Redirect::None);
         task.mailbox.full = vec![false; 2];
         task.settle();
-        let sent = |to, redirect| (to, Command::Redirect(redirect));
+        let sent = |to, redirect| (to, ShardCommand::Redirect(redirect));
         let (isolated, none) = (Redirect::Isolated, Redirect::None);
         assert_eq!(task.mailbox.sent, [sent(0, isolated), sent(0, none), sent(1, none)]);
     }
@@ -616,11 +624,11 @@ mod tests {
         assert_eq!((task.mailbox.sent.len(), &task.mailbox.wanted[..]), (0, &[0][..]));
         task.mailbox.full[0] = false;
         task.settle();
-        assert_eq!(task.mailbox.sent, [(0, Command::Stop)]);
+        assert_eq!(task.mailbox.sent, [(0, ShardCommand::Stop)]);
         task.mailbox.full[0] = false;
         task.stop();
         task.settle();
-        assert_eq!(task.mailbox.sent, [(0, Command::Stop), (0, Command::Probe { id: 1 })]);
+        assert_eq!(task.mailbox.sent, [(0, ShardCommand::Stop), (0, ShardCommand::Probe { id: 1 })]);
         task.mailbox.inbox.extend([(0, probed(1))]);
         task.settle();
         assert!(answered.try_recv().unwrap().stopping);

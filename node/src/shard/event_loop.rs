@@ -40,7 +40,7 @@ use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
     CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, RoundRobin, Scheduler, Shard,
-    ShardId, Staged, Stat, Time, Wake,
+    ShardCommand, ShardId, Staged, Stat, Time, Wake,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
@@ -99,7 +99,7 @@ pub struct Loop<K: Kernel> {
     connections: Connections<K::Sock>,
     timers: Timers,
     /// Taken from the mailbox and not handled yet, with their senders.
-    commands: VecDeque<(usize, Command)>,
+    commands: VecDeque<(usize, ShardCommand)>,
     /// Slots queued for reading.
     readers: Scheduler,
     /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
@@ -305,7 +305,8 @@ impl<K: Kernel> Loop<K> {
                 break;
             }
             if self.commands.is_empty() {
-                self.commands.extend(std::iter::from_fn(|| self.kernel.pop()).take(left.min(COMMANDS_AHEAD)));
+                self.commands
+                    .extend(std::iter::from_fn(|| self.kernel.receive()).take(left.min(COMMANDS_AHEAD)));
                 popped |= !self.commands.is_empty();
                 self.shard.prefetch_commands(self.commands.iter().map(|(_, command)| command));
             }
@@ -329,8 +330,8 @@ impl<K: Kernel> Loop<K> {
     }
 
     /// Logs when redirecting clients starts and ends.
-    fn log_redirect(&mut self, command: &Command) {
-        let Command::Redirect(redirect) = *command else { return };
+    fn log_redirect(&mut self, command: &ShardCommand) {
+        let ShardCommand::Redirect(redirect) = *command else { return };
         if std::mem::replace(&mut self.redirect, redirect) != redirect {
             let (shard, connections) = (self.shard.id().0, self.connections.open());
             match redirect {

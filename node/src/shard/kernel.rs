@@ -4,7 +4,7 @@
 //! blocks and has no policy, timer or retry. Each kernel comes with a driver, a small function that waits and
 //! reads the clock between turns.
 
-use multibeam_proto::Command;
+use multibeam_proto::{Command, ShardCommand};
 use std::io::IoSlice;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
@@ -186,6 +186,27 @@ pub trait Mailbox {
 
     /// Ends [`Mailbox::arm`]: this thread is awake and needs no wake-ups.
     fn disarm(&mut self);
+
+    /// Pushes a command for a shard. Threads that are not shards send to no other kind of thread.
+    fn send_to_shard(&mut self, shard: usize, command: ShardCommand) {
+        self.push(shard, Command::Shard(command));
+    }
+
+    /// Pops the next command as one for this kind of thread, with the number of its sender.
+    ///
+    /// # Panics
+    /// If the command is for another kind of thread, which means that the mailboxes were given to the wrong threads.
+    #[inline]
+    fn receive<C: TryFrom<Command, Error = Command>>(&mut self) -> Option<(usize, C)>
+    where
+        Self: Sized,
+    {
+        let (from, command) = self.pop()?;
+        match C::try_from(command) {
+            Ok(command) => Some((from, command)),
+            Err(command) => unreachable!("thread {from} has sent {command:?} to another kind of thread"),
+        }
+    }
 }
 
 /// What an event loop runs on.

@@ -25,7 +25,7 @@ use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
 use crate::broker::interface::{Broker, PublishOrder};
 use crate::broker::mail::Outbox;
 use crate::broker::mail::call::{CALL_MAX, Call, CallRequest, CallResult, CallSender};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::AdminCommand;
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use history::Reading;
@@ -114,7 +114,7 @@ impl ApiState {
     /// Sends results while the ring to the admin thread has free slots.
     pub(crate) fn send_results(&mut self, outbox: &mut Outbox, admin: ShardId) {
         while let Some((number, result)) = self.results.pop_front_if(|_| outbox.quotas_mut().take(admin)) {
-            outbox.send(admin, Command::CallResult(number, Box::new(result)));
+            outbox.send_to_admin(AdminCommand::CallResult(number, Box::new(result)));
         }
     }
 

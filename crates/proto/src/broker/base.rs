@@ -69,25 +69,25 @@ impl ShardSetup {
         usize::from(self.shards) + Self::OTHER_THREADS
     }
 
-    /// The thread that takes [`crate::Command::Propose`].
+    /// The thread that takes [`crate::RuntimeCommand::Propose`].
     #[must_use]
     pub const fn runtime_thread(&self) -> ShardId {
         ShardId(self.shards)
     }
 
-    /// The thread that takes [`crate::Command::SendToPeer`].
+    /// The thread that takes [`crate::LinksCommand::SendToPeer`].
     #[must_use]
     pub const fn link_thread(&self) -> ShardId {
         ShardId(self.shards + 1)
     }
 
-    /// The thread that takes [`crate::Command::CallResult`].
+    /// The thread that takes [`crate::AdminCommand::CallResult`].
     #[must_use]
     pub const fn admin_thread(&self) -> ShardId {
         ShardId(self.shards + 2)
     }
 
-    /// The thread that takes [`crate::Command::ToStore`].
+    /// The thread that takes [`crate::StoreCommand::ToStore`].
     #[must_use]
     pub const fn store_thread(&self) -> ShardId {
         ShardId(self.shards + 3)

@@ -17,11 +17,15 @@ pub(crate) mod topics;
 
 pub(crate) use peers::{BUFFER_BYTES, Inbox, Peer, PeerInput};
 
+use crate::broker::base::ShardSetup;
 use crate::broker::base::entry::{EntryPool, POOLED_BODY_MAX};
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::broker::base::wake::Wake;
 use crate::ids::ShardId;
-use command::{Command, PeerMessages, PublishRequest};
+use command::{
+    AdminCommand, Command, LinksCommand, PeerMessages, PublishRequest, RuntimeCommand, ShardCommand,
+    StoreCommand,
+};
 use ring_quota::RingQuotas;
 use std::collections::VecDeque;
 
@@ -33,6 +37,10 @@ const SPARE_REQUESTS_MAX: usize = 256;
 #[allow(clippy::vec_box, reason = "commands contain boxes, which are reused")]
 pub(crate) struct Outbox {
     commands: VecDeque<(ShardId, Command)>,
+    runtime_thread: ShardId,
+    link_thread: ShardId,
+    admin_thread: ShardId,
+    store_thread: ShardId,
     quotas: RingQuotas,
     peers: Vec<Peer>,
     spare_buffers: Vec<Box<PeerMessages>>,
@@ -41,10 +49,14 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(crate) fn new(threads: usize, replies_max: usize) -> Self {
+    pub(crate) fn new(setup: &ShardSetup, replies_max: usize) -> Self {
         Self {
             commands: VecDeque::new(),
-            quotas: RingQuotas::new(threads, replies_max),
+            runtime_thread: setup.runtime_thread(),
+            link_thread: setup.link_thread(),
+            admin_thread: setup.admin_thread(),
+            store_thread: setup.store_thread(),
+            quotas: RingQuotas::new(setup.threads(), replies_max),
             peers: Vec::new(),
             spare_buffers: Vec::new(),
             spare_requests: Vec::new(),
@@ -53,8 +65,25 @@ impl Outbox {
     }
 
     /// Queues a command whose slot in the ring is reserved: in the [quotas](Self::quotas), or by the request that it answers.
-    pub(crate) fn send(&mut self, to: ShardId, command: Command) {
-        self.commands.push_back((to, command));
+    /// The same holds for the methods that send to the other kinds of thread.
+    pub(crate) fn send_to_shard(&mut self, shard: ShardId, command: ShardCommand) {
+        self.commands.push_back((shard, Command::Shard(command)));
+    }
+
+    pub(crate) fn send_to_runtime(&mut self, command: RuntimeCommand) {
+        self.commands.push_back((self.runtime_thread, Command::Runtime(command)));
+    }
+
+    pub(crate) fn send_to_links(&mut self, command: LinksCommand) {
+        self.commands.push_back((self.link_thread, Command::Links(command)));
+    }
+
+    pub(crate) fn send_to_admin(&mut self, command: AdminCommand) {
+        self.commands.push_back((self.admin_thread, Command::Admin(command)));
+    }
+
+    pub(crate) fn send_to_store(&mut self, command: StoreCommand) {
+        self.commands.push_back((self.store_thread, Command::Store(command)));
     }
 
     pub(crate) fn poll_command(&mut self) -> Option<(ShardId, Command)> {

@@ -16,7 +16,7 @@ use crate::broker::base::identity::ClientInfo;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::RuntimeCommand;
 use crate::broker::mail::query::{
     ConnectionList, Query, QueryResult, SocketId, Subscriber, SubscriptionsRow, UserRow,
 };
@@ -119,7 +119,7 @@ impl Queries<'_> {
         while let Some((id, result)) =
             self.state.results.pop_front_if(|_| self.shard.outbox.quotas_mut().take(runtime))
         {
-            self.shard.outbox.send(runtime, Command::QueryResult(id, Box::new(result)));
+            self.shard.outbox.send_to_runtime(RuntimeCommand::QueryResult(id, Box::new(result)));
         }
     }
 

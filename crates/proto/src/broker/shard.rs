@@ -144,7 +144,7 @@ impl Shard {
         Self {
             trace: Trace::new(config.history_entries),
             logs: Logs::new(turn.setup.seed, Arc::clone(&config.classes), config.messages_bytes_max),
-            outbox: Outbox::new(threads, config.ring_replies),
+            outbox: Outbox::new(&turn.setup, config.ring_replies),
             inbox: Inbox::default(),
             partitions: PartitionsState::new(&turn),
             feeds: FeedsState::new(threads),

@@ -11,7 +11,8 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{
-    Command, ConnectionId, Redirect, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Stat, Time,
+    ConnectionId, Redirect, Replica, Routes, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup, Stat,
+    Time,
 };
 use multibeam_wire::Generation;
 use std::cell::RefCell;
@@ -129,8 +130,10 @@ impl Node {
         for at in 0..self.threads.len() {
             if self.runtime.free_capacity(at) > 0 {
                 self.isolated[at] = isolated;
-                self.runtime
-                    .push(at, Command::Redirect(if isolated { Redirect::Isolated } else { Redirect::None }));
+                self.runtime.send_to_shard(
+                    at,
+                    ShardCommand::Redirect(if isolated { Redirect::Isolated } else { Redirect::None }),
+                );
             }
         }
         self.runtime.flush();
@@ -140,7 +143,7 @@ impl Node {
     pub(super) fn probe(&mut self, to: usize) {
         let pending = self.runtime.mailboxes().borrow().will_wake(self.threads.len());
         if self.runtime.free_capacity(to) > 0 && !pending {
-            self.runtime.push(to, Command::Probe { id: 1 });
+            self.runtime.send_to_shard(to, ShardCommand::Probe { id: 1 });
             self.runtime.flush();
         }
         self.take_runtime_commands();
@@ -158,7 +161,7 @@ impl Node {
             if self.runtime.free_capacity(at) == 0 {
                 return Err(format!("shard {at} did not release the slots of its ring"));
             }
-            self.runtime.push(at, Command::Stop);
+            self.runtime.send_to_shard(at, ShardCommand::Stop);
             self.runtime.flush();
         }
         self.runtime.arm();

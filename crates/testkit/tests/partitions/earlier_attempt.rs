@@ -3,7 +3,7 @@
 
 use super::{A, B, CLIENTS, Nodes, replica};
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Command, Predecessor, PublishRequest};
+use multibeam_proto::{Predecessor, PublishRequest, ShardCommand};
 use multibeam_testkit::detects;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
@@ -71,7 +71,7 @@ fn removed_node_does_not_get_its_publish_stored_by_sending_it_again() {
 fn sequence_number_of_the_lost_generation_is_not_taken_for_a_duplicate() {
     let mut nodes = Nodes::new(&[A], 1);
     nodes.publish(A, 1, None);
-    let retry = Command::Publish(Box::new(nodes.request(1)));
+    let retry = ShardCommand::Publish(Box::new(nodes.request(1)));
     nodes.homes[A].shard.command(CLIENTS, retry, nodes.now);
     nodes.learn(A, Some(A), &[A], 3);
     assert_eq!(nodes.history(A), ["1"]);
@@ -88,7 +88,7 @@ fn forwarded_publish_is_refused_until_its_predecessor_is_stored() {
             let predecessor =
                 predecessor.map(|number| Predecessor { producer, number, is_dropped_if_full: false });
             let request = PublishRequest { predecessors: vec![predecessor], ..request };
-            nodes.command(B, CLIENTS, Command::Publish(Box::new(request)));
+            nodes.command(B, CLIENTS, ShardCommand::Publish(Box::new(request)));
             nodes.pass(B);
             nodes.pass(A);
         }

@@ -6,7 +6,7 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
 use multibeam_proto::{
-    ClassSet, Command, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Stat, Time,
+    ClassSet, Replica, Routes, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup, Stat, Time,
 };
 use multibeam_testkit::invariants::check_sleep;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
@@ -164,26 +164,26 @@ impl Node {
     }
 
     /// Sends a command of the runtime.
-    pub(crate) fn command(&mut self, command: Command) {
+    pub(crate) fn command(&mut self, command: ShardCommand) {
         self.send(command);
         self.run();
     }
 
     /// As [`Node::command`], without running the shard.
-    pub(crate) fn send(&mut self, command: Command) {
-        self.runtime.push(0, command);
+    pub(crate) fn send(&mut self, command: ShardCommand) {
+        self.runtime.send_to_shard(0, command);
         self.runtime.flush();
         self.runtime.arm();
     }
 
     pub(crate) fn stop(&mut self) {
-        self.command(Command::Stop);
+        self.command(ShardCommand::Stop);
     }
 
     pub(crate) fn set_classes(&mut self, classes: ClassSet, generation: u64) {
         let mut routes = Routes::alone(Replica::default(), Generation(generation));
         routes.classes = Some(Arc::new(classes));
-        self.command(Command::Routes(Arc::new(routes)));
+        self.command(ShardCommand::Routes(Arc::new(routes)));
     }
 
     pub(crate) fn stat(&mut self, stat: Stat) -> u64 {

@@ -2,7 +2,7 @@
 
 use super::{Control, MailboxTask, Request};
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::{Command, Query, QueryResult};
+use multibeam_proto::{Query, QueryResult, ShardCommand};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
@@ -39,10 +39,10 @@ impl<M: Mailbox> MailboxTask<M> {
         }
         self.queries_begun += 1;
         for shard in &mut self.shards {
-            shard
-                .unsent
-                .retain(|unsent| !matches!(unsent, Command::Query(id, _) if !self.queries.contains_key(id)));
-            shard.unsent.push_back(Command::Query(self.queries_begun, Arc::clone(&pending.query)));
+            shard.unsent.retain(
+                |unsent| !matches!(unsent, ShardCommand::Query(id, _) if !self.queries.contains_key(id)),
+            );
+            shard.unsent.push_back(ShardCommand::Query(self.queries_begun, Arc::clone(&pending.query)));
         }
         self.queries.insert(self.queries_begun, pending);
     }

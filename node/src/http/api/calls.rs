@@ -9,7 +9,8 @@ use super::super::problem::Problem;
 use super::super::shares::Charge;
 use crate::platform::RuntimeMailbox;
 use multibeam_proto::{
-    CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, Command, PublishRefusal, Stored,
+    AdminCommand, CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, PublishRefusal,
+    ShardCommand, Stored,
 };
 use multibeam_wire::{ErrorCode, Outcome};
 use std::collections::{BTreeMap, VecDeque};
@@ -138,10 +139,7 @@ impl CallTask {
     pub async fn serve(mut self, mut mailbox: impl RuntimeMailbox) {
         loop {
             mailbox.disarm();
-            while let Some((from, command)) = mailbox.pop() {
-                let Command::CallResult(number, result) = command else {
-                    unreachable!("shard {from} has sent {command:?} to the admin thread")
-                };
+            while let Some((_, AdminCommand::CallResult(number, result))) = mailbox.receive() {
                 if let Some(Pending { charge, reply }) = self.pending.remove(&number) {
                     let _ = reply.send((*result, charge));
                 }
@@ -180,7 +178,7 @@ impl CallTask {
             if let Some(Queued { call, pending, .. }) = next {
                 self.sent += 1;
                 self.pending.insert(self.sent, pending);
-                mailbox.push(shard, Command::Call(self.sent, call));
+                mailbox.send_to_shard(shard, ShardCommand::Call(self.sent, call));
             }
         }
     }

@@ -118,6 +118,7 @@ impl RuntimeMailbox for RingMailbox {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use multibeam_proto::{RuntimeCommand, ShardCommand};
 
     #[test]
     fn notification_of_free_capacity_prevents_sleep_once() {
@@ -125,15 +126,15 @@ mod tests {
         let Mailboxes { mut shards, mut runtime, .. } = Mailboxes::new(doorbells, 1, 1);
         let shard = &mut shards[0];
         assert_eq!(runtime.free_capacity(0), 1);
-        runtime.push(0, Command::Probe { id: 1 });
+        runtime.push(0, Command::Shard(ShardCommand::Probe { id: 1 }));
         runtime.flush();
         assert_eq!(runtime.free_capacity(0), 0);
         assert!(!runtime.want_capacity(0));
         runtime.arm();
         assert!(runtime.is_empty());
 
-        assert_eq!(shard.pop(), Some((1, Command::Probe { id: 1 })));
-        shard.push(1, Command::Probed { id: 1, self_checks: Box::default() });
+        assert_eq!(shard.pop(), Some((1, Command::Shard(ShardCommand::Probe { id: 1 }))));
+        shard.push(1, Command::Runtime(RuntimeCommand::Probed { id: 1, self_checks: Box::default() }));
         shard.drained();
         assert!(!runtime.is_empty());
         runtime.disarm();
@@ -143,6 +144,9 @@ mod tests {
         runtime.disarm();
 
         shard.flush();
-        assert_eq!(runtime.pop(), Some((0, Command::Probed { id: 1, self_checks: Box::default() })));
+        assert_eq!(
+            runtime.pop(),
+            Some((0, Command::Runtime(RuntimeCommand::Probed { id: 1, self_checks: Box::default() })))
+        );
     }
 }

@@ -13,11 +13,11 @@ use super::Shared;
 use super::port::{Outgoing, Port};
 use crate::platform::RuntimeMailbox;
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::{Command, NodeId, PeerMessages, Replica, ShardId};
+use multibeam_proto::{LinksCommand, NodeId, PeerMessages, Replica, ShardCommand, ShardId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-/// Unanswered [`Command::FromPeer`] for each shard and peer: the shard handles one while the next one is under way.
+/// Unanswered [`ShardCommand::FromPeer`] for each shard and peer: the shard handles one while the next one is under way.
 pub(super) const UNANSWERED_MAX: usize = 2;
 
 /// Commands that are handled before the thread yields to the connections.
@@ -28,7 +28,7 @@ const COMMANDS_MAX: usize = 256;
 struct ShardLink {
     /// The link that the shard knows.
     announced: Option<u64>,
-    /// Unanswered [`Command::FromPeer`], also those of earlier links.
+    /// Unanswered [`ShardCommand::FromPeer`], also those of earlier links.
     unanswered: usize,
 }
 
@@ -54,7 +54,7 @@ pub(super) struct Router<M> {
     peers: BTreeMap<NodeId, Peer>,
     /// Number of the newest link.
     last_link: u64,
-    /// By shard: unanswered [`Command::FromPeer`] of all peers.
+    /// By shard: unanswered [`ShardCommand::FromPeer`] of all peers.
     unanswered: Vec<usize>,
     /// Nodes with received messages that wait for a shard, in the order in which they came.
     waiting: VecDeque<NodeId>,
@@ -98,7 +98,7 @@ impl<M: Mailbox> Router<M> {
     pub(super) fn settle(&mut self) -> bool {
         self.mailbox.disarm();
         for _ in 0..COMMANDS_MAX {
-            let Some((from, command)) = self.mailbox.pop() else { break };
+            let Some((from, command)) = self.mailbox.receive() else { break };
             self.handle_command(ShardId(from as u16), command);
         }
         self.mailbox.drained();
@@ -119,32 +119,34 @@ impl<M: Mailbox> Router<M> {
         self.mailbox.is_empty()
     }
 
-    fn handle_command(&mut self, from: ShardId, command: Command) {
-        if let Command::SendToPeer(messages) = command {
-            let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
-            let is_present = |port: &&Rc<Port>| (port.number, port.peer) == (messages.link, messages.peer);
-            match port.filter(is_present).filter(|_| !messages.bytes.is_empty()) {
-                Some(port) => {
-                    port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
-                    port.changed.notify_one();
+    fn handle_command(&mut self, from: ShardId, command: LinksCommand) {
+        match command {
+            LinksCommand::SendToPeer(messages) => {
+                let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
+                let is_present =
+                    |port: &&Rc<Port>| (port.number, port.peer) == (messages.link, messages.peer);
+                match port.filter(is_present).filter(|_| !messages.bytes.is_empty()) {
+                    Some(port) => {
+                        port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
+                        port.changed.notify_one();
+                    }
+                    None => self.return_sent(from, messages),
                 }
-                None => self.return_sent(from, messages),
             }
-        } else if let Command::HandledFromPeer(messages) = command {
-            self.unanswered[usize::from(from.0)] -= 1;
-            let node = messages.peer.node;
-            if let Some(peer) = self.peers.get_mut(&node) {
-                peer.shards[usize::from(from.0)].unanswered -= 1;
+            LinksCommand::HandledFromPeer(messages) => {
+                self.unanswered[usize::from(from.0)] -= 1;
+                let node = messages.peer.node;
+                if let Some(peer) = self.peers.get_mut(&node) {
+                    peer.shards[usize::from(from.0)].unanswered -= 1;
+                }
+                self.forget_if_gone(node);
+                self.shared.reuse(messages);
             }
-            self.forget_if_gone(node);
-            self.shared.reuse(messages);
-        } else {
-            debug_assert!(false, "{from:?} sent {command:?} to the link thread");
         }
     }
 
     fn return_sent(&mut self, to: ShardId, messages: Box<PeerMessages>) {
-        self.mailbox.push(to.0.into(), Command::SentToPeer(messages));
+        self.mailbox.send_to_shard(to.0.into(), ShardCommand::SentToPeer(messages));
     }
 
     fn handle_port(&mut self, port: &Rc<Port>) {
@@ -186,7 +188,7 @@ impl<M: Mailbox> Router<M> {
             {
                 if has_capacity(&mut self.mailbox, to) {
                     shard_link.announced = link;
-                    self.mailbox.push(to, Command::PeerLink { peer: replica, link });
+                    self.mailbox.send_to_shard(to, ShardCommand::PeerLink { peer: replica, link });
                 } else {
                     self.unannounced.insert(node);
                 }
@@ -208,7 +210,7 @@ impl<M: Mailbox> Router<M> {
             {
                 shard_link.unanswered += 1;
                 *unanswered += 1;
-                self.mailbox.push(index, Command::FromPeer(messages));
+                self.mailbox.send_to_shard(index, ShardCommand::FromPeer(messages));
             } else {
                 received.push((to, messages));
             }

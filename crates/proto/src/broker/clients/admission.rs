@@ -24,7 +24,7 @@ use crate::broker::base::identity::{ClientAddress, bound_producer};
 use crate::broker::base::round_robin::RoundRobin;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
-use crate::broker::mail::command::{Command, Redirect, SpareCapacity};
+use crate::broker::mail::command::{Redirect, ShardCommand, SpareCapacity};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -342,7 +342,7 @@ impl Clients<'_> {
         let to = ShardId(((u64::from(self.turn.setup.id.0) + 1 + step) % shards) as u16);
         let quotas = self.outbox.quotas_mut();
         if quotas.requests(to) > 0 && quotas.take_request(to) {
-            self.outbox.send(to, Command::BorrowAdmission);
+            self.outbox.send_to_shard(to, ShardCommand::BorrowAdmission);
         }
     }
 
@@ -353,7 +353,7 @@ impl Clients<'_> {
         let served_at = bucket.next_token(interval_ns).max(now)
             + Duration::from_nanos(returning.len() as u64 * interval_ns);
         let at = (served_at < now + Duration::from_secs(1)).then(|| bucket.reserve(interval_ns, now));
-        self.outbox.send(to, Command::LentAdmission(at));
+        self.outbox.send_to_shard(to, ShardCommand::LentAdmission(at));
     }
 
     /// Resumes waiting clients while there are tokens.

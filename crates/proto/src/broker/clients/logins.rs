@@ -8,7 +8,7 @@ use super::{Clients, ClientsState, Phase, Stall};
 use crate::broker::base::fair_queue::FairQueue;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, work};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::RuntimeCommand;
 use crate::broker::mail::login::{Login, LoginResult};
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -139,7 +139,7 @@ impl Clients<'_> {
             self.state.logins.proofs.insert(id.slot, Proof::Sent { is_cookie });
             self.state.logins.unanswered += 1;
             self.turn.stats.add(Stat::Logins, 1);
-            self.outbox.send(runtime, Command::Login(Box::new((id, login))));
+            self.outbox.send_to_runtime(RuntimeCommand::Login(Box::new((id, login))));
         }
     }
 

@@ -11,7 +11,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, LogSlot, Turn, work};
 use crate::broker::log::topic_log::{Arrival, Source, TopicLog};
 use crate::broker::log::{Logs, PageRequest, TopicLogName};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::ShardCommand;
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
@@ -135,7 +135,7 @@ impl Feeds<'_> {
             Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
             Request::Follow(id, name) if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) => {
                 self.state.follows[usize::from(to.0)] += 1;
-                Command::Follow {
+                ShardCommand::Follow {
                     topic_log: *id,
                     name: name.clone(),
                     client: first_client(&self.logs[id.slot]),
@@ -143,14 +143,14 @@ impl Feeds<'_> {
                 }
             }
             Request::Unfollow(id, name) if self.outbox.quotas_mut().take_first(to) => {
-                Command::Unfollow { topic_log: *id, name: name.clone() }
+                ShardCommand::Unfollow { topic_log: *id, name: name.clone() }
             }
             Request::ReadPage(number, request) if self.outbox.quotas_mut().take_request(to) => {
-                Command::ReadPage(*number, request.clone())
+                ShardCommand::ReadPage(*number, request.clone())
             }
             Request::Follow(..) | Request::Unfollow(..) | Request::ReadPage(..) => return false,
         };
-        self.outbox.send(to, command);
+        self.outbox.send_to_shard(to, command);
         true
     }
 
@@ -210,7 +210,8 @@ impl Feeds<'_> {
     pub(crate) fn use_share_of(&mut self, slot: LogSlot, client: ClientSlot) {
         let (topic_log, log) = (self.logs.id(slot), &self.logs[slot]);
         if self.outbox.quotas_mut().take_first(log.home) {
-            self.outbox.send(log.home, Command::UseShareOf { topic_log, name: log.name(), client });
+            self.outbox
+                .send_to_shard(log.home, ShardCommand::UseShareOf { topic_log, name: log.name(), client });
         }
     }
 }

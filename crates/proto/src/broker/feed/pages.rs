@@ -10,7 +10,7 @@ use crate::broker::base::work;
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::broker::partition::PartitionsState;
 use crate::class::PartitionId;
@@ -177,7 +177,7 @@ impl Feeds<'_> {
             Requester::Shard(shard) if shard == self.turn.setup.id => {
                 self.state.pages.answers.push_back((number, page))
             }
-            Requester::Shard(shard) => self.outbox.send(shard, Command::Page(number, page)),
+            Requester::Shard(shard) => self.outbox.send_to_shard(shard, ShardCommand::Page(number, page)),
             Requester::Node(node) => self.outbox.answer(node, partition, PeerMessage::Page(number, page)),
         }
     }

@@ -10,7 +10,7 @@ use super::{Feeds, FeedsState};
 use crate::broker::base::LogSlot;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Reader, ReaderCursor, Source, TopicLog};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
@@ -118,7 +118,7 @@ impl Feeds<'_> {
             let is_reachable =
                 !self.partitions.is_proxy(partition) || self.state.upstream_node(partition).is_some();
             if is_reachable && self.outbox.quotas_mut().take(shard) {
-                self.outbox.send(shard, Command::Reachable { partition });
+                self.outbox.send_to_shard(shard, ShardCommand::Reachable { partition });
             } else {
                 self.state.awaiting_reach.insert((partition, shard));
             }

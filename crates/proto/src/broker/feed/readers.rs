@@ -8,7 +8,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
 use crate::broker::log::{TopicLogName, TopicLogState};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
@@ -26,7 +26,7 @@ pub(super) struct Follow {
     pub(super) client: ClientSlot,
     /// The reader has everything up to here.
     pub(super) after: Position,
-    /// As in [`Command::Follow`].
+    /// As in [`ShardCommand::Follow`].
     pub(super) user_bytes: u32,
 }
 
@@ -95,7 +95,7 @@ impl Feeds<'_> {
     pub(super) fn answer(&mut self, follow: &Follow, result: Result<TopicLogState, ErrorCode>) {
         let Follow { reader, copy: topic_log, ref name, .. } = *follow;
         match reader {
-            Reader::Shard(to) => self.outbox.send(to, Command::Followed { topic_log, result }),
+            Reader::Shard(to) => self.outbox.send_to_shard(to, ShardCommand::Followed { topic_log, result }),
             Reader::Node(number) => {
                 let result = result.map_err(|code| code as u16);
                 self.answer_node(number, name.partition, PeerMessage::Followed { topic_log, result });
@@ -247,7 +247,7 @@ impl Feeds<'_> {
                     if has_more {
                         queue.put_back(lagging);
                     }
-                    Command::Lost { topic_log, to }
+                    ShardCommand::Lost { topic_log, to }
                 }
                 NextSent::Message(index) => {
                     if has_more {
@@ -258,7 +258,7 @@ impl Feeds<'_> {
                     let entry = self.state.shared.entry(log, stored, &delivery, self.outbox.entries());
                     self.turn.work += work::READER;
                     let (position, prev, sent_at) = (delivery.position, delivery.prev, self.turn.now);
-                    Command::Append {
+                    ShardCommand::Append {
                         topic_log,
                         position,
                         prev,
@@ -268,7 +268,7 @@ impl Feeds<'_> {
                     }
                 }
             };
-            self.outbox.send(to, command);
+            self.outbox.send_to_shard(to, command);
         }
     }
 }

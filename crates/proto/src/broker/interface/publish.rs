@@ -5,7 +5,7 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::Stall;
-use crate::broker::mail::command::{Command, PublishRefusal, PublishRequest};
+use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand};
 use crate::broker::partition::{Origin, Partitions, Target};
 use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
@@ -236,7 +236,7 @@ impl Broker<'_> {
         } else {
             let mut request = self.request_for_shard(id, number, publish, target.topic);
             request.predecessors.extend(predecessor.map(Some));
-            self.0.outbox.send(home, Command::Publish(request));
+            self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
         }
         Ok(number)
     }
@@ -273,7 +273,7 @@ impl Broker<'_> {
             if home == own {
                 self.0.partitions().store_request(home, request, now);
             } else {
-                self.0.outbox.send(home, Command::Publish(request));
+                self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
             }
         }
         Ok(number)

@@ -1,19 +1,24 @@
 //! Commands: messages between the threads of a node.
 //!
+//! Each kind of thread has an enum of the commands that it receives. Only shards send to the other kinds of thread.
+//!
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
-//! * *request with a reserved reply slot*: [`Command::Publish`], [`Command::Follow`], [`Command::ReadPage`], [`Command::Probe`],
-//!   [`Command::SendToPeer`], [`Command::FromPeer`], [`Command::Routes`], [`Command::BorrowAdmission`], [`Command::ToStore`].
-//!   The sender has reserved the slot for the reply. For [`Command::Call`], whose result may take seconds, it has reserved memory
-//!   instead, and the shard keeps the [`Command::CallResult`] until the ring has capacity. [`Command::Login`] works in the same way.
-//! * *cursor with credit*: [`Command::Append`], [`Command::Lost`]. These are sent while the ring has capacity. Otherwise the
-//!   reader's cursor stays where it is in the home shard's log. If messages are evicted meanwhile, the reader detects the gap
-//!   from the `prev` of the next message.
-//! * *latest value*: [`Command::Unfollow`], [`Command::Reachable`], [`Command::PublishedLate`], [`Command::PeerLink`],
-//!   [`Command::Propose`], [`Command::Redirect`], [`Command::Balance`], [`Command::SpareCapacity`],
-//!   [`Command::SettingsChanged`], [`Command::Query`], [`Command::QueryResult`], [`Command::StoreStatus`], [`Command::Stop`]. The sender keeps these
-//!   until the ring has capacity.
-//!   [`Command::UseShareOf`] is not kept, because the next [`Command::Append`] shows that it still has to be sent.
+//! * *request with a reserved reply slot*: [`ShardCommand::Publish`], [`ShardCommand::Follow`],
+//!   [`ShardCommand::ReadPage`], [`ShardCommand::Probe`], [`LinksCommand::SendToPeer`], [`ShardCommand::FromPeer`],
+//!   [`ShardCommand::Routes`], [`ShardCommand::BorrowAdmission`], [`StoreCommand::ToStore`]. The sender has reserved
+//!   the slot for the reply. For [`ShardCommand::Call`], whose result may take seconds, it has reserved memory instead,
+//!   and the shard keeps the [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`] works
+//!   in the same way.
+//! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`]. These are sent while the ring has
+//!   capacity. Otherwise the reader's cursor stays where it is in the home shard's log. If messages are evicted
+//!   meanwhile, the reader detects the gap from the `prev` of the next message.
+//! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`], [`ShardCommand::PublishedLate`],
+//!   [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`], [`ShardCommand::Redirect`], [`ShardCommand::Balance`],
+//!   [`ShardCommand::SpareCapacity`], [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`],
+//!   [`RuntimeCommand::QueryResult`], [`ShardCommand::StoreStatus`], [`ShardCommand::Stop`]. The sender keeps these
+//!   until the ring has capacity. [`ShardCommand::UseShareOf`] is not kept, because the next [`ShardCommand::Append`]
+//!   shows that it still has to be sent.
 
 use super::call::{Call, CallResult};
 use super::login::{Login, LoginResult};
@@ -35,20 +40,34 @@ use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A message from one thread of a node to another.
+/// A command in a ring. The rings of all threads have this one type of slot, so senders and receivers use the enum of the
+/// receiving thread, and convert at the mailbox.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
-    /// Shard → home shard: store a message. Answered by [`Command::Published`].
+    Shard(ShardCommand),
+    Runtime(RuntimeCommand),
+    Links(LinksCommand),
+    Admin(AdminCommand),
+    Store(StoreCommand),
+}
+
+// Commands between shards are by far the most frequent ones, so the other kinds must not make a slot of the ring larger.
+const _: () = assert!(size_of::<Command>() == size_of::<ShardCommand>());
+
+/// A command for a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ShardCommand {
+    /// Shard → home shard: store a message. Answered by [`ShardCommand::Published`].
     Publish(Box<PublishRequest>),
     /// Home shard → shard: result of a publish. The request is returned with its results, so that its memory
     /// can be reused.
     Published(Box<PublishRequest>),
     /// Home shard → shard: no leader can accept the publish at the moment. This frees its reply slot for publishes to other
-    /// partitions. The result follows as [`Command::PublishedLate`].
+    /// partitions. The result follows as [`ShardCommand::PublishedLate`].
     PublishWaits,
-    /// Home shard → shard: result of a publish after [`Command::PublishWaits`].
+    /// Home shard → shard: result of a publish after [`ShardCommand::PublishWaits`].
     PublishedLate(Box<PublishRequest>),
-    /// Shard → home shard: become a reader of a topic log. Answered by [`Command::Followed`], then by an [`Command::Append`] for
+    /// Shard → home shard: become a reader of a topic log. Answered by [`ShardCommand::Followed`], then by an [`ShardCommand::Append`] for
     /// each retained and each new message. If the shard is a reader already, it only gets the state of the log.
     Follow {
         /// The reader's copy of the topic log.
@@ -59,7 +78,7 @@ pub enum Command {
         /// What the user of that client had in the ledger, or 0 if that was little.
         user_bytes: u32,
     },
-    /// Home shard → shard: answer to [`Command::Follow`].
+    /// Home shard → shard: answer to [`ShardCommand::Follow`].
     Followed {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
@@ -98,59 +117,43 @@ pub enum Command {
         topic_log: TopicLogId,
         name: TopicLogName,
     },
-    /// Shard → home shard: read a page for a subscription that catches up. It has a number, and is answered by [`Command::Page`].
+    /// Shard → home shard: read a page for a subscription that catches up. It has a number, and is answered by [`ShardCommand::Page`].
     ReadPage(u64, Box<PageRequest>),
     /// Home shard → shard: the page for the request with this number, or `None` if no replica can serve it at the moment.
     Page(u64, Option<Box<Page>>),
-    /// Home shard → shard: topic logs of the partition can be followed again. It comes after a [`Command::Followed`] with
+    /// Home shard → shard: topic logs of the partition can be followed again. It comes after a [`ShardCommand::Followed`] with
     /// `OFFLINE`, which is sent when no replica can be reached, so that waiting requests do not hold reply slots.
     Reachable { partition: PartitionId },
     /// Shard → shard: the sender has a backlog of returning clients and asks to borrow an admission token. Answered by
-    /// [`Command::LentAdmission`].
+    /// [`ShardCommand::LentAdmission`].
     BorrowAdmission,
     /// Shard → shard: the time from which the token may be used, or `None` if the sender needs its tokens for its returning
     /// clients.
     LentAdmission(Option<Time>),
-    /// Shard → link thread: messages for a node. Answered by [`Command::SentToPeer`]. Messages of a shard are sent
-    /// in order.
-    SendToPeer(Box<PeerMessages>),
     /// Link thread → shard: the messages were written, or their link has ended. Returned so that the memory can be
     /// reused.
     SentToPeer(Box<PeerMessages>),
     /// Link thread → shard: messages of a node for partitions of this home shard. Answered by
-    /// [`Command::HandledFromPeer`].
+    /// [`LinksCommand::HandledFromPeer`].
     FromPeer(Box<PeerMessages>),
-    /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the same
-    /// `peer`.
-    HandledFromPeer(Box<PeerMessages>),
     /// Link thread → shard: the link to a node is up and replaces any earlier one, or it is down. This command is ordered with
-    /// [`Command::FromPeer`].
+    /// [`ShardCommand::FromPeer`].
     PeerLink {
         peer: Replica,
         /// Number of the link, or `None` if it is down.
         link: Option<u64>,
     },
-    /// Home shard → store thread: a write or a read. Answered by [`Command::FromStore`].
-    ToStore(Box<StoreRequest>),
     /// Store thread → home shard: the result of a request.
     FromStore(Box<StoreReply>),
     /// Store thread → shard: free space and damaged blocks have changed.
     StoreStatus(Arc<StoreStatus>),
-    /// Runtime → shard: the newest cluster metadata. Answered by [`Command::RoutesApplied`].
+    /// Runtime → shard: the newest cluster metadata. Answered by [`RuntimeCommand::RoutesApplied`].
     Routes(Arc<Routes>),
-    /// Shard → runtime: the shard has applied the metadata of this epoch.
-    RoutesApplied { epoch: u64 },
-    /// Shard → runtime: changes of partition records that leaders propose.
-    Propose(Box<[(PartitionId, Proposal)]>),
-    /// Shard → runtime: a replica on another node keeps delaying commits, and counts as slow until that time.
-    SlowReplica { replica: Replica, until: Time },
-    /// Runtime → shard: liveness check, which also begins a self-check. Answered by [`Command::Probed`].
+    /// Runtime → shard: liveness check, which also begins a self-check. Answered by [`RuntimeCommand::Probed`].
     Probe {
         /// Returned in the answer.
         id: u64,
     },
-    /// Shard → runtime: answer to [`Command::Probe`].
-    Probed { id: u64, self_checks: Box<SelfChecks> },
     /// Runtime → shard: whether all present and new clients are redirected.
     Redirect(Redirect),
     /// Runtime → shard: ask this many clients to move to one of these nodes, because this node has more than its share.
@@ -161,18 +164,54 @@ pub enum Command {
     SettingsChanged,
     /// Runtime → shard: a query and its id.
     Query(u64, Arc<Query>),
-    /// Shard → runtime: the result of the query with this id.
-    QueryResult(u64, Box<QueryResult>),
     /// Admin thread → shard: a request of the HTTP API, and its number.
     Call(u64, Box<Call>),
-    /// Shard → admin thread: the result of the call with this number.
-    CallResult(u64, Box<CallResult>),
-    /// Shard → runtime: credentials that the back end has to check. A shard limits the number of its unanswered logins.
-    Login(Box<(ConnectionId, Login)>),
-    /// Runtime → shard: the answer to [`Command::Login`].
+    /// Runtime → shard: the answer to [`RuntimeCommand::Login`].
     LoginResult(Box<(ConnectionId, LoginResult)>),
     /// Runtime → shard: stop accepting clients, send BYE to all, then exit.
     Stop,
+}
+
+/// A command for the runtime thread.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum RuntimeCommand {
+    /// Shard → runtime: the shard has applied the metadata of this epoch.
+    RoutesApplied { epoch: u64 },
+    /// Shard → runtime: changes of partition records that leaders propose.
+    Propose(Box<[(PartitionId, Proposal)]>),
+    /// Shard → runtime: a replica on another node keeps delaying commits, and counts as slow until that time.
+    SlowReplica { replica: Replica, until: Time },
+    /// Shard → runtime: answer to [`ShardCommand::Probe`].
+    Probed { id: u64, self_checks: Box<SelfChecks> },
+    /// Shard → runtime: the result of the query with this id.
+    QueryResult(u64, Box<QueryResult>),
+    /// Shard → runtime: credentials that the back end has to check. A shard limits the number of its unanswered logins.
+    Login(Box<(ConnectionId, Login)>),
+}
+
+/// A command for the link thread.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LinksCommand {
+    /// Shard → link thread: messages for a node. Answered by [`ShardCommand::SentToPeer`]. Messages of a shard are sent
+    /// in order.
+    SendToPeer(Box<PeerMessages>),
+    /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the same
+    /// `peer`.
+    HandledFromPeer(Box<PeerMessages>),
+}
+
+/// A command for the admin thread.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum AdminCommand {
+    /// Shard → admin thread: the result of the call with this number.
+    CallResult(u64, Box<CallResult>),
+}
+
+/// A command for the store thread.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum StoreCommand {
+    /// Home shard → store thread: a write or a read. Answered by [`ShardCommand::FromStore`].
+    ToStore(Box<StoreRequest>),
 }
 
 /// Other nodes with spare capacity: the address of each, and how many clients per second this node may redirect to it.
@@ -199,18 +238,15 @@ impl Command {
     /// Number of cache lines outside of the ring that the receiver reads or writes. Only commands that carry messages count.
     #[must_use]
     pub fn cache_lines(&self) -> usize {
-        let lines = |blocks: &[usize]| blocks.iter().map(|bytes| bytes.div_ceil(CACHE_LINE_BYTES)).sum();
-        if let Self::Publish(request) | Self::Published(request) | Self::PublishedLate(request) = self {
-            let results = if request.results.spilled() { size_of_val(&request.results[..]) } else { 0 };
-            let topic = if request.topic.is_heap_allocated() { request.topic.len() } else { 0 };
-            let [topic, body] = if request.results.is_empty() { [topic, request.body.len()] } else { [0; 2] };
-            lines(&[size_of::<PublishRequest>(), topic, body, results])
-        } else if let Self::Append { entry, .. } = self {
-            lines(&[size_of::<Entry>(), entry.body.len()])
-        } else if let Self::SendToPeer(messages) = self {
-            lines(&[size_of::<PeerMessages>(), messages.bytes.len()])
-        } else {
-            0
+        match self {
+            Self::Shard(command) => command.cache_lines(),
+            Self::Links(LinksCommand::SendToPeer(messages)) => {
+                cache_lines(&[size_of::<PeerMessages>(), messages.bytes.len()])
+            }
+            Self::Links(LinksCommand::HandledFromPeer(_))
+            | Self::Runtime(_)
+            | Self::Admin(_)
+            | Self::Store(_) => 0,
         }
     }
 
@@ -218,16 +254,49 @@ impl Command {
     #[must_use]
     pub const fn is_reply(&self) -> bool {
         match self {
+            Self::Shard(command) => command.is_reply(),
+            Self::Runtime(command) => command.is_reply(),
+            Self::Links(LinksCommand::HandledFromPeer(_)) => true,
+            Self::Links(LinksCommand::SendToPeer(_))
+            | Self::Admin(AdminCommand::CallResult(..))
+            | Self::Store(StoreCommand::ToStore(_)) => false,
+        }
+    }
+
+    /// Whether this is a request that gets a reply.
+    #[must_use]
+    pub const fn is_request(&self) -> bool {
+        match self {
+            Self::Shard(command) => command.is_request(),
+            Self::Links(LinksCommand::SendToPeer(_)) | Self::Store(StoreCommand::ToStore(_)) => true,
+            Self::Links(LinksCommand::HandledFromPeer(_)) | Self::Runtime(_) | Self::Admin(_) => false,
+        }
+    }
+}
+
+impl ShardCommand {
+    fn cache_lines(&self) -> usize {
+        if let Self::Publish(request) | Self::Published(request) | Self::PublishedLate(request) = self {
+            let results = if request.results.spilled() { size_of_val(&request.results[..]) } else { 0 };
+            let topic = if request.topic.is_heap_allocated() { request.topic.len() } else { 0 };
+            let [topic, body] = if request.results.is_empty() { [topic, request.body.len()] } else { [0; 2] };
+            cache_lines(&[size_of::<PublishRequest>(), topic, body, results])
+        } else if let Self::Append { entry, .. } = self {
+            cache_lines(&[size_of::<Entry>(), entry.body.len()])
+        } else {
+            0
+        }
+    }
+
+    pub(crate) const fn is_reply(&self) -> bool {
+        match self {
             Self::FromStore(_)
             | Self::Published(_)
             | Self::PublishWaits
             | Self::Followed { .. }
             | Self::Page(..)
             | Self::LentAdmission(_)
-            | Self::SentToPeer(_)
-            | Self::HandledFromPeer(_)
-            | Self::RoutesApplied { .. }
-            | Self::Probed { .. } => true,
+            | Self::SentToPeer(_) => true,
             Self::Publish(_)
             | Self::PublishedLate(_)
             | Self::Follow { .. }
@@ -237,45 +306,89 @@ impl Command {
             | Self::Unfollow { .. }
             | Self::Reachable { .. }
             | Self::BorrowAdmission
-            | Self::SendToPeer(_)
             | Self::FromPeer(_)
             | Self::PeerLink { .. }
             | Self::Lost { .. }
             | Self::Routes(_)
-            | Self::Propose(_)
-            | Self::SlowReplica { .. }
             | Self::Probe { .. }
             | Self::Redirect(_)
             | Self::Balance { .. }
             | Self::SpareCapacity(_)
             | Self::SettingsChanged
             | Self::Query(..)
-            | Self::QueryResult(..)
             | Self::Call(..)
-            | Self::CallResult(..)
-            | Self::Login(_)
             | Self::LoginResult(_)
-            | Self::ToStore(_)
             | Self::StoreStatus(_)
             | Self::Stop => false,
         }
     }
 
-    /// Whether this is a request that gets a reply.
-    #[must_use]
-    pub const fn is_request(&self) -> bool {
+    const fn is_request(&self) -> bool {
         matches!(
             self,
             Self::Publish(_)
                 | Self::Follow { .. }
                 | Self::ReadPage(..)
                 | Self::BorrowAdmission
-                | Self::SendToPeer(_)
                 | Self::FromPeer(_)
                 | Self::Routes(_)
                 | Self::Probe { .. }
-                | Self::ToStore(_)
         )
+    }
+}
+
+impl RuntimeCommand {
+    const fn is_reply(&self) -> bool {
+        match self {
+            Self::RoutesApplied { .. } | Self::Probed { .. } => true,
+            Self::Propose(_) | Self::SlowReplica { .. } | Self::QueryResult(..) | Self::Login(_) => false,
+        }
+    }
+}
+
+/// Number of cache lines that blocks of memory with these sizes take.
+fn cache_lines(blocks: &[usize]) -> usize {
+    blocks.iter().map(|bytes| bytes.div_ceil(CACHE_LINE_BYTES)).sum()
+}
+
+impl TryFrom<Command> for ShardCommand {
+    type Error = Command;
+
+    #[inline]
+    fn try_from(command: Command) -> Result<Self, Command> {
+        if let Command::Shard(command) = command { Ok(command) } else { Err(command) }
+    }
+}
+
+impl TryFrom<Command> for RuntimeCommand {
+    type Error = Command;
+
+    fn try_from(command: Command) -> Result<Self, Command> {
+        if let Command::Runtime(command) = command { Ok(command) } else { Err(command) }
+    }
+}
+
+impl TryFrom<Command> for LinksCommand {
+    type Error = Command;
+
+    fn try_from(command: Command) -> Result<Self, Command> {
+        if let Command::Links(command) = command { Ok(command) } else { Err(command) }
+    }
+}
+
+impl TryFrom<Command> for AdminCommand {
+    type Error = Command;
+
+    fn try_from(command: Command) -> Result<Self, Command> {
+        if let Command::Admin(command) = command { Ok(command) } else { Err(command) }
+    }
+}
+
+impl TryFrom<Command> for StoreCommand {
+    type Error = Command;
+
+    fn try_from(command: Command) -> Result<Self, Command> {
+        if let Command::Store(command) = command { Ok(command) } else { Err(command) }
     }
 }
 

@@ -53,14 +53,14 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     Ended {
         topic_log: TopicLogId,
     },
-    /// As [`crate::broker::Command::Lost`].
+    /// As [`crate::broker::ShardCommand::Lost`].
     Lost {
         topic_log: TopicLogId,
         to: Position,
     },
-    /// As [`crate::broker::Command::ReadPage`], to the upstream node.
+    /// As [`crate::broker::ShardCommand::ReadPage`], to the upstream node.
     ReadPage(u64, Box<PageRequest>),
-    /// As [`crate::broker::Command::Page`].
+    /// As [`crate::broker::ShardCommand::Page`].
     Page(u64, Option<Box<Page<E>>>),
     /// To another replica: the sender needs the messages of a block that is damaged on its disk.
     ReadRepair(Damage),
@@ -77,7 +77,7 @@ pub(crate) struct FollowChange {
     pub(crate) filter: bool,
     /// The sender has all messages up to this position. `None` if it stops following the log.
     pub(crate) after: Option<Position>,
-    /// As in [`crate::broker::Command::Follow`].
+    /// As in [`crate::broker::ShardCommand::Follow`].
     pub(crate) user_bytes: u32,
 }
 

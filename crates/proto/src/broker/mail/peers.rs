@@ -1,7 +1,7 @@
 //! Other nodes as one shard sees them: the buffers that go to each node, and those that have come from it.
 
 use super::Outbox;
-use super::command::{Command, PeerMessages};
+use super::command::{LinksCommand, PeerMessages};
 use super::peer_message::{ForwardResult, PeerMessage};
 use crate::class::PartitionId;
 use crate::ids::{Replica, ShardId};
@@ -157,7 +157,7 @@ impl Outbox {
         }
         self.peers[at].unanswered += 1;
         self.peers[at].bytes_sent += messages.bytes.len() as u64;
-        self.send(link_thread, Command::SendToPeer(messages));
+        self.send_to_links(LinksCommand::SendToPeer(messages));
         true
     }
 
@@ -180,8 +180,6 @@ impl Outbox {
 /// A buffer with messages of another node.
 #[derive(Debug)]
 pub(crate) struct PeerInput {
-    /// The thread that gets the buffer back.
-    pub(crate) from: ShardId,
     pub(crate) messages: Box<PeerMessages>,
     /// Bytes that were handled.
     pub(crate) handled: usize,

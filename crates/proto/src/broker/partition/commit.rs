@@ -12,7 +12,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
-use crate::broker::mail::command::{Attempt, Command, Predecessor, PublishRefusal, Stored};
+use crate::broker::mail::command::{Attempt, Predecessor, PublishRefusal, RuntimeCommand, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
@@ -411,13 +411,14 @@ impl Partitions<'_> {
     pub(crate) fn send_proposals(&mut self) {
         let runtime = self.turn.setup.runtime_thread();
         if !self.state.proposals.is_empty() && self.outbox.quotas_mut().take(runtime) {
-            self.outbox.send(runtime, Command::Propose(std::mem::take(&mut self.state.proposals).into()));
+            self.outbox
+                .send_to_runtime(RuntimeCommand::Propose(std::mem::take(&mut self.state.proposals).into()));
         }
         while self.state.slow_replicas.has_news()
             && self.outbox.quotas_mut().take(runtime)
             && let Some((replica, until)) = self.state.slow_replicas.poll_news()
         {
-            self.outbox.send(runtime, Command::SlowReplica { replica, until });
+            self.outbox.send_to_runtime(RuntimeCommand::SlowReplica { replica, until });
         }
     }
 

@@ -6,7 +6,7 @@ use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::mail::command::{
-    Attempt, Command, Predecessor, PublishRefusal, PublishRequest, PublishResult,
+    Attempt, Predecessor, PublishRefusal, PublishRequest, PublishResult, ShardCommand,
 };
 use crate::broker::mail::peer_message::ForwardResult;
 use crate::class::PartitionId;
@@ -172,7 +172,7 @@ impl Partitions<'_> {
                     self.state.requests.late_results[usize::from(from.0)].push_back(request);
                     self.send_late_results(from);
                 } else {
-                    self.outbox.send(from, Command::Published(request));
+                    self.outbox.send_to_shard(from, ShardCommand::Published(request));
                 }
             }
             Origin::Peer { node, link, number } => {
@@ -204,7 +204,7 @@ impl Partitions<'_> {
     /// Frees the reply slot of a request, so that its shard can publish to other partitions meanwhile.
     pub(super) fn free_reply_slot(&mut self, slot: u32) {
         if let Some(from) = self.state.requests.free_reply_slot(slot) {
-            self.outbox.send(from, Command::PublishWaits);
+            self.outbox.send_to_shard(from, ShardCommand::PublishWaits);
         }
     }
 
@@ -229,7 +229,7 @@ impl Partitions<'_> {
     pub(crate) fn send_late_results(&mut self, to: ShardId) {
         let results = &mut self.state.requests.late_results[usize::from(to.0)];
         while let Some(request) = results.pop_front_if(|_| self.outbox.quotas_mut().take(to)) {
-            self.outbox.send(to, Command::PublishedLate(request));
+            self.outbox.send_to_shard(to, ShardCommand::PublishedLate(request));
         }
     }
 

@@ -7,7 +7,7 @@ use super::{Partitions, PartitionsState};
 use crate::broker::base::Turn;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::{Page, PageRequest};
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::StoreCommand;
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::mail::store::{
     Change, Context, Damage, KnownTopics, Read, ReadKind, ReadResult, Restored, Space, StoreReply,
@@ -273,7 +273,7 @@ impl Partitions<'_> {
             changes,
             repairs: std::mem::take(&mut storage.repairs),
         };
-        self.outbox.send(store, Command::ToStore(Box::new(StoreRequest::Write(write))));
+        self.outbox.send_to_store(StoreCommand::ToStore(Box::new(StoreRequest::Write(write))));
     }
 
     fn send_reads(&mut self, now: Time) {
@@ -308,7 +308,8 @@ impl Partitions<'_> {
             };
             storage.last_read += 1;
             storage.reading.insert(storage.last_read, reader);
-            self.outbox.send(store, Command::ToStore(Box::new(StoreRequest::Read(storage.last_read, read))));
+            self.outbox
+                .send_to_store(StoreCommand::ToStore(Box::new(StoreRequest::Read(storage.last_read, read))));
         }
     }
 

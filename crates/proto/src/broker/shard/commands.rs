@@ -7,7 +7,7 @@ use crate::broker::base::work;
 use crate::broker::feed::pages::Requester;
 use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::{Command, RuntimeCommand, ShardCommand};
 use crate::broker::partition::Reply;
 use crate::broker::partition::StoreNews;
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
@@ -20,103 +20,94 @@ use std::sync::Arc;
 
 impl Shard {
     /// Handles a command from another thread.
-    pub fn command(&mut self, from: ShardId, command: Command, now: Time) {
+    pub fn command(&mut self, from: ShardId, command: ShardCommand, now: Time) {
         self.turn.work += work::FRAME;
         if command.is_reply() {
-            if matches!(command, Command::Followed { .. }) {
+            if matches!(command, ShardCommand::Followed { .. }) {
                 self.feeds().count_answer(from);
             }
             self.outbox.quotas_mut().replied(from);
             self.resume_requests(from);
         }
         match command {
-            Command::Publish(request) => {
+            ShardCommand::Publish(request) => {
                 self.partitions().store_request(from, request, now);
                 self.subscriptions().prefetch_expected(GROUP);
             }
-            Command::Published(request) => self.clients().handle_reply(Reply::Request(request)),
-            Command::PublishWaits => self.partitions().count_late_result(false),
-            Command::PublishedLate(request) => {
+            ShardCommand::Published(request) => self.clients().handle_reply(Reply::Request(request)),
+            ShardCommand::PublishWaits => self.partitions().count_late_result(false),
+            ShardCommand::PublishedLate(request) => {
                 self.partitions().count_late_result(true);
                 self.clients().handle_reply(Reply::Request(request));
             }
-            Command::Follow { topic_log, name, client, user_bytes } => {
+            ShardCommand::Follow { topic_log, name, client, user_bytes } => {
                 self.turn.work += work::LOG;
                 self.feeds().handle_follow(from, topic_log, name, client, user_bytes)
             }
-            Command::Followed { topic_log, result } => {
+            ShardCommand::Followed { topic_log, result } => {
                 self.subscriptions().handle_followed(topic_log, result)
             }
-            Command::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
+            ShardCommand::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
                 self.subscriptions().add_to_copy(topic_log, (position, prev), &entry, sent_at);
                 if let Some(client) = waited_for {
                     self.subscriptions().choose_share(topic_log, client);
                 }
             }
-            Command::UseShareOf { topic_log, name, client } => {
+            ShardCommand::UseShareOf { topic_log, name, client } => {
                 self.feeds().handle_use_share(from, topic_log, &name, client)
             }
-            Command::Unfollow { topic_log, name } => {
+            ShardCommand::Unfollow { topic_log, name } => {
                 self.turn.work += work::LOG;
                 self.feeds().handle_unfollow(Reader::Shard(from), topic_log, &name)
             }
-            Command::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
-            Command::ReadPage(number, request) => {
+            ShardCommand::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
+            ShardCommand::ReadPage(number, request) => {
                 self.feeds.queue_page_request(Requester::Shard(from), number, request)
             }
-            Command::Page(number, page) => self.subscriptions().handle_page(number, page),
-            Command::Reachable { partition } => self.feeds().handle_reachable(partition),
-            Command::BorrowAdmission => self.clients().lend_admission(from, now),
-            Command::LentAdmission(at) => self.clients.handle_lent_admission(at),
-            Command::PeerLink { peer, link } => self.handle_link(peer, link, now),
-            Command::FromPeer(messages) => {
-                self.inbox.push(PeerInput { from, messages, handled: 0 });
+            ShardCommand::Page(number, page) => self.subscriptions().handle_page(number, page),
+            ShardCommand::Reachable { partition } => self.feeds().handle_reachable(partition),
+            ShardCommand::BorrowAdmission => self.clients().lend_admission(from, now),
+            ShardCommand::LentAdmission(at) => self.clients.handle_lent_admission(at),
+            ShardCommand::PeerLink { peer, link } => self.handle_link(peer, link, now),
+            ShardCommand::FromPeer(messages) => {
+                self.inbox.push(PeerInput { messages, handled: 0 });
                 self.handle_peer_input(now);
             }
-            Command::SentToPeer(messages) => self.outbox.handle_sent(messages),
-            Command::FromStore(reply) => {
+            ShardCommand::SentToPeer(messages) => self.outbox.handle_sent(messages),
+            ShardCommand::FromStore(reply) => {
                 if let StoreNews::Page(number, page) = self.partitions().handle_store_reply(*reply) {
                     self.feeds().handle_stored_page(number, page);
                 }
             }
-            Command::StoreStatus(status) => self.partitions.set_store_status(status),
-            Command::Routes(routes) => {
+            ShardCommand::StoreStatus(status) => self.partitions.set_store_status(status),
+            ShardCommand::Routes(routes) => {
                 self.set_routes(routes, now);
-                self.outbox.send(from, Command::RoutesApplied { epoch: self.turn.routes().epoch });
+                self.outbox
+                    .send_to_runtime(RuntimeCommand::RoutesApplied { epoch: self.turn.routes().epoch });
             }
-            Command::Probe { id } => {
+            ShardCommand::Probe { id } => {
                 let self_checks = Box::new(self.internal().check_self());
-                self.outbox.send(from, Command::Probed { id, self_checks });
+                self.outbox.send_to_runtime(RuntimeCommand::Probed { id, self_checks });
             }
-            Command::Redirect(redirect) => {
+            ShardCommand::Redirect(redirect) => {
                 self.clients.set_redirect(redirect);
                 self.broker().announce_to_api();
             }
-            Command::Balance { clients, to } => self.clients.balance(clients, to),
-            Command::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
-            Command::SettingsChanged => {}
-            Command::Query(id, query) => self.queries().handle_query(id, query),
-            Command::Call(number, call) => self.api().handle_call(number, call, now),
-            Command::LoginResult(result) => self.clients.handle_login_result(result.0, result.1),
-            Command::Stop => {
+            ShardCommand::Balance { clients, to } => self.clients.balance(clients, to),
+            ShardCommand::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
+            ShardCommand::SettingsChanged => {}
+            ShardCommand::Query(id, query) => self.queries().handle_query(id, query),
+            ShardCommand::Call(number, call) => self.api().handle_call(number, call, now),
+            ShardCommand::LoginResult(result) => self.clients.handle_login_result(result.0, result.1),
+            ShardCommand::Stop => {
                 self.clients.stop();
                 self.broker().announce_to_api();
             }
-            Command::SendToPeer(_)
-            | Command::ToStore(_)
-            | Command::HandledFromPeer(_)
-            | Command::RoutesApplied { .. }
-            | Command::QueryResult(..)
-            | Command::CallResult(..)
-            | Command::Login(_)
-            | Command::SlowReplica { .. }
-            | Command::Propose(_)
-            | Command::Probed { .. } => unreachable!("{command:?} is for another kind of thread"),
         }
     }
 
     /// Prefetches for the commands that will be handled next.
-    pub fn prefetch_commands<'a>(&self, commands: impl Iterator<Item = &'a Command> + Clone) {
+    pub fn prefetch_commands<'a>(&self, commands: impl Iterator<Item = &'a ShardCommand> + Clone) {
         prefetch_commands(&self.logs, &self.clients, commands);
     }
 

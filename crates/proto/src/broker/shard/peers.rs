@@ -6,7 +6,7 @@ use super::Shard;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::feed::pages::Requester;
-use crate::broker::mail::command::{Command, PeerMessages};
+use crate::broker::mail::command::{LinksCommand, PeerMessages};
 use crate::broker::mail::peer_message::{PeerMessage, split_first};
 use crate::broker::mail::{BUFFER_BYTES, Peer, PeerInput};
 use crate::class::PartitionId;
@@ -37,7 +37,7 @@ impl Shard {
     pub(super) fn handle_peer_input(&mut self, now: Time) {
         for mut input in self.inbox.take() {
             if self.handle_buffer(&mut input, now) {
-                self.outbox.send(input.from, Command::HandledFromPeer(input.messages));
+                self.outbox.send_to_links(LinksCommand::HandledFromPeer(input.messages));
             } else {
                 self.inbox.push(input);
             }

@@ -11,7 +11,7 @@ use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::base::routes::{PartitionInfo, Routes};
 use crate::broker::log::{PageRequest, TopicLogName, TopicLogState};
 use crate::broker::mail::command::Attempt;
-use crate::broker::mail::command::{Command, PeerMessages};
+use crate::broker::mail::command::{Command, LinksCommand, PeerMessages, RuntimeCommand, ShardCommand};
 use crate::broker::mail::peer_message::{ForwardResult, PeerMessage, split_first};
 use crate::broker::mail::replica_message::ReplicaMessage;
 use crate::broker::partition::Origin;
@@ -81,7 +81,7 @@ fn store(shard: &mut Shard, entry: Entry, now: Time) {
 /// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard sends.
 fn turn(
     shard: &mut Shard,
-    commands: Vec<(ShardId, Command)>,
+    commands: Vec<(ShardId, ShardCommand)>,
     free: usize,
     now: Time,
 ) -> Vec<(ShardId, Command)> {
@@ -93,10 +93,10 @@ fn turn(
     std::iter::from_fn(|| shard.poll_command()).collect()
 }
 
-fn from_peer(node: u64, partition: PartitionId, message: &PeerMessage) -> (ShardId, Command) {
+fn from_peer(node: u64, partition: PartitionId, message: &PeerMessage) -> (ShardId, ShardCommand) {
     let mut messages = PeerMessages { peer: replica(node), link: 1, bytes: Vec::new() };
     message.encode(partition, NOW, &mut messages.bytes);
-    (LINKS, Command::FromPeer(Box::new(messages)))
+    (LINKS, ShardCommand::FromPeer(Box::new(messages)))
 }
 
 fn decode(messages: &PeerMessages) -> impl Iterator<Item = PeerMessage> {
@@ -136,7 +136,7 @@ struct Nodes {
     /// What each node has sent to other nodes.
     sent: Vec<(u64, PeerMessage)>,
     /// Commands for [`READER`] by node.
-    read: BTreeMap<u64, Vec<Command>>,
+    read: BTreeMap<u64, Vec<ShardCommand>>,
     /// In-sync sets that leaders have proposed.
     proposed: Vec<Vec<Replica>>,
     /// Messages from one node to another do not arrive yet, except for so many buffers.
@@ -169,11 +169,11 @@ impl Nodes {
     }
 
     fn set_link(&mut self, a: u64, b: u64, link: Option<u64>) {
-        self.command(a, LINKS, Command::PeerLink { peer: replica(b), link });
-        self.command(b, LINKS, Command::PeerLink { peer: replica(a), link });
+        self.command(a, LINKS, ShardCommand::PeerLink { peer: replica(b), link });
+        self.command(b, LINKS, ShardCommand::PeerLink { peer: replica(a), link });
     }
 
-    fn command(&mut self, node: u64, from: ShardId, command: Command) {
+    fn command(&mut self, node: u64, from: ShardId, command: ShardCommand) {
         self.shards.get_mut(&node).unwrap().command(from, command, self.now);
     }
 
@@ -199,7 +199,7 @@ impl Nodes {
             self.command(
                 node,
                 RUNTIME,
-                Command::Routes(routes(node, epoch, [(self.partition, info.clone())])),
+                ShardCommand::Routes(routes(node, epoch, [(self.partition, info.clone())])),
             );
         }
         self.run();
@@ -219,7 +219,7 @@ impl Nodes {
         self.command(
             node,
             READER,
-            Command::Follow {
+            ShardCommand::Follow {
                 topic_log: copy(slot),
                 name: name(text, self.partition),
                 client: 0,
@@ -240,11 +240,13 @@ impl Nodes {
         self.now = self.now + TURN;
         for (node, shard) in &mut self.shards {
             for (to, command) in turn(shard, Vec::new(), 1000, self.now) {
-                if let Command::SendToPeer(messages) = command {
+                if let Command::Links(LinksCommand::SendToPeer(messages)) = command {
                     sent.push((*node, messages));
-                } else if let Command::Propose(proposals) = command {
+                } else if let Command::Runtime(RuntimeCommand::Propose(proposals)) = command {
                     self.proposed.extend(proposals.into_iter().map(|(_, proposal)| proposal.in_sync));
-                } else if to == READER {
+                } else if to == READER
+                    && let Command::Shard(command) = command
+                {
                     self.read.entry(*node).or_default().push(command);
                 }
             }
@@ -270,8 +272,8 @@ impl Nodes {
         self.sent.extend(decode(&messages).map(|message| (from, message)));
         let (to, received) =
             (messages.peer.node.0, PeerMessages { peer: replica(from), ..(*messages).clone() });
-        self.command(from, LINKS, Command::SentToPeer(messages));
-        self.command(to, LINKS, Command::FromPeer(Box::new(received)));
+        self.command(from, LINKS, ShardCommand::SentToPeer(messages));
+        self.command(to, LINKS, ShardCommand::FromPeer(Box::new(received)));
     }
 
     /// Lets the messages arrive that were held.
@@ -285,10 +287,10 @@ impl Nodes {
     fn positions(&self, node: u64, slot: u32) -> Vec<(u64, u64)> {
         let commands = self.read.get(&node).into_iter().flatten();
         let got = commands.filter_map(|command| {
-            if let Command::Append { topic_log, position, .. } = command {
+            if let ShardCommand::Append { topic_log, position, .. } = command {
                 return (topic_log.slot == slot).then_some(*position);
             }
-            let Command::Lost { topic_log, to } = command else { return None };
+            let ShardCommand::Lost { topic_log, to } = command else { return None };
             (topic_log.slot == slot).then_some(*to)
         });
         got.map(|position| (position.generation.0, position.offset.0)).collect()
@@ -296,7 +298,7 @@ impl Nodes {
 
     fn state(&self, node: u64, slot: u32) -> Option<TopicLogState> {
         self.read.get(&node).into_iter().flatten().find_map(|command| {
-            let Command::Followed { topic_log, result, .. } = command else { return None };
+            let ShardCommand::Followed { topic_log, result, .. } = command else { return None };
             result.ok().filter(|_| topic_log.slot == slot)
         })
     }

@@ -9,7 +9,7 @@ use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::broker::clients::ClientsState;
 use crate::broker::log::Logs;
 use crate::broker::log::frames::Frames;
-use crate::broker::mail::command::Command;
+use crate::broker::mail::command::ShardCommand;
 
 /// Publishes whose topic logs are prefetched together.
 pub(crate) const GROUP: usize = 16;
@@ -18,26 +18,26 @@ pub(crate) const GROUP: usize = 16;
 pub(crate) fn prefetch_commands<'a>(
     logs: &Logs,
     clients: &ClientsState,
-    commands: impl Iterator<Item = &'a Command> + Clone,
+    commands: impl Iterator<Item = &'a ShardCommand> + Clone,
 ) {
     for command in commands.clone() {
-        if let Command::Append { topic_log, entry, .. } = command {
+        if let ShardCommand::Append { topic_log, entry, .. } = command {
             logs.prefetch(topic_log.slot);
             prefetch(&**entry);
-        } else if let Command::Publish(request) | Command::Published(request) = command {
+        } else if let ShardCommand::Publish(request) | ShardCommand::Published(request) = command {
             prefetch(&**request);
         }
     }
     for command in commands.clone() {
-        if let Command::Append { entry, .. } = command {
+        if let ShardCommand::Append { entry, .. } = command {
             prefetch_bytes(entry.body.as_ptr(), entry.body.len());
-        } else if let Command::Publish(request) = command {
+        } else if let ShardCommand::Publish(request) = command {
             logs.prefetch_topic(&request.topic);
             prefetch_bytes(request.body.as_ptr(), request.body.len());
         }
     }
-    let slot = |command: &Command| {
-        if let Command::Append { topic_log, .. } = command { Some(topic_log.slot) } else { None }
+    let slot = |command: &ShardCommand| {
+        if let ShardCommand::Append { topic_log, .. } = command { Some(topic_log.slot) } else { None }
     };
     prefetch_appends(logs, clients, commands.filter_map(slot));
 }

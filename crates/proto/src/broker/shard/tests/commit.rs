@@ -3,10 +3,10 @@
 use super::*;
 use crate::broker::mail::command::PublishRequest;
 
-fn publish(number: u64) -> (ShardId, Command) {
+fn publish(number: u64) -> (ShardId, ShardCommand) {
     (
         READER,
-        Command::Publish(Box::new(PublishRequest {
+        ShardCommand::Publish(Box::new(PublishRequest {
             number,
             topic: topic().into(),
             ..PublishRequest::default()
@@ -18,7 +18,7 @@ fn publish(number: u64) -> (ShardId, Command) {
 fn leader_that_cannot_drop_a_silent_replica_sleeps() {
     let routes = routes(1, 1, [(partition().0, PartitionInfo::of_two([1, 2].map(replica)))]);
     let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
-    shard.command(RUNTIME, Command::Routes(routes), NOW);
+    shard.command(RUNTIME, ShardCommand::Routes(routes), NOW);
     for now in (0..10).map(|seconds| NOW + Duration::from_secs(seconds)) {
         turn(&mut shard, Vec::new(), 0, now);
         assert!(!shard.wake().is_due(now), "the shard never sleeps");
@@ -53,18 +53,18 @@ fn publishes_without_a_leader_hold_no_reply_slots() {
             partition_epoch: epoch,
             ..info
         };
-        (RUNTIME, Command::Routes(routes(1, epoch, [(partition().0, info)])))
+        (RUNTIME, ShardCommand::Routes(routes(1, epoch, [(partition().0, info)])))
     };
     let mut shard = shard(ShardConfig::default(), routes(1, 0, []));
     // The number of each late result, and 0 for each slot that is freed.
     let mut answers = |commands| {
         let answers = turn(&mut shard, commands, 2, NOW).into_iter().filter(|(to, _)| *to == READER).map(
             |(_, command)| {
-                if let Command::PublishedLate(request) = &command {
+                if let Command::Shard(ShardCommand::PublishedLate(request)) = &command {
                     assert!(request.results[0].is_ok(), "{command:?}");
                     return request.number;
                 }
-                assert_eq!(command, Command::PublishWaits);
+                assert_eq!(command, Command::Shard(ShardCommand::PublishWaits));
                 0
             },
         );
@@ -85,9 +85,9 @@ fn publish_that_the_leader_does_not_answer_holds_no_reply_slot_for_long() {
     );
     let mut is_freed = |commands, ms| {
         turn(&mut shard, commands, 10, NOW + Duration::from_millis(ms))
-            .contains(&(READER, Command::PublishWaits))
+            .contains(&(READER, Command::Shard(ShardCommand::PublishWaits)))
     };
-    let link = (LINKS, Command::PeerLink { peer: replica(2), link: Some(1) });
+    let link = (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) });
     assert!(!is_freed(vec![link, publish(1)], 0) && !is_freed(Vec::new(), 19));
     assert!(is_freed(Vec::new(), 20));
 }

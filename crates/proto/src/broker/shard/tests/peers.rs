@@ -6,11 +6,11 @@ use crate::broker::mail::peer_message::ForwardedPublish;
 use crate::class::{Class, built_in};
 
 /// Classes that replace the default ones, and routes with them.
-fn later_classes() -> (ClassSet, (ShardId, Command)) {
+fn later_classes() -> (ClassSet, (ShardId, ShardCommand)) {
     let classes =
         ClassSet::default().replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }]).unwrap();
     let routes = Routes::new(replica(1), 2, Some(Arc::new(classes.clone())), BTreeMap::new());
-    (classes, (RUNTIME, Command::Routes(Arc::new(routes))))
+    (classes, (RUNTIME, ShardCommand::Routes(Arc::new(routes))))
 }
 
 /// With the classes of its file, a node could take a partition for another one.
@@ -18,7 +18,7 @@ fn later_classes() -> (ClassSet, (ShardId, Command)) {
 fn messages_wait_until_the_classes_of_their_partitions_are_known() {
     let mut shard =
         shard(ShardConfig::default(), Arc::new(Routes::new(replica(1), 0, None, BTreeMap::new())));
-    shard.command(LINKS, Command::PeerLink { peer: replica(2), link: Some(1) }, NOW);
+    shard.command(LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }, NOW);
     let (first, (second, second_routes)) = (ClassSet::default(), later_classes());
     let ask = |classes: &ClassSet| {
         from_peer(
@@ -30,11 +30,11 @@ fn messages_wait_until_the_classes_of_their_partitions_are_known() {
     let mut handled = |commands| {
         turn(&mut shard, commands, 0, NOW)
             .iter()
-            .filter(|(_, command)| matches!(command, Command::HandledFromPeer(_)))
+            .filter(|(_, command)| matches!(command, Command::Links(LinksCommand::HandledFromPeer(_))))
             .count()
     };
     assert_eq!(handled(vec![ask(&first)]), 0);
-    assert_eq!(handled(vec![(RUNTIME, Command::Routes(routes(1, 1, [])))]), 1);
+    assert_eq!(handled(vec![(RUNTIME, ShardCommand::Routes(routes(1, 1, [])))]), 1);
     // The second message has to wait for the first.
     assert_eq!(handled(vec![ask(&second), ask(&first)]), 0);
     assert_eq!(handled(vec![second_routes]), 2);
@@ -49,16 +49,16 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     let mut sent = |commands| {
         let mut sent = Vec::new();
         for (_, command) in turn(&mut shard, commands, 100, NOW) {
-            if let Command::SendToPeer(messages) = command {
+            if let Command::Links(LinksCommand::SendToPeer(messages)) = command {
                 sent.extend(decode(&messages));
-                shard.command(LINKS, Command::SentToPeer(messages), NOW);
+                shard.command(LINKS, ShardCommand::SentToPeer(messages), NOW);
             }
         }
         sent
     };
     sent(vec![
-        (RUNTIME, Command::Routes(routes)),
-        (LINKS, Command::PeerLink { peer: replica(2), link: Some(1) }),
+        (RUNTIME, ShardCommand::Routes(routes)),
+        (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }),
     ]);
     let publish = PeerMessage::Publish(ForwardedPublish {
         number: 7,

@@ -41,14 +41,14 @@ fn proxy_reads_pages_from_its_upstream_node() {
         replay: None,
     });
     nodes.held = Some((2, 1));
-    nodes.command(2, READER, Command::ReadPage(7, request.clone()));
+    nodes.command(2, READER, ShardCommand::ReadPage(7, request.clone()));
     nodes.run();
     nodes.set_link(1, 2, None);
-    nodes.command(2, READER, Command::ReadPage(8, request));
+    nodes.command(2, READER, ShardCommand::ReadPage(8, request));
     nodes.run();
     let offsets = |page: &crate::Page| page.messages.iter().map(|(offset, _)| offset.0).collect::<Vec<_>>();
     let pages = nodes.read[&2].iter().filter_map(|command| {
-        if let Command::Page(number, page) = command {
+        if let ShardCommand::Page(number, page) = command {
             Some((*number, page.as_deref().map(offsets)))
         } else {
             None
@@ -206,7 +206,7 @@ fn partition_out_of_reach_holds_no_reply_slots() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
     nodes.publish(1, 1);
-    nodes.command(2, LINKS, Command::PeerLink { peer: replica(1), link: None });
+    nodes.command(2, LINKS, ShardCommand::PeerLink { peer: replica(1), link: None });
     let topic = topic();
     nodes.follow(2, 0, &topic);
     nodes.follow(2, 1, "a.*");
@@ -214,12 +214,12 @@ fn partition_out_of_reach_holds_no_reply_slots() {
     let answers = |nodes: &Nodes| {
         let commands = nodes.read[&2].iter();
         let answers = commands.filter(
-            |command| matches!(command, Command::Followed { result, .. } if result.map(|_| ()) == refused),
+            |command| matches!(command, ShardCommand::Followed { result, .. } if result.map(|_| ()) == refused),
         );
         answers.count()
     };
     assert_eq!(answers(&nodes), 2);
-    let is_reachable = |command: &Command| matches!(command, Command::Reachable { .. });
+    let is_reachable = |command: &ShardCommand| matches!(command, ShardCommand::Reachable { .. });
     assert!(!nodes.read[&2].iter().any(is_reachable));
     nodes.set_link(1, 2, Some(1));
     nodes.run();
@@ -234,8 +234,9 @@ fn refusal_of_the_upstream_reaches_the_readers() {
     nodes.set_replicas(1, 1, &[1]);
     nodes.shard(1).turn.config.topics_bytes_max = 0;
     nodes.follow(2, 0, "a.*");
-    let is_refused =
-        |command: &Command| matches!(command, Command::Followed { result: Err(ErrorCode::TopicsMax), .. });
+    let is_refused = |command: &ShardCommand| {
+        matches!(command, ShardCommand::Followed { result: Err(ErrorCode::TopicsMax), .. })
+    };
     assert_eq!((nodes.read.values().flatten().any(is_refused), nodes.shards[&2].topics()), (true, 0));
 }
 
@@ -247,9 +248,10 @@ fn upstream_refuses_the_topics_of_large_users_first() {
     let partition = nodes.partition;
     let mut is_refused = |slot, user_bytes| {
         let name = name(&format!("a.{slot}.*"), partition);
-        nodes.command(2, READER, Command::Follow { topic_log: copy(slot), name, client: 0, user_bytes });
+        nodes.command(2, READER, ShardCommand::Follow { topic_log: copy(slot), name, client: 0, user_bytes });
         nodes.run();
-        let is_refusal = |command: &Command| matches!(command, Command::Followed { result: Err(_), .. });
+        let is_refusal =
+            |command: &ShardCommand| matches!(command, ShardCommand::Followed { result: Err(_), .. });
         std::mem::take(&mut nodes.read).values().flatten().any(is_refusal)
     };
     let refused = (0..200).find(|slot| is_refused(*slot, 1 << 20)).unwrap();

@@ -6,17 +6,17 @@ use crate::broker::feed::shared_entries::SharedEntries;
 use crate::broker::mail::command::PublishRequest;
 use crate::broker::mail::store::{StoreReply, StoreStatus};
 
-fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, Command) {
-    (READER, Command::Follow { topic_log: copy(slot), name, client, user_bytes: 0 })
+fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, ShardCommand) {
+    (READER, ShardCommand::Follow { topic_log: copy(slot), name, client, user_bytes: 0 })
 }
 
 /// For each message among these commands, its copy and its offset. Lost messages are errors.
 fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
     let told = commands.into_iter().filter_map(|(_, command)| {
-        if let Command::Lost { topic_log, to } = command {
+        if let Command::Shard(ShardCommand::Lost { topic_log, to }) = command {
             return Some((topic_log.slot, Err(to.offset.0)));
         }
-        let Command::Append { topic_log, position, .. } = command else { return None };
+        let Command::Shard(ShardCommand::Append { topic_log, position, .. }) = command else { return None };
         Some((topic_log.slot, Ok(position.offset.0)))
     });
     told.collect()
@@ -59,7 +59,7 @@ fn clients_share_a_full_ring_round_robin() {
 #[test]
 fn shard_that_has_repeated_its_request_can_leave_and_follow_again() {
     let (mut shard, name) = (alone(ShardConfig::default()), name(&topic(), partition().0));
-    let unfollow = (READER, Command::Unfollow { topic_log: copy(0), name: name.clone() });
+    let unfollow = (READER, ShardCommand::Unfollow { topic_log: copy(0), name: name.clone() });
     let commands =
         vec![follow(0, name.clone(), 0), follow(0, name.clone(), 0), unfollow, follow(1, name.clone(), 0)];
     assert_eq!(
@@ -123,12 +123,16 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
         ..PublishRequest::default()
     };
     let buffer = request.body.as_ptr();
-    let sent = turn(&mut shard, vec![(READER, Command::Publish(Box::new(request)))], 100, NOW);
-    let is_shared = |(_, command): &&(ShardId, Command)| matches!(command, Command::Append { entry, .. } if entry.body.as_ptr() == buffer);
+    let sent = turn(&mut shard, vec![(READER, ShardCommand::Publish(Box::new(request)))], 100, NOW);
+    let is_shared = |(_, command): &&(ShardId, Command)| matches!(command, Command::Shard(ShardCommand::Append { entry, .. }) if entry.body.as_ptr() == buffer);
     assert_eq!(sent.iter().filter(is_shared).count(), 2, "{sent:?}");
     // The home shard does not keep the entry once the readers have handled it.
     let entry = sent.into_iter().find_map(|(_, command)| {
-        if let Command::Append { entry, .. } = command { Some(Arc::downgrade(&entry)) } else { None }
+        if let Command::Shard(ShardCommand::Append { entry, .. }) = command {
+            Some(Arc::downgrade(&entry))
+        } else {
+            None
+        }
     });
     turn(&mut shard, Vec::new(), 100, NOW);
     assert_eq!(entry.map(|entry| entry.strong_count()), Some(0));
@@ -166,21 +170,26 @@ fn requests_for_pages_are_answered_while_the_disk_hangs() {
     // The store confirms the first writes, and then hangs.
     let mut sent = run(Vec::new(), NOW);
     while sent.iter().any(|(to, _)| *to == store_thread) {
-        sent = run(vec![(store_thread, Command::FromStore(Box::new(StoreReply::Written)))], NOW);
+        sent = run(vec![(store_thread, ShardCommand::FromStore(Box::new(StoreReply::Written)))], NOW);
     }
     let request =
         PageRequest { name: name(&topic(), partition().0), after: Position::new(1, 0), replay: None };
-    let read = |number| (READER, Command::ReadPage(number, Box::new(request.clone())));
+    let read = |number| (READER, ShardCommand::ReadPage(number, Box::new(request.clone())));
     let mut refused = |commands, ms| {
         let answers = run(commands, NOW + Duration::from_millis(ms)).into_iter();
         answers
-            .filter_map(
-                |(_, command)| if let Command::Page(number, None) = command { Some(number) } else { None },
-            )
+            .filter_map(|(_, command)| {
+                if let Command::Shard(ShardCommand::Page(number, None)) = command {
+                    Some(number)
+                } else {
+                    None
+                }
+            })
             .collect::<Vec<_>>()
     };
 
-    let stalled = Command::StoreStatus(Arc::new(StoreStatus { is_stalled: true, ..StoreStatus::default() }));
+    let stalled =
+        ShardCommand::StoreStatus(Arc::new(StoreStatus { is_stalled: true, ..StoreStatus::default() }));
     assert!(
         refused(vec![(store_thread, stalled), read(7)], 0).is_empty(),
         "a slow sync alone delays no read"
