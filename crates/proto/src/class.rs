@@ -683,7 +683,8 @@ mod tests {
                 storage,
                 ..built_in().pop().unwrap()
             };
-            let (orders, rest) = (class("order.>", Storage::Disk), class(">", Storage::Memory));
+            let orders = class("order.>", Storage::Disk);
+            let rest = class(">", Storage::Memory);
             let before = ClassSet::complete(vec![orders.clone(), rest.clone()]).unwrap();
             let discards = |classes: &[&Class]| {
                 let next = before.replaced_by(classes.iter().copied().cloned().collect()).unwrap();

@@ -196,7 +196,8 @@ impl Message<'_> {
     pub fn write_head(&self, out: &mut Vec<u8>) -> BodyEncoding {
         let Metadata { time_ms, sender, headers, is_last_value } = self.metadata;
         Event::Message(*self).write_start(self.topic, out);
-        let (partition, position) = (wire::PartitionId(self.partition.number()), self.position);
+        let partition = wire::PartitionId(self.partition.number());
+        let position = self.position;
         put(
             out,
             format_args!(
@@ -371,7 +372,9 @@ mod tests {
     #[test]
     fn gaps_and_unreachable_partitions_are_valid_json() {
         let partitions = [0x1_0002, 3].map(PartitionId::from_number);
-        let (from, to, reason) = (Position::new(1, 2), Position::new(1, 5), "expired");
+        let from = Position::new(1, 2);
+        let to = Position::new(1, 5);
+        let reason = "expired";
         assert_eq!(
             parsed(Event::Gap { topic: "a.>", partition: partitions[0], from, to, reason }),
             json!({ "type": "gap", "topic": "a.>", "partition": "1/2", "from": "1:2", "to": "1:5", "reason": "expired" })

@@ -311,7 +311,8 @@ impl ClientsState {
         if client.close_code().is_some() {
             return false;
         }
-        (client.phase, client.stalled) = (Phase::Closing(code), None);
+        client.phase = Phase::Closing(code);
+        client.stalled = None;
         self.ledger.begin_close(slot);
         self.pending.end_grace(slot);
         self.touch(slot);
@@ -502,7 +503,8 @@ impl Clients<'_> {
 
     /// Resumes as many of the clients that wait for the ring to `to` as it has free slots. Returns whether some still wait.
     pub(crate) fn resume_for_ring(&mut self, to: ShardId) -> bool {
-        let (at, free) = (usize::from(to.0), self.outbox.quotas().requests(to));
+        let at = usize::from(to.0);
+        let free = self.outbox.quotas().requests(to);
         while let Some((user, id)) = self.state.awaiting_ring[at].pop(free) {
             if self.state.resume(id, Stall::RingFull(to)) {
                 self.state.awaiting_ring[at].expect(user);
@@ -514,7 +516,8 @@ impl Clients<'_> {
     /// Reserves a slot in the ring to `to` for a request of a client, and one for its reply. Returns false if the client has to wait.
     #[inline]
     pub(crate) fn take_ring_slot(&mut self, id: ConnectionId, to: ShardId) -> bool {
-        let (queue, quotas) = (&mut self.state.awaiting_ring[usize::from(to.0)], self.outbox.quotas_mut());
+        let queue = &mut self.state.awaiting_ring[usize::from(to.0)];
+        let quotas = self.outbox.quotas_mut();
         if queue.is_contended() && !queue.may_take(self.state.ledger.user_key(id.slot), quotas.requests(to)) {
             quotas.requests_wait(to, true);
             return false;
@@ -537,7 +540,8 @@ impl Clients<'_> {
             Reply::One(id, request, result) => return self.end_publish(id, request, result),
             Reply::Request(request) => request,
         };
-        let (id, number) = (request.connection, request.request);
+        let id = request.connection;
+        let number = request.request;
         if request.keys.is_empty() {
             self.end_publish(id, number, request.results[0]);
         } else if self.is_awaited(id, number) {

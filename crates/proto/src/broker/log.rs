@@ -274,7 +274,8 @@ impl Logs {
     /// The caller has to remove the logs that have moved, and then call [`Logs::end_class_change`].
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) {
         self.values.remove_moved(|topic| classes.partition_of(topic));
-        (self.classes, self.has_moved_topics) = (classes, true);
+        self.classes = classes;
+        self.has_moved_topics = true;
     }
 
     /// Removes the state of the partitions whose class no longer exists.
@@ -392,7 +393,8 @@ impl Logs {
     pub(crate) fn clear_indexes(&mut self, id: PartitionId, start: Position) {
         self.values.clear(id);
         let partition = self.partitions.entry(id).or_default();
-        (partition.topics, partition.evicted_to) = (TopicIndex::default(), start);
+        partition.topics = TopicIndex::default();
+        partition.evicted_to = start;
         for slot in &partition.stored {
             self.table.at_mut(*slot).expect("the slot has a topic log").is_indexed = false;
             self.trackers.remove(slot);

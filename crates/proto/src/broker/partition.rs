@@ -139,8 +139,8 @@ impl PartitionsState {
             && turn.is_on_disk(id.class)
             && turn.config.classes.contains(id)
         {
-            let (restored, status) =
-                (self.storage.restored.remove(&id), std::sync::Arc::clone(&self.storage.status));
+            let restored = self.storage.restored.remove(&id);
+            let status = std::sync::Arc::clone(&self.storage.status);
             let replication = &mut self.known(id).replication;
             replication.put_on_disk(restored, turn.clock(now));
             replication.set_store_status(&status);

@@ -140,7 +140,8 @@ impl Shard {
         assert!(setup.id.0 < setup.shards, "shard {:?} of {}", setup.id, setup.shards);
         assert!(config.requests_in_flight_max > 0 && config.scan_step > 0);
         let turn = Turn::new(config, setup);
-        let (config, threads) = (&turn.config, turn.setup.threads());
+        let config = &turn.config;
+        let threads = turn.setup.threads();
         Self {
             trace: Trace::new(config.history_entries),
             logs: Logs::new(turn.setup.seed, Arc::clone(&config.classes), config.messages_bytes_max),
@@ -418,7 +419,8 @@ impl Shard {
 
     /// Updates the statistics of the topic logs. Doing so for each message would cost as much as finding its topic.
     pub fn refresh_stats(&mut self) -> &mut Stats {
-        let (Turn { config, setup, stats, .. }, evictions) = (&mut self.turn, self.logs.evictions());
+        let Turn { config, setup, stats, .. } = &mut self.turn;
+        let evictions = self.logs.evictions();
         let current = [
             (
                 Stat::AdmissionsMax,

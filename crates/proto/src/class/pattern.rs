@@ -101,7 +101,8 @@ impl Pattern {
     /// Whether every topic that matches `filter`, a valid filter, matches this pattern.
     #[must_use]
     pub fn covers(&self, filter: &str) -> bool {
-        let (mut own, mut others) = (self.filter.split('.'), filter.split('.'));
+        let mut own = self.filter.split('.');
+        let mut others = filter.split('.');
         loop {
             match (own.next(), others.next()) {
                 (None, None) | (Some(">"), Some(_)) => return true,
@@ -115,7 +116,8 @@ impl Pattern {
     /// Whether a topic can match both this pattern and `filter`, a valid filter.
     #[must_use]
     pub fn overlaps(&self, filter: &str) -> bool {
-        let (mut own, mut others) = (self.filter.split('.'), filter.split('.'));
+        let mut own = self.filter.split('.');
+        let mut others = filter.split('.');
         loop {
             match (own.next(), others.next()) {
                 (None, None) => return true,

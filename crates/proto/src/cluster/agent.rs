@@ -279,7 +279,8 @@ impl Agent {
     /// A heartbeat arrived on a connection that the peer dialled. Returns the answer.
     pub fn handle_heartbeat(&mut self, from: DiskId, heartbeat: &LinkHeartbeat, now: Time) -> Lease {
         let epoch = self.epoch();
-        let (is_voter, may_grant) = (self.raft.voters.contains(self.own.disk), self.may_grant(now));
+        let is_voter = self.raft.voters.contains(self.own.disk);
+        let may_grant = self.may_grant(now);
         let (voters, pending) = self.basis.sets(&self.raft);
         let mut lease = Lease {
             number: heartbeat.number,
@@ -596,7 +597,8 @@ impl Agent {
     /// Members send heartbeats to voters only. A voter hears them that way and a member hears the answers, so that voters notice
     /// a silent member and remove it. Two members without a vote notice each other's silence by the data connection.
     fn choose_watched(&mut self, now: Time) {
-        let (voters, metadata) = (self.voters(), &self.metadata);
+        let voters = self.voters();
+        let metadata = &self.metadata;
         let by = (metadata.epoch(), voters, self.is_isolated());
         let has_changed = std::mem::replace(&mut self.watched_by, by) != by;
         let is_member = |node: NodeId, incarnation: Incarnation| {
@@ -643,13 +645,15 @@ impl Agent {
     fn send_heartbeats(&mut self, now: Time) {
         self.choose_watched(now);
         self.heartbeats += 1;
-        let (number, epoch) = (self.heartbeats, self.epoch());
+        let number = self.heartbeats;
+        let epoch = self.epoch();
         if (self.raft.voters.contains(self.own.disk) || self.may_grant(now)) && !self.signed_off {
             let disk = self.own.disk;
             self.holder.record_request(disk, number, now);
             let granted = self.may_grant(now)
                 && self.grantor.grant(self.own.node, self.own.incarnation, &self.metadata, now);
-            let (incarnation, lease_ms) = (self.own.incarnation, self.lease_ms());
+            let incarnation = self.own.incarnation;
+            let lease_ms = self.lease_ms();
             let (voters, pending) = self.basis.sets(&self.raft);
             let consensus = ConsensusReport::default();
             let lease = Lease {
@@ -678,7 +682,8 @@ impl Agent {
 
     /// Tells all voters, including this node, about broken links.
     fn report_links(&mut self, now: Time) {
-        let (voters, input) = (self.voters(), controller_input!(self));
+        let voters = self.voters();
+        let input = controller_input!(self);
         let reaches_majority = voters.majority(|disk| input.is_dialled(disk) && input.is_alive(disk, now));
         if !self.reachability.update(&input, reaches_majority, now) {
             return;
@@ -699,7 +704,9 @@ impl Agent {
         if self.signed_off {
             return;
         }
-        let (report, voters, input) = (self.consensus_report(now), self.voters(), controller_input!(self));
+        let report = self.consensus_report(now);
+        let voters = self.voters();
+        let input = controller_input!(self);
         if self.elections.update(&input, &report, &voters, self.controller.is_reluctant(&input, now), now) {
             self.outputs.push_back(Output::Stand);
         }
@@ -707,8 +714,8 @@ impl Agent {
     }
 
     fn update_lease(&mut self, now: Time) {
-        let (has_lease, is_excluded) =
-            (self.lease_until(now).is_some(), self.metadata.is_excluded(self.own.node));
+        let has_lease = self.lease_until(now).is_some();
+        let is_excluded = self.metadata.is_excluded(self.own.node);
         let changed = self.isolation.update(&self.config, has_lease, is_excluded, now);
         self.outputs.extend(changed.map(Output::Isolation));
     }

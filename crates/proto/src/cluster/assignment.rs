@@ -186,8 +186,8 @@ impl Layout {
         let replicas = classes.map_or(1, |classes| classes.class(partition.class).replicas);
         // A record keeps its `min_in_sync` when the cluster has fewer members again.
         let recorded = metadata.records().get(&partition).map_or(0, |record| record.min_in_sync);
-        let (replicas, least) =
-            (usize::from(replicas), usize::from(metadata.min_in_sync(partition).max(recorded)));
+        let replicas = usize::from(replicas);
+        let least = usize::from(metadata.min_in_sync(partition).max(recorded));
         let mut placed = Vec::new();
         for (at, node) in self.order(partition).enumerate() {
             if at >= replicas && placed.len() >= least {
@@ -303,7 +303,8 @@ pub(super) mod tests {
     #[test]
     fn node_that_is_away_keeps_its_replicas_for_a_minute() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4, 5], 3);
-        let (before, version) = (cluster.placed(), cluster.assignment.version());
+        let before = cluster.placed();
+        let version = cluster.assignment.version();
         cluster.apply([remove(2)]);
         let without = |placed: &Vec<u64>| placed.iter().copied().filter(|node| *node != 2).collect();
         let expected: Vec<Vec<u64>> = before.values().map(without).collect();

@@ -75,7 +75,8 @@ impl Trial {
             return false;
         }
         if self.asked == 0 {
-            (self.began_at, self.clients_before) = (now, clients);
+            self.began_at = now;
+            self.clients_before = clients;
         }
         self.asked += leaving;
         true
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn clients_that_return_to_their_node_are_seldom_asked_again() {
-        let (metadata, mut balance) = (members(2), Balance::default());
+        let metadata = members(2);
+        let mut balance = Balance::default();
         let is_asked =
             |second: &u64| surplus(&mut balance, &metadata, &[300, 0], Time(second * 1_000_000))[0] > 0;
         let seconds: Vec<u64> = (1..1000).filter(is_asked).collect();
@@ -196,7 +198,9 @@ mod tests {
 
     #[test]
     fn node_with_too_many_clients_gives_its_surplus_to_the_emptiest() {
-        let (metadata, mut balance, now) = (members(4), Balance::default(), Time(1_000_000));
+        let metadata = members(4);
+        let mut balance = Balance::default();
+        let now = Time(1_000_000);
         assert_eq!(surplus(&mut balance, &metadata, &[300, 300, 0, 250], now), [88, 88, 0, 0]);
         let Surplus { to_nodes, .. } = balance.report(&metadata, NodeId(1), 300, 100, now);
         assert_eq!(to_nodes[..], ["n3:2"]);
@@ -214,7 +218,9 @@ mod tests {
 
     #[test]
     fn members_share_half_of_the_spare_capacity_of_another() {
-        let (metadata, mut balance, now) = (members(3), Balance::default(), Time(1_000_000));
+        let metadata = members(3);
+        let mut balance = Balance::default();
+        let now = Time(1_000_000);
         surplus(&mut balance, &metadata, &[0; 3], now);
         let mut report =
             |node, capacity, now| balance.report_capacity(&metadata, NodeId(node), capacity, now).to_vec();
@@ -226,7 +232,9 @@ mod tests {
 
     #[test]
     fn no_client_is_redirected_while_reports_are_missing_or_old() {
-        let (mut metadata, mut balance, now) = (members(3), Balance::default(), Time(1_000_000));
+        let mut metadata = members(3);
+        let mut balance = Balance::default();
+        let now = Time(1_000_000);
         assert_eq!(surplus(&mut balance, &metadata, &[900, 0], now), [0; 2]);
         assert_eq!(surplus(&mut balance, &metadata, &[900, 0, 0], now), [100, 0, 0]);
         let report = |balance: &mut Balance, metadata: &ClusterMetadata, now| {

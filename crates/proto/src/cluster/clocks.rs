@@ -106,7 +106,8 @@ impl Clocks {
     /// more distant one counts, so that two nodes that disagree are both reported.
     #[must_use]
     pub fn error_ms(&self, disk: DiskId, now: Time) -> Option<i64> {
-        let (Median { lower_ms, upper_ms }, wall_ms) = (self.median(now)?, self.wall_ms(disk, now)?);
+        let Median { lower_ms, upper_ms } = self.median(now)?;
+        let wall_ms = self.wall_ms(disk, now)?;
         let errors = [lower_ms, upper_ms].map(|middle_ms| wall_ms.wrapping_sub(middle_ms).cast_signed());
         errors.into_iter().max_by_key(|error_ms| error_ms.unsigned_abs())
     }

@@ -102,7 +102,8 @@ impl ClusterConfig {
     /// # Errors
     /// Settings that are out of range or contradict each other.
     pub fn check(&self) -> Result<(), ClusterConfigError> {
-        let (lease_ms, heartbeat_ms) = (self.lease.as_millis(), self.heartbeat.as_millis());
+        let lease_ms = self.lease.as_millis();
+        let heartbeat_ms = self.heartbeat.as_millis();
         if self.lease < self.heartbeat * 3 {
             return Err(ClusterConfigError::LeaseTooShort { lease_ms, heartbeat_ms });
         }
@@ -111,7 +112,8 @@ impl ClusterConfig {
             return Err(ClusterConfigError::SilentTooSoon { silent_ms, heartbeat_ms });
         }
         if self.election_max <= self.election_min {
-            let (min_ms, max_ms) = (self.election_min.as_millis(), self.election_max.as_millis());
+            let min_ms = self.election_min.as_millis();
+            let max_ms = self.election_max.as_millis();
             return Err(ClusterConfigError::ElectionRange { min_ms, max_ms });
         }
         if self.voters.is_multiple_of(2) || self.voters > VOTERS_MAX {

@@ -320,7 +320,8 @@ impl Observed {
         }
         // Compare the index as well: other sets may have been in force between two equal ones.
         if raft.voters != self.voters {
-            (self.voters, self.voters_since) = (raft.voters, None);
+            self.voters = raft.voters;
+            self.voters_since = None;
         }
         if self.voters_since.is_none() && raft.voters_committed && raft.voters.before.is_empty() {
             self.voters_since = Some(now);

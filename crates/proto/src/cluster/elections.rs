@@ -133,7 +133,8 @@ fn election_time(input: &ControllerInput<'_>, own: &ConsensusReport) -> Duration
 
 /// A time between `election_min` and `election_max` that differs between voters, and from one wait to the next.
 fn timeout(input: &ControllerInput<'_>, since: Time) -> Duration {
-    let (min, max) = (input.config.election_min, input.config.election_max);
+    let min = input.config.election_min;
+    let max = input.config.election_max;
     let drawn = stable_hash([input.own.disk.0.to_le_bytes(), since.0.to_le_bytes()].as_flattened());
     min + max.saturating_sub(min) * (drawn % 1024) as u32 / 1024
 }

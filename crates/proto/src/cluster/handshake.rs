@@ -80,7 +80,8 @@ pub fn check_peer(
         && own.cluster != peer.cluster
         && !mutations::on(Mutation::ClustersJoined)
     {
-        let (theirs, ours) = (peer.cluster, own.cluster);
+        let theirs = peer.cluster;
+        let ours = own.cluster;
         return HandshakeVerdict::Refused(RefusedPeer::OtherCluster { theirs, ours });
     }
     if peer.node == own.node {

@@ -278,7 +278,8 @@ impl Peers {
             return false;
         };
         if dialled {
-            (peer.dialled, peer.consensus) = (false, None);
+            peer.dialled = false;
+            peer.consensus = None;
         } else {
             peer.accepted = false;
         }
@@ -351,7 +352,9 @@ impl Peers {
                 *since = is_on.then(|| since.unwrap_or(now));
             }
             if !sends {
-                (peer.round_trip, peer.consensus, peer.write_ms) = (None, None, 0);
+                peer.round_trip = None;
+                peer.consensus = None;
+                peer.write_ms = 0;
             }
         }
         self.index();

@@ -82,7 +82,8 @@ pub enum Standing {
 impl Standing {
     #[must_use]
     pub fn of(own: &OwnState<'_>, welcome: &LinkWelcome) -> Self {
-        let (Identity { cluster, disk, incarnation, .. }, recorded) = (*own.identity, welcome.dialler);
+        let Identity { cluster, disk, incarnation, .. } = *own.identity;
+        let recorded = welcome.dialler;
         let theirs = welcome.identity.cluster;
         if theirs.succeeds(cluster) {
             return match (recorded.is_survivor, own.is_voter, own.has_lease) {
@@ -118,13 +119,15 @@ mod tests {
     const DISK: DiskId = DiskId(7);
 
     fn identity(cluster: ClusterId) -> Identity {
-        let (node, incarnation) = (NodeId(1), Incarnation(50));
+        let node = NodeId(1);
+        let incarnation = Incarnation(50);
         Identity { feature_level: 1, cluster, node, disk: DISK, incarnation, epoch: Epoch(0) }
     }
 
     /// The standing of a node with 20 writes.
     fn standing(theirs: ClusterId, dialler: KnownPeer, is_voter: bool, has_lease: bool) -> Standing {
-        let (own, metadata) = (identity(CLUSTER), ClusterMetadata::default());
+        let own = identity(CLUSTER);
+        let metadata = ClusterMetadata::default();
         let own = OwnState { identity: &own, metadata: &metadata, disk_writes: 20, is_voter, has_lease };
         Standing::of(&own, &LinkWelcome { identity: identity(theirs), disk_writes: 0, dialler })
     }
@@ -162,7 +165,8 @@ mod tests {
 
     #[test]
     fn witness_keeps_the_highest_count_of_a_limited_number_of_disks() {
-        let (mut witness, metadata) = (Witness::default(), ClusterMetadata::default());
+        let mut witness = Witness::default();
+        let metadata = ClusterMetadata::default();
         [5, 9, 7].into_iter().for_each(|writes| witness.record(DISK, writes, &metadata));
         assert_eq!(witness.writes(DISK), 9);
         (0..1000).for_each(|disk| witness.record(DiskId(disk), 1, &metadata));

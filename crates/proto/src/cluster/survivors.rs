@@ -48,7 +48,8 @@ impl Agent {
         trusts_clock: bool,
         now: Time,
     ) -> Result<Vec<DiskId>, NotRecoverable> {
-        let (own, clocks) = (self.node_identity(), self.clocks());
+        let own = self.node_identity();
+        let clocks = self.clocks();
         if own.cluster == ClusterId::default() || metadata.epoch() == 0 {
             return Err(NotRecoverable::NoMetadata);
         }

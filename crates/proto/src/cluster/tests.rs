@@ -163,7 +163,9 @@ fn controller_of(count: u64, voters: &[u64], ops: &[Op]) -> Agent {
 
 /// A node answers a heartbeat without a grant.
 fn answer(agent: &mut Agent, node: u64, consensus: ConsensusReport, now: Time) {
-    let (incarnation, voters, epoch) = (Incarnation(1), Voters::default(), Epoch(0));
+    let incarnation = Incarnation(1);
+    let voters = Voters::default();
+    let epoch = Epoch(0);
     let lease = Lease {
         pending: VoterSet::default(),
         wall_ms: 0,

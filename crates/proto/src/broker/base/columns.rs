@@ -239,7 +239,8 @@ impl<T> Table<T> {
 
     /// Adds a value; returns its slot and use number.
     pub fn insert(&mut self, value: T) -> (u32, u32) {
-        let ((slot, _), used) = (self.vacancy(), self.uses);
+        let (slot, _) = self.vacancy();
+        let used = self.uses;
         if self.free.pop().is_none() {
             self.fresh += 1;
         } else if self.free.len() < self.free.capacity() / 4 {

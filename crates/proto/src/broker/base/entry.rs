@@ -22,7 +22,8 @@ const CONDITION_HEADER: &str = "$if";
 /// is no value and no tag. Repeating such a publish succeeds as long as its body is still the value.
 pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
     // The length is constant, so that a full budget does not refuse a value of the same size.
-    let (tag, mut headers) = (format!("{:016x}", tag.map_or(0, NonZeroU64::get)), Vec::new());
+    let tag = format!("{:016x}", tag.map_or(0, NonZeroU64::get));
+    let mut headers = Vec::new();
     Headers::encode([(CONDITION_HEADER, tag.as_str())], &mut headers);
     headers
 }
@@ -104,8 +105,8 @@ impl Clock {
     pub(crate) const fn ingress(self, time_ms: u64) -> Ingress {
         // A read can find messages that were stored while it waited. A longer lead means that the wall clock was set back.
         const LEAD_MS_MAX: u64 = 2000;
-        let (age_us, lead_ms) =
-            (self.wall_ms.saturating_sub(time_ms).saturating_mul(1000), time_ms.saturating_sub(self.wall_ms));
+        let age_us = self.wall_ms.saturating_sub(time_ms).saturating_mul(1000);
+        let lead_ms = time_ms.saturating_sub(self.wall_ms);
         let lead_us = if lead_ms <= LEAD_MS_MAX { lead_ms * 1000 } else { 0 };
         Ingress((self.now.0 + lead_us).cast_signed().saturating_sub_unsigned(age_us))
     }
@@ -167,7 +168,9 @@ impl Properties {
 
     /// Replaces the properties, and reuses their buffers.
     pub(crate) fn set(&mut self, new: PropertiesRef<'_>) {
-        (self.ttl_ms, self.is_last_value, self.user) = (new.ttl_ms, new.is_last_value, new.user);
+        self.ttl_ms = new.ttl_ms;
+        self.is_last_value = new.is_last_value;
+        self.user = new.user;
         new.sender.clone_into(&mut self.sender);
         new.headers.clone_into(&mut self.headers);
     }
@@ -205,15 +208,16 @@ impl Entry {
 
     pub(crate) fn metadata(&self) -> Metadata<'_> {
         let Properties { sender, headers, is_last_value, .. } = &self.properties;
-        let (sender, headers) =
-            ((!sender.is_empty()).then_some(sender.as_str()), Headers::from_encoded(headers));
+        let sender = (!sender.is_empty()).then_some(sender.as_str());
+        let headers = Headers::from_encoded(headers);
         Metadata { time_ms: self.time_ms, sender, headers, is_last_value: *is_last_value }
     }
 
     /// Copies time, properties and body from a stored frame. The body has to be empty before.
     pub(crate) fn copy_content(&mut self, delivery: &Delivery<'_>, ttl_ms: u32, user: UserId) {
         let Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
-        let (sender, headers) = (sender.unwrap_or_default(), headers.as_bytes());
+        let sender = sender.unwrap_or_default();
+        let headers = headers.as_bytes();
         self.time_ms = time_ms;
         self.properties.set(PropertiesRef { ttl_ms, sender, headers, is_last_value, user });
         self.body.extend_from_slice(delivery.body);

@@ -97,7 +97,8 @@ impl<T: Copy> FairQueue<T> {
 
     /// Removes the first item of the first user, and moves that user to the end of the ring.
     pub(crate) fn pop_and_postpone(&mut self) -> Option<(UserKey, T)> {
-        let (user, item) = (self.first_user()?, self.pop()?);
+        let user = self.first_user()?;
+        let item = self.pop()?;
         self.postpone(user);
         Some((user, item))
     }
@@ -139,7 +140,8 @@ mod tests {
             }
             assert_eq!(queue.pop(), Some(10));
             let rest = std::iter::from_fn(|| {
-                let (user, item) = (queue.first_user()?, queue.pop());
+                let user = queue.first_user()?;
+                let item = queue.pop();
                 queue.postpone(user);
                 item
             });

@@ -66,7 +66,8 @@ impl Scheduler {
             self.by_user.postpone(user);
         }
         let end = if self.by_user.is_empty() { spent + share.max(1) } else { spent };
-        (self.step, self.share) = (Step::ByArrival { left: self.arrived.len(), end }, share);
+        self.step = Step::ByArrival { left: self.arrived.len(), end };
+        self.share = share;
     }
 
     /// The next connection of this round, or `None` if the round is over.
@@ -107,7 +108,8 @@ impl Scheduler {
             self.step = Step::Over;
             return None;
         };
-        (*left, *serving) = (*left - 1, Some((user, spent + self.share)));
+        *left -= 1;
+        *serving = Some((user, spent + self.share));
         self.by_user.pop()
     }
 }
@@ -118,7 +120,8 @@ mod tests {
 
     /// Runs a round with shares of 10. The tens of a slot are its user, and user 1 has expensive connections.
     fn round(scheduler: &mut Scheduler) -> Vec<u32> {
-        let (mut spent, mut served) = (0, Vec::new());
+        let mut spent = 0;
+        let mut served = Vec::new();
         scheduler.begin_round(spent, 10);
         while let Some(slot) = scheduler.next(spent, |slot| UserKey(slot / 10)) {
             spent += if slot / 10 == 1 { 10 } else { 1 };

@@ -34,7 +34,8 @@ impl<K: Copy + Ord + Debug> Shares<K> {
             return;
         }
         let amount = self.amounts.entry(user).or_default();
-        let (before, after) = (*amount, *amount + charged - released);
+        let before = *amount;
+        let after = *amount + charged - released;
         *amount = after;
         if after == 0 {
             self.amounts.remove(&user);
@@ -92,7 +93,8 @@ impl<K: Copy + Ord> Ranking<K> {
 
     /// Records that the amount of a key has changed.
     pub(crate) fn update(&mut self, key: K, before: usize, after: usize) {
-        let (before, after) = (self.rank(before), self.rank(after));
+        let before = self.rank(before);
+        let after = self.rank(after);
         if before != after {
             if let Some(rank) = before {
                 self.listed.remove(&(rank, key));

@@ -188,7 +188,8 @@ impl Clients<'_> {
         self.turn.work += work::of_parsed(token.len());
         let token = Token::parse(token)?;
         self.turn.work += work::SIGNATURE * access.policy.keys_for(&token).count() as u64;
-        let (revoked, wall_ms) = (&self.turn.routes().revoked, access.wall_ms(now));
+        let revoked = &self.turn.routes().revoked;
+        let wall_ms = access.wall_ms(now);
         let verified = match subscriber {
             Some(id) => {
                 access.policy.verify_for_subscription(&token, self.state[id.slot].subject(), revoked, wall_ms)
@@ -215,7 +216,8 @@ impl Clients<'_> {
         let has_changed = present.rights != renewed.rights
             || present.info != renewed.info
             || renewed.issued_s() < present.issued_s();
-        let (released, charged) = (token_bytes(present), token_bytes(&renewed));
+        let released = token_bytes(present);
+        let charged = token_bytes(&renewed);
         *present = renewed;
         client.requests.answer_token();
         self.state.ledger.adjust(id.slot, released, charged);
@@ -251,9 +253,11 @@ impl Clients<'_> {
             Err(error) => return Ok(Err(self.report_once(id, error.error_code(), || error.to_string()))),
         };
         let tokens = &self.state.subscription_tokens;
-        let (mut others, mut filters_bytes) = (0, token.rights.publish.bytes());
+        let mut others = 0;
+        let mut filters_bytes = token.rights.publish.bytes();
         for (_, other) in tokens.of_client(id.slot).filter(|(other, _)| *other != subscription) {
-            (others, filters_bytes) = (others + 1, filters_bytes + other.rights.publish.bytes());
+            others += 1;
+            filters_bytes += other.rights.publish.bytes();
         }
         self.turn.work += work::of_subscribers(others);
         if others >= TOKENS_PER_CLIENT_MAX || filters_bytes > PUBLISH_FILTERS_BYTES_MAX {
@@ -276,7 +280,8 @@ impl Clients<'_> {
 
     /// The subscriptions of a client whose tokens were revoked.
     pub(crate) fn revoked_subscription_tokens(&mut self, id: ConnectionId) -> Vec<SubscriptionId> {
-        let (policy, revoked) = (&self.turn.config.access.policy, &self.turn.setup.routes.revoked);
+        let policy = &self.turn.config.access.policy;
+        let revoked = &self.turn.setup.routes.revoked;
         let tokens =
             self.state.subscription_tokens.of_client(id.slot).inspect(|_| self.turn.work += work::MATCH);
         tokens
@@ -296,7 +301,8 @@ impl Clients<'_> {
         (id, subscription): (ConnectionId, SubscriptionId),
         text: &str,
     ) -> Result<(), ErrorCode> {
-        let (policy, own) = (&self.turn.config.access.policy, self.state[id.slot].authorization());
+        let policy = &self.turn.config.access.policy;
+        let own = self.state[id.slot].authorization();
         let is_monitor = || policy.may_manage(own, Manage::Monitor);
         if id.is_internal() || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
             return Ok(());
@@ -359,8 +365,8 @@ impl Clients<'_> {
     /// Whether a client may publish to the classes that are closed to clients. On a node without keys, anybody has all rights on the
     /// admin server, but not on the client port.
     pub(crate) fn is_backend(&self, id: ConnectionId) -> bool {
-        let (policy, token): (&Policy, _) =
-            (&self.turn.config.access.policy, self.state[id.slot].authorization());
+        let policy: &Policy = &self.turn.config.access.policy;
+        let token = self.state[id.slot].authorization();
         token.is_some_and(|token| token.rights.may(Manage::Backend))
             || (!id.has_socket() && policy.may_manage(None, Manage::Backend))
     }
@@ -378,7 +384,8 @@ impl Clients<'_> {
             return Ok(());
         }
         self.turn.stats.add(Stat::Forbidden, 1);
-        let (subject, right) = (self.state[id.slot].info().subject, action.label());
+        let subject = self.state[id.slot].info().subject;
+        let right = action.label();
         Err(self.report_once(id, code, || match subject {
             Some(subject) if code == ErrorCode::TokenRevoked => {
                 format!("{subject:?} was removed from {topic:?} after its token was issued")

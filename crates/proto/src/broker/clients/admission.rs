@@ -255,7 +255,8 @@ impl Clients<'_> {
         };
         let subject = authorization.as_ref().map(|authorization| authorization.subject.as_str());
         self.state[id.slot].set_producer(bound_producer(subject, credentials.producer));
-        let (address, config) = (self.state[id.slot].address, &self.turn.config);
+        let address = self.state[id.slot].address;
+        let config = &self.turn.config;
         if let Err(limit) = self.state.ledger.admit(
             (id.slot, address),
             authorization.as_deref(),
@@ -269,7 +270,9 @@ impl Clients<'_> {
             self.state.touch(slot);
         }
         let client = &mut self.state.rows[id.slot];
-        (client.phase, client.was_connected, client.authorization) = (Phase::Open, true, authorization);
+        client.phase = Phase::Open;
+        client.was_connected = true;
+        client.authorization = authorization;
         if self.state.redirects.all() == Redirect::None {
             self.state.redirects.mark_seen(client);
         }
@@ -309,8 +312,9 @@ impl Clients<'_> {
     /// Lets a client wait for a token. If the queue is full, its last client is refused, which may be this one.
     fn queue(&mut self, id: ConnectionId, is_returning: bool, now: Time) -> Admitted {
         self.state[id.slot].gate = Gate::Queued;
-        let (interval_ns, address, admission) =
-            (self.interval_ns(), self.state[id.slot].address, &mut self.state.admission);
+        let interval_ns = self.interval_ns();
+        let address = self.state[id.slot].address;
+        let admission = &mut self.state.admission;
         // A queue holds the clients of one second. That of returning clients holds two, because chance decides their shards.
         let (queue, seconds, borrowed) = if is_returning {
             (&mut admission.returning, 2, admission.borrowed.len())
@@ -361,7 +365,8 @@ impl Clients<'_> {
         if self.state.admission.waiting() == 0 {
             return;
         }
-        let (interval_ns, work_max) = (self.interval_ns(), self.turn.end_of_share());
+        let interval_ns = self.interval_ns();
+        let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
             && self.state.admission.next_token(interval_ns) <= now
             && let Some(id) = self.state.admission.pop(interval_ns, now)
@@ -383,8 +388,9 @@ impl Clients<'_> {
         if self.state.get(id).is_none_or(|client| client.phase != Phase::Connecting) {
             return;
         }
-        let (interval_ns, addresses, now_ns) =
-            (self.interval_ns(), self.other_nodes(now), now.0.saturating_mul(1000));
+        let interval_ns = self.interval_ns();
+        let addresses = self.other_nodes(now);
+        let now_ns = now.0.saturating_mul(1000);
         let admission = &mut self.state.admission;
         let drained_ns = now_ns + (admission.waiting() as u64 + 1) * interval_ns;
         let next_ns = if is_of_crowd { &mut admission.crowd_retry_ns } else { &mut admission.retry_ns };

@@ -38,7 +38,8 @@ impl Busiest {
 
     #[cold]
     fn sample(&mut self, user: &User, now: Time) {
-        let (work, halvings) = (std::mem::take(&mut self.unsampled), self.halvings(now));
+        let work = std::mem::take(&mut self.unsampled);
+        let halvings = self.halvings(now);
         self.period = now.0 / HALF_LIFE_US;
         self.users.iter_mut().for_each(|(_, work)| *work >>= halvings);
         match self.users.iter().position(|(known, _)| known == user) {

@@ -211,7 +211,8 @@ impl Client {
 
     /// The client will send nothing more.
     pub(crate) const fn end_input(&mut self) {
-        (self.phase, self.stalled) = (Phase::Ending, None);
+        self.phase = Phase::Ending;
+        self.stalled = None;
     }
 
     pub(crate) const fn close_code(&self) -> Option<CloseCode> {

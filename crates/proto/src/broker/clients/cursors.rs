@@ -230,8 +230,9 @@ impl Cursors {
         next_index: u64,
         (reads, wants_values): (Reads, bool),
     ) {
-        (self[index].cursor, self[index].state) =
-            (cursor, SubState::Active { channel, next_index, has_delivered: false, reads, wants_values });
+        self[index].cursor = cursor;
+        self[index].state =
+            SubState::Active { channel, next_index, has_delivered: false, reads, wants_values };
     }
 
     pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {

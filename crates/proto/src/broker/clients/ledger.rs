@@ -283,7 +283,8 @@ impl Ledger {
     pub(super) fn begin_close(&mut self, slot: ClientSlot) {
         let Some(link) = self.links.at_mut(slot).filter(|link| link.older != slot) else { return };
         let Link { account, bytes, newer, older } = *link;
-        (link.newer, link.older) = (slot, slot);
+        link.newer = slot;
+        link.older = slot;
         match newer {
             NONE => self.account_mut(account).newest = older,
             newer => self.links[newer].older = older,
@@ -306,7 +307,8 @@ impl Ledger {
 
     fn count_connection(&mut self, id: AccountId, change: i32) {
         let account = self.account_mut(id);
-        let (before, after) = (account.connections, account.connections.saturating_add_signed(change));
+        let before = account.connections;
+        let after = account.connections.saturating_add_signed(change);
         account.connections = after;
         self.connections = self.connections + after as usize - before as usize;
         self.by_connections.update(id, before as usize, after as usize);
@@ -315,7 +317,8 @@ impl Ledger {
     /// Changes the bytes of an account, and removes it if it has none left.
     fn book(&mut self, id: AccountId, released: usize, charged: usize) {
         let account = self.account_mut(id);
-        let (before, after) = (account.bytes, account.bytes + charged - released);
+        let before = account.bytes;
+        let after = account.bytes + charged - released;
         account.bytes = after;
         self.bytes = self.bytes + charged - released;
         self.by_bytes.update(id, before, after);
@@ -486,7 +489,8 @@ impl ClientsState {
     /// Whether a connection may keep buffers that were just charged to it. It may not if its user has exceeded the limit of its token,
     /// or is among the largest while the budget is short. The connection that grows is a better one to close than the newest.
     pub(crate) fn check_buffers(&self, slot: ClientSlot, config: &ShardConfig) -> Result<(), Exceeded> {
-        let (ledger, token) = (&self.ledger, self.rows[slot].authorization());
+        let ledger = &self.ledger;
+        let token = self.rows[slot].authorization();
         let Some(id) = ledger.account_of(slot) else { return Ok(()) };
         let is_spared = ledger.account(id).bytes < RANKED_BYTES_MIN
             || !is_short(ledger.bytes - ledger.closing_bytes, config.users_bytes_max);
@@ -515,7 +519,8 @@ impl ClientsState {
         let id = ledger.account_of(slot).expect("a member of a group has an account");
         ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
         let of = |id| ledger.account(id).group_bytes as usize;
-        let (total, largest) = (ledger.group_bytes + bytes, ledger.by_group_bytes.largest().map_or(0, of));
+        let total = ledger.group_bytes + bytes;
+        let largest = ledger.by_group_bytes.largest().map_or(0, of);
         if !fits(of(id) + bytes, total, largest, config.groups_bytes_max) {
             return Err(Exceeded::Groups);
         }

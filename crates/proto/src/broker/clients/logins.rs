@@ -161,7 +161,8 @@ impl Clients<'_> {
         now: Time,
     ) -> Result<Option<Authorization>, TokenError> {
         let Some(proof) = self.state.take_proof(id.slot) else { return Ok(None) };
-        let (policy, wall_ms) = (&self.turn.config.access.policy, self.turn.config.access.wall_ms(now));
+        let policy = &self.turn.config.access.policy;
+        let wall_ms = self.turn.config.access.wall_ms(now);
         let (claims, issued_s) = match proof {
             Proof::Offered(_) | Proof::Sent { .. } => return Ok(None),
             Proof::Certificate { subject, expires_s } => {

@@ -148,7 +148,8 @@ impl ClientsState {
             return;
         }
         self.redirects.balance_to = to;
-        let (mut left, slots) = (clients, self.slots());
+        let mut left = clients;
+        let slots = self.slots();
         for _ in 0..slots.min(clients.saturating_mul(SLOTS_EACH).max(SLOTS_MIN)) {
             if left == 0 {
                 break;

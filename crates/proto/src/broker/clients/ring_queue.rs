@@ -55,7 +55,8 @@ impl RingQueue {
 
     /// The client from [`RingQueue::pop`] was still waiting.
     pub(super) fn expect(&mut self, user: UserKey) {
-        (self.resumed, self.taking) = (self.resumed + 1, None);
+        self.resumed += 1;
+        self.taking = None;
         if let Err(at) = self.expected.binary_search(&user) {
             self.expected.insert(at, user);
         }
@@ -80,7 +81,8 @@ impl RingQueue {
     }
 
     pub(super) fn begin_turn(&mut self) {
-        (self.resumed, self.taking) = (0, None);
+        self.resumed = 0;
+        self.taking = None;
         if self.kept_turns == KEPT_TURNS_MAX {
             self.expected.clear();
         }

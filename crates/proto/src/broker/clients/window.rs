@@ -81,7 +81,8 @@ impl Runs {
 
     /// Makes the run at `end` exist, and returns its index.
     fn extend(&mut self, run: Run) -> u32 {
-        let (chunk, index) = ((self.end / CHUNK) as usize, (self.end % CHUNK) as usize);
+        let chunk = (self.end / CHUNK) as usize;
+        let index = (self.end % CHUNK) as usize;
         if chunk == self.chunks.len() {
             self.chunks.push(Vec::new());
         }
@@ -95,7 +96,12 @@ impl Runs {
     fn give(&mut self, at: u32) {
         self.used -= 1;
         self[at].next = self.free;
-        (self.free, self.end) = if self.used == 0 { (NONE, 0) } else { (at, self.end) };
+        if self.used == 0 {
+            self.free = NONE;
+            self.end = 0;
+        } else {
+            self.free = at;
+        }
     }
 
     /// Frees the memory of the pool if it is unused.
@@ -168,7 +174,8 @@ impl Window {
         while left > 0 {
             let run = &mut runs[self.first];
             if run.deliveries <= left {
-                let (at, next) = (self.first, run.next);
+                let at = self.first;
+                let next = run.next;
                 left -= run.deliveries;
                 self.bytes -= run.bytes;
                 self.first = next;
@@ -212,8 +219,9 @@ impl Window {
                 !run.is_mixed && u64::from(run.bytes) == u64::from(run.deliveries) * u64::from(each);
             if is_same || self.records(runs) >= RUNS_MAX {
                 let last = &mut runs[self.last];
-                (last.deliveries, last.bytes, last.is_mixed) =
-                    (run.deliveries + deliveries, run.bytes + bytes, !is_same);
+                last.deliveries = run.deliveries + deliveries;
+                last.bytes = run.bytes + bytes;
+                last.is_mixed = !is_same;
                 return;
             }
             number = run.number.wrapping_add(1);
@@ -256,7 +264,8 @@ mod tests {
 
     #[test]
     fn wait_for_an_acknowledgement_begins_anew_with_each_one() {
-        let (mut window, mut runs) = (Window::new(Time(0)), Runs::default());
+        let mut window = Window::new(Time(0));
+        let mut runs = Runs::default();
         window.add(&mut runs, 1, 10, Time(1));
         window.add(&mut runs, 1, 0, Time(2));
         window.acknowledge(&mut runs, 0, 100, Time(3));
@@ -269,7 +278,8 @@ mod tests {
 
     #[test]
     fn runs_are_counted_when_their_numbers_wrap_around() {
-        let (mut window, mut runs) = (Window::new(Time(0)), Runs::default());
+        let mut window = Window::new(Time(0));
+        let mut runs = Runs::default();
         for delivery in 0..u32::from(u16::MAX) + 10 {
             window.add(&mut runs, 1, 20 + delivery % 2, Time(0));
             window.acknowledge(&mut runs, u32::from(delivery > 4), 1, Time(0));
@@ -323,7 +333,8 @@ mod tests {
 
     #[test]
     fn pool_reuses_the_runs_of_all_its_chunks() {
-        let (mut runs, count) = (Runs::default(), 2 * CHUNK + 1);
+        let mut runs = Runs::default();
+        let count = 2 * CHUNK + 1;
         for _ in 0..2 {
             let run = |deliveries| Run { deliveries, bytes: 0, next: NONE, number: 0, is_mixed: false };
             let taken: Vec<u32> = (0..count).map(|number| runs.take(run(number))).collect();

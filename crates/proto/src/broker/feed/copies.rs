@@ -70,9 +70,11 @@ impl Feeds<'_> {
         if self.logs[slot].is_proxied() {
             return self.request_from_upstream(slot);
         }
-        let (id, log) = (self.logs.id(slot), &mut self.logs[slot]);
+        let id = self.logs.id(slot);
+        let log = &mut self.logs[slot];
         log.pending_replies += 1;
-        let (home, request) = (log.home, Request::Follow(id, log.name()));
+        let home = log.home;
+        let request = Request::Follow(id, log.name());
         self.queue_request(home, request);
     }
 
@@ -89,7 +91,9 @@ impl Feeds<'_> {
 
     /// Removes a copy of another shard's log, and tells that shard.
     pub(super) fn remove_copy(&mut self, slot: LogSlot) {
-        let (id, home, name) = (self.logs.id(slot), self.logs[slot].home, self.logs[slot].name());
+        let id = self.logs.id(slot);
+        let home = self.logs[slot].home;
+        let name = self.logs[slot].name();
         self.state.unreachable.remove(&(name.partition, id));
         self.state.user_bytes.remove(&slot);
         self.logs.remove(slot);
@@ -179,7 +183,8 @@ impl Feeds<'_> {
         entry: &Entry,
     ) -> bool {
         let log = &self.logs[slot];
-        let (mut last, is_proxied) = (log.last(), log.is_proxied());
+        let mut last = log.last();
+        let is_proxied = log.is_proxied();
         if position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
             // The new upstream node has committed it later than the former one, and sends it again.
             return false;
@@ -208,7 +213,8 @@ impl Feeds<'_> {
 
     /// Asks the home shard to count the messages of a copy against the fair share of this client from now on.
     pub(crate) fn use_share_of(&mut self, slot: LogSlot, client: ClientSlot) {
-        let (topic_log, log) = (self.logs.id(slot), &self.logs[slot]);
+        let topic_log = self.logs.id(slot);
+        let log = &self.logs[slot];
         if self.outbox.quotas_mut().take_first(log.home) {
             self.outbox
                 .send_to_shard(log.home, ShardCommand::UseShareOf { topic_log, name: log.name(), client });

@@ -167,7 +167,8 @@ impl Feeds<'_> {
             };
             let log = &self.logs[id.slot];
             let (stored, delivery) = log.message(index).expect("the index is in the log");
-            let (position, mut to) = (delivery.position, vec![(copy, delivery.prev)]);
+            let position = delivery.position;
+            let mut to = vec![(copy, delivery.prev)];
             let entry = copy_entry(log, stored, &delivery, self.outbox.entries());
             self.turn.work += work::READER;
             while let Some(other) = reader.pop_same(partition, offset) {

@@ -141,7 +141,8 @@ impl Feeds<'_> {
     /// Asks the upstream node for the state of a proxied log, and for the messages after those that it has.
     pub(super) fn request_from_upstream(&mut self, slot: LogSlot) {
         let partition = self.logs[slot].partition;
-        let (id, upstream) = (self.logs.id(slot), self.state.upstreams.entry(partition).or_default());
+        let id = self.logs.id(slot);
+        let upstream = self.state.upstreams.entry(partition).or_default();
         // Requests to a former upstream node get no answer.
         let pending = if upstream.is_requested(id) { self.logs[slot].pending_replies } else { 0 };
         self.logs[slot].pending_replies = pending + u16::from(upstream.follow(id));
@@ -157,7 +158,8 @@ impl Feeds<'_> {
     }
 
     pub(super) fn remove_proxied(&mut self, slot: LogSlot) {
-        let (id, name) = (self.logs.id(slot), self.logs[slot].name());
+        let id = self.logs.id(slot);
+        let name = self.logs[slot].name();
         let partition = name.partition;
         self.state.user_bytes.remove(&slot);
         self.logs.remove(slot);
@@ -269,7 +271,8 @@ impl Feeds<'_> {
     /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both slots, so that the
     /// caller can move the subscribers too.
     pub(crate) fn move_readers(&mut self, name: &TopicLogName) -> Option<(LogSlot, LogSlot)> {
-        let (stored, proxied) = (self.logs.find_name(name)?, self.logs.find_proxied(name)?);
+        let stored = self.logs.find_name(name)?;
+        let proxied = self.logs.find_proxied(name)?;
         let (from, to) =
             if self.partitions.is_proxy(name.partition) { (stored, proxied) } else { (proxied, stored) };
         if !self.logs[to].has_state() || !name.is_placed(&self.turn.config.classes) {
@@ -282,8 +285,8 @@ impl Feeds<'_> {
             // A shard that has repeated its request follows this log already.
             if let Some(at) = log.find_reader(cursor.reader) {
                 let known = &mut log.readers_mut()[at];
-                (known.sent, known.next_index) =
-                    (known.sent.min(cursor.sent), known.next_index.min(next_index));
+                known.sent = known.sent.min(cursor.sent);
+                known.next_index = known.next_index.min(next_index);
             } else {
                 log.add_reader(ReaderCursor { next_index, queued: false, ..cursor });
             }

@@ -74,7 +74,8 @@ impl Feeds<'_> {
         }
         // A node that has followed the log elsewhere may continue here, also beyond the limit.
         let continues = follow.after.generation > Generation(0);
-        let (user_bytes, bytes_max) = (follow.user_bytes as usize, self.turn.config.topics_bytes_max);
+        let user_bytes = follow.user_bytes as usize;
+        let bytes_max = self.turn.config.topics_bytes_max;
         if is_node && !continues && !self.logs.has_capacity_for_node(name, user_bytes, bytes_max) {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
         }
@@ -105,7 +106,8 @@ impl Feeds<'_> {
 
     fn add_reader(&mut self, slot: LogSlot, follow: &Follow) {
         let Follow { reader, copy, client, after, .. } = *follow;
-        let (is_new, is_node) = (after.generation == Generation(0), matches!(reader, Reader::Node(_)));
+        let is_new = after.generation == Generation(0);
+        let is_node = matches!(reader, Reader::Node(_));
         let log = &mut self.logs[slot];
         if let Some(at) = log.find_reader(reader) {
             let is_same = log.readers()[at].topic_log == copy;
@@ -177,7 +179,8 @@ impl Feeds<'_> {
     #[inline]
     pub(crate) fn send_appended(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         for at in 0..self.logs[slot].readers().len() {
-            let (log, cursor) = (&self.logs[slot], &self.logs[slot].readers()[at]);
+            let log = &self.logs[slot];
+            let cursor = &self.logs[slot].readers()[at];
             if cursor.next_index == log.next_index() - 1 {
                 if matches!(cursor.reader, Reader::Shard(_)) {
                     self.state.shared.insert(log.partition, log.last(), entry, self.outbox.entries());
@@ -241,7 +244,8 @@ impl Feeds<'_> {
                 self.turn.stats.add(Stat::RingFull, u64::from(matches!(next, NextSent::Message(_))));
                 return queue.put_back(lagging);
             }
-            let (has_more, topic_log) = (self.logs[slot].sent(at, next), cursor.topic_log);
+            let has_more = self.logs[slot].sent(at, next);
+            let topic_log = cursor.topic_log;
             let command = match next {
                 NextSent::Lost(to) => {
                     if has_more {
@@ -257,7 +261,9 @@ impl Feeds<'_> {
                     let (stored, delivery) = log.message(index).expect("the index is in the log");
                     let entry = self.state.shared.entry(log, stored, &delivery, self.outbox.entries());
                     self.turn.work += work::READER;
-                    let (position, prev, sent_at) = (delivery.position, delivery.prev, self.turn.now);
+                    let position = delivery.position;
+                    let prev = delivery.prev;
+                    let sent_at = self.turn.now;
                     ShardCommand::Append {
                         topic_log,
                         position,

@@ -5,7 +5,7 @@ use crate::broker::base::work;
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::log::topic_log::TopicLog;
 use crate::class::PartitionId;
-use multibeam_wire::{Delivery, Position};
+use multibeam_wire::{Delivery, Position, ProducerId};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -74,7 +74,8 @@ pub(super) fn copy_entry(
     pool: &mut EntryPool,
 ) -> Arc<Entry> {
     pool.fill(|entry| {
-        (entry.producer, entry.number) = Default::default();
+        entry.producer = ProducerId::default();
+        entry.number = 0;
         entry.ingress = stored.ingress;
         entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
         entry.copy_content(delivery, stored.ttl_ms(), log.user());

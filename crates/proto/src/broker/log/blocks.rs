@@ -80,7 +80,9 @@ impl BlockIndex {
         self.next = end;
         if end == entries.len() {
             entries.truncate(self.kept);
-            (self.check_at, self.kept, self.next) = (2 * self.kept, 0, 0);
+            self.check_at = 2 * self.kept;
+            self.kept = 0;
+            self.next = 0;
             if entries.capacity() > 4 * self.check_at.max(BATCH * CHECKS_PER_APPEND) {
                 entries.shrink_to(2 * self.check_at);
             }

@@ -116,9 +116,11 @@ impl Frames {
 
     /// Lengths of the frames from `at` on, up to the first gap or expired message.
     pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
-        let (mut entry, mut later) = (self.entry(at), self.entries.range(self.len().min(at + 1)..));
+        let mut entry = self.entry(at);
+        let mut later = self.entries.range(self.len().min(at + 1)..);
         std::iter::from_fn(move || {
-            let (this, next) = (entry?, later.next());
+            let this = entry?;
+            let next = later.next();
             entry = next.filter(|next| {
                 next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
             });
@@ -246,7 +248,9 @@ mod tests {
     fn chain_ends_before_a_gap_and_before_an_expired_message() {
         let mut frames = Frames::default();
         for (offset, prev, ttl_ms) in [(1, 0, 0), (3, 1, 0), (5, 4, 0), (6, 5, 2), (7, 6, 0)] {
-            let (position, prev, body) = (Position::new(1, offset), Offset(prev), &vec![0; offset as usize]);
+            let position = Position::new(1, offset);
+            let prev = Offset(prev);
+            let body = &vec![0; offset as usize];
             let delivery = Delivery {
                 channel: ChannelId(1),
                 position,

@@ -142,7 +142,10 @@ impl Logs {
     fn queue_idle(&mut self, slot: LogSlot) {
         self.queued += 1;
         let queued = self.queued;
-        self.recharge(slot, |log| (log.kept, log.queued) = (Kept::Idle, queued));
+        self.recharge(slot, |log| {
+            log.kept = Kept::Idle;
+            log.queued = queued;
+        });
     }
 
     /// Evicts idle topics until their memory is within the budget.

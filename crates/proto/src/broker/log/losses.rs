@@ -127,7 +127,8 @@ mod tests {
 
     #[test]
     fn no_loss_after_a_baseline_is_forgotten() {
-        let (mut tracker, count) = (LossTracker::new(1), 3 * PERIODS_MAX as u64);
+        let mut tracker = LossTracker::new(1);
+        let count = 3 * PERIODS_MAX as u64;
         // Each loss is at a lower offset than the one before.
         let step = |number| {
             let baseline = tracker.baseline();

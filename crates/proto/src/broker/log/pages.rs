@@ -127,7 +127,8 @@ impl Collector<'_> {
     fn merge(&mut self, topics: &[LogSlot], to: Offset) -> bool {
         let last_at =
             self.request.replay.filter(|replay| replay.kind == ReplayKind::Last).map(|replay| replay.to);
-        let (logs, from) = (self.logs, self.page.to);
+        let logs = self.logs;
+        let from = self.page.to;
         let next = |slot: LogSlot, index: u64| {
             let offset = logs[slot].offset(index).filter(|offset| from < *offset && *offset <= to)?;
             Some(Reverse((offset, slot, index)))
@@ -154,7 +155,8 @@ impl Collector<'_> {
     /// Adds the messages of the blocks up to an offset, and stops after about `step` entries. Returns how many it has examined.
     fn scan(&mut self, index: &TopicIndex, to: Offset, step: usize) -> usize {
         let mut entries = index.blocks.from(Block::of(Offset(self.page.to.0 + 1))).peekable();
-        let (mut examined, mut topics) = (0, Vec::new());
+        let mut examined = 0;
+        let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| *block <= Block::of(to)) {
             examined += self.logs.take_block(&self.request.name, block, &mut entries, &mut topics);
             if !self.merge(&topics, block.end().min(to)) || examined >= step {
@@ -177,15 +179,18 @@ impl Logs {
         step: u32,
         now: Time,
     ) -> Option<(FoundPage, usize)> {
-        let (PageRequest { name, after, replay }, step) = (request, step as usize);
+        let PageRequest { name, after, replay } = request;
+        let step = step as usize;
         let index = &self.partitions.entry(name.partition).or_default().topics;
-        let (missed_to, narrow_max) = (index.missed_to, step / 16);
+        let missed_to = index.missed_to;
+        let narrow_max = step / 16;
         let candidates: Vec<LogSlot> = if name.filter {
             with_prefix_of(&index.names, &name.text, "").map(|(_, slot)| *slot).take(narrow_max + 1).collect()
         } else {
             index.names.get(&name.text).copied().into_iter().collect()
         };
-        let (mut examined, is_wide) = (candidates.len(), name.filter && candidates.len() > narrow_max);
+        let mut examined = candidates.len();
+        let is_wide = name.filter && candidates.len() > narrow_max;
         let is_match = |slot: &LogSlot| !is_wide && TopicFilter::selects(&name.text, &self[*slot].text);
         let topics: Vec<LogSlot> = candidates.into_iter().filter(is_match).collect();
 
@@ -324,7 +329,9 @@ impl Logs {
     #[inline]
     pub(super) fn index_message(&mut self, slot: LogSlot, offset: Offset, prev: Offset) {
         let log = &self[slot];
-        let (partition, last, is_empty) = (log.partition, log.last().offset, log.len() == 0);
+        let partition = log.partition;
+        let last = log.last().offset;
+        let is_empty = log.len() == 0;
         if !is_empty && prev == last && Block::of(last) == Block::of(offset) {
             return;
         }

@@ -90,7 +90,8 @@ impl Logs {
     ) -> usize {
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
         let class = topic_log.partition.class;
-        let (before, stored) = (Self::messages_of(topic_log), topic_log.len());
+        let before = Self::messages_of(topic_log);
+        let stored = topic_log.len();
         let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
         let class = self.classes.class(class);
         let evicted = change(topic_log, &class.retain_in_memory(topic_log.filter));

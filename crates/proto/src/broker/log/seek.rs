@@ -55,7 +55,8 @@ impl Search<'_> {
                 Seek::Recent { .. }
                     if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now)) => {}
                 Seek::Recent { count, start } => {
-                    (*count, *start) = (count.saturating_sub(1), self.to);
+                    *count = count.saturating_sub(1);
+                    *start = self.to;
                     self.is_found = *count == 0;
                 }
             }

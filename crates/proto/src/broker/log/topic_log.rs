@@ -278,7 +278,9 @@ impl TopicLog {
     fn begin_after(&mut self, start: Offset) {
         self.first_index = self.next_index();
         self.frames = None;
-        (self.start, self.head, self.head_prev) = (start, start, start);
+        self.start = start;
+        self.head = start;
+        self.head_prev = start;
         self.invariants();
     }
 
@@ -288,7 +290,8 @@ impl TopicLog {
         assert!(position.generation == self.generation, "{position} in another generation");
         assert!(self.last_offset() <= prev && prev < position.offset, "{} out of order", self.text);
         if position.offset > self.head {
-            (self.head, self.head_prev) = (position.offset, prev);
+            self.head = position.offset;
+            self.head_prev = prev;
         }
         let delivery = Delivery {
             channel: self.channel,
@@ -344,7 +347,8 @@ impl TopicLog {
         if 4 * self.memory() <= 3 * memory {
             return 0;
         }
-        let (used, mut evicted) = (self.memory_used(), 0);
+        let used = self.memory_used();
+        let mut evicted = 0;
         while 2 * self.memory_used() > used && self.evict() {
             evicted += 1;
         }
@@ -537,7 +541,9 @@ impl TopicLog {
         };
         let has_more = self.next_index() > next_index;
         let reader = &mut self.readers_mut()[at];
-        (reader.sent, reader.next_index, reader.queued) = (sent, next_index, has_more);
+        reader.sent = sent;
+        reader.next_index = next_index;
+        reader.queued = has_more;
         has_more
     }
 
@@ -545,7 +551,8 @@ impl TopicLog {
     pub(crate) fn caught_up(&mut self, at: usize) {
         let next_index = self.next_index();
         let reader = &mut self.readers_mut()[at];
-        (reader.queued, reader.next_index) = (false, next_index);
+        reader.queued = false;
+        reader.next_index = next_index;
     }
 
     /// Removes all readers.

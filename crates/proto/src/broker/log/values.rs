@@ -198,7 +198,9 @@ impl Values {
         offsets.sort_unstable();
         let named = offsets.into_iter().map(|offset| (offset, &values.by_offset[&offset]));
         let candidates = named.chain(self.after(partition, after).take_while(|_| !is_narrow));
-        let (mut found, mut examined, mut bytes) = (Vec::new(), 0, 0);
+        let mut found = Vec::new();
+        let mut examined = 0;
+        let mut bytes = 0;
         for (offset, value) in candidates.take_while(|(offset, _)| *offset <= to) {
             if examined == step || bytes >= 16 * step {
                 return (found, Offset(offset.0 - 1), examined);
@@ -275,7 +277,8 @@ mod tests {
 
     #[test]
     fn full_budget_refuses_only_growth() {
-        let (mut values, first) = (Values::default(), value("a", b"12", 0));
+        let mut values = Values::default();
+        let first = value("a", b"12", 0);
         values.apply(PARTITION, Offset(1), &first);
         let fits = |topic, body| values.has_capacity(PARTITION, &value(topic, body, 0), memory_of(&first));
         assert!(fits("a", &b"34"[..]) && fits("a", b"") && fits("b", b""));
@@ -295,7 +298,8 @@ mod tests {
                 entry.properties.user = UserId::new(user);
                 entry
             };
-            let (mut values, mut number) = (Values::default(), 0);
+            let mut values = Values::default();
+            let mut number = 0;
             while values.has_capacity(PARTITION, &of(1, number), 256 << 10) {
                 values.apply(PARTITION, Offset(number + 1), &of(1, number));
                 number += 1;

@@ -139,9 +139,11 @@ impl PeerMessage {
         let mut entry = |received: ReceivedEntry<'_>| {
             let ReceivedEntry { producer, number, topic, ingress, time_ms, properties, body } = received;
             pool.fill(|entry| {
-                (entry.producer, entry.number) = (producer, number);
+                entry.producer = producer;
+                entry.number = number;
                 entry.properties.set(properties);
-                (entry.ingress, entry.time_ms) = (ingress.converted(theirs, now), time_ms);
+                entry.ingress = ingress.converted(theirs, now);
+                entry.time_ms = time_ms;
                 entry.topic = topic.into();
                 entry.body.extend_from_slice(body);
             })

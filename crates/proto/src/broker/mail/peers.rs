@@ -138,7 +138,8 @@ impl Outbox {
         let peer = &self.peers[at];
         (peer.has_free_buffer() && self.quotas.take_request(link_thread)).then(|| {
             let mut messages = self.spare_buffers.pop().unwrap_or_default();
-            (messages.peer, messages.link) = (peer.replica, peer.link);
+            messages.peer = peer.replica;
+            messages.link = peer.link;
             messages
         })
     }

@@ -186,7 +186,8 @@ impl UserRow {
     /// Keeps the rows that are among the `listed` largest in bytes, in connections or in work.
     pub fn keep_largest(rows: &mut Vec<Self>, listed: usize) {
         let amounts: [fn(&Self) -> u64; 3] = [|row| row.bytes, |row| row.connections, |row| row.work_us];
-        let (mut is_kept, mut order) = (vec![false; rows.len()], Vec::from_iter(0..rows.len()));
+        let mut is_kept = vec![false; rows.len()];
+        let mut order = Vec::from_iter(0..rows.len());
         for amount in amounts {
             order.sort_by_key(|at| Reverse(amount(&rows[*at])));
             order.iter().take(listed).filter(|at| amount(&rows[**at]) > 0).for_each(|at| is_kept[*at] = true);

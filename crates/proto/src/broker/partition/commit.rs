@@ -62,7 +62,8 @@ impl Partitions<'_> {
     pub(crate) fn advance(&mut self, partition: PartitionId, now: Time) -> Advance {
         let known = self.state.known(partition);
         let Some(publish) = known.next_waiting() else { return Advance::Idle };
-        let (attempt, waited) = (publish.attempt, now.since(publish.received_at));
+        let attempt = publish.attempt;
+        let waited = now.since(publish.received_at);
         self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
@@ -127,7 +128,9 @@ impl Partitions<'_> {
         } else {
             known.find_in_tail(&entry)
         };
-        let (history, producer, number) = (known.history(partition), entry.producer, entry.number);
+        let history = known.history(partition);
+        let producer = entry.producer;
+        let number = entry.number;
         match (
             self.state.producers.look_up(history, producer, number, || entry.content(), retry_of.is_some()),
             in_tail,
@@ -248,7 +251,8 @@ impl Partitions<'_> {
                 {
                     self.logs.values.apply(partition, *offset, entry);
                 }
-                let (history, generation) = (known.history(partition), known.generation());
+                let history = known.history(partition);
+                let generation = known.generation();
                 if entry.is_purge() && known.replication.is_on_disk() {
                     self.state.storage.purges.insert(partition, Position { generation, offset: *offset });
                 }
@@ -345,13 +349,16 @@ impl Partitions<'_> {
         self.turn.stats.add(Stat::Published, u64::from(accepted.is_some() && !is_internal(&entry.topic)));
         if self.trace.includes(&entry.topic) {
             if let Some(accepted) = accepted {
-                let (stage, us) = (Stage::Stored, now.0.saturating_sub(accepted.0));
+                let stage = Stage::Stored;
+                let us = now.0.saturating_sub(accepted.0);
                 self.trace.latencies().record((partition.class, stage), us, now, || {
-                    let (topic, client) = (entry.topic.clone(), entry.producer.into());
+                    let topic = entry.topic.clone();
+                    let client = entry.producer.into();
                     Timed { stage, us, ended: now, partition, position, topic, client }
                 });
             }
-            let (topic, is_forwarded) = (entry.topic.clone(), progress == Progress::Forwarded);
+            let topic = entry.topic.clone();
+            let is_forwarded = progress == Progress::Forwarded;
             let event = MessageEvent::Publish { topic, accepted, received, progressed, is_forwarded };
             self.trace.record_message(partition, position, now, event);
         }

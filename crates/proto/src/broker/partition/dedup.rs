@@ -152,7 +152,8 @@ impl Producers {
     }
 
     fn hash(secret: u64, history: History, producer: ProducerId) -> u64 {
-        let (high, low) = ((producer.0 >> 64) as u64, producer.0 as u64);
+        let high = (producer.0 >> 64) as u64;
+        let low = producer.0 as u64;
         let history = u64::from(history.partition.number()) << 16 | u64::from(history.resets);
         mix(mix(secret ^ high) ^ low ^ history.rotate_left(16))
     }
@@ -207,7 +208,8 @@ impl Producers {
     pub(crate) fn retried(&mut self, history: History, producer: ProducerId) {
         if let Some(at) = self.find(history, producer) {
             self.use_now(at);
-            (self.recent[at].is_active, self.recent[at].used_s) = (true, self.now_s);
+            self.recent[at].is_active = true;
+            self.recent[at].used_s = self.now_s;
         }
     }
 
@@ -232,7 +234,9 @@ impl Producers {
             recent.is_complete = false;
         }
         let before = recent.bytes();
-        (recent.last, recent.is_active, recent.used_s) = (number, !recent.stored.is_empty(), self.now_s);
+        recent.last = number;
+        recent.is_active = !recent.stored.is_empty();
+        recent.used_s = self.now_s;
         if recent.stored.len() == DEDUP_WINDOW {
             recent.stored.pop_front();
             recent.is_complete = false;
@@ -288,7 +292,9 @@ impl Producers {
     fn add(&mut self, history: History, producer: ProducerId) -> usize {
         let at = self.recent.len();
         let is_complete = !self.may_have_evicted(history, producer);
-        let (stored, older, newer) = (VecDeque::new(), NONE, NONE);
+        let stored = VecDeque::new();
+        let older = NONE;
+        let newer = NONE;
         self.recent.push(Recent {
             producer,
             history,
@@ -301,7 +307,8 @@ impl Producers {
             newer,
         });
         self.book(producer, 0, PRODUCER_BYTES);
-        let (secret, recent) = (self.secret, &self.recent);
+        let secret = self.secret;
+        let recent = &self.recent;
         self.index.insert(Self::hash(secret, history, producer), at as u32, |at| {
             let known = &recent[*at as usize];
             Self::hash(secret, known.history, known.producer)
@@ -369,7 +376,8 @@ impl Producers {
             self.evicted_from.insert(gone.history);
         }
         if at != end {
-            let (secret, recent) = (self.secret, &self.recent);
+            let secret = self.secret;
+            let recent = &self.recent;
             let hash_of = |at: &u32| {
                 let known = &recent[*at as usize];
                 Self::hash(secret, known.history, known.producer)
@@ -382,7 +390,8 @@ impl Producers {
     }
 
     fn remove_from_index(&mut self, at: usize) {
-        let (secret, recent) = (self.secret, &self.recent);
+        let secret = self.secret;
+        let recent = &self.recent;
         let hash_of = |at: &u32| {
             let known = &recent[*at as usize];
             Self::hash(secret, known.history, known.producer)
@@ -415,7 +424,8 @@ impl Producers {
             Some(before) => before.newer = at,
             None => self.oldest = at,
         }
-        (self.recent[at].older, self.recent[at].newer) = (older, NONE);
+        self.recent[at].older = older;
+        self.recent[at].newer = NONE;
     }
 
     fn invariants(&self) {
@@ -443,7 +453,8 @@ mod tests {
     #[test]
     fn leader_may_store_an_earlier_number() {
         let history = History { partition: PartitionId::default(), resets: 0 };
-        let (mut producers, producer) = (Producers::new(1, 1 << 20), ProducerId(7));
+        let mut producers = Producers::new(1, 1 << 20);
+        let producer = ProducerId(7);
         producers.stored(history, producer, 100, Offset(1), None);
         producers.stored(history, producer, 1, Offset(2), None);
         let known = |number| producers.look_up(history, producer, number, || 0, true);

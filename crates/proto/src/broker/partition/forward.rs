@@ -47,7 +47,8 @@ impl Partitions<'_> {
         now: Time,
     ) {
         let known = self.state.known(partition);
-        let (leader_epoch, end) = (known.replication.leader_epoch(), known.replication.end());
+        let leader_epoch = known.replication.leader_epoch();
+        let end = known.replication.end();
         known.replication.handle(from, message, now);
         if known.replication.leader_epoch() != leader_epoch {
             known.leader_changed();
@@ -63,7 +64,9 @@ impl Partitions<'_> {
         publish: ForwardedPublish,
         now: Time,
     ) {
-        let (ForwardedPublish { number, attempt, entry }, node, link) = (publish, from.peer.node, from.link);
+        let ForwardedPublish { number, attempt, entry } = publish;
+        let node = from.peer.node;
+        let link = from.link;
         let known = self.state.known(partition);
         // The client may have given up on that node, and stored the message in the generation before (decision 24).
         let is_outdated =
@@ -142,7 +145,9 @@ impl Partitions<'_> {
             return None;
         }
         let publish = known.next_to_forward(now)?;
-        let (number, attempt, entry) = (publish.number, publish.attempt, Arc::clone(&publish.entry));
+        let number = publish.number;
+        let attempt = publish.attempt;
+        let entry = Arc::clone(&publish.entry);
         known.progressed(Progress::Forwarded, self.turn.routes().epoch, now);
         Some(ForwardedPublish { number, attempt, entry })
     }

@@ -42,7 +42,8 @@ impl Partitions<'_> {
         if state.storage.status.damaged.is_empty() && state.repairs.0.is_empty() {
             return;
         }
-        let (status, routes) = (std::sync::Arc::clone(&state.storage.status), self.turn.routes());
+        let status = std::sync::Arc::clone(&state.storage.status);
+        let routes = self.turn.routes();
         state.repairs.0.retain(|damage, _| status.damaged.contains(damage));
         for damage in status
             .damaged
@@ -80,10 +81,8 @@ impl Partitions<'_> {
 
     /// Reads the messages of a block that is damaged on another node.
     pub(crate) fn handle_read_repair(&mut self, from: NodeId, damage: Damage) {
-        let (replication, needs) = (
-            &self.state.known(damage.partition).replication,
-            Position { generation: damage.generation, offset: damage.to },
-        );
+        let replication = &self.state.known(damage.partition).replication;
+        let needs = Position { generation: damage.generation, offset: damage.to };
         if replication.is_on_disk()
             && replication.generation() == damage.generation
             && replication.applied() >= damage.to

@@ -200,7 +200,8 @@ impl Replication {
     fn discard(&mut self) {
         let generation = self.generation;
         self.record(|| Change::Reset(generation));
-        (self.applied, self.commit) = (Offset(0), Offset(0));
+        self.applied = Offset(0);
+        self.commit = Offset(0);
         self.tail.clear();
         self.tail_bytes = 0;
         self.changes.clear();
@@ -241,7 +242,9 @@ impl Replication {
             ReplicaMessage::Snapshot { generation, leader_epoch, chunk } => {
                 if self.accepts(from.node, generation, leader_epoch) {
                     // Further entries from an earlier leader must not be appended to this snapshot.
-                    (self.accepted_epoch, self.leader, self.source) = (leader_epoch, None, None);
+                    self.accepted_epoch = leader_epoch;
+                    self.leader = None;
+                    self.source = None;
                     self.begin(generation);
                     self.apply_chunk(chunk);
                     self.answer_have(from.node, generation);
@@ -257,8 +260,8 @@ impl Replication {
             ReplicaMessage::Drop { leader_epoch } => self.handle_drop(leader_epoch),
             ReplicaMessage::Have { generation, commit, tail_epoch, end } => {
                 let commit = if generation == self.generation { commit } else { Offset(0) };
-                let (is_ahead, is_on_disk) =
-                    (end > Offset(0) && (generation, tail_epoch, end) > self.log_end(), self.is_on_disk());
+                let is_ahead = end > Offset(0) && (generation, tail_epoch, end) > self.log_end();
+                let is_on_disk = self.is_on_disk();
                 if let Some(leader) = &mut self.leader {
                     leader.has(from, commit, self.applied, now);
                     if is_on_disk {
@@ -325,7 +328,8 @@ impl Replication {
         while self.applied < chunk.to && self.pop_tail().is_some() {
             self.applied.0 += 1;
         }
-        (self.applied, self.commit) = (chunk.to, chunk.to);
+        self.applied = chunk.to;
+        self.commit = chunk.to;
         self.changes.push_back(Committed::Snapshot(chunk));
     }
 
@@ -401,7 +405,8 @@ impl Replication {
     fn answer_ack(&mut self, to: NodeId) {
         match self.durable() {
             Some(last) => {
-                let (leader_epoch, is_disk_stalled) = (self.accepted_epoch, self.is_disk_stalled());
+                let leader_epoch = self.accepted_epoch;
+                let is_disk_stalled = self.is_disk_stalled();
                 self.answer(to, ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled });
             }
             // The OPEN has made any earlier answer obsolete.

@@ -63,7 +63,9 @@ impl Partitions<'_> {
     ) {
         self.turn.work += work::of_bytes(publish.body.len());
         let entry = self.outbox.entries().fill(|entry| {
-            (entry.producer, entry.number, entry.ingress) = (producer, publish.number, now.into());
+            entry.producer = producer;
+            entry.number = publish.number;
+            entry.ingress = now.into();
             entry.topic = target.topic;
             entry.properties.set(properties);
             entry.body.extend_from_slice(publish.body);
@@ -96,7 +98,8 @@ impl Partitions<'_> {
 
     /// Takes the messages of a request. It is returned to `from` once all have a result.
     pub(crate) fn store_request(&mut self, from: ShardId, mut request: Box<PublishRequest>, now: Time) {
-        let (own, slot) = (self.turn.setup.id, self.state.requests.vacancy());
+        let own = self.turn.setup.id;
+        let slot = self.state.requests.vacancy();
         let missing = request.keys.len().max(1);
         self.turn.work += work::MESSAGE * request.keys.len() as u64;
         request.results.clear();
@@ -115,7 +118,9 @@ impl Partitions<'_> {
             }
             self.turn.work += work::of_bytes(body.len());
             let entry = self.outbox.entries().fill(|entry| {
-                (entry.producer, entry.number, entry.ingress) = (producer, number, now.into());
+                entry.producer = producer;
+                entry.number = number;
+                entry.ingress = now.into();
                 entry.topic = target.topic;
                 entry.properties.set(properties.borrowed());
                 if missing == 1 { entry.take_body(body) } else { entry.body.extend_from_slice(body) }
@@ -293,7 +298,8 @@ impl PendingRequests {
     }
 
     fn insert(&mut self, request: PendingRequest, now: Time) {
-        let (slot, number) = (self.vacancy(), self.next_number);
+        let slot = self.vacancy();
+        let number = self.next_number;
         self.next_number += 1;
         if request.is_of_shard {
             self.recent.push_back((now, slot, number));
@@ -345,7 +351,9 @@ impl PendingRequests {
 
     pub(super) fn release_memory(&mut self) {
         if self.free.len() == self.slots.len() {
-            (self.slots, self.free, self.recent) = Default::default();
+            self.slots = Vec::new();
+            self.free = Vec::new();
+            self.recent = VecDeque::new();
         }
     }
 }

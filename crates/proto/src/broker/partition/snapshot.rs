@@ -94,11 +94,9 @@ impl Partitions<'_> {
             return None;
         }
         let known = self.state.known(partition);
-        let (is_on_disk, after, end) = (
-            known.replication.is_on_disk(),
-            Position { generation: known.generation(), offset: from },
-            known.last(),
-        );
+        let is_on_disk = known.replication.is_on_disk();
+        let after = Position { generation: known.generation(), offset: from };
+        let end = known.last();
         let stored =
             if is_on_disk { Some(self.state.storage.take_chunk(partition, after, end)?) } else { None };
         self.state.catch_up.is_chunk_made = true;
@@ -121,10 +119,13 @@ impl Partitions<'_> {
         stored: Option<SnapshotChunk>,
     ) -> SnapshotChunk {
         let known = self.state.known(partition);
-        let (mut to, history) = (known.last(), known.history(partition));
+        let mut to = known.last();
+        let history = known.history(partition);
         let time_ms = known.times.last_ms();
         let mut evicted_to = self.logs.evicted_to(partition, known.generation());
-        let (mut looked_at, mut found, mut emptied) = (self.state.producers.len(), Vec::new(), Vec::new());
+        let mut looked_at = self.state.producers.len();
+        let mut found = Vec::new();
+        let mut emptied = Vec::new();
         let end = Offset(from.0 + CHUNK_OFFSETS);
         for slot in self.logs.of_partition(partition, false, 0).take_while(|_| stored.is_none()) {
             let log = &self.logs[slot];
@@ -145,7 +146,8 @@ impl Partitions<'_> {
             }
         }
         if let Some(stored) = &stored {
-            (to, evicted_to) = (stored.to, stored.evicted_to);
+            to = stored.to;
+            evicted_to = stored.evicted_to;
         }
         let bytes_max = (8 * looked_at).clamp(CHUNK_BYTES, CHUNK_BYTES_MAX);
         self.turn.work += (looked_at + found.len()) as u64;
@@ -157,7 +159,8 @@ impl Partitions<'_> {
         cut(&mut emptied, EMPTIED_MAX, |(_, head)| *head, &mut to);
         let mut values = self.read_values(partition, from, &mut to, bytes_max);
         found.sort_unstable();
-        let (mut retained, mut bytes) = (Vec::new(), 0);
+        let mut retained = Vec::new();
+        let mut bytes = 0;
         for (offset, slot, index) in found {
             if offset > to || bytes >= bytes_max {
                 to = to.min(Offset(offset.0 - 1));
@@ -204,7 +207,8 @@ impl Partitions<'_> {
         to: &mut Offset,
         bytes_max: usize,
     ) -> Vec<(Offset, Arc<Entry>)> {
-        let (mut values, mut bytes) = (Vec::new(), 0);
+        let mut values = Vec::new();
+        let mut bytes = 0;
         for (offset, value) in self.logs.values.after(partition, from) {
             if offset > *to || bytes >= bytes_max {
                 *to = (*to).min(Offset(offset.0 - 1));
@@ -226,7 +230,8 @@ impl Partitions<'_> {
         chunk: &SnapshotChunk,
     ) -> Vec<(LogSlot, Offset)> {
         let known = self.state.known(partition);
-        let (history, before) = (known.history(partition), known.applied_snapshot);
+        let history = known.history(partition);
+        let before = known.applied_snapshot;
         let began = if before.to == chunk.from { before.began } else { chunk.from };
         // The leader still has what earlier chunks contained, unless it has evicted more topics since. That only shows if the
         // last value of `evicted_to` was not cut off at the end of its chunk.

@@ -187,7 +187,8 @@ impl Partition {
             }
         }
         self.publishes.iter_mut().for_each(|publish| publish.has_waited = false);
-        (self.in_progress, self.is_leader_known) = (0, false);
+        self.in_progress = 0;
+        self.is_leader_known = false;
     }
 
     pub(super) fn generation(&self) -> Generation {
@@ -321,7 +322,9 @@ impl Partition {
     /// Records the progress of [`Partition::next_waiting`]. `epoch` is the current metadata epoch.
     pub(super) fn progressed(&mut self, progress: Progress, epoch: u64, now: Time) {
         if let Some(publish) = self.publishes.get_mut(self.in_progress) {
-            (publish.progress, publish.sent_in, publish.progressed_at) = (progress, Generation(epoch), now);
+            publish.progress = progress;
+            publish.sent_in = Generation(epoch);
+            publish.progressed_at = now;
             self.in_progress += 1;
         }
     }
@@ -333,7 +336,8 @@ impl Partition {
 
     /// Removes the publishes whose topic matches `is_removed`.
     pub(super) fn remove_publishes(&mut self, mut is_removed: impl FnMut(&str) -> bool) -> Vec<Publish> {
-        let (mut removed, mut kept) = (Vec::new(), VecDeque::new());
+        let mut removed = Vec::new();
+        let mut kept = VecDeque::new();
         for (at, publish) in std::mem::take(&mut self.publishes).into_iter().enumerate() {
             if is_removed(&publish.entry.topic) {
                 removed.push(publish);
@@ -439,7 +443,8 @@ mod tests {
 
     #[test]
     fn one_publish_is_forwarded_until_the_leader_has_taken_it() {
-        let (mut partition, now) = (Partition::new(Replica::default()), Time(1_000_000));
+        let mut partition = Partition::new(Replica::default());
+        let now = Time(1_000_000);
         for seq in 1..=3 {
             let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
             partition.publish(Arc::default(), 0, Attempt::default(), origin, (now, now));

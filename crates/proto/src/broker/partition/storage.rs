@@ -153,7 +153,8 @@ impl Storage {
         entry: &Entry,
         is_known: impl FnOnce() -> bool,
     ) -> Result<(), ErrorCode> {
-        let (status, user) = (&*self.status, entry.properties.user);
+        let status = &*self.status;
+        let user = entry.properties.user;
         // Purges and the progress of groups may use half of the reserve, so that workers can go on and operators can clean up.
         let uses_reserve = || status.space < Space::Full && (entry.is_purge() || is_internal(&entry.topic));
         let is_new = |known: &Arc<KnownTopics>| !known.contains(&entry.topic) && !is_known();
@@ -168,7 +169,8 @@ impl Storage {
 }
 
 fn context(turn: &Turn, now: Time) -> Context {
-    let (routes, classes) = (turn.routes(), Arc::clone(&turn.config.classes));
+    let routes = turn.routes();
+    let classes = Arc::clone(&turn.config.classes);
     Context { epoch: routes.epoch, origin: routes.origin, classes, clock: turn.clock(now) }
 }
 
@@ -251,8 +253,8 @@ impl Partitions<'_> {
         if !self.state.storage.queued.is_empty() {
             self.send_reads(now);
         }
-        let (store, PartitionsState { storage, table, .. }) =
-            (self.turn.setup.store_thread(), &mut *self.state);
+        let store = self.turn.setup.store_thread();
+        let PartitionsState { storage, table, .. } = &mut *self.state;
         if storage.writing.is_some() || storage.due_at.is_none_or(|at| now < at) {
             return;
         }
@@ -267,7 +269,8 @@ impl Partitions<'_> {
             let own = table.get_mut(*id).map(|partition| partition.replication.begin_write());
             changes.extend(own.into_iter().flatten().map(|change| (*id, change)));
         }
-        (storage.writing, storage.due_at) = (Some(ids), None);
+        storage.writing = Some(ids);
+        storage.due_at = None;
         let write = Write {
             context: context(self.turn, now),
             changes,
@@ -277,8 +280,8 @@ impl Partitions<'_> {
     }
 
     fn send_reads(&mut self, now: Time) {
-        let (store, PartitionsState { storage, table, .. }) =
-            (self.turn.setup.store_thread(), &mut *self.state);
+        let store = self.turn.setup.store_thread();
+        let PartitionsState { storage, table, .. } = &mut *self.state;
         // One reply slot is left for writes.
         let reads_max = (self.turn.config.ring_replies - 1).clamp(1, READS_MAX);
         for queued in std::mem::take(&mut storage.queued) {

@@ -21,7 +21,8 @@ impl PartitionTable {
     }
 
     pub(super) fn insert(&mut self, id: PartitionId, partition: Partition) {
-        let (class, index) = (usize::from(id.class.0), usize::from(id.index));
+        let class = usize::from(id.class.0);
+        let index = usize::from(id.index);
         if self.classes.len() <= class {
             self.classes.resize_with(class + 1, Vec::new);
         }

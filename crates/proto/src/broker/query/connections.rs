@@ -9,7 +9,8 @@ use multibeam_wire::TopicFilter;
 impl Queries<'_> {
     /// Continues the search. Returns whether it is complete.
     pub(super) fn find_connections(&mut self, filter: &ConnectionFilter, query: &mut OpenQuery) -> bool {
-        let (work_max, list) = (self.shard.turn.end_of_share(), &mut query.connections);
+        let work_max = self.shard.turn.end_of_share();
+        let list = &mut query.connections;
         while self.shard.turn.work < work_max
             && let Some(slot) = query.unchecked.checked_sub(1)
         {

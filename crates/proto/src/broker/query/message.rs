@@ -19,7 +19,8 @@ impl Queries<'_> {
         topic: Option<&str>,
         now: Time,
     ) -> MessageReport {
-        let (mut found, mut known_topic) = (NodeTrace { now, ..NodeTrace::default() }, None);
+        let mut found = NodeTrace { now, ..NodeTrace::default() };
+        let mut known_topic = None;
         for Recorded { at, what: (of, to, event), .. } in self.shard.trace.history().messages.iter() {
             if (*of, to.generation) != (partition, position.generation) || to.offset < position.offset {
                 continue;

@@ -50,7 +50,8 @@ impl Draft {
                 let span = self.begun.entry(index).or_default();
                 if span.gaps.len() == ITEMS_MAX {
                     // Messages before the dropped gap can no longer get a verdict.
-                    (span.from, self.report.reach_ms.0) = (None, 0);
+                    span.from = None;
+                    self.report.reach_ms.0 = 0;
                 }
                 push_last(&mut span.gaps, (from, to, reason.number()));
             }
@@ -118,7 +119,8 @@ impl Queries<'_> {
                 if let Some(log) =
                     Some(&self.shard.logs[sub.log]).filter(|log| is_wanted(&log.text, Some(log.partition)))
                 {
-                    let (span, to) = (draft.begun.remove(&index).unwrap_or_default(), Some(sub.cursor));
+                    let span = draft.begun.remove(&index).unwrap_or_default();
+                    let to = Some(sub.cursor);
                     let to = to.filter(|_| !sub.is_waiting());
                     draft.add_span(Span { text: log.text.clone(), is_open: true, to, ..span }, index, None);
                 }

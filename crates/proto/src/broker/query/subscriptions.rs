@@ -12,7 +12,8 @@ impl Queries<'_> {
     /// Lists the subscriptions of one more of the connections that were found. Returns whether all are listed.
     pub(super) fn list_subscriptions(&mut self, query: &mut OpenQuery) -> bool {
         if let Some(client) = query.found.pop().and_then(|id| self.shard.clients.get(id)) {
-            let (cursors, logs) = (client.cursors.end() as usize, &self.shard.logs);
+            let cursors = client.cursors.end() as usize;
+            let logs = &self.shard.logs;
             let names = client.cursors.iter().take(CURSORS_MAX).map(|(_, sub)| &logs[sub.log].text);
             let names: BTreeSet<_> = names.filter(|name| !name.starts_with(INTERNAL_PREFIX)).collect();
             self.shard.turn.work += work::MATCH * cursors.min(CURSORS_MAX) as u64;

@@ -48,7 +48,8 @@ impl Queries<'_> {
     }
 
     pub(super) fn look_up_topics(&mut self, names: &[SmolStr], now: Time) -> TopicList {
-        let (classes, logs) = (&self.shard.turn.config.classes, &self.shard.logs);
+        let classes = &self.shard.turn.config.classes;
+        let logs = &self.shard.logs;
         let names = &names[..names.len().min(TOPICS_LISTED_MAX)];
         let mut list = TopicList::default();
         for name in names.iter().filter_map(|text| log_name(classes, text)) {
@@ -79,7 +80,8 @@ fn row_of(log: &TopicLog, now: Time) -> Option<TopicRow> {
         TopicRow { name: log.text.clone(), subscribers: log.subscribers.len() as u64, ..TopicRow::default() };
     // Other logs only have copies of the latest messages.
     if log.source == Source::Replica && !log.filter && log.len() > 0 {
-        (row.messages, row.bytes) = (log.len() as u64, log.memory() as u64);
+        row.messages = log.len() as u64;
+        row.bytes = log.memory() as u64;
         row.newest_age_ms = log.entry(log.next_index() - 1).map(|entry| entry.ingress.age_ms(now));
     }
     (row.subscribers + row.messages > 0 && !log.text.starts_with(INTERNAL_PREFIX)).then_some(row)

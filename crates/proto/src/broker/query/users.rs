@@ -18,8 +18,9 @@ fn row_of(account: &Account) -> UserRow {
 impl Queries<'_> {
     /// Continues the search. Returns whether it is complete.
     pub(super) fn find_users(&mut self, listed: usize, query: &mut OpenQuery, now: Time) -> bool {
-        let (work_max, clients, rows) =
-            (self.shard.turn.end_of_share(), &*self.shard.clients, &mut query.users);
+        let work_max = self.shard.turn.end_of_share();
+        let clients = &*self.shard.clients;
+        let rows = &mut query.users;
         while self.shard.turn.work < work_max
             && let Some(slot) = query.unchecked.checked_sub(1)
         {

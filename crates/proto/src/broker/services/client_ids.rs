@@ -279,7 +279,8 @@ impl ClientIds {
             return false;
         };
         let Some(slot) = watch.to_remind.next() else {
-            (watch.to_remind, watch.owes_pass) = (0..self.sessions.slots(), false);
+            watch.to_remind = 0..self.sessions.slots();
+            watch.owes_pass = false;
             return true;
         };
         if let Some(session) = self.sessions.at(slot).filter(|session| session.step != Step::Announcing) {

@@ -140,7 +140,8 @@ impl ConnectionEvents {
         topics.put(user, &topic, body.into(), Kind::Message);
         self.storing.push(topic);
         if self.lost > 0 && !self.waiting.contains_key(&node_topic(turn.routes().own)) {
-            let (own, count) = (turn.routes().own, std::mem::take(&mut self.lost));
+            let own = turn.routes().own;
+            let count = std::mem::take(&mut self.lost);
             let event = json!({ "type": "lost", "node": own.label(), "count": count });
             self.push(turn, UserId::default(), node_topic(own), &event);
         }

@@ -356,7 +356,8 @@ impl Services<'_> {
                 )
             }
         };
-        let (groups, now) = (&mut self.state.groups, self.turn.now);
+        let groups = &mut self.state.groups;
+        let now = self.turn.now;
         let group = groups.all.entry(key.clone()).or_insert_with(|| Group {
             text: text.into(),
             charge,
@@ -398,7 +399,8 @@ impl Services<'_> {
     ) -> Result<usize, ErrorCode> {
         let key = key_of(name, text)?;
         self.clients().check_subscribe((connection, subscription), &right_of(name))?;
-        let (client, before) = (&self.clients[connection.slot], self.state.topics.sending());
+        let client = &self.clients[connection.slot];
+        let before = self.state.topics.sending();
         if before >= BEGINNINGS_MAX {
             return Err(ErrorCode::Deadline);
         }
@@ -411,8 +413,8 @@ impl Services<'_> {
         };
         for (_, sub) in client.cursors.with_id(subscription) {
             let partition = self.logs[sub.log].partition;
-            let (topic, body) =
-                (progress_topic(&key, partition), claim::encode_progress(partition, sub.cursor, text));
+            let topic = progress_topic(&key, partition);
+            let body = claim::encode_progress(partition, sub.cursor, text);
             self.turn.work += work::FRAME;
             let message = Message { topic, properties: properties.clone(), body, producer: None };
             self.state.topics.send(Sender::Member(connection), message);
@@ -449,7 +451,8 @@ impl Services<'_> {
             // but comes before the next one. After a loss, the records of other shards are kept until those shards publish them
             // again.
             Watched::Current | Watched::Skipped | Watched::Lost => {
-                (group.first_version, group.read_back) = (group.own.version + 1, None);
+                group.first_version = group.own.version + 1;
+                group.read_back = None;
                 group.must_repeat = true;
             }
             Watched::Message(body) => {
@@ -505,7 +508,8 @@ impl Services<'_> {
             .into_iter()
             .filter_map(|partition| self.advance_claim(key, partition, work_max, now))
             .min();
-        let (node, shard) = (self.turn.routes().own, self.turn.setup.id.0);
+        let node = self.turn.routes().own;
+        let shard = self.turn.setup.id.0;
         let topic = format_smolstr!("{key}.shard.{:x}-{shard}", node.node.0);
         if let Some(code) = self.state.topics.take_refusal(&topic)
             && let Some(Member { connection, subscription, request }) =
@@ -514,8 +518,10 @@ impl Services<'_> {
             self.subscriptions().refuse((connection, subscription, request), code);
             return Some(Duration::ZERO);
         }
-        let (group, topics) = (self.state.groups.known(key), &mut self.state.topics);
-        let (members, mut claims) = (group.members.keys().copied().collect(), BTreeMap::new());
+        let group = self.state.groups.known(key);
+        let topics = &mut self.state.topics;
+        let members = group.members.keys().copied().collect();
+        let mut claims = BTreeMap::new();
         group
             .claims
             .keys()
@@ -524,7 +530,8 @@ impl Services<'_> {
             .for_each(|(word, bit)| *claims.entry(word).or_default() |= bit);
         let record = Record { node, shard, version: group.own.version, members, claims };
         if record != group.own || group.must_repeat {
-            (group.own, group.must_repeat) = (Record { version: record.version + 1, ..record }, false);
+            group.own = Record { version: record.version + 1, ..record };
+            group.must_repeat = false;
             let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
             let is_last = group.members.is_empty() && group.claims.is_empty();
             topics.put(

@@ -60,7 +60,8 @@ impl Orphans {
     pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
         if before.joined != after.joined || after.iter().any(|(id, _)| before.leader(id) != after.leader(id))
         {
-            (self.due_at, self.pause) = (Some(now), PAUSE_MIN);
+            self.due_at = Some(now);
+            self.pause = PAUSE_MIN;
         }
     }
 
@@ -85,7 +86,8 @@ impl Orphans {
         };
         turn.work += work::SUBSCRIPTION;
         self.scanned_to = Some((partition, value.topic.clone()));
-        let (owner, routes) = ((rules.owner_of)(value), turn.routes());
+        let owner = (rules.owner_of)(value);
+        let routes = turn.routes();
         self.has_found_owner |= owner.is_some();
         let Some(former) = owner.filter(|owner| routes.has_ended(*owner)) else { return Scanned::Kept };
         let (until, is_found) = self.spared.entry(former).or_insert((now + rules.delay, true));

@@ -166,7 +166,8 @@ impl Presence {
         let entry = self.entries.get_mut(key).expect("a subscription has its entry");
         entry.subscriptions -= 1;
         if has_ended && entry.subscriptions > 0 && mutations::on(Mutation::LeaveOfOneConnection) {
-            (entry.body, entry.is_outdated) = (Box::default(), true);
+            entry.body = Box::default();
+            entry.is_outdated = true;
         } else if entry.subscriptions > 0 {
             return;
         }
@@ -254,7 +255,8 @@ impl Presence {
         let Some((body, Membership { joined, .. })) = body.zip(turn.routes().own_membership()) else {
             return;
         };
-        let (node, shard) = (turn.routes().own.node.0, turn.setup.id.0);
+        let node = turn.routes().own.node.0;
+        let shard = turn.setup.id.0;
         // A client without a token may have two addresses for a moment, which other clients must not learn.
         let user = digest(&[
             &key.user.to_be_bytes(),

@@ -89,20 +89,24 @@ impl Services<'_> {
     pub(crate) fn begin_probe(&mut self, id: u64, now: Time) -> Option<Probed> {
         self.end_probe();
         self.turn.work += work::SUBSCRIPTION * u64::from(PROBED_NAMES);
-        let (routes, classes) = (self.turn.routes(), &self.turn.config.classes);
+        let routes = self.turn.routes();
+        let classes = &self.turn.config.classes;
         if classes.internal_class().is_none() {
             return Some(Probed::Unavailable);
         }
         let serving_leader = |partition| {
             routes.leader(partition).filter(|_| routes.partition(partition).has_enough_replicas())
         };
-        let (own, mut leaders, mut paths) = (routes.own.node, Vec::new(), Vec::new());
+        let own = routes.own.node;
+        let mut leaders = Vec::new();
+        let mut paths = Vec::new();
         for number in 0..PROBED_NAMES {
             let topic = format_smolstr!("$.probe{number}.live.{:x}-{}", own.0, self.turn.setup.id.0);
             // A full or stalled disk must not make nodes unready, because they can still serve the classes in memory.
             let partition = Some(classes.partition_of(&topic)).filter(|it| !classes.is_on_disk(it.class));
             let Some(leader) = partition.and_then(serving_leader) else { continue };
-            let (is_local, others) = (leader == own, leaders.iter().filter(|known| **known != own).count());
+            let is_local = leader == own;
+            let others = leaders.iter().filter(|known| **known != own).count();
             let is_wanted =
                 is_local || (others < PROBED_LEADERS && !mutations::on(Mutation::ProbeStaysLocal));
             if is_wanted && !leaders.contains(&leader) {
@@ -156,8 +160,9 @@ mod tests {
 
     #[test]
     fn gap_counts_for_the_message_once_that_is_stored() {
-        let (topic, watch, mut topics) =
-            (SmolStr::new("$.probe0.live.a"), SubscriptionId(1), ServiceTopics::default());
+        let topic = SmolStr::new("$.probe0.live.a");
+        let watch = SubscriptionId(1);
+        let mut topics = ServiceTopics::default();
         let path = Path {
             is_local: true,
             topic: topic.clone(),

@@ -214,7 +214,8 @@ impl Sessions {
             own_delay.zip(will_after).map(|(own_s, least)| least.max(Duration::from_secs(own_s.into())));
         let delay = delay.filter(|delay| !delay.is_zero());
         session.claim.close(state, expiry_s, will_after.is_some(), delay.is_some());
-        (session.connection, session.closed_at) = (None, now);
+        session.connection = None;
+        session.closed_at = now;
         delay.into_iter().for_each(|delay| self.delay_will(id, now + delay));
         self.enqueue(id, false);
     }
@@ -557,7 +558,8 @@ impl Sessions {
         let topic = session.key.topic();
         match operation {
             Operation::Read => {
-                let (watch, deadline) = (topics.watch(topic, Watcher::Session(id)), now + READ_MAX);
+                let watch = topics.watch(topic, Watcher::Session(id));
+                let deadline = now + READ_MAX;
                 self.reads.insert(id, Read { watch, deadline, found: None });
                 self.timers.insert((deadline, id, Timer::Read));
             }

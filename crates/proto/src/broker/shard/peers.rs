@@ -53,7 +53,8 @@ impl Shard {
             return false;
         }
         while let Some((number, message, rest)) = split_first(&input.messages.bytes[input.handled..]) {
-            let (partition, classes) = (PartitionId::from_number(number), &self.turn.config.classes);
+            let partition = PartitionId::from_number(number);
+            let classes = &self.turn.config.classes;
             let is_known = self.turn.routes().classes.is_some() && !classes.is_later(partition.class);
             if !is_known && !mutations::on(Mutation::LaterClassIgnored) {
                 return false;
@@ -132,7 +133,8 @@ impl Shard {
         for partition in self.partitions.take_urgent_catch_ups() {
             self.feeds().wake_peers(partition);
         }
-        let (link_thread, turn_max) = (self.turn.setup.link_thread(), self.turn.config.turn_work_max);
+        let link_thread = self.turn.setup.link_thread();
+        let turn_max = self.turn.config.turn_work_max;
         let work_max = turn_max.max(self.turn.work + turn_max / DELIVERIES_SHARE + 1);
         for at in 0..self.outbox.peers().len() {
             while self.has_messages(at)

@@ -49,7 +49,8 @@ fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, Partiti
 
 /// A partition whose home is shard 0, and topics `a.N` in it.
 fn partition() -> (PartitionId, impl Iterator<Item = String>) {
-    let (classes, topics) = (ClassSet::default(), (0..).map(|n| format!("a.{n}")));
+    let classes = ClassSet::default();
+    let topics = (0..).map(|n| format!("a.{n}"));
     let partition =
         topics.clone().map(|topic| classes.partition_of(&topic)).find(|id| id.home(2) == ShardId(0)).unwrap();
     (partition, topics.filter(move |topic| classes.partition_of(topic) == partition))
@@ -270,8 +271,8 @@ impl Nodes {
 
     fn transfer(&mut self, from: u64, messages: Box<PeerMessages>) {
         self.sent.extend(decode(&messages).map(|message| (from, message)));
-        let (to, received) =
-            (messages.peer.node.0, PeerMessages { peer: replica(from), ..(*messages).clone() });
+        let to = messages.peer.node.0;
+        let received = PeerMessages { peer: replica(from), ..(*messages).clone() };
         self.command(from, LINKS, ShardCommand::SentToPeer(messages));
         self.command(to, LINKS, ShardCommand::FromPeer(Box::new(received)));
     }

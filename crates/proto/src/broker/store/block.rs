@@ -40,7 +40,8 @@ impl Totals {
 
 impl<'a> Record<'a> {
     pub(super) fn of(entry: &'a Entry, offset: Offset, prev: Offset, totals: Totals) -> Self {
-        let (topic, properties) = (&entry.topic, entry.properties.borrowed());
+        let topic = &entry.topic;
+        let properties = entry.properties.borrowed();
         Self { offset, prev, totals, time_ms: entry.time_ms, topic, properties, body: &entry.body }
     }
 
@@ -62,7 +63,8 @@ impl<'a> Record<'a> {
     pub(super) fn to_entry(self, clock: Clock) -> Arc<Entry> {
         let mut properties = Properties::default();
         properties.set(self.properties);
-        let (ingress, body) = (clock.ingress(self.time_ms), self.body.to_vec());
+        let ingress = clock.ingress(self.time_ms);
+        let body = self.body.to_vec();
         Arc::new(Entry {
             topic: self.topic.into(),
             ingress,
@@ -102,8 +104,9 @@ impl Block {
         let mut rest = &self.records[..];
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {
-                let record;
-                (record, rest) = postcard::take_from_bytes(rest).expect("the checksum of the block is right");
+                let (record, later) =
+                    postcard::take_from_bytes(rest).expect("the checksum of the block is right");
+                rest = later;
                 record
             })
         })
@@ -112,7 +115,8 @@ impl Block {
     pub(super) fn push(&mut self, record: &Record<'_>) {
         debug_assert!(record.offset > self.to, "{record:?} is not after {:?}", self.to);
         let records = postcard::to_extend(record, std::mem::take(&mut self.records));
-        (self.records, self.to) = (records.expect("all sequences have a known length"), record.offset);
+        self.records = records.expect("all sequences have a known length");
+        self.to = record.offset;
     }
 }
 

@@ -22,9 +22,11 @@ const REPAIR_TOPICS_MAX: usize = 12 << 10;
 impl<S: Source> Reader<'_, S> {
     /// The retained messages after an offset. For each topic that has others there, the chunk says up to where they are removed.
     pub(super) fn chunk(&mut self, from: Offset, is_repair: bool) -> Result<SnapshotChunk, S::Error> {
-        let (rule, clock) = (self.rule, self.read.context.clock);
+        let rule = self.rule;
+        let clock = self.read.context.clock;
         let bytes_max = CHUNK_BYTES_PER_STEP * self.read.step as usize;
-        let (mut chunk, mut bytes) = (SnapshotChunk { from, ..SnapshotChunk::default() }, 0);
+        let mut chunk = SnapshotChunk { from, ..SnapshotChunk::default() };
+        let mut bytes = 0;
         let mut removed: BTreeMap<SmolStr, Offset> = BTreeMap::new();
         chunk.to = self.scan(
             (from, self.end),
@@ -52,7 +54,8 @@ impl<S: Source> Reader<'_, S> {
             (log.header.evicted_to, swept.collect::<Vec<_>>())
         })?;
         if swept.len() > REPAIR_TOPICS_MAX && is_repair {
-            (chunk.evicted_to, swept) = (chunk.to, Vec::new());
+            chunk.evicted_to = chunk.to;
+            swept = Vec::new();
         } else if swept.len() > EMPTIED_MAX && !is_repair {
             // The other topics follow in later chunks.
             swept.sort_unstable();
@@ -84,7 +87,8 @@ impl StoredLog {
         for Retained { offset, prev, entry } in &chunk.retained {
             block.push(&Record::of(entry, *offset, *prev, Totals::UNKNOWN));
         }
-        (block.to, block.is_incomplete) = (chunk.to, chunk.evicted_to > damage.from);
+        block.to = chunk.to;
+        block.is_incomplete = chunk.evicted_to > damage.from;
         self.changes();
         Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] }
     }

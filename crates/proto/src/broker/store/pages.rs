@@ -55,7 +55,8 @@ impl LossCounter {
     fn add_record(&mut self, head: &Head, record: &Record<'_>) {
         let was_retained = |(end, wall_ms): (Offset, u64)| {
             // Each offset after the end of the replay may be a message that has displaced this one.
-            let (later, mut earlier) = (head.last.0.saturating_sub(end.0), *head);
+            let later = head.last.0.saturating_sub(end.0);
+            let mut earlier = *head;
             earlier.totals.messages = head.totals.messages.saturating_sub(later);
             earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
             earlier.start = Offset(0);
@@ -73,7 +74,8 @@ impl LossCounter {
 
 impl<S: Source> Reader<'_, S> {
     pub(super) fn page(&mut self, request: &PageRequest) -> Result<Page, S::Error> {
-        let (name, after) = (&request.name, request.after.offset);
+        let name = &request.name;
+        let after = request.after.offset;
         let to = request.replay.map_or(self.end, |replay| replay.to.min(self.end)).max(after);
         let mut page = Page { to, messages: Vec::new(), losses: Losses::default(), replay: request.replay };
         let mut counter = LossCounter { rule: self.rule, replay: None, losses: Losses::default() };
@@ -168,7 +170,8 @@ impl<S: Source> Reader<'_, S> {
         name: &TopicLogName,
         (after, to): (Offset, Offset),
     ) -> Result<Vec<Offset>, S::Error> {
-        let (rule, range) = (self.rule, Offset(after.0 + 1)..=to);
+        let rule = self.rule;
+        let range = Offset(after.0 + 1)..=to;
         self.source.with_log(|log| {
             let heads =
                 matching(log, name).filter(|(_, head)| range.contains(&head.last) && !rule.is_empty(head));
@@ -192,7 +195,8 @@ impl<S: Source> Reader<'_, S> {
         counter: &mut LossCounter,
     ) -> Result<Page, S::Error> {
         offsets.sort_unstable();
-        let (mut block, mut bytes) = (Arc::new(Block::default()), 0);
+        let mut block = Arc::new(Block::default());
+        let mut bytes = 0;
         for offset in offsets {
             if bytes >= self.page_bytes_max() {
                 page.to = Offset(offset.0 - 1);
@@ -225,7 +229,10 @@ impl<S: Source> Reader<'_, S> {
         mut page: Page,
         counter: &mut LossCounter,
     ) -> Result<Page, S::Error> {
-        let (read, rule, bytes_max, mut bytes) = (self.read, self.rule, self.page_bytes_max(), 0);
+        let read = self.read;
+        let rule = self.rule;
+        let bytes_max = self.page_bytes_max();
+        let mut bytes = 0;
         // A topic has nothing before its log start offset.
         let start = self.source.with_log(|log| log.heads.get(&name.text).map_or(after, |head| head.start))?;
         let range = (start.clamp(after, page.to), page.to);
@@ -300,7 +307,8 @@ impl<S: Source> Reader<'_, S> {
         to: Offset,
     ) -> Result<Option<Option<Offset>>, S::Error> {
         let Some(heads) = self.few_heads(name, Offset(0))? else { return Ok(None) };
-        let (mut offsets, wall_ms) = (Vec::new(), self.rule.wall_ms);
+        let mut offsets = Vec::new();
+        let wall_ms = self.rule.wall_ms;
         for (_, head) in heads {
             let enough = offsets.len() + count as usize;
             let end = self.follow(&head, Offset(0), true, |record| {
@@ -328,16 +336,19 @@ impl<S: Source> Reader<'_, S> {
             if bytes >= self.scan_bytes_max() {
                 return Ok(Replay { to, kind: ReplayKind::Seek(Seek::Recent { count, start }) });
             }
-            let (block, rule) = (self.source.block(to)?, self.rule);
+            let block = self.source.block(to)?;
+            let rule = self.rule;
             let records =
                 self.select(&block, (block.from, to), |topic| TopicFilter::selects(&name.text, topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
                 rule.retains(head, record) && !record.has_expired(rule.wall_ms)
             };
             for (record, _) in records.iter().rev().filter(counts).take(count as usize) {
-                (count, start) = (count - 1, Offset(record.offset.0 - 1));
+                count -= 1;
+                start = Offset(record.offset.0 - 1);
             }
-            (to, bytes) = (block.from, bytes + BLOCK_OVERHEAD + block.bytes());
+            to = block.from;
+            bytes += BLOCK_OVERHEAD + block.bytes();
         }
         Ok(Replay { to: start, kind: ReplayKind::Skip })
     }
@@ -346,7 +357,8 @@ impl<S: Source> Reader<'_, S> {
     /// a binary search.
     fn last_before(&mut self, time_ms: u64, (after, to): (Offset, Offset)) -> Result<Offset, S::Error> {
         let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
-        let (mut low, mut high) = (if aged_ms < time_ms { aged_to.clamp(after, to) } else { after }, to);
+        let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
+        let mut high = to;
         while low < high {
             let mut block = self.source.block(Offset(low.0 + (high.0 - low.0).div_ceil(2)))?;
             let searched_after = block.from;

@@ -119,7 +119,9 @@ impl<S: Source> Reader<'_, S> {
         is_bounded: bool,
         mut visit: impl FnMut(&Record<'_>) -> ControlFlow<()>,
     ) -> Result<ChainEnd, S::Error> {
-        let (mut offset, mut block, mut steps) = (head.last, Arc::new(Block::default()), 0);
+        let mut offset = head.last;
+        let mut block = Arc::new(Block::default());
+        let mut steps = 0;
         let is_short = is_bounded || u64::from(self.rule.retention.messages) < CHAIN_STEPS_MAX;
         while offset > after {
             if offset <= head.start || self.rule.is_empty(head) {
@@ -159,7 +161,8 @@ impl<S: Source> Reader<'_, S> {
         is_selected: impl Fn(&str) -> bool,
         mut visit: impl FnMut(Scanned<'_>) -> ControlFlow<()>,
     ) -> Result<Offset, S::Error> {
-        let (mut reached, mut bytes) = (after, 0);
+        let mut reached = after;
+        let mut bytes = 0;
         while reached < to && bytes < self.scan_bytes_max() {
             let block = self.source.block(Offset(reached.0 + 1))?;
             bytes += BLOCK_OVERHEAD + block.bytes();

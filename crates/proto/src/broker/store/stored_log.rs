@@ -51,7 +51,8 @@ impl StoredLog {
     /// The replica with this merged summary. It takes the heads out of it.
     #[must_use]
     pub fn restore(summary: &mut Summary, block_bytes: usize) -> Self {
-        let (header, mut heads) = (summary.header.clone(), std::mem::take(&mut summary.heads));
+        let header = summary.header.clone();
+        let mut heads = std::mem::take(&mut summary.heads);
         heads.retain(|_, head| !head.is_evicted(&header));
         let mut topics_by_user = UserAmounts::default();
         heads.values().for_each(|head| topics_by_user.add(head.creator, 1));
@@ -172,7 +173,8 @@ impl StoredLog {
         for retained in &chunk.retained {
             self.add_message(retained.offset, retained.prev, &retained.entry, retention);
         }
-        (self.header.commit, self.unflushed.open.to) = (chunk.to, chunk.to);
+        self.header.commit = chunk.to;
+        self.unflushed.open.to = chunk.to;
         self.header.time_ms = self.header.time_ms.max(chunk.time_ms);
         chunk.values.iter().for_each(|(offset, value)| self.set_value(*offset, value));
         let changes = self.changes();
@@ -204,7 +206,8 @@ impl StoredLog {
         self.header.bytes_by_user.add(UserCells::of(entry.properties.user), record.share_bytes());
         let totals = Totals { messages: head.totals.messages + 1, bytes: head.totals.bytes + record.bytes() };
         record.totals = totals;
-        let (bytes, sweeps) = (self.unflushed.push(&record) as u64, &mut self.header.sweeps);
+        let bytes = self.unflushed.push(&record) as u64;
+        let sweeps = &mut self.header.sweeps;
         let is_full = |limits: Retention| {
             totals.messages > limits.messages.into() || totals.bytes > limits.bytes.into()
         };
@@ -241,7 +244,8 @@ impl StoredLog {
         };
         if to > head.start {
             head.time_ms = if to > head.last { head.time_ms.max(wall_ms) } else { head.time_ms };
-            (head.start, head.last) = (to, head.last.max(to));
+            head.start = to;
+            head.last = head.last.max(to);
             let (highest, at_ms) = self.header.sweeps.removed;
             self.header.sweeps.removed = (highest.max(to), at_ms.max(wall_ms));
             self.set_head(name, head);

@@ -63,7 +63,8 @@ fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
 impl StoredLog {
     /// Begins a sweep if one is due at the time `wall_ms`. Returns whether one is in progress.
     pub fn needs_sweep(&mut self, retention: Retention, wall_ms: u64, limits: &SweepLimits) -> bool {
-        let (flushed_to, sweeps) = (self.unflushed.start(), &mut self.header.sweeps);
+        let flushed_to = self.unflushed.start();
+        let sweeps = &mut self.header.sweeps;
         if self.sweep.is_some() || flushed_to == Offset(0) {
             return self.sweep.is_some();
         }
@@ -77,7 +78,8 @@ impl StoredLog {
         let has_aged =
             sweeps.oldest_ms.is_some_and(|time_ms| Rule { retention: overdue, wall_ms }.is_too_old(time_ms));
         if is_complete {
-            (sweeps.complete, sweeps.displaced_bytes) = (Some((wall_ms, retention)), 0);
+            sweeps.complete = Some((wall_ms, retention));
+            sweeps.displaced_bytes = 0;
             // Purged messages that are not flushed yet are left for the next sweep.
             sweeps.purged_to.take_if(|to| *to <= flushed_to);
         }
@@ -127,11 +129,14 @@ pub fn sweep<S: Source>(
 ) -> Result<(), S::Error> {
     let (sweep, flushed_to) = source.with_log(|log| (log.sweep, log.unflushed.start()))?;
     let Some(mut sweep) = sweep else { return Ok(()) };
-    let (rule, end) = (Rule { retention, wall_ms: horizon_ms }, sweep.complete_to.unwrap_or(flushed_to));
+    let rule = Rule { retention, wall_ms: horizon_ms };
+    let end = sweep.complete_to.unwrap_or(flushed_to);
     let is_done =
         |sweep: &Sweep| sweep.reached >= end || (sweep.complete_to.is_none() && sweep.oldest_ms.is_some());
     let mut kept = Blocks::new(sweep.reached, limits.block_bytes);
-    let (mut read_bytes, mut freed_bytes, mut result) = (0, 0, Ok(()));
+    let mut read_bytes = 0;
+    let mut freed_bytes = 0;
+    let mut result = Ok(());
     while !is_done(&sweep) && read_bytes < limits.step_bytes {
         let block = match source.block(Offset(sweep.reached.0 + 1)) {
             Ok(block) => block,
@@ -144,7 +149,8 @@ pub fn sweep<S: Source>(
         let mut records =
             block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record)).peekable();
         sweep.oldest_ms = sweep.oldest_ms.or(records.peek().map(|record| record.time_ms));
-        (sweep.reached, read_bytes) = (block.to, read_bytes + BLOCK_OVERHEAD + block.bytes());
+        sweep.reached = block.to;
+        read_bytes += BLOCK_OVERHEAD + block.bytes();
         let is_unchanged =
             !stays.contains(&false) && (block.is_incomplete || block.bytes() >= limits.block_bytes / 2);
         if is_unchanged {
@@ -158,7 +164,8 @@ pub fn sweep<S: Source>(
             // It keeps its range, which tells readers where messages may be missing.
             kept.seal();
             records.for_each(|record| kept.open.push(&record));
-            (kept.open.to, kept.open.is_incomplete) = (block.to, true);
+            kept.open.to = block.to;
+            kept.open.is_incomplete = true;
             kept.seal();
         } else {
             records.for_each(|record| _ = kept.push(&record));
@@ -169,7 +176,8 @@ pub fn sweep<S: Source>(
     let kept_bytes: usize = kept.sealed.iter().map(|block| block.bytes()).sum();
     rewrite.blocks.extend(kept.sealed);
     source.with_log(|log| {
-        let (header, is_done) = (&mut log.header, is_done(&sweep));
+        let header = &mut log.header;
+        let is_done = is_done(&sweep);
         header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
         if is_done {
             header.sweeps.oldest_ms =

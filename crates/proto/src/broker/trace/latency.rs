@@ -88,13 +88,15 @@ impl Histogram {
     /// Interpolated within its bucket, as Prometheus does. `None` if the histogram is empty.
     #[must_use]
     pub fn quantile_us(&self, quantile: f64) -> Option<u64> {
-        let (mut rank, mut low) = (self.count() as f64 * quantile, 0);
+        let mut rank = self.count() as f64 * quantile;
+        let mut low = 0;
         for (bound, count) in self.buckets() {
             let high = bound.unwrap_or(low);
             if count > 0 && rank <= count as f64 {
                 return Some(low + ((high - low) as f64 * rank / count as f64) as u64);
             }
-            (rank, low) = (rank - count as f64, high);
+            rank -= count as f64;
+            low = high;
         }
         None
     }
@@ -229,7 +231,9 @@ impl Latencies {
     /// Records the stage of a trace that ends now.
     fn end_stage(&mut self, trace: &mut Sample, stage: Stage, now: Time) {
         let message = &mut trace.message;
-        (message.stage, message.us, message.ended) = (stage, now.0.saturating_sub(message.ended.0), now);
+        message.stage = stage;
+        message.us = now.0.saturating_sub(message.ended.0);
+        message.ended = now;
         self.record((message.partition.class, stage), message.us, now, || message.clone());
     }
 
@@ -301,8 +305,12 @@ mod tests {
     fn slowest_of_each_second_is_kept_for_a_minute() {
         let mut latencies = Latencies::default();
         for (ms, us) in [(0, 9), (1000, 5), (1100, 7), (1200, 6), (2000, 1), (60_000, 2)] {
-            let (stage, ended, partition) = (Stage::Stored, Time(ms * 1000), PartitionId::default());
-            let (position, topic, client) = (Position::default(), SmolStr::default(), ClientId(0));
+            let stage = Stage::Stored;
+            let ended = Time(ms * 1000);
+            let partition = PartitionId::default();
+            let position = Position::default();
+            let topic = SmolStr::default();
+            let client = ClientId(0);
             let timed = Timed { stage, us, ended, partition, position, topic, client };
             latencies.record((partition.class, stage), us, ended, || timed);
         }

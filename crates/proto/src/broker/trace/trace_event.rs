@@ -81,7 +81,8 @@ impl MessageReport {
         for (node, other) in other.nodes {
             let own = self.nodes.entry(node).or_default();
             other.events.into_iter().for_each(|(event, at)| own.add(event, at));
-            (own.now, own.sent) = (own.now.max(other.now), own.sent.saturating_add(other.sent));
+            own.now = own.now.max(other.now);
+            own.sent = own.sent.saturating_add(other.sent);
             own.complete_since = own.complete_since.max(other.complete_since);
         }
     }

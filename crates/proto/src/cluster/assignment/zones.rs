@@ -15,7 +15,8 @@ pub(super) struct Zones {
 
 impl Zones {
     pub(super) fn new<'a>(nodes: impl Iterator<Item = (NodeId, &'a str)>) -> Self {
-        let (mut zones, mut indexes) = (Self::default(), BTreeMap::new());
+        let mut zones = Self::default();
+        let mut indexes = BTreeMap::new();
         for (node, name) in nodes {
             let index = *indexes.entry(name).or_insert(zones.sizes.len());
             zones.sizes.resize(indexes.len(), 0);

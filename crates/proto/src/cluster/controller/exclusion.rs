@@ -131,7 +131,8 @@ impl Exclusion {
             return Vec::new();
         }
         self.broken_since = None;
-        let (own, graph) = (input.own.node, Graph::new(&links));
+        let own = input.own.node;
+        let graph = Graph::new(&links);
         let cost = |excluded: &[NodeId]| cost(input, excluded);
         // If the controller is excluded already, choosing it has no further cost.
         let forced = if input.metadata.is_excluded(own) { vec![own] } else { Vec::new() };
@@ -156,7 +157,8 @@ impl Exclusion {
         input: &ControllerInput<'_>,
         is_leaving: impl Fn(NodeId) -> bool,
     ) -> BTreeSet<(NodeId, NodeId)> {
-        let (own, metadata) = (input.own.node, input.metadata);
+        let own = input.own.node;
+        let metadata = input.metadata;
         let counts = |node: NodeId| {
             if node == own && metadata.is_excluded(own) {
                 return true;

@@ -70,7 +70,8 @@ impl Fencing {
     /// Fences a member although voters hear it (R12).
     pub(super) fn exclude(&mut self, node: NodeId, member: &Member) {
         let fence = self.by_node.entry(node).or_insert_with(|| Fence::new(member));
-        (fence.reason, fence.forced) = (Departure::Excluded, true);
+        fence.reason = Departure::Excluded;
+        fence.forced = true;
     }
 
     /// Adds members that are silent, have signed off or are fenced by some voter; drops those that are heard

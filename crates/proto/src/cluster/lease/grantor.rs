@@ -202,7 +202,9 @@ mod tests {
     }
 
     fn join_of(node: NodeId, incarnation: u64) -> Op {
-        let (disk, address, clients) = (DiskId(node.0), "a:1".into(), "".into());
+        let disk = DiskId(node.0);
+        let address = "a:1".into();
+        let clients = "".into();
         Op::Join {
             node,
             incarnation: Incarnation(incarnation),

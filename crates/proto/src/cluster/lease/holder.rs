@@ -178,7 +178,8 @@ mod tests {
     /// Sends a request to a voter at `sent`; the grant arrives 5 ms later.
     fn grant(holder: &mut LeaseHolder, voter: u64, voters: Voters, sent: u64, epoch: Epoch) {
         holder.record_request(DiskId(voter), sent, ms(sent));
-        let (incarnation, lease_ms) = (Incarnation(1), 400);
+        let incarnation = Incarnation(1);
+        let lease_ms = 400;
         let lease = Lease {
             pending: VoterSet::default(),
             number: sent,
@@ -251,7 +252,8 @@ mod tests {
         for (lease_ms, expected) in [(150, 250), (400, 500), (2000, 500)] {
             let mut holder = LeaseHolder::new(LEASE);
             holder.record_request(DiskId(1), 1, ms(100));
-            let (incarnation, voters) = (Incarnation(1), voters(1, &[1], &[]));
+            let incarnation = Incarnation(1);
+            let voters = voters(1, &[1], &[]);
             let lease = Lease {
                 pending: VoterSet::default(),
                 number: 1,
@@ -315,7 +317,8 @@ mod tests {
         let mut holder = LeaseHolder::new(LEASE);
         let one = voters(1, &[1], &[]);
         let answer = |holder: &mut LeaseHolder, number, granted| {
-            let (incarnation, lease_ms) = (Incarnation(1), 400);
+            let incarnation = Incarnation(1);
+            let lease_ms = 400;
             let lease = Lease {
                 pending: VoterSet::default(),
                 number,

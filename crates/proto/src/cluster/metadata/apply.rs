@@ -245,7 +245,8 @@ impl ClusterMetadata {
             Op::DeclareLost { node, incarnation } => {
                 let gone = self.departed.get_mut(node).filter(|gone| gone.incarnation == *incarnation);
                 let gone = gone.ok_or(Refusal::NotFormerMember(*node))?;
-                let (before, disk) = (std::mem::replace(&mut gone.reason, Departure::Lost), gone.disk);
+                let before = std::mem::replace(&mut gone.reason, Departure::Lost);
+                let disk = gone.disk;
                 Ok(self.declare_lost(disk) || before != Departure::Lost)
             }
             Op::SetClasses { classes } => self.set_classes(classes),
@@ -590,9 +591,11 @@ impl ClusterMetadata {
         }
         let in_sync = self.current_set(in_sync)?;
         check_in_sync(leader, &in_sync)?;
-        let (generation, min_in_sync) = (Generation(self.epoch), self.min_in_sync(partition));
+        let generation = Generation(self.epoch);
+        let min_in_sync = self.min_in_sync(partition);
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
-        (record.generation, record.is_renewed) = (generation, true);
+        record.generation = generation;
+        record.is_renewed = true;
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
         record.min_in_sync = 1;

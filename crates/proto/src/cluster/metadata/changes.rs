@@ -64,8 +64,10 @@ mod tests {
     use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 
     fn join(node: u64) -> Batch {
-        let (address, clients) = (format!("n{node}:7401").into(), format!("n{node}:7400").into());
-        let (node, incarnation) = (NodeId(node), Incarnation(1_700_000_000_000));
+        let address = format!("n{node}:7401").into();
+        let clients = format!("n{node}:7400").into();
+        let node = NodeId(node);
+        let incarnation = Incarnation(1_700_000_000_000);
         let op = Op::Join {
             node,
             incarnation,
@@ -82,10 +84,12 @@ mod tests {
 
     #[test]
     fn changes_lead_to_the_same_metadata() {
-        let (mut metadata, mut recent) = (ClusterMetadata::default(), RecentChanges::default());
+        let mut metadata = ClusterMetadata::default();
+        let mut recent = RecentChanges::default();
         let mut epochs = vec![metadata.clone()];
         for node in 1..=5 {
-            let (before, batch) = (metadata.epoch(), join(node));
+            let before = metadata.epoch();
+            let batch = join(node);
             assert!(metadata.apply(&batch).changed);
             recent.push(before, batch.encode().into());
             epochs.push(metadata.clone());

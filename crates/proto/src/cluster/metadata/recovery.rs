@@ -122,7 +122,8 @@ impl ClusterMetadata {
         self.apply(&Batch { if_epoch: None, ops });
         for record in self.records.values_mut() {
             record.partition_epoch += PARTITION_EPOCHS_SKIPPED;
-            (record.leader, record.leader_epoch) = (None, record.partition_epoch);
+            record.leader = None;
+            record.leader_epoch = record.partition_epoch;
             if record.in_sync.iter().any(|replica| !lost.contains(&replica.node)) {
                 record.in_sync.retain(|replica| !lost.contains(&replica.node));
             }
@@ -245,7 +246,8 @@ mod tests {
         };
         let ops = [(0, [1, 2]), (1, [2, 3])].map(create).into();
         assert_eq!(before.apply(&Batch { if_epoch: None, ops }).refused, []);
-        let (mut after, survivors) = (before.clone(), [before.members[&NodeId(1)].disk].into());
+        let mut after = before.clone();
+        let survivors = [before.members[&NodeId(1)].disk].into();
         after.recover(&Recovery { cluster: CLUSTER, survivors, discards_messages, time_ms: 9_000 });
         (before, after)
     }
@@ -271,8 +273,10 @@ mod tests {
     fn lost_nodes_and_those_that_followed_them_have_not_survived() {
         let (before, after) = before_and_after(false);
         let peer = |node, epoch| {
-            let (node, cluster) = (NodeId(node), ClusterId::new(5 << 64));
-            let (disk, incarnation) = (before.members[&node].disk, before.members[&node].incarnation);
+            let node = NodeId(node);
+            let cluster = ClusterId::new(5 << 64);
+            let disk = before.members[&node].disk;
+            let incarnation = before.members[&node].incarnation;
             Identity { feature_level: 1, cluster, node, disk, incarnation, epoch: Epoch(epoch) }
         };
         assert_eq!(after.has_survived(CLUSTER, &peer(1, before.epoch)), Some(true));

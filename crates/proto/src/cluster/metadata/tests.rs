@@ -43,7 +43,8 @@ fn elect(if_epoch: u64, leader: u64) -> Op {
 
 /// A change by node `proposer`.
 fn change(if_epoch: u64, proposer: u64, leader: u64, in_sync: &[Replica]) -> Op {
-    let (proposer, leader) = (node(proposer), node(leader));
+    let proposer = node(proposer);
+    let leader = node(leader);
     Op::Change { partition: P, if_epoch, proposer, leader, in_sync: in_sync.to_vec() }
 }
 
@@ -316,7 +317,8 @@ fn partitions_count_as_renewed_once_the_progress_of_groups_was_lost() {
         );
         metadata.records[&partition].is_renewed
     };
-    let (mut metadata, mut classes) = (ClusterMetadata::default(), built_in());
+    let mut metadata = ClusterMetadata::default();
+    let mut classes = built_in();
     assert_eq!(apply(&mut metadata, Op::SetClasses { classes: classes.clone() }), None);
     assert!(!creates_renewed(metadata.clone()));
     let backup = metadata.backup(multibeam_wire::link::ClusterId::new(1)).unwrap();
@@ -492,7 +494,8 @@ impl Draw {
             }
             10..=13 => {
                 let present = record.and_then(|record| record.leader).filter(|_| self.from_leader);
-                let (proposer, leader) = (present.unwrap_or(id), leader.or(present).unwrap_or(id));
+                let proposer = present.unwrap_or(id);
+                let leader = leader.or(present).unwrap_or(id);
                 Op::Change { partition, if_epoch, proposer, leader, in_sync }
             }
             _ => Op::Renew { partition, if_epoch, leader: some_leader, in_sync, reason: self.reason },

@@ -101,11 +101,13 @@ fn voter_sends_members_no_heartbeats() {
 /// Node 2 has the only vote, and grants leases up to heartbeat 60.
 #[test]
 fn member_defers_input_only_while_it_is_idle_and_its_lease_is_long() {
-    let (members, mut agent) = (joins(3), agent());
+    let members = joins(3);
+    let mut agent = agent();
     agent.handle_metadata(metadata(&[&members]), ms(0));
     link(&mut agent, 2, ms(0));
     link(&mut agent, 3, ms(0));
-    let (voters, epoch) = (as_controller(set(&[2]), set(&[])).voters, Epoch(agent.metadata().epoch()));
+    let voters = as_controller(set(&[2]), set(&[])).voters;
+    let epoch = Epoch(agent.metadata().epoch());
     let mut deferred = Vec::new();
     for number in 1..=70 {
         let now = ms(100 * number);

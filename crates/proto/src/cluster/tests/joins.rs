@@ -86,7 +86,8 @@ fn feature_level_waits_for_a_node_that_is_away_until_it_is_declared_lost() {
     let mut own = join(1, 1, 101);
     let Op::Join { feature_level, .. } = &mut own else { unreachable!() };
     *feature_level = to;
-    let (members, failed) = ([own, join(2, 1, 102)], [remove(2)]);
+    let members = [own, join(2, 1, 102)];
+    let failed = [remove(2)];
     agent.handle_metadata(metadata(&[&members, &failed]), ms(0));
     agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(operations(&mut agent), []);

@@ -41,7 +41,8 @@ fn voter_goes_on_granting_while_the_next_set_of_voters_is_pending() {
     link(&mut agent, 2, ms(0));
     let raft = RaftState { is_controller: false, ..as_controller(set(&[1]), set(&[])) };
     agent.handle_raft_state(raft.clone(), ms(0));
-    let (one, two) = (set(&[1]), set(&[1, 2]));
+    let one = set(&[1]);
+    let two = set(&[1, 2]);
     for (index, before, is_granted) in
         [(10, one, true), (13, set(&[]), true), (14, one, false), (12, set(&[2]), false)]
     {

@@ -13,8 +13,9 @@ fn survivor(is_equal: bool, until_ms: u64) -> Agent {
     (2..=5).for_each(|node| answer(&mut agent, node, ConsensusReport::default(), ms(0)));
     let epoch = Epoch(if is_equal { agent.metadata().epoch() } else { 0 });
     for now in (0..=until_ms).step_by(25).map(ms) {
-        let (incarnation, voters, consensus) =
-            (Incarnation(1), Voters::default(), ConsensusReport::default());
+        let incarnation = Incarnation(1);
+        let voters = Voters::default();
+        let consensus = ConsensusReport::default();
         let lease = Lease {
             pending: VoterSet::default(),
             wall_ms: 0,

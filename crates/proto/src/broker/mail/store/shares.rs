@@ -80,7 +80,8 @@ mod tests {
 
     #[test]
     fn largest_user_is_refused_first() {
-        let (large, mut amounts) = (UserId::new(0), UserAmounts::default());
+        let large = UserId::new(0);
+        let mut amounts = UserAmounts::default();
         amounts.add(UserCells::of(large), 800_000);
         let small = || (1..=1000).map(UserId::new);
         small().for_each(|user| amounts.add(UserCells::of(user), 100));

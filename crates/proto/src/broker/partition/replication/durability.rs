@@ -72,7 +72,8 @@ impl Durability {
             Change::Append(entries) => self.changes_bytes += bytes_of(entries.iter()),
             Change::Open { epoch, entries, .. } => {
                 self.changes_bytes += bytes_of(entries.iter());
-                (self.tail_epoch, self.is_proven) = (*epoch, true);
+                self.tail_epoch = *epoch;
+                self.is_proven = true;
                 if !mutations::on(Mutation::EarlierSyncCounts) {
                     self.invalidate();
                 }
@@ -85,7 +86,9 @@ impl Durability {
             }
             Change::Commit(to) => self.commit = *to,
             Change::Reset(_) | Change::Delete => {
-                (self.commit, self.tail_epoch, self.readable) = (Offset(0), 0, Position::default());
+                self.commit = Offset(0);
+                self.tail_epoch = 0;
+                self.readable = Position::default();
                 self.writing.iter_mut().for_each(|writing| writing.commit = Position::default());
                 self.invalidate();
             }

@@ -206,10 +206,13 @@ impl Leader {
             self.hand_over = None;
             self.successor = None;
             self.end_join(|_, _| true);
-            (self.changed_at, self.join_wait) = (now, JOIN_WAIT_MIN);
+            self.changed_at = now;
+            self.join_wait = JOIN_WAIT_MIN;
         }
         self.info = info;
-        let (own, info, proposed) = (self.own, &self.info, &self.proposed);
+        let own = self.own;
+        let info = &self.info;
+        let proposed = &self.proposed;
         let others = || {
             let listed = info.in_sync.iter().chain(proposed).chain(&info.placed);
             listed.copied().filter(|replica| *replica != own)
@@ -273,7 +276,8 @@ impl Leader {
             && now >= self.next_join
         {
             let until = now + self.join_wait;
-            (self.joining, self.next_join) = (Some((replica, until)), until + JOIN_WAIT_INTERVAL);
+            self.joining = Some((replica, until));
+            self.next_join = until + JOIN_WAIT_INTERVAL;
             self.join_wait = (self.join_wait * 2).min(JOIN_WAIT_MAX);
         }
     }
@@ -559,7 +563,8 @@ impl Leader {
     /// give up the partition and all others are slow too.
     fn preferred(&self, now: Time) -> Option<NodeId> {
         let is_other = |first: &&Replica| **first != self.own;
-        let (placed, is_quick) = (&self.info.placed, |replica: &&Replica| !self.is_slow(**replica));
+        let placed = &self.info.placed;
+        let is_quick = |replica: &&Replica| !self.is_slow(**replica);
         let first = if placed.contains(&self.own) {
             placed.first().filter(is_quick)
         } else {
@@ -774,7 +779,8 @@ mod tests {
                 placed: placed.iter().copied().map(replica).collect(),
                 ..PartitionInfo::of_two([replica(1), replica(2)])
             };
-            let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
+            let mut leader = Replication::new(replica(1));
+            let now = Time(1_000_000);
             leader.update(info, now);
             if follows {
                 leader.handle(
@@ -793,7 +799,8 @@ mod tests {
     #[test]
     fn leader_commits_during_a_hand_over_while_its_successor_follows() {
         let [own, next] = [1, 2].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
-        let (mut leader, mut now) = (Replication::new(own), Time(1_000_000));
+        let mut leader = Replication::new(own);
+        let mut now = Time(1_000_000);
         let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last, is_disk_stalled: false };
         leader.update(PartitionInfo::of_two([own, next]), now);
         leader.connected(next);
@@ -818,8 +825,11 @@ mod tests {
     fn restarted_replica_gets_snapshot_while_its_earlier_incarnation_is_in_sync() {
         let replica =
             |node, incarnation| Replica { node: NodeId(node), incarnation: Incarnation(incarnation) };
-        let (own, earlier, restarted) = (replica(1, 1), replica(2, 1), replica(2, 2));
-        let (mut leader, now) = (Replication::new(own), Time(1_000_000));
+        let own = replica(1, 1);
+        let earlier = replica(2, 1);
+        let restarted = replica(2, 2);
+        let mut leader = Replication::new(own);
+        let now = Time(1_000_000);
         let alone =
             PartitionInfo { in_sync: vec![own], min_in_sync: 1, ..PartitionInfo::of_two([own, earlier]) };
         leader.update(alone, now);
@@ -849,7 +859,8 @@ mod tests {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let proposed = |is_outdated| {
             let info = PartitionInfo { is_outdated, ..PartitionInfo::of_two([1, 2].map(replica)) };
-            let (mut leader, now) = (Replication::new(replica(1)), Time(1_000_000));
+            let mut leader = Replication::new(replica(1));
+            let now = Time(1_000_000);
             leader.update(info, now);
             leader.poll_proposal(true, &mut SlowReplicas::default(), now).map(|proposal| proposal.in_sync)
         };

@@ -11,6 +11,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 
 use multibeam_wire::{Generation, Offset, Position};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 #[cfg(test)]
@@ -29,7 +30,9 @@ impl Replication {
         };
         let commit = Position { generation, offset: committed.to };
         self.disk = Some(Box::new(Durability::restored(commit, tail_epoch)));
-        (self.generation, self.applied, self.commit) = (generation, commit.offset, commit.offset);
+        self.generation = generation;
+        self.applied = commit.offset;
+        self.commit = commit.offset;
         for (_, value) in &mut committed.values {
             Arc::make_mut(value).ingress = clock.ingress(value.time_ms);
         }
@@ -38,7 +41,8 @@ impl Replication {
             self.push_tail(entry);
         }
         if mutations::on(Mutation::StoredTailCut) {
-            (self.tail, self.tail_bytes) = Default::default();
+            self.tail = VecDeque::new();
+            self.tail_bytes = 0;
             self.record(|| Change::Open { epoch: tail_epoch, after: commit.offset, entries: Vec::new() });
         } else if mutations::on(Mutation::StoredTailCommitted) {
             self.commit = self.end();
@@ -84,7 +88,8 @@ impl Replication {
     pub(super) fn check_proof(&mut self) {
         let Some(leader) = &mut self.leader else { return };
         if leader.take_proof() {
-            let (epoch, after) = (leader.epoch(), self.end());
+            let epoch = leader.epoch();
+            let after = self.end();
             self.record(|| Change::Open { epoch, after, entries: Vec::new() });
         }
     }
@@ -197,7 +202,8 @@ impl Replication {
     pub(super) fn handle_drop(&mut self, leader_epoch: u64) {
         if self.disk.as_ref().is_some_and(|disk| disk.leave.is_some()) && leader_epoch >= self.accepted_epoch
         {
-            (self.accepted_epoch, self.source) = (leader_epoch, None);
+            self.accepted_epoch = leader_epoch;
+            self.source = None;
             self.answers.retain(|(_, answer)| !matches!(answer, ReplicaMessage::Ack { .. }));
             self.discard();
         }

@@ -149,7 +149,8 @@ impl Pace {
             return false;
         }
         self.delays = if since_last <= DELAYS_APART_MAX { self.delays.saturating_add(1) } else { 1 };
-        (self.delayed_at, self.has_recovered) = (Some(now), false);
+        self.delayed_at = Some(now);
+        self.has_recovered = false;
         if self.delays < DELAYS_MIN {
             return false;
         }

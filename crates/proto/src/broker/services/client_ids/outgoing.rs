@@ -142,8 +142,10 @@ impl Outgoing {
             self.sent.insert(id, pending);
         }
         turn.work += work::FRAME + work::MATCH * batch.len() as u64;
-        (self.is_sending, self.last_topic) = (true, (self.last_topic + 1) % TOPICS_PER_SHARD);
-        let (node, shard) = (turn.routes().own.node.0, turn.setup.id.0);
+        self.is_sending = true;
+        self.last_topic = (self.last_topic + 1) % TOPICS_PER_SHARD;
+        let node = turn.routes().own.node.0;
+        let shard = turn.setup.id.0;
         let topic = format_smolstr!("{TOPIC_PREFIX}{node:x}-{shard}-{}", self.last_topic);
         let body = postcard::to_allocvec(&batch).unwrap_or_default();
         topics.send(Sender::Announcements, Message { topic, body, ..Message::default() });

@@ -177,7 +177,8 @@ impl Model {
 /// Follows random paths, and checks that the client id has one connection in the end.
 fn race() {
     for seed in 0..500 {
-        let (mut model, mut random) = (Model::new(), Random::new(seed));
+        let mut model = Model::new();
+        let mut random = Random::new(seed);
         // Clients that connect at almost the same time may both be closed, and then connect again.
         let pause = Duration::from_secs(if seed % 2 == 0 { 3 } else { 0 });
         for _ in 0..120 {

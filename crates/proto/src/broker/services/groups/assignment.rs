@@ -14,7 +14,8 @@ pub(super) fn assign(partitions: &[PartitionId], mut members: Vec<u64>) -> BTree
     if members.is_empty() {
         return BTreeMap::new();
     }
-    let (share, mut extra) = (partitions.len() / members.len(), partitions.len() % members.len());
+    let share = partitions.len() / members.len();
+    let mut extra = partitions.len() % members.len();
     let mut loads = vec![0; members.len()];
     let mut assigned = BTreeMap::new();
     for partition in partitions {

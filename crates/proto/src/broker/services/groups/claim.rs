@@ -145,7 +145,8 @@ impl Claim {
             Watched::Message(body) => {
                 let read = decode_progress(body).map(|(_, position, _)| position);
                 let is_news = read > self.progress;
-                (self.progress, self.stored) = (self.progress.max(read), self.stored.max(read));
+                self.progress = self.progress.max(read);
+                self.stored = self.stored.max(read);
                 self.is_new &= !is_news;
                 return is_news;
             }
@@ -179,7 +180,8 @@ impl Services<'_> {
             return Some(Duration::ZERO);
         }
         if let Some(code) = self.state.topics.take_refusal(&claim.topic) {
-            (claim.progress, claim.stored) = (None, None);
+            claim.progress = None;
+            claim.stored = None;
             if let Some(Member { connection, subscription, request }) =
                 claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
             {
@@ -191,9 +193,10 @@ impl Services<'_> {
             claim.progress.filter(|_| claim.progress > claim.stored || claim.renew_at <= now)
         {
             self.turn.work += work::MATCH;
-            let (body, expiry) =
-                (encode_progress(partition, progress, &group.text), self.turn.config.group_expiry);
-            (claim.stored, claim.renew_at) = (claim.progress, now + expiry / RENEWALS);
+            let body = encode_progress(partition, progress, &group.text);
+            let expiry = self.turn.config.group_expiry;
+            claim.stored = claim.progress;
+            claim.renew_at = now + expiry / RENEWALS;
             self.state.topics.put(group.user, &claim.topic, body, Kind::LastValue(Some(expiry)));
         }
         match (&mut claim.consumer, next) {

@@ -17,7 +17,8 @@ impl Services<'_> {
         let prefix =
             only.map_or(SmolStr::new_static(KEY_PREFIX), |name| format_smolstr!("{KEY_PREFIX}{name}-"));
         let is_listed = |key: &str| only.is_none_or(|name| name == name_of(key));
-        let (mut list, routes) = (GroupList::default(), self.turn.routes());
+        let mut list = GroupList::default();
+        let routes = self.turn.routes();
         let groups =
             self.state.groups.all.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
         for (key, group) in groups.filter(|(key, _)| is_listed(key)) {

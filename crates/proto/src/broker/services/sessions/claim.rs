@@ -148,7 +148,8 @@ impl Claim {
 
     /// The claim that closes the session of a node that has left the cluster.
     pub(super) fn adopt(id: u64, tag: Tag, record: Record, is_will_delayed: bool) -> Self {
-        let (phase, record) = (Phase::Closed { is_will_delayed }, Record { is_connected: false, ..record });
+        let phase = Phase::Closed { is_will_delayed };
+        let record = Record { is_connected: false, ..record };
         Self { phase, tag: Some(tag), record, ..Self::new(id, false, 0, None, 0) }
     }
 
@@ -187,7 +188,8 @@ impl Claim {
             Phase::Done => return None,
             Phase::Reading => return Some(Operation::Read),
             Phase::Closed { is_will_delayed: false } if record.due.is_none() && record.will.is_some() => {
-                (record.due, self.is_dirty) = (record.will.take(), true);
+                record.due = record.will.take();
+                self.is_dirty = true;
             }
             Phase::Taking | Phase::Starting | Phase::Open | Phase::Closed { .. } => {}
         }
@@ -222,7 +224,8 @@ impl Claim {
             return events.push(Event::News(News::TakenOver));
         }
         if let Some(former) = connected.filter(|_| self.evictions_left > 0) {
-            (self.evictions_left, self.evicted) = (self.evictions_left - 1, Some(former.claim));
+            self.evictions_left -= 1;
+            self.evicted = Some(former.claim);
             return events.push(Event::Evict(former));
         }
         // The will is cancelled if the client returns within its delay, or after its node has failed or disconnected it.
@@ -242,8 +245,10 @@ impl Claim {
             self.record.resumes = 0;
             self.record.state = Vec::new();
         }
-        (self.tag, self.former) = (tag, former.map(Box::new));
-        (self.phase, self.is_dirty) = (Phase::Taking, true);
+        self.tag = tag;
+        self.former = former.map(Box::new);
+        self.phase = Phase::Taking;
+        self.is_dirty = true;
     }
 
     /// No result has come for [`Operation::Read`].
@@ -277,7 +282,9 @@ impl Claim {
             events.push(Event::News(News::Refused(code)));
         } else if let Some(state) = self.stored_state.take_if(|_| is_full) {
             // The stored state takes no more space than it has now. The client resumes from it as after a crash.
-            (self.record.state, self.record.is_exact, self.is_dirty) = (state, false, true);
+            self.record.state = state;
+            self.record.is_exact = false;
+            self.is_dirty = true;
         } else {
             pending.is_sent = false;
             self.pending = Some(pending);
@@ -286,7 +293,8 @@ impl Claim {
 
     fn handle_stored(&mut self, pending: Pending, events: &mut Vec<Event>) {
         let Operation::Write { record, .. } = pending.operation else {
-            (self.record.due, self.is_dirty) = (None, true);
+            self.record.due = None;
+            self.is_dirty = true;
             return;
         };
         events.extend(self.former.take().map(|former| Event::Evict(*former)));
@@ -295,7 +303,8 @@ impl Claim {
             return;
         };
         let is_started = record.due.is_none() || mutations::on(Mutation::DueWillNotAwaited);
-        (self.tag, self.is_owner) = (Some(tag), true);
+        self.tag = Some(tag);
+        self.is_owner = true;
         self.stored_state = (record.state != self.record.state).then_some(record.state);
         match self.phase {
             Phase::Taking | Phase::Starting if is_started => {
@@ -313,7 +322,8 @@ impl Claim {
     pub(super) fn save(&mut self, version: u32, state: Vec<u8>) {
         let before = std::mem::replace(&mut self.record.state, state);
         self.stored_state.get_or_insert(before);
-        (self.version, self.is_dirty) = (version, true);
+        self.version = version;
+        self.is_dirty = true;
     }
 
     /// Writes the record again, which shows whether this claim still owns it, and stores the present membership of its node.
@@ -343,8 +353,10 @@ impl Claim {
         self.record.is_exact = state.is_some() || self.resumed != Some(false);
         state.into_iter().for_each(|state| self.save(self.version, state));
         self.record.will.take_if(|_| !has_will);
-        (self.record.is_connected, self.record.expiry_s) = (false, expiry_s);
-        (self.phase, self.is_dirty) = (Phase::Closed { is_will_delayed }, true);
+        self.record.is_connected = false;
+        self.record.expiry_s = expiry_s;
+        self.phase = Phase::Closed { is_will_delayed };
+        self.is_dirty = true;
     }
 
     /// The client has not returned in time.

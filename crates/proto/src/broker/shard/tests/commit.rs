@@ -28,7 +28,9 @@ fn leader_that_cannot_drop_a_silent_replica_sleeps() {
 /// As after a change of the topic classes, while the message was in the tail.
 #[test]
 fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
-    let (mut shard, partition, topic) = (alone(ShardConfig::default()), partition().0, topic());
+    let mut shard = alone(ShardConfig::default());
+    let partition = partition().0;
+    let topic = topic();
     let moved = (0..)
         .map(|n| format!("a.{n}"))
         .find(|topic| ClassSet::default().partition_of(topic) != partition)

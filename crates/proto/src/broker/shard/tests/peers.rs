@@ -19,7 +19,8 @@ fn messages_wait_until_the_classes_of_their_partitions_are_known() {
     let mut shard =
         shard(ShardConfig::default(), Arc::new(Routes::new(replica(1), 0, None, BTreeMap::new())));
     shard.command(LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }, NOW);
-    let (first, (second, second_routes)) = (ClassSet::default(), later_classes());
+    let first = ClassSet::default();
+    let (second, second_routes) = later_classes();
     let ask = |classes: &ClassSet| {
         from_peer(
             2,
@@ -43,7 +44,8 @@ fn messages_wait_until_the_classes_of_their_partitions_are_known() {
 /// Its entry is in the tail of the replicas, and may still be committed.
 #[test]
 fn refused_publish_in_the_tail_has_an_unknown_outcome() {
-    let (partition, topic) = (partition().0, topic());
+    let partition = partition().0;
+    let topic = topic();
     let routes = routes(1, 1, [(partition, PartitionInfo::of_two([1, 2].map(replica)))]);
     let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
     let mut sent = |commands| {

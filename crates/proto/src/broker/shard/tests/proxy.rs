@@ -63,7 +63,8 @@ fn answer_comes_before_the_messages_although_many_others_wait() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
     nodes.publish(1, 1);
-    let (partition, result) = (nodes.partition, ForwardResult::NotLeader);
+    let partition = nodes.partition;
+    let result = ForwardResult::NotLeader;
     (0..200_000).for_each(|number| {
         nodes.shard(1).outbox.answer(NodeId(2), partition, PeerMessage::Published { number, result })
     });
@@ -160,7 +161,8 @@ fn message_that_another_replica_commits_later_is_not_repeated() {
         nodes.set_replicas(1, 1, &[1, 2]);
         nodes.follow(3, 0, "a.*");
         nodes.publish(1, 1);
-        (nodes.held, nodes.passed) = (Some((1, 2)), 1);
+        nodes.held = Some((1, 2));
+        nodes.passed = 1;
         nodes.publish(1, 2);
         nodes.set_link(1, 3, None);
         nodes.run();
@@ -323,10 +325,12 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
     nodes.follow(2, 0, "a.*");
-    let (partition, shard) = (nodes.partition, nodes.shard(2));
+    let partition = nodes.partition;
+    let shard = nodes.shard(2);
     let proxied = shard.logs.id(shard.logs.find_proxied(&name("a.*", partition)).unwrap());
     let other = shard.logs.open_home(&name("b.*", PartitionId::default()), ShardId(0), Position::new(1, 0));
-    let (other, state) = (shard.logs.id(other), shard.logs[proxied.slot].state());
+    let other = shard.logs.id(other);
+    let state = shard.logs[proxied.slot].state();
     let delivered = |to| PeerMessage::Delivered {
         position: Position::new(1, 5),
         to: vec![to],

@@ -24,7 +24,9 @@ fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
 
 /// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one client.
 fn sent_before_neighbour() -> usize {
-    let (mut shard, partition, quiet) = (alone(ShardConfig::default()), partition().0, topic());
+    let mut shard = alone(ShardConfig::default());
+    let partition = partition().0;
+    let quiet = topic();
     let mut long_topics = (0..).map(|n| format!("t{n}{}", ".a".repeat(11)));
     let flooded =
         long_topics.find(|topic| shard.turn.config.classes.partition_of(topic) == partition).unwrap();
@@ -58,7 +60,8 @@ fn clients_share_a_full_ring_round_robin() {
 /// All in one turn, as when a client subscribes twice with a cursor that is ahead, leaves, and comes back.
 #[test]
 fn shard_that_has_repeated_its_request_can_leave_and_follow_again() {
-    let (mut shard, name) = (alone(ShardConfig::default()), name(&topic(), partition().0));
+    let mut shard = alone(ShardConfig::default());
+    let name = name(&topic(), partition().0);
     let unfollow = (READER, ShardCommand::Unfollow { topic_log: copy(0), name: name.clone() });
     let commands =
         vec![follow(0, name.clone(), 0), follow(0, name.clone(), 0), unfollow, follow(1, name.clone(), 0)];
@@ -73,8 +76,8 @@ fn shard_that_has_repeated_its_request_can_leave_and_follow_again() {
 /// Its subscribers would not notice before the next message.
 #[test]
 fn reader_is_told_that_the_last_message_was_evicted() {
-    let (mut shard, partition) =
-        (alone(ShardConfig { messages_bytes_max: 0, ..ShardConfig::default() }), partition().0);
+    let mut shard = alone(ShardConfig { messages_bytes_max: 0, ..ShardConfig::default() });
+    let partition = partition().0;
     assert_eq!(
         told(turn(
             &mut shard,
@@ -109,7 +112,8 @@ fn append(shard: &mut Shard, id: TopicLogId, (offset, prev): (u64, u64), body: &
 /// So the body is only copied into topic logs.
 #[test]
 fn body_of_a_request_reaches_the_readers_without_a_copy() {
-    let (mut shard, partition) = (alone(ShardConfig::default()), partition().0);
+    let mut shard = alone(ShardConfig::default());
+    let partition = partition().0;
     turn(
         &mut shard,
         vec![follow(0, name(&topic(), partition), 0), follow(1, name("a.*", partition), 0)],
@@ -141,10 +145,12 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
 /// Of 200 filters, every other one is a message ahead.
 #[test]
 fn filters_at_different_messages_share_the_entries_for_their_readers() {
-    let (mut shard, mut pool, mut lent) =
-        (alone(ShardConfig::default()), SharedEntries::default(), Vec::new());
+    let mut shard = alone(ShardConfig::default());
+    let mut pool = SharedEntries::default();
+    let mut lent = Vec::new();
     for number in 0..200 {
-        let (id, body) = (open_copy(&mut shard, &format!("*.{number}")), [number as u8 % 2; 8000]);
+        let id = open_copy(&mut shard, &format!("*.{number}"));
+        let body = [number as u8 % 2; 8000];
         append(&mut shard, id, (1 + number % 2, 0), &body);
         let (entry, delivery) = shard.logs[id.slot].message(0).unwrap();
         lent.push(pool.entry(&shard.logs[id.slot], entry, &delivery, &mut EntryPool::default()));

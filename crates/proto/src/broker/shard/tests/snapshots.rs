@@ -18,8 +18,10 @@ fn replica_keeps_quiet_topics_although_the_leader_has_evicted_others() {
 #[test]
 fn replica_that_catches_up_has_the_values_of_the_leader() {
     fn history() -> Vec<u64> {
-        let (mut nodes, (partition, topics)) = (Nodes::new(2), partition());
-        let (topics, mut numbers): (Vec<String>, _) = (topics.take(3).collect(), 1..);
+        let mut nodes = Nodes::new(2);
+        let (partition, topics) = partition();
+        let topics: Vec<String> = topics.take(3).collect();
+        let mut numbers = 1..;
         let mut set = |nodes: &mut Nodes, topic: usize, body: &[u8]| {
             let mut value = Entry { body: body.to_vec(), ..entry(&topics[topic], numbers.next().unwrap()) };
             value.properties.is_last_value = true;
@@ -41,7 +43,8 @@ fn replica_that_catches_up_has_the_values_of_the_leader() {
 /// The leader has evicted a topic whose last message was at that offset.
 fn catch_up(evicted: Offset) {
     const MESSAGES: u64 = 20_000;
-    let (mut nodes, (partition, topics)) = (Nodes::new(2), partition());
+    let mut nodes = Nodes::new(2);
+    let (partition, topics) = partition();
     let topics: Vec<String> = topics.take(40).collect();
     nodes.set_in_sync(1, 1, &[1], &[1]);
     for number in 1..=MESSAGES {
@@ -92,7 +95,8 @@ fn catch_up(evicted: Offset) {
 
 /// The home shard of a replica whose leader is node 1.
 fn replica_shard() -> (Shard, PartitionId) {
-    let (partition, info) = (partition().0, PartitionInfo::of_two([1, 2].map(replica)));
+    let partition = partition().0;
+    let info = PartitionInfo::of_two([1, 2].map(replica));
     let mut shard = shard(ShardConfig::default(), routes(2, 1, [(partition, info)]));
     shard.partitions.open_is_proxy(partition, &shard.turn);
     (shard, partition)
@@ -111,7 +115,8 @@ fn receive_chunk(shard: &mut Shard, partition: PartitionId, (from, to): (u64, u6
 #[test]
 fn entries_of_an_earlier_leader_do_not_continue_the_snapshot_of_the_next() {
     let (mut shard, partition) = replica_shard();
-    let (generation, chunk) = (Generation(1), SnapshotChunk { to: Offset(7), ..SnapshotChunk::default() });
+    let generation = Generation(1);
+    let chunk = SnapshotChunk { to: Offset(7), ..SnapshotChunk::default() };
     for (from, message) in [
         (3, ReplicaMessage::Open { generation, leader_epoch: 1, commit: Offset(0), entries: Vec::new() }),
         (1, ReplicaMessage::Snapshot { generation, leader_epoch: 2, chunk }),

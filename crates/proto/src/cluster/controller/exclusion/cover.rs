@@ -41,7 +41,8 @@ impl Graph {
         let mut graph = Self { neighbours: vec![0; nodes.len()], nodes: nodes.into_iter().collect() };
         for &(a, b) in links {
             for (from, to) in [(a, b), (b, a)] {
-                let (at, to) = (graph.nodes.partition_point(|node| *node < from), graph.set_of(&[to]));
+                let at = graph.nodes.partition_point(|node| *node < from);
+                let to = graph.set_of(&[to]);
                 graph.neighbours[at] |= to;
             }
         }

@@ -78,8 +78,8 @@ impl Cluster {
 
     /// Starts the next process of a node with what its disk has synced.
     fn lose_power(&mut self, node: usize) {
-        let (before, Disk { tail_epoch, commit, entries }) =
-            (self.replica(node), self.nodes[node].disk.clone());
+        let before = self.replica(node);
+        let Disk { tail_epoch, commit, entries } = self.nodes[node].disk.clone();
         let own = Replica { incarnation: Incarnation(before.incarnation.0 + 1), ..before };
         let committed = SnapshotChunk { to: Offset(commit as u64), ..SnapshotChunk::default() };
         let restored = RestoredReplica {

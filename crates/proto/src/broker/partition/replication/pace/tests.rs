@@ -87,7 +87,8 @@ impl Group {
     }
 
     fn turn(&mut self, node: usize) {
-        let (now, now_ms) = (self.now(), self.now_ms);
+        let now = self.now();
+        let now_ms = self.now_ms;
         let own = &mut self.replicas[node];
         for from in 0..3 {
             while let Some((_, message)) = self.wires[node][from].pop_front_if(|(at_ms, _)| *at_ms <= now_ms)
@@ -112,7 +113,10 @@ impl Group {
             }
         }
         if let Some(proposal) = proposal {
-            self.change(|info| (info.leader, info.in_sync) = (Some(proposal.leader), proposal.in_sync));
+            self.change(|info| {
+                info.leader = Some(proposal.leader);
+                info.in_sync = proposal.in_sync;
+            });
         }
     }
 
@@ -186,7 +190,8 @@ fn slow_replica_returns_at_once_when_another_one_fails() {
     group.run(10, |node, _| node == HEALTHY);
     assert!(group.is_in_sync(SLOW));
     group.change(|info| {
-        (info.absent, info.placed) = (vec![replica(HEALTHY)], [LEADER, SLOW].map(replica).into())
+        info.absent = vec![replica(HEALTHY)];
+        info.placed = [LEADER, SLOW].map(replica).into();
     });
     let before = group.replicas[LEADER].applied();
     group.run(10_000, |node, ms| node == HEALTHY || (node == SLOW && ms % 1000 < 300));
@@ -199,7 +204,8 @@ fn slow_replica_stays_if_too_few_would_be_left() {
     let all_required: fn(&mut PartitionInfo) = |info| info.min_in_sync = 3;
     let one_copy_left = |info: &mut PartitionInfo| {
         info.placed = [LEADER, SLOW].map(replica).into();
-        (info.in_sync, info.min_in_sync) = (info.placed.clone(), 1);
+        info.in_sync = info.placed.clone();
+        info.min_in_sync = 1;
     };
     for change in [all_required, one_copy_left] {
         let mut group = Group::with(LOCAL, change);

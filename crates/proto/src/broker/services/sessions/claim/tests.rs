@@ -128,7 +128,8 @@ impl World {
                 claim.is_some_and(|claim| claim.phase == Phase::Closed { is_will_delayed: true });
             step(is_delayed, &|world| world.claim(at).end_will_delay());
             step(claim.is_some() && at < CONNECTIONS && self.faults > 0, &|world| {
-                (world.faults, world.actors[at].has_crashed) = (world.faults - 1, true);
+                world.faults -= 1;
+                world.actors[at].has_crashed = true;
             });
         }
         let is_orphan = self
@@ -168,7 +169,8 @@ impl World {
                 }
             }
             (Some(_), Some(result)) => step(is_alive, &|world| {
-                (world.actors[at].operation, world.actors[at].result) = (None, None);
+                world.actors[at].operation = None;
+                world.actors[at].result = None;
                 let refusal = |(code, is_unknown): (u16, bool)| PublishRefusal {
                     code: ErrorCode::from_number(code.into()).unwrap(),
                     outcome: if is_unknown { Outcome::Unknown } else { Outcome::NotStored },
@@ -186,8 +188,8 @@ impl World {
                             Operation::Write { .. } if is_run => _ = world.run(at, operation),
                             Operation::Publish(_) | Operation::Write { .. } | Operation::Read => {}
                         }
-                        (world.faults, world.actors[at].result) =
-                            (world.faults - 1, Some(Err((FAILED, is_unknown))));
+                        world.faults -= 1;
+                        world.actors[at].result = Some(Err((FAILED, is_unknown)));
                     });
                 }
             }
@@ -218,8 +220,10 @@ impl World {
     }
 
     fn close(&mut self, at: usize, has_will: bool) {
-        let (Scenario { expiry_s, will_delay_s, .. }, state) = (self.scenario, self.actors[at].state.clone());
-        (self.actors[at].is_connected, self.actors[at].has_said_goodbye) = (false, !has_will);
+        let Scenario { expiry_s, will_delay_s, .. } = self.scenario;
+        let state = self.actors[at].state.clone();
+        self.actors[at].is_connected = false;
+        self.actors[at].has_said_goodbye = !has_will;
         self.claim(at).close(state, expiry_s, has_will, has_will && will_delay_s > 0);
     }
 
@@ -328,7 +332,8 @@ impl World {
 /// Visits every state that can be reached with this many faults.
 fn explore(faults: u8) {
     for scenario in SCENARIOS {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![World::new(scenario, faults)]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![World::new(scenario, faults)];
         while let Some(world) = open.pop() {
             let successors = world.successors();
             if successors.is_empty() {
@@ -396,7 +401,8 @@ fn model_detects_a_missing_fence_and_a_late_will() {
 
 #[test]
 fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
-    let (mut claim, mut events) = (Claim::new(0, false, 60, None, 1), Vec::new());
+    let mut claim = Claim::new(0, false, 60, None, 1);
+    let mut events = Vec::new();
     for (code, outcome) in
         [(ErrorCode::Offline, Outcome::Unknown), (ErrorCode::ValueChanged, Outcome::NotStored)]
     {
@@ -408,7 +414,8 @@ fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
 
 #[test]
 fn owner_whose_record_has_changed_does_not_report_a_takeover() {
-    let (mut claim, mut events) = (Claim::new(0, false, 60, None, 1), Vec::new());
+    let mut claim = Claim::new(0, false, 60, None, 1);
+    let mut events = Vec::new();
     for result in [Ok(()), Err(PublishRefusal { code: ErrorCode::ValueChanged, outcome: Outcome::NotStored })]
     {
         claim.verify();
