@@ -66,7 +66,8 @@ impl Catalog {
         transaction: &WriteTransaction,
         bytes_max: usize,
     ) -> Result<(), StorageError> {
-        let (mut blocks, mut bytes) = (transaction.open_table(BLOCKS)?, 0);
+        let mut blocks = transaction.open_table(BLOCKS)?;
+        let mut bytes = 0;
         while let Some(number) = self.garbage.last().copied() {
             tables::remove_documents(transaction, (number, 0), (number + 1, 0))?;
             let mut end = None;

@@ -135,7 +135,9 @@ impl MemoryDisk {
     pub fn restore(&self, copy: Vec<u8>) {
         self.wipe();
         let mut state = self.state();
-        (state.kept, state.present, state.durable) = (!copy.is_empty(), copy.clone(), copy);
+        state.kept = !copy.is_empty();
+        state.present = copy.clone();
+        state.durable = copy;
     }
 
     /// From now on, `fails` decides for each write and sync whether it fails.
@@ -145,7 +147,8 @@ impl MemoryDisk {
 
     /// Flips one bit of the file, which is counted from its start.
     pub fn flip_bit(&self, bit: usize) {
-        let (State { durable, present, unsynced, .. }, at) = (&mut *self.state(), bit as u64 / 8);
+        let State { durable, present, unsynced, .. } = &mut *self.state();
+        let at = bit as u64 / 8;
         // A write that is not synced yet is in the kernel's cache, where the disk can't damage it.
         let covers = |change: &Change| matches!(change, Change::Write(offset, data) if (*offset..offset + data.len() as u64).contains(&at));
         let present = (!unsynced.iter().any(covers)).then_some(present);

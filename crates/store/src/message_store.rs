@@ -75,8 +75,10 @@ impl MessageStore {
         } else {
             Catalog::read(&transaction)?
         };
-        let (id, block_bytes) = (StoreId(catalog.id), settings.sweeps.block_bytes);
-        let (mut state, mut summaries) = (State::new(&catalog, &settings), std::collections::BTreeMap::new());
+        let id = StoreId(catalog.id);
+        let block_bytes = settings.sweeps.block_bytes;
+        let mut state = State::new(&catalog, &settings);
+        let mut summaries = std::collections::BTreeMap::new();
         for (number, listed) in &mut catalog.replicas {
             let mut summary = listed.read(&transaction, *number)?;
             state.insert(listed.partition, *number, StoredLog::restore(&mut summary, block_bytes));
@@ -141,7 +143,8 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`]. The changes may be stored or not.
     pub fn write(&self, writes: Vec<Write>) -> Result<(), StorageError> {
-        let (mut journal, mut batch) = (lock(&self.journal), Batch::default());
+        let mut journal = lock(&self.journal);
+        let mut batch = Batch::default();
         let mut state = lock(&self.state);
         for Write { context, changes, repairs } in writes {
             batch.origin = context.origin;

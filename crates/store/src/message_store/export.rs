@@ -58,9 +58,11 @@ impl MessageStore {
             return self.export_values(partition, cursor.after);
         }
         let context = lock(&self.state).context.clone().ok_or(ExportError::Gone)?;
-        let (mut chunks, mut after) = (Vec::new(), cursor.after);
+        let mut chunks = Vec::new();
+        let mut after = cursor.after;
         while chunks.len() < CHUNKS_MAX {
-            let (context, kind) = (context.clone(), ReadKind::Snapshot(after));
+            let context = context.clone();
+            let kind = ReadKind::Snapshot(after);
             let chunk = match self.read(&Read {
                 context,
                 partition,
@@ -85,8 +87,8 @@ impl MessageStore {
 
     /// No flush runs meanwhile, so each value is either in the summaries or among the unflushed changes.
     fn export_values(&self, partition: PartitionId, after: Offset) -> Result<Page, ExportError> {
-        let (mut catalog, mut source) =
-            (lock(&self.catalog), ReplicaSource::new(self, partition).ok_or(ExportError::Gone)?);
+        let mut catalog = lock(&self.catalog);
+        let mut source = ReplicaSource::new(self, partition).ok_or(ExportError::Gone)?;
         let mut summary = match catalog.replicas.get_mut(&source.number) {
             Some(listed) => listed.read(&begin_write(&self.messages)?, source.number)?,
             None => Summary::default(),

@@ -57,7 +57,8 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn flush_journal(&self) -> Result<(), StorageError> {
-        let (mut catalog, state) = (lock(&self.catalog), lock(&self.state));
+        let mut catalog = lock(&self.catalog);
+        let state = lock(&self.state);
         let is_needed = state.can_flush() && state.applied > state.flushed;
         drop(state);
         if is_needed {
@@ -69,7 +70,8 @@ impl MessageStore {
     /// Near the limit of topics, evicts those without messages, and then lets leaders refuse new ones. That takes long, so it is done
     /// once in a flush interval, and the state is locked for one replica at a time.
     fn limit_topics(&self, now: Time) {
-        let (topics_max, mut state) = (self.settings.topics_max, lock(&self.state));
+        let topics_max = self.settings.topics_max;
+        let mut state = lock(&self.state);
         let is_far_below = state.status.known_topics.is_none() && state.refused_topics(topics_max).is_empty();
         if is_far_below || now < state.next_topics_check {
             return;
@@ -123,7 +125,9 @@ impl MessageStore {
 
     /// Turns the messages that other replicas have sent into blocks. Also returns their partitions.
     fn build_repairs(&self, wall_ms: u64) -> (Rewrites, Vec<PartitionId>) {
-        let (state, mut rewrites, mut repaired) = (&mut *lock(&self.state), Vec::new(), Vec::new());
+        let state = &mut *lock(&self.state);
+        let mut rewrites = Vec::new();
+        let mut repaired = Vec::new();
         for (damage @ Damage { partition, from, .. }, chunk) in std::mem::take(&mut state.repairs) {
             // Several replicas may have answered.
             let is_wanted = state.status.damaged.contains(&damage) && !repaired.contains(&partition);
@@ -132,8 +136,9 @@ impl MessageStore {
             };
             rewrites.push((*number, log.repair(&damage, &chunk, wall_ms)));
             repaired.push(partition);
-            let (partition, after, to) =
-                (multibeam_wire::PartitionId(partition.number()), from.0, chunk.to.0);
+            let partition = multibeam_wire::PartitionId(partition.number());
+            let after = from.0;
+            let to = chunk.to.0;
             if chunk.evicted_to > from && chunk.retained.is_empty() {
                 state.metrics.lost_blocks += 1;
                 tracing::error!(%partition, after, to, "no replica has the messages of a damaged block, so subscribers get a gap for them");
@@ -217,8 +222,9 @@ impl MessageStore {
         rewrites: Rewrites,
     ) -> Result<Vec<(u64, Summary)>, StorageError> {
         let mut state = lock(&self.state);
-        (catalog.flushed, catalog.last_number, catalog.origin) =
-            (state.applied, state.last_number, state.origin);
+        catalog.flushed = state.applied;
+        catalog.last_number = state.last_number;
+        catalog.origin = state.origin;
         let is_current =
             |number: &u64, partition| state.replicas.get(partition).is_some_and(|(own, _)| own == number);
         let former: Vec<u64> = catalog
@@ -231,8 +237,8 @@ impl MessageStore {
             .replicas
             .iter_mut()
             .filter_map(|(partition, (number, log))| Some((*partition, *number, log.begin_flush()?)));
-        let (flushes, batch_bytes): (Vec<(PartitionId, u64, Flush)>, _) =
-            (flushes.collect(), state.unflushed_bytes);
+        let flushes: Vec<(PartitionId, u64, Flush)> = flushes.collect();
+        let batch_bytes = state.unflushed_bytes;
         if mutations::on(Mutation::JournalTrimmedEarly) {
             state.flushed = catalog.flushed;
         }
@@ -267,7 +273,8 @@ impl MessageStore {
                 log.end_flush(flush.blocks.len());
             }
         }
-        (state.flushed, state.unflushed_bytes) = (catalog.flushed, state.unflushed_bytes - batch_bytes);
+        state.flushed = catalog.flushed;
+        state.unflushed_bytes -= batch_bytes;
         state.summary_bytes = catalog.replicas.values().map(|listed| listed.bytes() as u64).sum();
         state.metrics.flushes += 1;
         Ok(flushes.into_iter().map(|(_, number, flush)| (number, flush.summary)).collect())

@@ -47,7 +47,8 @@ impl<'a> ReplicaSource<'a> {
             return if block.from < offset && offset <= block.to { Ok(Ok(block)) } else { Err(missing()) };
         }
         let before = blocks.range((self.number, 0)..(self.number, offset.0))?.next_back().transpose()?;
-        let (from, to) = (Offset(before.map_or(0, |(key, _)| key.value().1)), Offset(key.value().1));
+        let from = Offset(before.map_or(0, |(key, _)| key.value().1));
+        let to = Offset(key.value().1);
         Ok(Err(Damage { partition: self.partition, generation: self.generation, from, to }))
     }
 }

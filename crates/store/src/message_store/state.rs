@@ -98,7 +98,8 @@ impl State {
 
     /// Applies a batch that the journal has synced.
     pub(super) fn apply(&mut self, number: u64, batch: &Batch, block_bytes: usize) {
-        (self.applied, self.origin) = (number, batch.origin);
+        self.applied = number;
+        self.origin = batch.origin;
         for (partition, change) in &batch.changes {
             if matches!(change, Change::Reset(_) | Change::Delete) {
                 self.replicas.remove(partition);
@@ -138,7 +139,8 @@ impl State {
 
     pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings) {
         self.metrics.usage = usage;
-        let (mut space, mut refused) = (Space::Enough, RefusedUsers::default());
+        let mut space = Space::Enough;
+        let mut refused = RefusedUsers::default();
         // A node without classes on disk needs no space.
         if let Some(Usage { file_bytes, free_bytes, volume_bytes }) = usage.filter(|_| self.context.is_some())
         {
@@ -198,7 +200,8 @@ impl State {
 
     /// The users that may not add topics.
     pub(super) fn refused_topics(&self, topics_max: usize) -> RefusedUsers {
-        let (topics, parts) = (self.topics(), self.logs().map(|(_, log)| log.topics_by_user()));
+        let topics = self.topics();
+        let parts = self.logs().map(|(_, log)| log.topics_by_user());
         RefusedUsers::new(parts, topics as u64, topics_max.saturating_sub(topics) as u64)
     }
 
@@ -212,8 +215,8 @@ impl State {
             );
         }
         let status = Arc::make_mut(&mut self.status);
-        (status.refused_topics, status.known_topics) =
-            (refused, (!refused.is_empty()).then(|| Arc::new(known)));
+        status.refused_topics = refused;
+        status.known_topics = (!refused.is_empty()).then(|| Arc::new(known));
     }
 
     pub(super) fn metrics(&self) -> StoreMetrics {
