@@ -99,7 +99,8 @@ impl Consensus {
             // After the first answer the metrics are valid.
             raft.is_initialized().await.map_err(stopped)?;
             let servers = Mutex::new(Some(raft.server_metrics()));
-            let (proposals, stopping) = (Semaphore::new(PROPOSALS_MAX), OnceLock::new());
+            let proposals = Semaphore::new(PROPOSALS_MAX);
+            let stopping = OnceLock::new();
             let reports = std::sync::Mutex::new((raft.metrics(), 0));
             let inner = Inner { raft, id, store, published, servers, reports, proposals, stopping };
             Ok(Self { inner: Arc::new(inner) })
@@ -233,7 +234,8 @@ impl Consensus {
             let Voters { present, before, .. } = self.status().voters;
             let learns = |disk: &&DiskId| !present.contains(**disk) && !before.contains(**disk);
             let set: BTreeSet<u64> = disks.iter().filter(learns).map(|disk| disk.0).collect();
-            let (raft, remove) = (self.inner.raft.clone(), ChangeMembers::RemoveNodes(set));
+            let raft = self.inner.raft.clone();
+            let remove = ChangeMembers::RemoveNodes(set);
             self.change(within, async move { raft.change_membership(remove, true).await }).await
         })
     }
@@ -260,7 +262,8 @@ impl Consensus {
             if status.role == Role::Leader {
                 voters.iter().try_for_each(|disk| check_promotable(&status, *disk))?;
             }
-            let (raft, replace) = (self.inner.raft.clone(), ChangeMembers::ReplaceAllVoters(set));
+            let raft = self.inner.raft.clone();
+            let replace = ChangeMembers::ReplaceAllVoters(set);
             self.change(within, async move { raft.change_membership(replace, false).await }).await
         })
     }

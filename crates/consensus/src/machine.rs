@@ -56,8 +56,10 @@ fn failed(error: &StoreError, verb: ErrorVerb) -> StorageError {
 impl Machine {
     /// Starts with the metadata of the newest snapshot.
     pub(crate) fn load(store: Store, published: Arc<Published>) -> Result<Self, StoreError> {
-        let (metadata, recent) = (Arc::default(), RecentChanges::default());
-        let (applied, membership) = (None, StoredMembership::default());
+        let metadata = Arc::default();
+        let recent = RecentChanges::default();
+        let applied = None;
+        let membership = StoredMembership::default();
         let mut machine = Self { store, published, metadata, recent, applied, membership };
         if let Some(stored) = machine.store.snapshot() {
             let metadata = machine.decode(&stored)?;

@@ -166,7 +166,9 @@ impl Store {
         let mut builder = Database::builder();
         builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(true);
         let database = builder.create_with_backend(backend).map_err(open_error)?;
-        let (fault, committed, snapshot) = (OnceLock::new(), Mutex::default(), Mutex::default());
+        let fault = OnceLock::new();
+        let committed = Mutex::default();
+        let snapshot = Mutex::default();
         let store = Self {
             inner: Arc::new(Inner {
                 database,
@@ -246,7 +248,8 @@ impl Store {
             transaction.open_table(PROPERTIES)?.retain(|name, _| kept.contains(&name))?;
             Ok(())
         })?;
-        (*lock(&self.inner.snapshot), *lock(&self.inner.counted_writes)) = (None, 0);
+        *lock(&self.inner.snapshot) = None;
+        *lock(&self.inner.counted_writes) = 0;
         Ok(())
     }
 
@@ -268,7 +271,8 @@ impl Store {
         &self,
         work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let ((done, result), (finished, is_finished)) = (oneshot::channel(), oneshot::channel());
+        let (done, result) = oneshot::channel();
+        let (finished, is_finished) = oneshot::channel();
         let store = self.clone();
         self.inner.disk.run(Box::new(move || drop(done.send(work(&store)))));
         // The work has ended when the next job begins. By then it has dropped its clone, so the caller may close the store.

@@ -27,7 +27,8 @@ impl Consensus {
     /// [`ConsensusError::Stopped`] if the store can't be read.
     pub fn metadata_of_whole_log(&self) -> Boxed<'_, Result<Arc<ClusterMetadata>, ConsensusError>> {
         Box::pin(async move {
-            let (store, published) = (&self.inner.store, Arc::new(Published::default()));
+            let store = &self.inner.store;
+            let published = Arc::new(Published::default());
             let mut machine = Machine::load(store.clone(), Arc::clone(&published)).map_err(unreadable)?;
             let (applied, _) = machine.applied_state().await.map_err(unreadable)?;
             let first = applied.map_or(0, |applied| applied.index + 1);

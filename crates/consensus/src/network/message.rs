@@ -129,7 +129,8 @@ fn are_valid(entries: &[Entry], mut next: u64, mut before: Option<LogId>, vote: 
     entries.iter().all(|entry| {
         let id = entry.log_id;
         let sound = id.index == next && before < Some(id) && is_before(&id, vote) && is_entry(&entry.payload);
-        (next, before) = (id.index.saturating_add(1), Some(id));
+        next = id.index.saturating_add(1);
+        before = Some(id);
         sound
     })
 }
@@ -259,7 +260,8 @@ mod tests {
             let meta = SnapshotMeta { last_log_id: last, last_membership, snapshot_id: String::new() };
             Request::Snapshot(vote, StoredSnapshot { meta, metadata: metadata.into() })
         };
-        let (leader, metadata) = (Vote::new_committed(2, 1), ClusterMetadata::default().encode());
+        let leader = Vote::new_committed(2, 1);
+        let metadata = ClusterMetadata::default().encode();
         assert_eq!(decode_error(&snapshot(leader, Some(id(2, 9)), Some(id(1, 0)), &metadata)), None);
         for request in [
             vote(Vote::new_committed(3, 1), None),

@@ -26,7 +26,8 @@ fn writing(subject: ErrorSubject<u64>) -> impl Fn(StoreError) -> StorageError {
 
 impl Log {
     fn entries(&self, range: (Bound<u64>, Bound<u64>)) -> Result<Vec<Entry>, StoreError> {
-        let (start, end) = (first(range.0), past(range.1));
+        let start = first(range.0);
+        let end = past(range.1);
         if start > end {
             return Err(self.0.failed(StoreError::OtherLog(start, end)));
         }
@@ -120,7 +121,8 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        let (stored, vote) = (self.read_vote().await?, *vote);
+        let stored = self.read_vote().await?;
+        let vote = *vote;
         // That the candidate of the stored vote has won need not be synced now. It becomes durable with the leader's first
         // entry, which follows at once. This saves two synced writes per election.
         let saved = if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {

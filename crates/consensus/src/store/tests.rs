@@ -152,7 +152,8 @@ fn flipped_bits_are_detected_or_harmless() {
     let stopped = memory.0.lock().unwrap().clone();
     let reopened = Store::open(memory).unwrap();
     assert_eq!(content(&reopened), expected);
-    let (mut detected, mut harmless) = (0, 0);
+    let mut detected = 0;
+    let mut harmless = 0;
     for file in [killed, stopped] {
         let used = file.iter().enumerate().skip(512).filter(|(_, byte)| **byte != 0).map(|(at, _)| at);
         let header = (0..512).flat_map(|at| (0..8).map(move |bit| (at, 1 << bit)));
@@ -184,9 +185,11 @@ fn damaged_last_vote_is_detected_or_lowers_the_count_of_writes() {
     let memory = Memory::default();
     let store = Store::open(memory.clone()).unwrap();
     fill(&store);
-    let (before, writes) = (memory.0.lock().unwrap().clone(), store.writes());
+    let before = memory.0.lock().unwrap().clone();
+    let writes = store.writes();
     block_on(Log(store.clone()).save_vote(&Vote::new(2, 1))).unwrap();
-    let (killed, expected) = (memory.0.lock().unwrap().clone(), content(&store));
+    let killed = memory.0.lock().unwrap().clone();
+    let expected = content(&store);
     let mut went_back = 0;
     for at in (0..killed.len()).filter(|at| before.get(*at) != Some(&killed[*at])).step_by(7) {
         let mut flipped = killed.clone();
