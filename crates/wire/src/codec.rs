@@ -180,7 +180,8 @@ impl<'a> Reader<'a> {
     pub(crate) fn tail(&mut self, field: &'static str, len_max: usize) -> Result<&'a [u8], Unreadable> {
         let tail = self.rest;
         if tail.len() > len_max {
-            let (value, max) = (tail.len() as u64, len_max as u64);
+            let value = tail.len() as u64;
+            let max = len_max as u64;
             return Err(self.reject(field, self.offset(), Fault::Above { value, max }));
         }
         self.rest = &[];

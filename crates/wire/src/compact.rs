@@ -138,7 +138,9 @@ pub(crate) fn parse(
     }
     travels(frame_type)?;
     let mut reader = Reader::new(rest);
-    let (mut seq, mut ack_seq, mut window) = (last.implied_seq(frame_type), last.ack_seq, last.window);
+    let mut seq = last.implied_seq(frame_type);
+    let mut ack_seq = last.ack_seq;
+    let mut window = last.window;
     if lead & SEQ != 0 {
         let Some(ahead) = number_other_than(0, frame_type, "seq", &mut reader)? else {
             return Ok(Parsed::Partial);
@@ -158,7 +160,8 @@ pub(crate) fn parse(
         window = u16::try_from(value).map_err(|_| invalid(frame_type, "window", at, TOO_LARGE))?;
     }
     let Some(len) = number(frame_type, "len", &mut reader)? else { return Ok(Parsed::Partial) };
-    let (frame, len_max) = (frame_type.label(), PAYLOAD_BYTES_MAX);
+    let frame = frame_type.label();
+    let len_max = PAYLOAD_BYTES_MAX;
     let len = u16::try_from(len).map_err(|_| Malformed::TooLong { frame, len, len_max })?;
     let bytes = 1 + reader.offset();
     Ok(Parsed::Header(Header { frame_type, seq, ack_seq, window, len }, bytes))

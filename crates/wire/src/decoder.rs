@@ -84,7 +84,8 @@ impl Decoder {
             },
         };
         if len > self.payload_bytes_max {
-            let (frame, len_max) = (frame_type.label(), self.payload_bytes_max.into());
+            let frame = frame_type.label();
+            let len_max = self.payload_bytes_max.into();
             return Err(Malformed::TooLong { frame, len: len.into(), len_max }.into());
         }
         let end = start + usize::from(len);

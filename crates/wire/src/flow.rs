@@ -34,7 +34,8 @@ pub fn newly_acked(acked: Seq, header: &Header, sent: Seq) -> Result<u32, Misbeh
     debug_assert!(in_flight >= 0, "acknowledged up to {acked:?}, sent up to {sent:?}");
     let newly = acked.distance(header.ack_seq);
     if newly < 0 || newly > in_flight {
-        let (frame, ack) = (header.frame_type.label(), header.ack_seq);
+        let frame = header.frame_type.label();
+        let ack = header.ack_seq;
         return Err(Misbehaved::AckInvalid { frame, acked, ack, sent });
     }
     Ok(newly.cast_unsigned())

@@ -226,7 +226,8 @@ impl LinkDecoder {
         }
         let end = HEADER_BYTES + usize::from(header.len);
         if usize::from(header.len) > self.payload_bytes_max {
-            let (frame, len_max) = (frame_type.label(), self.payload_bytes_max);
+            let frame = frame_type.label();
+            let len_max = self.payload_bytes_max;
             return Err(Malformed::TooLong { frame, len: header.len.into(), len_max }.into());
         }
         let Some(payload) = input.get(HEADER_BYTES..end) else { return Ok(Step::Partial(end)) };

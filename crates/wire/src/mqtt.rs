@@ -227,7 +227,8 @@ impl<'a> Filters<'a> {
 
     /// The filters of an UNSUBSCRIBE have the default options.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, Options)> + use<'a> {
-        let (mut reader, has_options) = (Reader(self.bytes), self.has_options);
+        let mut reader = Reader(self.bytes);
+        let has_options = self.has_options;
         std::iter::from_fn(move || {
             let filter = reader.checked_text()?;
             Some((filter, Options(if has_options { reader.byte().ok()? } else { 0 })))

@@ -133,11 +133,14 @@ impl ShortCursor {
         for step in steps.into_iter().filter(|_| has_steps) {
             put_digits((step << 1 ^ step >> 63).cast_unsigned().into(), out);
         }
-        (self.partition, self.generation) = (partition.0.wrapping_add(1), position.generation.0);
+        self.partition = partition.0.wrapping_add(1);
+        self.generation = position.generation.0;
     }
 
     fn read(text: &str) -> Option<Vec<(PartitionId, Position)>> {
-        let (mut digits, mut next, mut parts) = (text.as_bytes(), Self::default(), Vec::new());
+        let mut digits = text.as_bytes();
+        let mut next = Self::default();
+        let mut parts = Vec::new();
         while !digits.is_empty() && parts.len() <= PARTITIONS_MAX {
             let first = take_digits(&mut digits)?;
             if first & 1 == 1 {
@@ -187,7 +190,8 @@ fn position(text: &str) -> Option<Position> {
 
 fn partition(text: &str) -> Option<PartitionId> {
     let (class, index) = text.split_once('/')?;
-    let (class, index) = (u16::try_from(number(class)?).ok()?, u16::try_from(number(index)?).ok()?);
+    let class = u16::try_from(number(class)?).ok()?;
+    let index = u16::try_from(number(index)?).ok()?;
     Some(PartitionId(u32::from(class) << 16 | u32::from(index)))
 }
 
@@ -202,7 +206,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn short(parts: &BTreeMap<PartitionId, Position>) -> String {
-        let (mut cursor, mut text) = (ShortCursor::default(), Vec::new());
+        let mut cursor = ShortCursor::default();
+        let mut text = Vec::new();
         for (partition, position) in parts {
             let before = text.len();
             cursor.push(*partition, *position, &mut text);

@@ -171,7 +171,8 @@ impl TopicFilter {
     #[must_use]
     pub fn matches(filter: &str, topic: &str) -> bool {
         // A wildcard is a whole segment, and a topic has none, so there is no need to look for the segments.
-        let (mut filter, mut topic) = (filter.as_bytes(), topic.as_bytes());
+        let mut filter = filter.as_bytes();
+        let mut topic = topic.as_bytes();
         while let [byte, rest @ ..] = filter {
             match (byte, topic) {
                 (b'>', _) => return !topic.is_empty(),

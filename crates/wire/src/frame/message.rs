@@ -241,7 +241,8 @@ impl<'a> Delivery<'a> {
             let rule = Fault::Rule("must be at least 1 and at most the offset");
             return Err(reader.reject_value("distance", distance, rule));
         }
-        let (prev, time_ms) = (Offset(position.offset.0 - distance), reader.varint("time")?);
+        let prev = Offset(position.offset.0 - distance);
+        let time_ms = reader.varint("time")?;
         let topic = if has(DELIVERY_TOPIC) { Some(reader.str("topic", TOPIC_BYTES_MAX)?) } else { None };
         let sender = if has(DELIVERY_SENDER) { Some(reader.str("sender", SENDER_BYTES_MAX)?) } else { None };
         if sender.is_some_and(str::is_empty) {

@@ -250,8 +250,10 @@ impl Item<'_> for Part {
         let channel = ChannelId(reader.varint_u32("channel")?);
         let partition = reader.varint_u32("partition")?;
         let flags = reader.flags(PART_GAP | PART_WAITS)?;
-        let (gap, waits) = (flags & PART_GAP != 0, flags & PART_WAITS != 0);
-        let (from, head) = (position(reader, "from")?, position(reader, "head")?);
+        let gap = flags & PART_GAP != 0;
+        let waits = flags & PART_WAITS != 0;
+        let from = position(reader, "from")?;
+        let head = position(reader, "head")?;
         Ok(Self { channel, partition, from, head, count: reader.varint("count")?, gap, waits })
     }
 }

@@ -52,7 +52,8 @@ impl<'a> Request<'a> {
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        let (number, kind) = (reader.varint("number")?, reader.varint_u16("kind")?);
+        let number = reader.varint("number")?;
+        let kind = reader.varint_u16("kind")?;
         let flags = reader.flags(PART_MORE)?;
         Ok(Self { number, kind, part: Part::decode(flags, reader)? })
     }
@@ -73,7 +74,8 @@ impl<'a> Response<'a> {
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        let (number, flags) = (reader.varint("number")?, reader.flags(PART_MORE)?);
+        let number = reader.varint("number")?;
+        let flags = reader.flags(PART_MORE)?;
         Ok(Self { number, part: Part::decode(flags, reader)? })
     }
 }
@@ -100,7 +102,8 @@ impl<'a> State<'a> {
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        let (from, to) = (Epoch(reader.varint("from")?), Epoch(reader.varint("to")?));
+        let from = Epoch(reader.varint("from")?);
+        let to = Epoch(reader.varint("to")?);
         if from >= to {
             return Err(reader.reject_value("to", to.0, Fault::Rule("must be greater than from")));
         }

@@ -96,7 +96,8 @@ impl ConsensusReport {
             2 => Some(Leadership::Leads),
             _ => None,
         })?;
-        let (term, leader) = (reader.varint("term")?, DiskId(reader.varint("leader")?));
+        let term = reader.varint("term")?;
+        let leader = DiskId(reader.varint("leader")?);
         let last_entry = EntryId { term, leader, index: reader.varint("index")? };
         Ok(Self { leadership, last_entry, write_ms: reader.varint_u32("write time")? })
     }
@@ -122,7 +123,8 @@ impl Lease {
         let granted = reader.flags(LEASE_GRANTED)? != 0;
         let incarnation = Incarnation(reader.varint("incarnation")?);
         let index = reader.varint("configuration")?;
-        let (epoch, lease_ms) = (Epoch(reader.varint("epoch")?), reader.varint_u32("duration")?);
+        let epoch = Epoch(reader.varint("epoch")?);
+        let lease_ms = reader.varint_u32("duration")?;
         let wall_ms = reader.varint("wall clock")?;
         let present = VoterSet::decode(reader, "voters")?;
         let before = VoterSet::decode(reader, "previous voters")?;

@@ -55,7 +55,9 @@ fn decode_body<'a>(
     version: Version,
     direction: Direction,
 ) -> Result<Packet<'a>, Violation> {
-    let (packet_type, flags, is_to_node) = (first >> 4, first & 15, direction == Direction::ToNode);
+    let packet_type = first >> 4;
+    let flags = first & 15;
+    let is_to_node = direction == Direction::ToNode;
     let is_of_other_direction = match packet_type {
         1 | 8 | 10 | 12 => !is_to_node,
         2 | 9 | 11 | 13 => is_to_node,
@@ -123,7 +125,8 @@ fn protocol(body: &mut Reader<'_>) -> Result<Version, Violation> {
 }
 
 fn connect<'a>(body: &mut Reader<'a>) -> Result<Connect<'a>, Violation> {
-    let (version, flags) = (protocol(body)?, body.byte()?);
+    let version = protocol(body)?;
+    let flags = body.byte()?;
     let [is_reserved, is_clean, has_will, is_retained, has_password, has_username] =
         [0, 1, 2, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
     let qos = Qos::from_number(flags >> 3 & 3).ok_or(Violation::malformed("the QoS of the will is 3"))?;
@@ -132,14 +135,17 @@ fn connect<'a>(body: &mut Reader<'a>) -> Result<Connect<'a>, Violation> {
     } else if version == Version::V3 && has_password && !has_username {
         return Err(Violation::malformed("in MQTT 3.1.1, a password needs a user name"));
     }
-    let (keep_alive_s, properties) = (body.u16()?, Properties::decode(body, version, place::CONNECT)?);
+    let keep_alive_s = body.u16()?;
+    let properties = Properties::decode(body, version, place::CONNECT)?;
     if properties.has(Property::AuthenticationData) && !properties.has(Property::AuthenticationMethod) {
         return Err(Violation::protocol("CONNECT has authentication data without a method"));
     }
-    let (client_id, mut will) = (body.text().map_err(Violation::unanswered)?, None);
+    let client_id = body.text().map_err(Violation::unanswered)?;
+    let mut will = None;
     if has_will {
         let properties = Properties::decode(body, version, place::WILL)?;
-        let (topic, payload) = (topic_name(body, false)?, body.bytes()?);
+        let topic = topic_name(body, false)?;
+        let payload = body.bytes()?;
         will = Some(Publish { qos, is_retained, topic, properties, payload, ..Publish::default() });
     }
     let username = has_username.then(|| body.text()).transpose().map_err(Violation::unanswered)?;
@@ -166,7 +172,8 @@ fn publish<'a>(
     version: Version,
     place: u16,
 ) -> Result<Publish<'a>, Violation> {
-    let (is_duplicate, is_retained) = (flags & 8 != 0, flags & 1 != 0);
+    let is_duplicate = flags & 8 != 0;
+    let is_retained = flags & 1 != 0;
     let qos = Qos::from_number(flags >> 1 & 3).ok_or(Violation::malformed("the QoS of a PUBLISH is 3"))?;
     if is_duplicate && qos == Qos::AtMostOnce {
         return Err(Violation::malformed("a PUBLISH at QoS 0 has the DUP flag"));
@@ -181,7 +188,8 @@ fn publish<'a>(
 }
 
 fn ack(kind: AckKind, body: &mut Reader<'_>, version: Version) -> Result<Ack, Violation> {
-    let (id, (reason, _)) = (body.packet_id()?, optional_reason(body, version, place::ACK)?);
+    let id = body.packet_id()?;
+    let (reason, _) = optional_reason(body, version, place::ACK)?;
     let reasons = match kind {
         AckKind::PubAck | AckKind::PubRec => &PUBLISH_REASONS[..],
         AckKind::PubRel | AckKind::PubComp => &[reason::SUCCESS, reason::PACKET_IDENTIFIER_NOT_FOUND],

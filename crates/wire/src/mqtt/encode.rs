@@ -5,7 +5,8 @@ use super::{Ack, AckKind, Connect, Packet, Properties, Publish, Qos, Version, re
 impl Packet<'_> {
     /// Appends the packet. MQTT 3 has neither properties nor reason codes in acknowledgements, so they are left out there.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
-        let (is_v5, mut body) = (version == Version::V5, Vec::new());
+        let is_v5 = version == Version::V5;
+        let mut body = Vec::new();
         let first = match self {
             Self::Publish(publish) => return publish.encode(version, out),
             Self::Ack(ack) => return ack.encode(version, out),
@@ -90,8 +91,8 @@ impl Ack {
     /// Appends the packet.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
         let first = (self.kind as u8) << 4 | if self.kind == AckKind::PubRel { 2 } else { 0 };
-        let ([high, low], has_reason) =
-            (self.id.to_be_bytes(), version == Version::V5 && self.reason != reason::SUCCESS);
+        let [high, low] = self.id.to_be_bytes();
+        let has_reason = version == Version::V5 && self.reason != reason::SUCCESS;
         out.extend_from_slice(&[first, 2 + u8::from(has_reason), high, low]);
         out.extend(has_reason.then_some(self.reason));
     }

@@ -185,7 +185,8 @@ impl<'a> Properties<'a> {
         }
         let length = reader.varint()?;
         let bytes = reader.take(length as usize)?;
-        let (mut rest, mut seen) = (Reader(bytes), 0u64);
+        let mut rest = Reader(bytes);
+        let mut seen = 0u64;
         while !rest.is_empty() {
             read_one(&mut rest)?;
         }
