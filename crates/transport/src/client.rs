@@ -18,9 +18,10 @@ pub const REQUEST: &str = "GET / HTTP/1.1\r\nHost: node\r\nUpgrade: websocket\r\
 /// A certificate for the name `node` and its key, as PEM. With Ed25519 all handshakes have the same length.
 pub static PEM: LazyLock<[String; 2]> = LazyLock::new(|| {
     let create = || {
-        let (mut params, key) =
-            (CertificateParams::new(["node".to_owned()])?, KeyPair::generate_for(&PKCS_ED25519)?);
-        (params.serial_number, params.not_before) = (Some(1.into()), rcgen::date_time_ymd(1970, 1, 1));
+        let mut params = CertificateParams::new(["node".to_owned()])?;
+        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        params.serial_number = Some(1.into());
+        params.not_before = rcgen::date_time_ymd(1970, 1, 1);
         Ok::<_, rcgen::Error>([params.self_signed(&key)?.pem(), key.serialize_pem()])
     };
     create().expect("ring supports Ed25519")
@@ -153,7 +154,8 @@ impl Client {
     pub fn receive(&mut self, mut bytes: &[u8], frames: &mut Vec<u8>) -> Result<(), String> {
         // A node that closes a connection before its first bytes sends a plain BYE.
         if !self.has_received && bytes.starts_with(b"M") {
-            (self.tls, self.has_websocket) = (None, false);
+            self.tls = None;
+            self.has_websocket = false;
         }
         self.has_received |= !bytes.is_empty();
         while let Some(tls) = self.tls.as_mut().filter(|_| !bytes.is_empty()) {

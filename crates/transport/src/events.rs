@@ -42,7 +42,8 @@ impl EventRequest {
         }
         let pairs = request.headers.iter().map(|header| (header.name, header.value));
         done.forwarded_for = forwarded_for(pairs.clone(), &settings.trusted_proxies);
-        let (origins, has_origin) = (&settings.origins, values("origin").next().is_some());
+        let origins = &settings.origins;
+        let has_origin = values("origin").next().is_some();
         let refusal = if settings.requires_tls && !has_tls {
             Some(End::new(CloseCode::TlsRequired, "this node needs TLS; use https://"))
         } else {

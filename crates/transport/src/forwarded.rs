@@ -18,7 +18,8 @@ pub fn forwarded_for<'a>(
     if trusted.is_empty() {
         return None;
     }
-    let (mut plain, mut standard) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut standard = Vec::new();
     for (name, value) in headers {
         if name.eq_ignore_ascii_case("x-forwarded-for") {
             plain.push(value);

@@ -55,7 +55,8 @@ pub fn server_config(
     match resumption {
         // rustls does not verify the certificate of a resumed session again, so it could be revoked or expired by then.
         _ if verifier.is_some() => {
-            (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
+            config.session_storage = Arc::new(NoServerSessionStorage {});
+            config.send_tls13_tickets = 0;
         }
         Resumption::Tickets(tickets) => {
             config.session_storage = Arc::new(NoServerSessionStorage {});

@@ -135,12 +135,18 @@ impl Transport {
             return done;
         }
         // Plain text is followed by held records.
-        let (mut plain, mut records, mut tls_end) = (input.len(), 0, None);
+        let mut plain = input.len();
+        let mut records = 0;
+        let mut tls_end = None;
         if let Some(tls) = &mut self.tls {
-            let (held, was_handshaking) = (usize::from(self.held), tls.is_handshaking());
+            let held = usize::from(self.held);
+            let was_handshaking = tls.is_handshaking();
             let decrypted = tls.decrypt(&mut input[held..], out.scratch, out.bytes);
-            (plain, records) = (held + decrypted.plain, decrypted.held);
-            (done.pieces, done.handshake, tls_end) = (decrypted.records, decrypted.handshake, decrypted.end);
+            plain = held + decrypted.plain;
+            records = decrypted.held;
+            done.pieces = decrypted.records;
+            done.handshake = decrypted.handshake;
+            tls_end = decrypted.end;
             done.certificate =
                 (was_handshaking && !tls.is_handshaking()).then(|| tls.client_certificate()).flatten();
         }
@@ -158,10 +164,14 @@ impl Transport {
             Err(error) => End::new(CloseCode::BadTls, error),
         });
         match (used, tls_end) {
-            (Err(end), _) | (Ok(_), Some(end)) => (self.end, done.end) = (Some(end.code), Some(end)),
+            (Err(end), _) | (Ok(_), Some(end)) => {
+                self.end = Some(end.code);
+                done.end = Some(end);
+            }
             (Ok(used), None) => {
                 input.copy_within(used..plain + records, done.frames);
-                (self.held, done.held) = ((plain - used) as u16, plain - used + records);
+                self.held = (plain - used) as u16;
+                done.held = plain - used + records;
             }
         }
         done
@@ -201,12 +211,14 @@ impl Transport {
                     if let Some(request) =
                         EventRequest::decode(plain, settings, self.tls.is_some(), done) =>
                 {
-                    (self.framing, done.event_request) = (Framing::Frames, Some(request));
+                    self.framing = Framing::Frames;
+                    done.event_request = Some(request);
                 }
                 Framing::Upgrading => match self.upgrade(plain, settings, done, answers) {
                     Ok(None) => return Ok(0),
                     Ok(Some(bytes)) => {
-                        (used, done.is_upgraded) = (bytes, true);
+                        used = bytes;
+                        done.is_upgraded = true;
                         self.framing = Framing::WebSocket(Decoder::default());
                     }
                     Err(end) => {
@@ -220,7 +232,8 @@ impl Transport {
                     let Piece { opcode, payload, .. } =
                         piece.map_err(|violation| self.violated(violation))?;
                     let payload = used + payload.start..used + payload.end;
-                    (used, done.pieces) = (payload.end, done.pieces + 1);
+                    used = payload.end;
+                    done.pieces += 1;
                     if opcode == Opcode::Binary {
                         plain.copy_within(payload.clone(), done.frames);
                         done.frames += payload.len();

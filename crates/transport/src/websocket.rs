@@ -231,7 +231,8 @@ mod tests {
     #[test]
     fn message_is_unmasked_however_it_is_cut() {
         for cut in 6..HELLO.len() {
-            let (mut decoder, mut bytes) = (Decoder::default(), HELLO);
+            let mut decoder = Decoder::default();
+            let mut bytes = HELLO;
             assert_eq!(decoder.step(&mut bytes[..5]), Ok(None));
             let first = decoder.step(&mut bytes[..cut]).unwrap().unwrap();
             assert_eq!(first, Piece { opcode: Opcode::Text, payload: 6..cut, is_last: false });

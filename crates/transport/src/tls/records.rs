@@ -59,7 +59,8 @@ impl Records {
 
     /// Decrypts the whole records of `input`, which begins with what was held before. Appends answers to `out`.
     pub(crate) fn decrypt(&mut self, input: &mut [u8], plain: &mut Vec<u8>, out: &mut Vec<u8>) -> Decrypted {
-        let (mut done, mut start) = (Decrypted::default(), 0);
+        let mut done = Decrypted::default();
+        let mut start = 0;
         let had_keys = self.has_keys();
         plain.clear();
         while done.end.is_none() {
@@ -95,7 +96,8 @@ impl Records {
             Some(Ok(())) => self.may_send = !self.is_handshaking(),
             Some(Err(_)) => self.fail(out),
         }
-        (done.plain, done.records) = (plain.len(), ((start - plain.len()) / RECORD_OVERHEAD) as u32);
+        done.plain = plain.len();
+        done.records = ((start - plain.len()) / RECORD_OVERHEAD) as u32;
         input[..done.plain].copy_from_slice(plain);
         input.copy_within(start..start + done.held, done.plain);
         done.handshake = self.connection.handshake_kind().filter(|_| !had_keys && self.has_keys());

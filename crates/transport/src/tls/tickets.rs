@@ -46,7 +46,8 @@ impl ProducesTickets for Tickets {
         // Random nonces are safe for 2^32 tickets of a key, which is 200,000 per second for six hours.
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).ok()?;
-        let (number, mut sealed) = (number.to_be_bytes(), session.to_vec());
+        let number = number.to_be_bytes();
+        let mut sealed = session.to_vec();
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::from(number), &mut sealed)
             .ok()?;
         Some([&number[..], &nonce, &sealed].concat())
