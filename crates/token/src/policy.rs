@@ -344,7 +344,8 @@ impl Policy {
                 self.clock_skew_max.as_millis()
             )));
         }
-        let (lifetime_s, lifetime_max_s) = (claims.exp.saturating_sub(issued_s), self.lifetime_max.as_secs());
+        let lifetime_s = claims.exp.saturating_sub(issued_s);
+        let lifetime_max_s = self.lifetime_max.as_secs();
         u32::try_from(lifetime_s).ok().filter(|_| lifetime_s <= lifetime_max_s).ok_or_else(|| {
             invalid(format_args!(
                 "it is valid for longer than {lifetime_max_s} s; set an earlier exp, or raise \
@@ -362,7 +363,8 @@ impl Policy {
         authorization: &Authorization,
         revoked: &Revocations,
     ) -> Result<(), TokenError> {
-        let (subject, lifetime_s) = (&authorization.subject, u64::from(authorization.lifetime_s));
+        let subject = &authorization.subject;
+        let lifetime_s = u64::from(authorization.lifetime_s);
         if let Some(issued_up_to_s) =
             revoked.time_of(authorization.subject_id).filter(|at_s| authorization.issued_s() <= *at_s)
         {

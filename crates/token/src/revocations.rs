@@ -245,7 +245,8 @@ mod tests {
         let removal = |topic: &str, seconds| {
             Revocation::new("a", seconds, seconds, Duration::from_secs(100)).for_topic(Some(topic.into()))
         };
-        let (mut revoked, id) = (Revocations::default(), crate::fingerprint(b"a"));
+        let mut revoked = Revocations::default();
+        let id = crate::fingerprint(b"a");
         revoked.add(&removal("room.1.>", 1000));
         assert!(["room.1.x", "room.*.x", ">"].iter().all(|text| revoked.has_removed(id, 1000, text)));
         assert!(!revoked.has_removed(id, 1000, "room.2.x") && !revoked.has_removed(id, 1001, "room.1.x"));

@@ -231,7 +231,8 @@ pub(crate) fn covers(allowed: &str, wanted: &str, is_same: impl Fn(&str, &str) -
 
 /// Whether some topic matches both filters.
 pub(crate) fn overlap(one: &str, other: &str) -> bool {
-    let (mut one, mut other) = (one.split('.'), other.split('.'));
+    let mut one = one.split('.');
+    let mut other = other.split('.');
     loop {
         match (one.next(), other.next()) {
             (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,

@@ -33,7 +33,8 @@ impl SigningKey {
             return Ok(Self(Kind::Hs256(hmac::Key::new(hmac::HMAC_SHA256, secret(content)?))));
         }
         let der = PrivatePkcs8KeyDer::from_pem_slice(content).map_err(|_| KeyError::NotPrivate)?;
-        let (der, es256) = (der.secret_pkcs8_der(), &signature::ECDSA_P256_SHA256_FIXED_SIGNING);
+        let der = der.secret_pkcs8_der();
+        let es256 = &signature::ECDSA_P256_SHA256_FIXED_SIGNING;
         Ed25519KeyPair::from_pkcs8_maybe_unchecked(der)
             .map(Kind::Ed25519)
             .or_else(|_| EcdsaKeyPair::from_pkcs8(es256, der, &SystemRandom::new()).map(Kind::Es256))
@@ -56,7 +57,8 @@ impl SigningKey {
         };
         let header = Header { alg, kid: kid.map(str::to_owned), crit: None };
         let signed = format!("{}.{}", encode(&header), encode(claims));
-        let (message, random) = (signed.as_bytes(), SystemRandom::new());
+        let message = signed.as_bytes();
+        let random = SystemRandom::new();
         let signature = match &self.0 {
             Kind::Ed25519(key) => key.sign(message).as_ref().to_vec(),
             Kind::Es256(key) => key.sign(&random, message).expect("random numbers").as_ref().to_vec(),
