@@ -51,7 +51,8 @@ impl Client {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let client = runtime.block_on(async { sdk::Client::connect(config, transport) });
         let (alive, dropped) = oneshot::channel();
-        let (watched, outbox) = (client.clone(), Arc::clone(&mailbox));
+        let watched = client.clone();
+let outbox = Arc::clone(&mailbox);
         std::thread::Builder::new().name("multibeam".to_owned()).spawn(move || {
             runtime.block_on(async {
                 tokio::select! {

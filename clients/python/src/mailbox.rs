@@ -62,7 +62,8 @@ impl Mailbox {
         if let Ok(fixed) = token.extract::<String>() {
             return TokenSource::fixed(fixed);
         }
-        let (mailbox, function) = (Arc::clone(self), Arc::new(token.unbind()));
+        let mailbox = Arc::clone(self);
+let function = Arc::new(token.unbind());
         TokenSource::from_fn(move || {
             let (reply, answer) = oneshot::channel();
             let request = TokenRequest { function: Arc::clone(&function), reply: Mutex::new(Some(reply)) };
