@@ -41,7 +41,8 @@ impl Frame {
     /// The first `N` numbers of the payload.
     #[must_use]
     pub fn numbers<const N: usize>(&self) -> Option<[u64; N]> {
-        let (mut numbers, mut rest) = ([0; N], self.payload.as_slice());
+        let mut numbers = [0; N];
+        let mut rest = self.payload.as_slice();
         for number in &mut numbers {
             let (value, bytes) = varint(rest)?;
             *number = value;
@@ -60,7 +61,8 @@ impl Frame {
             *rest = &rest[bytes..];
             Some(value as usize)
         };
-        let (_channel, flags) = (number(&mut rest)?, number(&mut rest)?);
+        let _channel = number(&mut rest)?;
+        let flags = number(&mut rest)?;
         for _generation_offset_distance_time in 0..4 {
             number(&mut rest)?;
         }

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn block_counts_for_its_account_until_anybody_frees_it() {
-        let (first, second) = (Account::open(), Account::open());
+        let first = Account::open();
+        let second = Account::open();
         let mut block = first.count(|| black_box(Vec::<u8>::with_capacity(100)));
         let _other = first.count(|| uncounted(|| black_box(vec![0_u8; 50])));
         assert_eq!((first.bytes(), second.bytes()), (100, 0));

@@ -45,7 +45,8 @@ pub async fn run_host(world: Rc<World>) {
     for (index, plan) in world.plan.hostile.iter().enumerate() {
         let now_ms = world.time_us() / 1000;
         if let Some(wait) = plan.start_ms.checked_sub(now_ms) {
-            let (world, plan) = (Rc::clone(&world), plan.clone());
+            let world = Rc::clone(&world);
+            let plan = plan.clone();
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(Duration::from_millis(wait)).await;
                 attack(world, index, plan).await;

@@ -70,7 +70,8 @@ impl NetworkFaults {
     }
 
     fn apply(&self, sim: &Sim<'_>, a: HostName, b: HostName) {
-        let (there, back) = (self.drops(a, b), self.drops(b, a));
+        let there = self.drops(a, b);
+        let back = self.drops(b, a);
         if there && back {
             sim.partition(a, b);
             return;
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn fault_outlasts_end_of_overlapping_fault() {
-        let (mut hosts, mut network) = (Hosts::new(), NetworkFaults::default());
+        let mut hosts = Hosts::new();
+        let mut network = NetworkFaults::default();
         assert_eq!(hosts.both(), (true, true));
         network.hold(&hosts.sim, "a", "b");
         network.partition(&hosts.sim, "b", "a");

@@ -261,7 +261,8 @@ impl World {
     fn has_replica(&self, server: &str, partition: PartitionId) -> bool {
         let node = self.nodes.iter().find(|node| server.split(':').next() == Some(node.name));
         let Some(cluster) = node.and_then(|node| node.cluster.borrow().clone()) else { return true };
-        let (metadata, own) = (cluster.metadata(), cluster.own());
+        let metadata = cluster.metadata();
+        let own = cluster.own();
         let record = metadata.records().get(&partition);
         record.is_none_or(|record| record.in_sync.iter().any(|replica| replica.node == own.node))
     }
@@ -405,7 +406,8 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
             let change = Rc::clone(&shared.nodes[node].class_change);
             tokio::task::spawn_local(change_classes(cluster.clone(), topic.to_owned(), change));
         }
-        let ((sender, mut commands), commanded) = (mpsc::unbounded_channel::<Command>(), cluster.clone());
+        let (sender, mut commands) = mpsc::unbounded_channel::<Command>();
+        let commanded = cluster.clone();
         *shared.nodes[node].commands.borrow_mut() = Some(sender);
         tokio::task::spawn_local(async move {
             while let Some(command) = commands.recv().await {

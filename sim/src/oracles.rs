@@ -98,7 +98,8 @@ mod fixture {
     }
 
     pub(crate) fn delivered(subscription: usize, offset: u64, number: u64) -> What {
-        let (topic, publish) = (Some(0), Some(id(number)));
+        let topic = Some(0);
+        let publish = Some(id(number));
         What::Delivered { subscription, topic, partition: PARTITION, position: at(offset), publish }
     }
 

@@ -142,7 +142,8 @@ impl SimPlatform {
     #[must_use]
     pub fn new(world: &Rc<World>, node: usize) -> Self {
         let own = &world.nodes[node];
-        let (index, seed) = (own.incarnations.borrow().len(), own.seed);
+        let index = own.incarnations.borrow().len();
+        let seed = own.seed;
         let mut chooser = Seeded::new(crate::random::derive(seed, &format!("kernel {index}")));
         if world.phase.get() == crate::world::Phase::Faults {
             for &fault in Fault::ALL {
@@ -285,7 +286,8 @@ impl Platform for SimPlatform {
             let mut disks = disks.borrow_mut();
             return Ok(disks.entry(name.to_owned()).or_insert_with(|| SimDisk::new(self.child(name))).open());
         }
-        let (disk, fails_percent) = (self.node().disk(name), self.world.plan.host.disk_fails_percent);
+        let disk = self.node().disk(name);
+        let fails_percent = self.world.plan.host.disk_fails_percent;
         if name != multibeam_node::control::STORE_FILE {
             disk.set_delay(self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max));
             // What a failed process has not synced may be lost, whether or not the machine has lost its power.
@@ -412,7 +414,8 @@ impl Platform for SimPlatform {
                 mailboxes: Rc::clone(&mailboxes),
                 random: self.child("driver"),
             };
-            let (make, ended) = (make.clone(), ended.clone());
+            let make = make.clone();
+            let ended = ended.clone();
             tokio::task::spawn_local(async move {
                 driver.drive(make(index, kernel)).await;
                 let _ = ended.send(());

@@ -146,7 +146,8 @@ fn check_history(world: &World) {
         world.failures.borrow_mut().extend(failures);
     }
     if world.failures.borrow().is_empty() {
-        let (deliveries, hits) = (world.deliveries.get(), Outcome::hits_of(world));
+        let deliveries = world.deliveries.get();
+        let hits = Outcome::hits_of(world);
         if deliveries < DELIVERIES_MIN || hits < HITS_MIN {
             world.fail(
                 TESTS_TOO_LITTLE,
@@ -255,7 +256,8 @@ fn step_all(
     let mut schedule = Schedule::new(world);
     let mut client_deadlines = ClientDeadlines::new(world);
     // When the present phase began, and when the faults ended.
-    let (mut phase_began_ms, mut healed_ms) = (0, None);
+    let mut phase_began_ms = 0;
+    let mut healed_ms = None;
     let mut availability: Option<Availability> = None;
     loop {
         let now_ms = sim.elapsed().as_millis() as u64;
@@ -290,7 +292,8 @@ fn step_all(
             schedule.heal(sim, now_ms);
             world.record(What::Healed);
             world.phase.set(Phase::Healing);
-            (phase_began_ms, healed_ms) = (now_ms, Some(now_ms));
+            phase_began_ms = now_ms;
+            healed_ms = Some(now_ms);
         }
         schedule.restart_exited(now_ms);
         check_step(world, now_ms * 1000);

@@ -106,7 +106,9 @@ impl Scenario {
             replicas,
             ..ClusterPlan::single_node()
         };
-        (plan.kernel, plan.hostile, plan.host.slow_shard) = (Vec::new(), Vec::new(), None);
+        plan.kernel = Vec::new();
+        plan.hostile = Vec::new();
+        plan.host.slow_shard = None;
         for bytes in [
             &mut plan.host.rx_bytes,
             &mut plan.host.tx_bytes,
@@ -115,15 +117,16 @@ impl Scenario {
         ] {
             *bytes = 4096;
         }
-        (plan.host.backlog, plan.network.tcp_capacity) =
-            (1024, plan.network.tcp_capacity.max(4 * CONNECTS_MAX));
+        plan.host.backlog = 1024;
+        plan.network.tcp_capacity = plan.network.tcp_capacity.max(4 * CONNECTS_MAX);
         plan.network.latency_ms_max = plan.network.latency_ms_max.min(5);
         plan.network.latency_ms_min = plan.network.latency_ms_min.min(plan.network.latency_ms_max);
         let node = &mut plan.node;
         node.keep_messages();
-        (node.connections_max, node.hello_timeout_ms) = (1000, 4_000);
-        (node.heartbeat_ms, node.ack_timeout_ms) =
-            (node.heartbeat_ms.max(2_000), node.ack_timeout_ms.max(5_000));
+        node.connections_max = 1000;
+        node.hello_timeout_ms = 4_000;
+        node.heartbeat_ms = node.heartbeat_ms.max(2_000);
+        node.ack_timeout_ms = node.ack_timeout_ms.max(5_000);
         let class = |pattern: &str, partitions, messages| ClassPlan {
             pattern: pattern.to_owned(),
             partitions,
@@ -140,8 +143,8 @@ impl Scenario {
         plan.workload.subscribers.truncate(2);
         for subscriber in &mut plan.workload.subscribers {
             // They have to read all that is published during the story, since nothing is evicted.
-            (subscriber.handle_ms, subscriber.client.window_bytes) =
-                (0, subscriber.client.window_bytes.max(16_384));
+            subscriber.handle_ms = 0;
+            subscriber.client.window_bytes = subscriber.client.window_bytes.max(16_384);
             subscriber.client.server %= nodes;
         }
         plan.workload.publishers.iter_mut().for_each(|publisher| publisher.client.server %= nodes);
@@ -159,7 +162,8 @@ impl Scenario {
             | Story::Neighbour => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 },
         };
         plan.faults = vec![(BEGIN_MS + random.range(1_500..=2_500), FaultEvent::Node(fault))];
-        (plan.heal_at_ms, plan.scenario) = (BEGIN_MS + 6_000, Some(self));
+        plan.heal_at_ms = BEGIN_MS + 6_000;
+        plan.scenario = Some(self);
         if self.story == Story::Neighbour {
             neighbour::adapt(plan, self.is_rough, &mut random);
         } else if self.story == Story::Broadcast {
@@ -273,7 +277,8 @@ impl Stage {
         let nodes = self.world.plan.cluster.nodes;
         let servers = (0..nodes).map(|at| format!("{}:{CLIENT_PORT}", self.world.name((node + at) % nodes)));
         let seed = self.random.borrow_mut().number();
-        let (backoff_max, system_messages) = (Duration::from_millis(500), false);
+        let backoff_max = Duration::from_millis(500);
+        let system_messages = false;
         let config = Config {
             servers: servers.collect(),
             token,

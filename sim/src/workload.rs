@@ -72,7 +72,9 @@ pub async fn run_host(world: Rc<World>, host: usize) {
     for (index, plan) in world.plan.workload.subscribers.iter().enumerate() {
         if plan.host == host {
             let late = if process == 1 { plan.start_ms } else { 0 };
-            let (world, network, plan) = (Rc::clone(&world), network.clone(), plan.clone());
+            let world = Rc::clone(&world);
+            let network = network.clone();
+            let plan = plan.clone();
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(Duration::from_millis(late)).await;
                 loop {
@@ -95,7 +97,8 @@ async fn run_subscriber(
     process: usize,
     network: &Network,
 ) {
-    let (index, restart) = (world.plan.workload.publishers.len() + subscriber, &world.restarts[subscriber]);
+    let index = world.plan.workload.publishers.len() + subscriber;
+    let restart = &world.restarts[subscriber];
     let http_client = || http_client(world, knobs, index, process, network);
     let task = match knobs.interface {
         Interface::Http => tokio::task::spawn_local(http::read_history(http_client(), subscriber)),

@@ -43,7 +43,8 @@ fn plan(seed: u64, replicas: usize, faults: &[(u64, NodeFault)]) -> Plan {
         subscriber.client.server = at % NODES;
     }
     for (at, publisher) in plan.workload.publishers.iter_mut().enumerate() {
-        (publisher.client.server, publisher.pause_ms) = ((at + 1) % NODES, 20);
+        publisher.client.server = (at + 1) % NODES;
+        publisher.pause_ms = 20;
     }
     plan.faults = faults.iter().map(|(at_ms, fault)| (*at_ms, FaultEvent::Node(*fault))).collect();
     plan.heal_at_ms = 9_000;
@@ -123,7 +124,9 @@ fn rings_of_two_places_are_enough() {
     let plans = [2, 5].map(|seed| {
         let stop = |at: usize| (4_000 + 2_000 * at as u64, NodeFault::Stop { node: at, for_ms: 500 });
         let mut plan = plan(seed, 1, &[0, 1].map(stop));
-        (plan.node.shards, plan.node.ring_commands, plan.node.ring_replies) = (3, 2, 1);
+        plan.node.shards = 3;
+        plan.node.ring_commands = 2;
+        plan.node.ring_replies = 1;
         plan
     });
     check(&plans, Mutation::SpaceNotSignalled);
@@ -134,11 +137,16 @@ fn saturated_links_cost_no_lease() {
     for (seed, replicas) in [(1, 1), (5, 3)] {
         let pause = NodeFault::Pause { node: 1, for_ms: 100 };
         let mut plan = plan(seed, replicas, &[(5_000, pause)]);
-        (plan.host.link_bytes, plan.network.tcp_capacity) = (40, 16);
-        (plan.host.rx_bytes, plan.host.tx_bytes, plan.host.relay_bytes) = (65_536, 65_536, 65_536);
+        plan.host.link_bytes = 40;
+        plan.network.tcp_capacity = 16;
+        plan.host.rx_bytes = 65_536;
+        plan.host.tx_bytes = 65_536;
+        plan.host.relay_bytes = 65_536;
         plan.host.slow_shard = None;
         for publisher in &mut plan.workload.publishers {
-            (publisher.pause_ms, publisher.burst, publisher.body_bytes) = (50, 2, 2_000);
+            publisher.pause_ms = 50;
+            publisher.burst = 2;
+            publisher.body_bytes = 2_000;
         }
         let outcome = run(&plan, None);
         assert!(outcome.failures.is_empty(), "{}", outcome.line());

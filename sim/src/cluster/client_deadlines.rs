@@ -135,7 +135,8 @@ impl ClientDeadlines {
             let Some((for_ms, node)) = longest else { continue };
             oracles.count("client_moved_in_time");
             if for_ms >= within_ms {
-                let (here, there) = (&observed.server, self.world.name(node));
+                let here = &observed.server;
+                let there = self.world.name(node);
                 let detail = format!(
                     "client {index} is still connected to {here}, which has no lease; {there} has served for {for_ms} ms"
                 );

@@ -128,7 +128,8 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
     while cluster.metadata().records().values().any(|record| record.leader.is_none()) {
         tokio::time::sleep(RETRY).await;
     }
-    let (own, after) = (cluster.own(), cluster.metadata());
+    let own = cluster.own();
+    let after = cluster.metadata();
     let own = Replica { node: own.node, incarnation: own.incarnation };
     for (id, record) in before.records().iter().filter(|(_, record)| record.in_sync.contains(&own)) {
         if after.records().get(id).is_some_and(|now| now.generation != record.generation) {

@@ -208,7 +208,9 @@ impl Oracles {
         metadata: &ClusterMetadata,
         now_ms: u64,
     ) {
-        let (name, epoch, digest) = (self.world.name(node), metadata.epoch(), metadata.digest());
+        let name = self.world.name(node);
+        let epoch = metadata.epoch();
+        let digest = metadata.digest();
         if before.is_some_and(|before| epoch < before.epoch()) {
             self.world.fail("P6", format!("{name} went back to epoch {epoch}"));
         }
@@ -331,7 +333,9 @@ impl Oracles {
                 self.count("cluster_excluded");
             }
         }
-        let (mut taken, mut renewed, mut offline) = (0, 0, 0);
+        let mut taken = 0;
+        let mut renewed = 0;
+        let mut offline = 0;
         for (id, record) in metadata.records() {
             let Some(old) = before.records().get(id) else { continue };
             taken += u64::from(record.leader.is_some() && record.leader != old.leader);
@@ -359,7 +363,8 @@ impl Oracles {
             (0..self.world.plan.cluster.nodes).filter(|node| self.states[*node].leased).collect();
         for (at, a) in leaders.iter().enumerate() {
             for b in &leaders[at + 1..] {
-                let (first, second) = (&self.states[*a], &self.states[*b]);
+                let first = &self.states[*a];
+                let second = &self.states[*b];
                 let same = |one: &NodeState, other: &NodeState| {
                     one.metadata.as_ref().map(|metadata| metadata.epoch())
                         == other.metadata.as_ref().map(|metadata| metadata.epoch())
@@ -540,7 +545,8 @@ impl Oracles {
 
     /// What an operator would still wait for: the end of an upgrade, and replicas and voters in as many zones as possible.
     fn not_settled(&self) -> Option<String> {
-        let (metadata, plan) = (self.states[0].metadata.as_ref()?, &self.world.plan.cluster);
+        let metadata = self.states[0].metadata.as_ref()?;
+        let plan = &self.world.plan.cluster;
         if Some(metadata.feature_level()) != (0..plan.nodes).map(|node| self.world.feature_level(node)).min()
         {
             return Some(format!("the feature level is {}", metadata.feature_level()));

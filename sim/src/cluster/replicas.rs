@@ -103,7 +103,8 @@ impl Replicas {
                     return Err(format!("{}: leader {epoch} commits after leader {later}", name()));
                 }
                 None => {
-                    let (applied, last) = (state.applied.0, history.last.0);
+                    let applied = state.applied.0;
+                    let last = history.last.0;
                     return Err(format!("{}: it has committed {applied}, leaders only {last}", name()));
                 }
             }
@@ -111,7 +112,8 @@ impl Replicas {
         }
         let leads = state.leader_epoch.is_some_and(|epoch| epoch >= history.leader_epoch);
         if leads && state.is_ready && state.end() < history.last {
-            let (end, last) = (state.end().0, history.last.0);
+            let end = state.end().0;
+            let last = history.last.0;
             return Err(format!("{}: a ready leader has {end} of {last} committed messages", name()));
         }
         let is_new = replica.polled() > state.compared;
@@ -152,7 +154,8 @@ impl Replicas {
                 }
                 let state = state.filter(|state| state.generation == record.generation);
                 if !state.is_some_and(|state| state.has_all(history)) {
-                    let (node, last) = (replica.node.0, history.last);
+                    let node = replica.node.0;
+                    let last = history.last;
                     return Err(format!(
                         "{id:?}: in-sync replica of node {node:016x} has {state:?} of {last:?}"
                     ));

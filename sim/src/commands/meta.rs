@@ -14,7 +14,8 @@ pub(super) fn meta(seeds: Range<u64>) -> Result<bool, String> {
     let mut simulated_ms = 0;
     let before = cpu_seconds();
     for seed in seeds {
-        let (first, second) = (fresh(seed)?, fresh(seed)?);
+        let first = fresh(seed)?;
+        let second = fresh(seed)?;
         let here = run_seed(seed, Options::default());
         let again = run_seed(seed, Options::default());
         simulated_ms += here.simulated_ms + again.simulated_ms;

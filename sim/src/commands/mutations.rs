@@ -160,7 +160,8 @@ fn search(listed: Listed, seeds: &Range<u64>, catches: usize) -> (bool, String) 
         Some((seed, _)) if *seed != listed.seed => format!("  (list seed {seed} instead of {})", listed.seed),
         Some(_) | None => String::new(),
     };
-    let (name, caught) = (listed.mutation.name(), detected.len());
+    let name = listed.mutation.name();
+    let caught = detected.len();
     (is_enough, format!("{name:<30} {caught:>6} {runs:>6}  {}{remark}", oracles.join(", ")))
 }
 

@@ -30,7 +30,8 @@ pub fn in_parallel<T, R: Send>(
     let (sender, results) = mpsc::channel();
     std::thread::scope(|scope| {
         for sender in std::iter::repeat_n(sender, jobs) {
-            let (next, work) = (&next, &work);
+            let next = &next;
+            let work = &work;
             scope.spawn(move || std::iter::from_fn(next).try_for_each(|item| sender.send(work(item)).ok()));
         }
         results.into_iter().for_each(each);
@@ -145,6 +146,7 @@ pub(super) fn cpu_seconds() -> Option<f64> {
     const TICKS: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let (user, system): (f64, f64) = (fields.get(11)?.parse().ok()?, fields.get(12)?.parse().ok()?);
+    let user: f64 = fields.get(11)?.parse().ok()?;
+    let system: f64 = fields.get(12)?.parse().ok()?;
     Some((user + system) / TICKS)
 }

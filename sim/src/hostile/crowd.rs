@@ -87,7 +87,8 @@ async fn forge_link(world: &Rc<World>, node: usize) {
                 incarnation: Incarnation(victim.incarnation.0 + 1_000_000),
                 epoch: Default::default(),
             };
-            let (address, purpose) = ("hostile:1", LinkPurpose::Control);
+            let address = "hostile:1";
+            let purpose = LinkPurpose::Control;
             let hello = LinkHello {
                 identity,
                 purpose,

@@ -91,9 +91,11 @@ impl Raw {
 
     /// HELLO with a window unit of 16 bytes, and with the token of the hostile user. Producers with an even id ask for compact headers.
     pub(super) fn hello(&mut self, producer: u64, window: u16) -> Vec<u8> {
-        let (token, mut hello) = (super::token(&self.world), Self::hello_of(producer));
+        let token = super::token(&self.world);
+        let mut hello = Self::hello_of(producer);
         if let Some(token) = &token {
-            (hello.features, hello.token) = (hello.features.with(Features::TOKEN), token);
+            hello.features = hello.features.with(Features::TOKEN);
+            hello.token = token;
         }
         self.frame(&Payload::Hello(hello), window)
     }

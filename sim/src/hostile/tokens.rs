@@ -92,7 +92,8 @@ pub(super) async fn act(raw: &mut Raw, node: usize, random: &mut Random) {
 
 /// The same with the HTTP API, which checks the token of each request.
 pub(super) async fn act_over_http(world: &World, node: usize, random: &mut Random) {
-    let (subject, is_revoked) = (format!("s{}", random.number()), random.chance(50));
+    let subject = format!("s{}", random.number());
+    let is_revoked = random.chance(50);
     let (token, expires_ms) = token(&subject, if is_revoked { 60 } else { 3 });
     if post(world, node, &token, "other").await {
         return world.fail(ORACLE, format!("{subject} has published to {PRIVATE}.other over HTTP"));
@@ -138,7 +139,8 @@ async fn keep_returning(world: Rc<World>, subject: String, token: String, mut ra
     if world.plan.loses_metadata() {
         return;
     }
-    let (nodes, now_ms) = (&world.nodes[..world.plan.cluster.nodes], || world.time_us() / 1000);
+    let nodes = &world.nodes[..world.plan.cluster.nodes];
+    let now_ms = || world.time_us() / 1000;
     let processes = |node: usize| nodes[node].incarnations.borrow().len();
     // For each node, the processes that were started before the revocation, and the time from which they have to refuse the token.
     let mut before: Vec<(usize, u64)> = Vec::new();

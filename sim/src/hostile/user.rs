@@ -30,7 +30,8 @@ pub(super) async fn act(world: &Rc<World>, flood: Flood, random: &mut Random) {
         Flood::SilentConnections | Flood::HeldBodies => 64,
     };
     for _ in 0..connections {
-        let (world, mut random) = (Rc::clone(world), Random::new(random.number(), "flood"));
+        let world = Rc::clone(world);
+        let mut random = Random::new(random.number(), "flood");
         tokio::task::spawn_local(timeout(Duration::from_millis(FLOOD_MS), async move {
             loop {
                 connect(&world, flood, &mut random).await;

@@ -69,10 +69,14 @@ async fn check(world: &Rc<World>, untouched: &BTreeSet<usize>) -> Result<u64, St
             Pinned(world.name(node)),
         );
         for topic in topics {
-            let (client, name) = (client.clone(), world.name(node));
+            let client = client.clone();
+            let name = world.name(node);
             let is_touched = !untouched.contains(&node);
-            let (world, cluster, before) = (Rc::clone(world), cluster.clone(), before.clone());
-            let (ready, untouched) = (ready.clone(), untouched.clone());
+            let world = Rc::clone(world);
+            let cluster = cluster.clone();
+            let before = before.clone();
+            let ready = ready.clone();
+            let untouched = untouched.clone();
             let is_still_servable = move |topic: &String| {
                 let stayed = |other: &usize| {
                     untouched.contains(other) || has_stayed(&world, *other, [&before, &cluster.metadata()])

@@ -144,7 +144,10 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
                 (subscription, Step::Message { topic: *topic, partition: *partition, position: *position })
             }
             What::Gap { subscription, partition, from, to, reason } => {
-                let (partition, from, to, reason) = (*partition, *from, *to, *reason);
+                let partition = *partition;
+                let from = *from;
+                let to = *to;
+                let reason = *reason;
                 (subscription, Step::Gap { partition, from, to, reason })
             }
             What::Over { subscription } => {
@@ -198,7 +201,10 @@ impl SubscriptionLog {
         for Received { time_us, step, .. } in &self.steps {
             replays.now_us = *time_us;
             match step {
-                Step::Resume(None) => (last, replays) = Default::default(),
+                Step::Resume(None) => {
+                    last = Places::new();
+                    replays = Replays::default();
+                }
                 Step::Resume(Some(after)) => {
                     for (partition, position) in after {
                         if let Some(last) = last.get(partition).filter(|last| *last < position) {

@@ -77,8 +77,8 @@ impl Checker {
                 position,
                 publish: Some(publish),
             } => {
-                let (message, place) =
-                    (message_id(plan, &self.mqtt, *publish, *topic, *position), (*partition, *position));
+                let message = message_id(plan, &self.mqtt, *publish, *topic, *position);
+                let place = (*partition, *position);
                 self.check_position(message, place)?;
                 if self.got.entry(*subscription).or_default().insert(message, place).is_some() {
                     return Err(format!(

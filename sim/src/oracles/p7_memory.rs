@@ -42,21 +42,26 @@ impl Default for Memory {
 
 /// Checks a node after a turn of one of its shards.
 pub fn check(world: &World, name: &str, incarnation: &Incarnation, (index, shard): (usize, &Shard)) {
-    let (knobs, stats) = (&world.plan.node, incarnation.stats.borrow());
+    let knobs = &world.plan.node;
+    let stats = incarnation.stats.borrow();
     let budgets = [
         (Stat::MessageBytes, knobs.messages_bytes_max as u64 + RESERVED_BYTES),
         (Stat::UsersBytes, knobs.users_bytes_max as u64),
     ];
     let gauge = |stat: Stat| stats[index][stat as usize];
     for (stat, most) in budgets.into_iter().filter(|(stat, most)| gauge(*stat) > *most) {
-        let (bytes, metric) = (gauge(stat), stat.metric());
+        let bytes = gauge(stat);
+        let metric = stat.metric();
         world.fail(ORACLE, format!("shard {index} of {name} holds {bytes} {metric}, its budget is {most}"));
     }
-    let (Memory { account, charged, charged_max }, own) = (&incarnation.memory, shard.memory());
+    let Memory { account, charged, charged_max } = &incarnation.memory;
+    let own = shard.memory();
     charged.borrow_mut().insert(index, (own.charged + IN_TRANSIT_FACTOR * own.in_transit) as u64);
     charged_max.set(charged_max.get().max(charged.borrow().values().sum()));
     let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
-    let (held, charged, overhead) = (account.bytes(), charged_max.get(), of_shard * stats.len() as u64);
+    let held = account.bytes();
+    let charged = charged_max.get();
+    let overhead = of_shard * stats.len() as u64;
     if held > charged + overhead {
         let detail =
             format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");

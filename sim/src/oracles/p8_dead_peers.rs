@@ -110,7 +110,9 @@ impl Liveness {
         }
         if frame.ack.wrapping_sub(self.acked).cast_signed() > 0 {
             self.ack_pause_us = self.ack_pause_us.max(now_us - self.acked_us);
-            (self.acked, self.acked_us, self.requested_before_ack) = (frame.ack, now_us, frame.seq);
+            self.acked = frame.ack;
+            self.acked_us = now_us;
+            self.requested_before_ack = frame.seq;
             self.unacked_since_us = (self.acked != self.sent).then_some(now_us);
         }
     }
@@ -121,7 +123,8 @@ impl Liveness {
             if self.requested_before_ack.wrapping_sub(self.answered).cast_signed() > 0 {
                 self.unacked_since_us = None;
             }
-            (self.answered, self.answered_us) = (frame.ack, now_us);
+            self.answered = frame.ack;
+            self.answered_us = now_us;
         }
         if self.acked != self.sent && self.unacked_since_us.is_none() {
             self.unacked_since_us = Some(now_us);
@@ -233,7 +236,9 @@ mod tests {
 
     fn knobs() -> NodeKnobs {
         let mut knobs = Plan::of(1).node;
-        (knobs.heartbeat_ms, knobs.hello_timeout_ms, knobs.ack_timeout_ms) = (500, 1000, 3000);
+        knobs.heartbeat_ms = 500;
+        knobs.hello_timeout_ms = 1000;
+        knobs.ack_timeout_ms = 3000;
         knobs.publish_deadline_ms = 2000;
         knobs
     }

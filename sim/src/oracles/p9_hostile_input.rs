@@ -110,7 +110,10 @@ mod tests {
             |end| end.byes.clear(),
             |end| end.rest = 3,
             |end| end.unanswered = true,
-            |end| (end.closed, end.byes) = (false, Vec::new()),
+            |end| {
+                end.closed = false;
+                end.byes = Vec::new();
+            },
         ];
         for (at, spoil) in bad.iter().enumerate() {
             let mut end = good();

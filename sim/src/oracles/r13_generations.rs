@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 
 #[must_use]
 pub fn check(history: &[Entry]) -> Vec<Failure> {
-    let (mut newest, mut before_restore) = (Generation(0), None);
+    let mut newest = Generation(0);
+    let mut before_restore = None;
     let mut published_since: BTreeSet<PublishId> = BTreeSet::new();
     for entry in history {
         if entry.what == What::Restored {

@@ -107,12 +107,15 @@ impl Plan {
         if self.cluster.round_trip_ms == 0 {
             return;
         }
-        (self.host.link_bytes, self.network.tcp_capacity) = (70_000, 256);
+        self.host.link_bytes = 70_000;
+        self.network.tcp_capacity = 256;
         let node = &mut self.node;
-        (node.requests_in_flight_max, node.ring_replies) = (256, node.ring_replies.max(64));
+        node.requests_in_flight_max = 256;
+        node.ring_replies = node.ring_replies.max(64);
         // A subscriber that catches up would get one message in each round trip.
         node.scan_step = 4096;
-        (node.publish_window_bytes, node.publish_deadline_ms) = (65_536, node.publish_deadline_ms.max(2_000));
+        node.publish_window_bytes = 65_536;
+        node.publish_deadline_ms = node.publish_deadline_ms.max(2_000);
         for publisher in &mut self.workload.publishers {
             publisher.client.publish_in_flight_max = 256;
             publisher.client.publish_deadline_ms =

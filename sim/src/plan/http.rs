@@ -57,7 +57,8 @@ impl Plan {
             if interface != Interface::Sdk {
                 let subscriptions = self.distinct_subscriptions(index, random);
                 let subscriber = &mut self.workload.subscribers[index];
-                (subscriber.client.interface, subscriber.subscriptions) = (interface, subscriptions);
+                subscriber.client.interface = interface;
+                subscriber.subscriptions = subscriptions;
             }
         }
         // If a shard reads a filter in steps of a few bytes, a page of history takes longer than its caller waits.

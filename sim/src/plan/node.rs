@@ -63,9 +63,12 @@ const ALL_MESSAGES: u32 = 60_000;
 impl NodeKnobs {
     /// Lets the node evict and replace no messages.
     pub(crate) fn keep_messages(&mut self) {
-        (self.messages_bytes_max, self.topics_max) = (1 << 30, 1 << 20);
+        self.messages_bytes_max = 1 << 30;
+        self.topics_max = 1 << 20;
         for class in &mut self.classes {
-            (class.messages, class.bytes, class.age_ms) = (ALL_MESSAGES, 64 << 20, None);
+            class.messages = ALL_MESSAGES;
+            class.bytes = 64 << 20;
+            class.age_ms = None;
             class.overflow = OverflowPlan::Gap;
         }
     }

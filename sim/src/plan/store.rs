@@ -84,12 +84,14 @@ impl Plan {
             check_interval_ms: random.pick(&[2_000, 1 << 40]),
             topics_max: has_topic_flood.then_some(FLOODED_TOPICS_MAX),
         });
-        let (nodes, first_ms) = (self.cluster.nodes, self.faults.first().map_or(0, |(at_ms, _)| *at_ms));
+        let nodes = self.cluster.nodes;
+        let first_ms = self.faults.first().map_or(0, |(at_ms, _)| *at_ms);
         let is_calm = !self.has_fault(|fault| matches!(fault, NodeFault::Disaster(_)));
         let keeps_disks = is_calm
             && !self.has_fault(|fault| matches!(fault, NodeFault::Wipe { .. }))
             && self.lasting.is_empty();
-        let (node, for_ms) = (random.length(0..=nodes - 1), random.pick(&[30, 300, 800]));
+        let node = random.length(0..=nodes - 1);
+        let for_ms = random.pick(&[30, 300, 800]);
         let mut faults = Vec::new();
         faults.extend(random.chance(20).then_some(NodeFault::DiskFull { node, for_ms: 2 * for_ms }));
         faults.extend((is_calm && random.chance(20)).then_some(NodeFault::DiskFails { node, for_ms }));

@@ -36,7 +36,8 @@ pub(crate) fn token(subject: &str, lifetime_s: u64) -> (String, u64) {
 
 /// As [`token`], from an issuer whose clock shows `now_s`.
 pub(crate) fn token_issued_at(subject: &str, now_s: u64, lifetime_s: u64) -> (String, u64) {
-    let (sub, publish) = (subject.to_owned(), vec![format!("{PRIVATE}.${{sub}}")]);
+    let sub = subject.to_owned();
+    let publish = vec![format!("{PRIVATE}.${{sub}}")];
     let claims = Claims {
         sub,
         iat: Some(now_s),

@@ -39,7 +39,8 @@ impl SimDisk {
             delay_ms_max: 0,
             stalled,
         }));
-        let (file, shared) = (MemoryDisk::default(), Arc::clone(&faults));
+        let file = MemoryDisk::default();
+        let shared = Arc::clone(&faults);
         file.fail_when(move || {
             let mut faults = shared.lock().unwrap_or_else(PoisonError::into_inner);
             faults.fails_permille > 0 && faults.random.range(0..=999) < faults.fails_permille
@@ -55,7 +56,8 @@ impl SimDisk {
     #[must_use]
     pub fn open(&self) -> OpenMemoryDisk {
         let (jobs, mut receiver) = unbounded_channel::<DiskJob>();
-        let (disk, mut stalled) = (self.clone(), self.faults().stalled.subscribe());
+        let disk = self.clone();
+        let mut stalled = self.faults().stalled.subscribe();
         tokio::spawn(async move {
             while let Some(job) = receiver.recv().await {
                 let delay_ms = {
@@ -93,7 +95,8 @@ impl SimDisk {
     /// Flips a bit in about every third block of a file of messages. Returns whether it has found one.
     #[must_use]
     pub fn damage_blocks(&self, seed: u64) -> bool {
-        let (bytes, mut random) = (self.file.copy(), Random::new(seed, "bits"));
+        let bytes = self.file.copy();
+        let mut random = Random::new(seed, "bits");
         let blocks = multibeam_store::stored_blocks(&bytes).unwrap_or_default();
         let chosen: Vec<_> = blocks.into_iter().filter(|_| random.chance(33)).collect();
         for (block, offsets) in chosen.iter().zip(find_all(&bytes, &chosen)) {

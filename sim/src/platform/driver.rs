@@ -32,7 +32,8 @@ pub(super) struct Driver {
 
 impl Driver {
     pub(super) async fn drive(mut self, mut shard: Loop<ModelKernel>) {
-        let (mut busy_turns, mut bytes) = (0, 0);
+        let mut busy_turns = 0;
+        let mut bytes = 0;
         let account = self.platform.incarnation.memory.account;
         loop {
             // A process may also be suspended between turn and release.

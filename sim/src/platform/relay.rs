@@ -45,7 +45,8 @@ impl Acceptor {
             };
             number += 1;
             self.incarnation.monitor.borrow_mut().open(number, &sockets, id, self.world.time_us());
-            let (input, output) = (Rc::new(Notify::new()), Rc::new(Notify::new()));
+            let input = Rc::new(Notify::new());
+            let output = Rc::new(Notify::new());
             let wake = (Rc::clone(&input), Rc::clone(&output));
             sockets.borrow_mut().on_change(id, move || {
                 wake.0.notify_one();
@@ -213,7 +214,8 @@ impl Relay {
 
     /// Reports output to the monitor, and messages with a time to live to the history.
     fn report(&self, bytes: &[u8]) {
-        let (now_us, knobs) = (self.world.time_us(), &self.world.plan.node);
+        let now_us = self.world.time_us();
+        let knobs = &self.world.plan.node;
         let messages = self.incarnation.monitor.borrow_mut().node_sent(self.number, bytes, knobs, now_us);
         for (publish, after_us) in messages {
             if self.world.expiring.borrow().contains(&publish) {

@@ -87,7 +87,8 @@ impl Availability {
             Stage::Regrouping => {}
             Stage::Command { is_answered, stops } => {
                 if is_answered.get() && stops.is_none_or(|node| !self.world.nodes[node].is_up()) {
-                    (self.stage, self.step_ms) = (Stage::Steps, now_ms);
+                    self.stage = Stage::Steps;
+                    self.step_ms = now_ms;
                 } else if now_ms - self.step_ms > COMMAND_MAX_MS + slack_ms {
                     self.world.fail("P12", format!("the command of {} ms has not ended", self.step_ms));
                 }
@@ -199,7 +200,8 @@ impl Availability {
             if stops { serving.len() > 1 && serving.contains(&node) } else { !world.nodes[node].is_up() }
         };
         let node = self.choose(random, is_fit).filter(|_| !serving.is_empty())?;
-        let (asked, address) = (random.pick(&serving), world.link_address(node));
+        let asked = random.pick(&serving);
+        let address = world.link_address(node);
         world.log(now_ms, &format!("operator: {kind:?} {}, at {}", world.name(node), world.name(asked)));
         self.core.remove(&node);
         let is_answered = Rc::new(Cell::new(matches!(kind, LastingKind::Stop | LastingKind::Replace)));
@@ -238,7 +240,8 @@ fn faults(
     core: &[usize],
     random: &mut Random,
 ) -> Vec<NodeFault> {
-    let (other, for_ms) = (random.pick(core), FOR_GOOD_MS);
+    let other = random.pick(core);
+    let for_ms = FOR_GOOD_MS;
     let broken = |b: usize| NodeFault::LinkPartition { a: node, b, for_ms };
     match kind {
         LastingKind::Dead if random.chance(50) => vec![NodeFault::Kill { node, for_ms }],

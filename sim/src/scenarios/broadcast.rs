@@ -24,11 +24,16 @@ pub(super) const FAULT: NodeFault = NodeFault::SlowLink { a: 0, b: 1, latency_ms
 /// Lets a shard send to one connection in each millisecond.
 pub(super) fn adapt(plan: &mut Plan) {
     remove_bottlenecks(plan);
-    (plan.network.latency_ms_min, plan.network.latency_ms_max) = (1, 1);
+    plan.network.latency_ms_min = 1;
+    plan.network.latency_ms_max = 1;
     plan.host.descriptors = 1024;
     let node = &mut plan.node;
-    (node.shards, node.send_budget, node.small_fan_out_max) = (2, 1, 16);
-    (node.turn_work_max, node.connection_work_max, node.users_bytes_max) = (98_304, 16_384, 1 << 30);
+    node.shards = 2;
+    node.send_budget = 1;
+    node.small_fan_out_max = 16;
+    node.turn_work_max = 98_304;
+    node.connection_work_max = 16_384;
+    node.users_bytes_max = 1 << 30;
 }
 
 pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
@@ -46,7 +51,8 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     }
     let (neighbour, mut own) = join(OWN).await.map_err(|error| error.to_string())??;
     within(PATIENCE, "its first message", round_trip(&neighbour, OWN, &mut own)).await?;
-    let (publisher, is_over) = (stage.client(1).0, Cell::new(false));
+    let publisher = stage.client(1).0;
+    let is_over = Cell::new(false);
     let publish = async {
         for number in 0..BROADCASTS {
             publisher.publish(NEWS, vec![number]).await.map_err(|error| error.to_string())?;

@@ -124,17 +124,19 @@ impl Plan {
             is_on_disk: false,
             on_connect: false,
         };
-        let (node, retained) = (&mut self.node, if self.seed.is_multiple_of(5) { 4 } else { 4096 });
+        let node = &mut self.node;
+        let retained = if self.seed.is_multiple_of(5) { 4 } else { 4096 };
         let last = node.classes.len() - 1;
         // With one partition for the sessions, the devices notice when those of the sensors are lost.
         node.classes.splice(last..last, [class(OWN_PATTERN, 1, 1), class("plant.{device}.*", 2, retained)]);
         // Its clients come in addition to those that the limits were drawn for. Exactly once only holds while producers are remembered.
         let connections = 4 * (DEVICES.len() + WORKERS.len() + SENSORS + 1) + 2 * self.idle_devices;
-        (node.connections_max, node.users_bytes_max) = (node.connections_max + connections, 1 << 30);
-        (node.topics_max, node.dedup_bytes_max) =
-            (node.topics_max.max(1024), node.dedup_bytes_max.max(4 << 20));
-        (self.host.descriptors, self.host.backlog) =
-            (self.host.descriptors + connections, self.host.backlog.max(connections));
+        node.connections_max += connections;
+        node.users_bytes_max = 1 << 30;
+        node.topics_max = node.topics_max.max(1024);
+        node.dedup_bytes_max = node.dedup_bytes_max.max(4 << 20);
+        self.host.descriptors += connections;
+        self.host.backlog = self.host.backlog.max(connections);
         self.has_devices = true;
     }
 }
@@ -214,8 +216,8 @@ impl Ledger {
             return Err(format!("device {} got {payload:?} twice at QoS 2", device.index));
         }
         if let [kind @ ("online" | "will"), of, number] = payload.split(' ').collect::<Vec<_>>()[..] {
-            let (latest, number) =
-                (device.online.entry(of.to_owned()).or_default(), number.parse().unwrap_or(0));
+            let latest = device.online.entry(of.to_owned()).or_default();
+            let number = number.parse().unwrap_or(0);
             if kind == "will" && is_new && is_certain && sent.is_ordered && number < *latest {
                 return Err(format!(
                     "device {} got {payload:?} after \"online {of} {latest}\"",
@@ -317,10 +319,12 @@ impl Run {
     }
 
     async fn device(self, index: usize) {
-        let (mut device, mut replaced) = (Device { index, ..Device::default() }, None);
+        let mut device = Device { index, ..Device::default() };
+        let mut replaced = None;
         loop {
             device.connections += 1;
-            let (name, will) = (format!("d{index}"), format!("will {index} {}", device.connections));
+            let name = format!("d{index}");
+            let will = format!("will {index} {}", device.connections);
             self.ledger.borrow_mut().add(&will, Some(index));
             let Some((mut link, is_present)) =
                 self.connect(&name, DEVICES[index].0, Session::Persistent, Some(&will)).await
@@ -359,7 +363,8 @@ impl Run {
 
     /// Uses a connection for a while. Returns `None` if it has failed.
     async fn serve(&self, device: &mut Device, link: &mut Link) -> Option<()> {
-        let (index, qos) = (device.index, DEVICES[device.index].1);
+        let index = device.index;
+        let qos = DEVICES[device.index].1;
         let data = format!("plant/d{index}/data");
         let publish = |id, payload, is_duplicate| Publish {
             qos,
@@ -392,8 +397,8 @@ impl Run {
             let filters = [("$gap", Options(1)), ("plant/+/#", Options(qos as u8))];
             link.subscribe(SUBSCRIBE_ID, &filters, Properties::NONE).await?;
         }
-        let (status, online) =
-            (format!("plant/d{index}/status"), format!("online {index} {}", device.connections));
+        let status = format!("plant/d{index}/status");
+        let online = format!("online {index} {}", device.connections);
         self.ledger.borrow_mut().add(&online, None);
         let online = Publish {
             qos: Qos::AtLeastOnce,
@@ -403,8 +408,8 @@ impl Run {
             ..Publish::default()
         };
         link.send(&Packet::Publish(online)).await?;
-        let (ends_at, mut publishes_at) =
-            (Instant::now() + Duration::from_millis(self.stage.draw(300..=3_000)), Instant::now());
+        let ends_at = Instant::now() + Duration::from_millis(self.stage.draw(300..=3_000));
+        let mut publishes_at = Instant::now();
         while self.is_over() || Instant::now() < ends_at {
             if let Some(bytes) = link.poll(publishes_at).await? {
                 let answer = self.handle(device, &link.decode(&bytes));

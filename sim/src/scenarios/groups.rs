@@ -22,7 +22,8 @@ const MEMBERS: usize = 4;
 type Handled = Rc<RefCell<Vec<u64>>>;
 
 pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
-    let (handled, last_change) = (Handled::default(), Instant::now() + Duration::from_secs(4));
+    let handled = Handled::default();
+    let last_change = Instant::now() + Duration::from_secs(4);
     for _ in 0..MEMBERS {
         tokio::task::spawn_local(members(Rc::clone(&stage), Rc::clone(&handled), last_change));
     }
@@ -46,7 +47,9 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
             .map_or(Ok(()), |first| Err(format!("{} messages are not handled, first {first}", missing.len())))
     })
     .await?;
-    let (mut seen, mut newest, mut repeated) = (BTreeSet::new(), BTreeMap::new(), 0);
+    let mut seen = BTreeSet::new();
+    let mut newest = BTreeMap::new();
+    let mut repeated = 0;
     for number in handled.borrow().iter().copied() {
         if !seen.insert(number) {
             repeated += 1;

@@ -186,7 +186,8 @@ impl Plan {
             is_on_disk: false,
             on_connect: false,
         };
-        let (node, internal) = (&mut self.node, if self.seed.is_multiple_of(2) { 1 } else { 8 });
+        let node = &mut self.node;
+        let internal = if self.seed.is_multiple_of(2) { 1 } else { 8 };
         let last = node.classes.len() - 1;
         let classes =
             [class(OWN_PATTERN, internal, 1), class(FILTER, random.pick(&[1, 2]), random.pick(&[1, 3, 50]))];
@@ -194,7 +195,8 @@ impl Plan {
         // Its clients and their topics come in addition to those that the limits were drawn for.
         node.connections_max += 8;
         node.topics_max = node.topics_max.max(256);
-        (self.has_journal, self.host.backlog) = (true, self.host.backlog.max(8));
+        self.has_journal = true;
+        self.host.backlog = self.host.backlog.max(8);
     }
 }
 
@@ -282,11 +284,9 @@ impl Run {
                 Kind::ExpiringValue,
                 Kind::Deletion,
             ];
-            let (topic, kind, index) = (
-                self.topic(),
-                self.stage.random.borrow_mut().pick(&kinds),
-                self.journal.borrow().writes.len(),
-            );
+            let topic = self.topic();
+            let kind = self.stage.random.borrow_mut().pick(&kinds);
+            let index = self.journal.borrow().writes.len();
             let publish = Publish::to(&topic, if kind == Kind::Deletion { "" } else { "body" });
             let publish = publish.header("write", index.to_string()).deadline(READ_MAX);
             let publish = match kind {
@@ -360,14 +360,12 @@ impl Run {
     async fn read_history(&self, client: &Client, text: &str) -> Option<()> {
         let since = self.journal.borrow().times.values().rev().nth(self.stage.draw(0..=10) as usize).copied();
         let since = since.filter(|_| self.stage.draw(0..=1) == 0);
-        let (mut range, mut received) =
-            (since.map_or(HistoryRange::Newest, HistoryRange::Since), Received::default());
+        let mut range = since.map_or(HistoryRange::Newest, HistoryRange::Since);
+        let mut received = Received::default();
         for _ in 0..2 {
             let page = client.history(text, range, self.stage.draw(1..=8) as usize).await.ok()?;
-            let (before, count) = (
-                received.messages.len(),
-                page.events.iter().filter(|event| matches!(event, Event::Message(_))).count(),
-            );
+            let before = received.messages.len();
+            let count = page.events.iter().filter(|event| matches!(event, Event::Message(_))).count();
             page.events.iter().for_each(|event| self.receive(event, &mut received));
             if received.messages.len() != before + count {
                 self.world().fail("journal", format!("{page:?} repeats a message of the page before"));

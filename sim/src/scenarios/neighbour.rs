@@ -45,21 +45,33 @@ pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
     remove_bottlenecks(plan);
     let node = &mut plan.node;
     node.tokens = is_rough.then_some(TokenKnobs { lifetime_s: 3600 });
-    (node.connections_max, node.topics_max, node.messages_bytes_max) = (32, 256, 400_000);
+    node.connections_max = 32;
+    node.topics_max = 256;
+    node.messages_bytes_max = 400_000;
     // With a single spare socket, the floods would fill the kernel's queue faster than any node can empty it.
     node.refusals_max = 32;
     // Displaced connections free their memory only when they are closed, so what the neighbour asks for at once has to fit into the reserve.
     node.users_bytes_max = 2 * USERS_BYTES_SCARCE;
-    (node.turn_work_max, node.connection_work_max) = (2_000, 500);
+    node.turn_work_max = 2_000;
+    node.connection_work_max = 500;
 }
 
 /// Lets each turn take a millisecond. With a few bytes or commands for each turn, everybody would be slow without a flood too.
 pub(super) fn remove_bottlenecks(plan: &mut Plan) {
-    (plan.host.nap_permille, plan.network.tick_ms, plan.network.tcp_capacity) = (1000, 1, 256);
+    plan.host.nap_permille = 1000;
+    plan.network.tick_ms = 1;
+    plan.network.tcp_capacity = 256;
     let node = &mut plan.node;
-    (node.read_budget, node.read_chunk, node.send_bytes, node.stage_bytes) = (65_536, 4096, 65_536, 1 << 20);
-    (node.accept_budget, node.send_budget, node.command_budget) = (64, 256, 1024);
-    (node.ring_commands, node.ring_replies, node.requests_in_flight_max) = (64, 64, 256);
+    node.read_budget = 65_536;
+    node.read_chunk = 4096;
+    node.send_bytes = 65_536;
+    node.stage_bytes = 1 << 20;
+    node.accept_budget = 64;
+    node.send_budget = 256;
+    node.command_budget = 1024;
+    node.ring_commands = 64;
+    node.ring_replies = 64;
+    node.requests_in_flight_max = 256;
     node.scan_step = 4096;
 }
 
@@ -72,8 +84,8 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
         subscribed(client.subscribe(LIVE, Start::New)).await
     };
     let mut live = within(super::PATIENCE, "its first subscription", prepare).await?;
-    let (connections, is_over) =
-        (attempts.count(), || stage.world.time_us() / 1000 > FLOODS_AT_MS + FLOOD_MS);
+    let connections = attempts.count();
+    let is_over = || stage.world.time_us() / 1000 > FLOODS_AT_MS + FLOOD_MS;
     let latency = async {
         while !is_over() {
             within(LATENCY_MAX, "a message", round_trip(&client, LIVE, &mut live)).await?;
@@ -124,7 +136,8 @@ pub(super) async fn within<T>(
 fn connect(stage: &Stage) -> (Client, Attempts) {
     let mut config = Config::new(stage.world.name(0));
     config.simulation_seed = Some(stage.random.borrow_mut().number());
-    (config.backoff_max, config.system_messages) = (Duration::from_millis(500), false);
+    config.backoff_max = Duration::from_millis(500);
+    config.system_messages = false;
     let source = || TokenSource::from_fn(|| async { Ok::<_, Infallible>(token(SUBJECT, 3600).0) });
     config.token = stage.is_rough.then(source);
     let attempts = Attempts { count: Arc::default(), permits: Arc::clone(&stage.permits) };
@@ -175,8 +188,8 @@ async fn ask(stage: &Stage, port: u16, mut request: Builder) -> Result<(), Strin
     let mut response =
         http::send(stream, request, String::new()).await.ok_or("the node closed the connection")?;
     // A stream that is refused for now has the status 200 too.
-    let (expected, mut body) =
-        (if port == CLIENT_PORT { "event: subscribed" } else { "position" }, String::new());
+    let expected = if port == CLIENT_PORT { "event: subscribed" } else { "position" };
+    let mut body = String::new();
     while !body.contains(expected) {
         let chunk = http::next_chunk(response.body_mut()).await.flatten();
         body += &String::from_utf8_lossy(&chunk.ok_or_else(|| format!("{}, {body}", response.status()))?);

@@ -13,13 +13,19 @@ const RATE: u32 = 777;
 
 pub(super) fn add_source(config: &mut NodeConfig) {
     let mut changed = config.clone();
-    let (shard, limits) = (&mut changed.shard, &mut changed.limits);
-    (shard.admissions_per_second, shard.users_bytes_max) = (RATE, 1 << 30);
-    (shard.subscriptions_max, shard.topics_bytes_max, shard.groups_bytes_max) = (500, 16 << 20, 1 << 20);
-    (shard.hello_timeout, shard.ack_timeout) = (shard.hello_timeout / 2, shard.ack_timeout * 2);
-    (shard.publish_deadline, shard.goaway_spread) =
-        (shard.publish_deadline / 10 * 9, shard.goaway_spread / 2);
-    (limits.connections_max, limits.stop_deadline) = (500, limits.stop_deadline / 2);
+    let shard = &mut changed.shard;
+    let limits = &mut changed.limits;
+    shard.admissions_per_second = RATE;
+    shard.users_bytes_max = 1 << 30;
+    shard.subscriptions_max = 500;
+    shard.topics_bytes_max = 16 << 20;
+    shard.groups_bytes_max = 1 << 20;
+    shard.hello_timeout /= 2;
+    shard.ack_timeout *= 2;
+    shard.publish_deadline = shard.publish_deadline / 10 * 9;
+    shard.goaway_spread /= 2;
+    limits.connections_max = 500;
+    limits.stop_deadline /= 2;
     alternate(config, changed);
 }
 

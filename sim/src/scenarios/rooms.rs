@@ -79,7 +79,8 @@ impl Plan {
             is_on_disk: false,
             on_connect: false,
         };
-        let (node, retained) = (&mut self.node, if self.seed.is_multiple_of(4) { 1 } else { 16 });
+        let node = &mut self.node;
+        let retained = if self.seed.is_multiple_of(4) { 1 } else { 16 };
         let last = node.classes.len() - 1;
         node.classes.splice(
             last..last,
@@ -91,7 +92,8 @@ impl Plan {
         node.topics_max = node.topics_max.max(256);
         // Hostile clients without a token expect to read all topics, which would include the room.
         self.hostile.clear();
-        (self.has_rooms, self.host.backlog) = (true, self.host.backlog.max(4 * USERS));
+        self.has_rooms = true;
+        self.host.backlog = self.host.backlog.max(4 * USERS);
     }
 }
 
@@ -100,7 +102,8 @@ pub(crate) fn configure(config: &mut NodeConfig) {
     let rights =
         "subscribe probe.> $group.* $connections.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*, manage monitor";
     config.auth.policy.anonymous = rights.parse().ok();
-    (config.shard.presence, config.shard.connection_events) = ([ROOM.into()].into(), true);
+    config.shard.presence = [ROOM.into()].into();
+    config.shard.connection_events = true;
 }
 
 #[derive(Clone)]
@@ -170,7 +173,8 @@ pub(super) async fn run_scenario(stage: Rc<Stage>) -> Result<(), String> {
 
 /// Each connection has connected before it has disconnected, and those of the last user that are left are its one tab.
 fn check_events(events: &[Value]) -> Result<(), String> {
-    let (mut connected, mut open) = (BTreeSet::new(), BTreeSet::new());
+    let mut connected = BTreeSet::new();
+    let mut open = BTreeSet::new();
     for event in events.iter().filter(|event| event["sub"] == subject(USERS)) {
         let id = event["connection"].to_string();
         if event["type"] == "connect" && connected.insert(id.clone()) {
@@ -226,7 +230,8 @@ impl Run {
     async fn visit(self, user: usize) {
         let accounts = Arc::clone(&self.accounts);
         let room_token = TokenSource::from_fn(move || {
-            let (account, claims) = (&mut lock(&accounts)[user], claims_of(user, LIFETIME_S));
+            let account = &mut lock(&accounts)[user];
+            let claims = claims_of(user, LIFETIME_S);
             std::future::ready(match account.access {
                 Access::Granted => {
                     account.expires_ms = claims.exp * 1000;
@@ -241,8 +246,8 @@ impl Run {
         let client = self.client(move || sign(&claims_of(user, 3600))).with_subscription_token(room_token);
         while user < STAYING || !self.is_over() {
             let Ok(mut room) = client.subscribe(ROOM, Start::New) else { return };
-            let (leaves_at, mut last) =
-                (Instant::now() + Duration::from_millis(self.stage.draw(200..=8_000)), None);
+            let leaves_at = Instant::now() + Duration::from_millis(self.stage.draw(200..=8_000));
+            let mut last = None;
             while if self.is_over() { user < STAYING } else { Instant::now() < leaves_at } {
                 match timeout(Duration::from_millis(200), room.next()).await {
                     Ok(Some(Event::Message(message))) => {
@@ -318,7 +323,10 @@ impl Run {
         while !self.is_over() {
             self.stage.pause(100..=100).await;
         }
-        lock(&self.accounts).iter_mut().for_each(|it| (it.access, it.removed_ms) = (Access::Granted, None));
+        lock(&self.accounts).iter_mut().for_each(|it| {
+            it.access = Access::Granted;
+            it.removed_ms = None;
+        });
     }
 
     async fn remove_users(self) {
@@ -327,8 +335,8 @@ impl Run {
             if self.is_over() {
                 return;
             }
-            let (user, (reply, confirmed)) =
-                (self.stage.draw(0..=USERS as u64 - 2) as usize, oneshot::channel());
+            let user = self.stage.draw(0..=USERS as u64 - 2) as usize;
+            let (reply, confirmed) = oneshot::channel();
             lock(&self.accounts)[user].access = Access::Denied;
             let issued_up_to_s = wall_ms() / 1000;
             self.stage.world.nodes[self.node()].command(async move |cluster| {
@@ -341,7 +349,8 @@ impl Run {
                 self.stage.pause(500..=1_500).await;
             }
             let account = &mut lock(&self.accounts)[user];
-            (account.access, account.removed_ms) = (Access::Granted, None);
+            account.access = Access::Granted;
+            account.removed_ms = None;
         }
     }
 

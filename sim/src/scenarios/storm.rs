@@ -17,11 +17,13 @@ const CLIENTS: u64 = 420;
 const LATER: u64 = 240;
 
 pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
-    let (began, admitted) = (Instant::now(), Rc::new(RefCell::new(Vec::new())));
+    let began = Instant::now();
+    let admitted = Rc::new(RefCell::new(Vec::new()));
     let (clients, later, nodes) = if stage.is_rough { (CLIENTS / 2, 0, 1) } else { (CLIENTS, LATER, 3) };
     let mut tasks = Vec::new();
     for number in 0..clients + later {
-        let (stage, admitted) = (Rc::clone(&stage), Rc::clone(&admitted));
+        let stage = Rc::clone(&stage);
+        let admitted = Rc::clone(&admitted);
         let wait = Duration::from_secs(number.saturating_sub(clients)) / (3 * RATE);
         tasks.push(tokio::task::spawn_local(async move {
             tokio::time::sleep(wait + Duration::from_millis(stage.draw(0..=100))).await;

@@ -180,7 +180,8 @@ impl SimConnector {
                 let seed = lock(&self.random).number();
                 let mut state = lock(&self.faults.0);
                 state.live += 1;
-                let (faults, resets) = (self.faults.clone(), state.resets);
+                let faults = self.faults.clone();
+                let resets = state.resets;
                 let (number, stream) = self.streams.keep(stream);
                 let stream = SimStream {
                     number,

@@ -132,7 +132,9 @@ impl Publisher {
                 batch.push(draft);
                 continue;
             };
-            let (world, publish, publishing) = (Rc::clone(&self.world), draft.publish, draft.send(client));
+            let world = Rc::clone(&self.world);
+            let publish = draft.publish;
+            let publishing = draft.send(client);
             tokio::task::spawn_local(async move {
                 let result = publishing.await;
                 world.publish_ended(publish, result);
@@ -209,7 +211,8 @@ impl Publisher {
         for topic in 0..self.world.plan.workload.topics.len() {
             loop {
                 let draft = self.invoke(vec![topic], None, None, 16);
-                let (publish, publishing) = (draft.publish, draft.send(client));
+                let publish = draft.publish;
+                let publishing = draft.send(client);
                 self.world.set_last_message(topic, publish);
                 let result = publishing.await;
                 let stored = result.is_ok();
@@ -245,7 +248,9 @@ pub fn publish_of(body: &[u8]) -> Option<PublishId> {
     let padded = body[end + 1..].iter().enumerate().all(|(at, byte)| *byte == b'a' + (at % 26) as u8);
     let mut parts = std::str::from_utf8(&body[..end]).ok()?.split('.').map(str::parse::<u64>);
     let mut next = || parts.next()?.ok();
-    let (publisher, process, number) = (next()? as usize, next()? as usize, next()?);
+    let publisher = next()? as usize;
+    let process = next()? as usize;
+    let number = next()?;
     padded.then_some(PublishId { publisher, process, number })
 }
 

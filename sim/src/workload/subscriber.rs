@@ -113,8 +113,10 @@ impl Subscriber {
         let plan = own.subscriptions[world.subscriptions.borrow()[subscription].index].clone();
         let stored = own.stored && plan.target != Target::System;
         let random = Random::new(world.plan.seed, &format!("handling {subscription}"));
-        let (world, client) = (Rc::clone(world), client.clone());
-        let (held, acked) = (Vec::new(), BTreeSet::new());
+        let world = Rc::clone(world);
+        let client = client.clone();
+        let held = Vec::new();
+        let acked = BTreeSet::new();
         Self { world, client, subscriber, subscription, plan, stored, random, held, acked }
     }
 
@@ -175,7 +177,8 @@ impl Subscriber {
             self.world.subscriptions.borrow()[self.subscription].cursor.clone()
         };
         let start = if self.plan.target == Target::System { StartPlan::New } else { self.plan.start };
-        let (subscription, target) = (self.subscription, self.plan.target.clone());
+        let subscription = self.subscription;
+        let target = self.plan.target.clone();
         self.world.record(What::Subscribe { subscription, target, after: after.clone(), start });
         let start =
             after.as_ref().and_then(|after| self.start_after(after)).unwrap_or(match self.plan.start {
@@ -246,8 +249,10 @@ impl Subscriber {
             }
             Event::Progress { partition, to } => What::Progress { subscription, partition: partition.0, to },
             Event::Message(message) => {
-                let (place, again) = ((message.partition, message.position), message.attempt > 1);
-                let (publish, sender) = (publish_of(&message.body), message.sender.as_deref());
+                let place = (message.partition, message.position);
+                let again = message.attempt > 1;
+                let publish = publish_of(&message.body);
+                let sender = message.sender.as_deref();
                 let topic = check_message(&self.world, subscription, message.topic.as_str(), publish, sender);
                 if let Some(server) = self.client.status().server {
                     self.world.count_proxied(&server, message.partition.0);
@@ -308,7 +313,8 @@ impl Subscriber {
                 places.get(&message.partition.0).is_some_and(|place| *place >= message.position)
             });
             if let Some(message) = unhandled {
-                let (subscription, position) = (self.subscription, message.position);
+                let subscription = self.subscription;
+                let position = message.position;
                 self.world.fail("P3", format!("the cursor of subscription {subscription} passed the unacknowledged message at {position}"));
             }
             self.world.subscriptions.borrow_mut()[self.subscription].cursor = Some(places);

@@ -152,7 +152,8 @@ impl<'a> Picture<'a> {
     }
 
     fn grid(&mut self) {
-        let (top, bottom) = (self.top, self.bottom());
+        let top = self.top;
+        let bottom = self.bottom();
         let timeline = self.timeline;
         let mut y = top - GROUP_GAP / 2;
         for (index, track) in timeline.tracks.iter().enumerate() {
@@ -166,7 +167,8 @@ impl<'a> Picture<'a> {
             y += height;
         }
         if !timeline.failures.is_empty() {
-            let (x, y) = (self.width - LAST_WIDTH + 8, top - 3 * TEXT_LINE - GROUP_GAP);
+            let x = self.width - LAST_WIDTH + 8;
+            let y = top - 3 * TEXT_LINE - GROUP_GAP;
             self.svg.words("text", &[("class", &"name"), ("x", &x), ("y", &y)], "at the end");
         }
         let names = if self.axes.len() > 1 { ["the whole run", "its last second"] } else { ["", ""] };
@@ -200,7 +202,8 @@ impl<'a> Picture<'a> {
             self.svg.words("text", &[("class", &"quiet"), ("x", &16), ("y", &(top + 12 + ROW))], &clock);
         }
         for (lane, &name) in (0..).zip(rows(track)) {
-            let (x, y) = (NAMES_WIDTH - 8, top + lane * ROW + 11);
+            let x = NAMES_WIDTH - 8;
+            let y = top + lane * ROW + 11;
             self.svg.words("text", &[("class", &"lane"), ("x", &x), ("y", &y)], name);
         }
         for axis in self.axes.clone() {
@@ -232,7 +235,8 @@ impl<'a> Picture<'a> {
         let mut y = top + row(lane) * ROW;
         let mut height = BAR;
         if lane == Lane::Disk {
-            (y, height) = (y + BAR - 5, 5);
+            y += BAR - 5;
+            height = 5;
         }
         let mut tooltip =
             format!("{}: {}, {}", track.name, span.state.label(), during(span.from_ms, span.until_ms));
@@ -346,7 +350,8 @@ impl<'a> Picture<'a> {
         if !axis.shows(at_ms) {
             return;
         }
-        let (x, bottom) = (axis.x(at_ms), self.bottom());
+        let x = axis.x(at_ms);
+        let bottom = self.bottom();
         self.svg.begin("g", &[("class", &class)]);
         self.svg.words("title", &[], tooltip);
         self.svg.empty("line", &[("x1", &x), ("x2", &x), ("y1", &(y + 4)), ("y2", &bottom)]);

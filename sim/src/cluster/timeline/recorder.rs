@@ -213,7 +213,8 @@ fn network_fault(world: &World, fault: NodeFault) -> Option<(Network, String, u6
 }
 
 fn metadata(cluster: &Cluster<SimPlatform>) -> Option<State> {
-    let (metadata, own) = (cluster.metadata(), cluster.own());
+    let metadata = cluster.metadata();
+    let own = cluster.own();
     let epoch = metadata.epoch();
     let current =
         metadata.members().get(&own.node).is_some_and(|member| member.incarnation == own.incarnation);

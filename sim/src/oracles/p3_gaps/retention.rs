@@ -19,7 +19,8 @@ const OVERHEAD: usize = 64;
 impl Known<'_> {
     /// Whether the topic of a message still has it at that time.
     pub(super) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
-        let (knobs, class) = (&self.plan.node, self.plan.class(message.1));
+        let knobs = &self.plan.node;
+        let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
         let is_old = class.age_ms.is_some_and(|age_ms| {
             own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US

@@ -17,7 +17,8 @@ fn all(subscription: usize) -> [What; 3] {
 }
 
 fn gap_for(reason: GapReason) -> What {
-    let (from, to) = (at(1), at(2));
+    let from = at(1);
+    let to = at(2);
     What::Gap { subscription: 1, partition: PARTITION, from, to, reason: Some(reason) }
 }
 
@@ -66,7 +67,8 @@ fn message_between_last_position_and_gap_fails() {
 
 #[test]
 fn gap_without_reason_fails() {
-    let (from, to) = (at(0), at(3));
+    let from = at(0);
+    let to = at(3);
     let silent = What::Gap { subscription: 1, partition: PARTITION, from, to, reason: None };
     assert!(fails(all(0).into_iter().chain([silent])));
 }
@@ -101,7 +103,8 @@ fn resume_past_undelivered_message_fails() {
 fn gap_counts_after_topic_has_moved_and_client_has_resumed() {
     let mut plan = fixture::plan();
     plan.faults.push((0, FaultEvent::Node(NodeFault::Classes { node: 0, split: true })));
-    let (moved, fresh) = (PARTITION + 1, Position::new(at(0).generation.0 + 1, 0));
+    let moved = PARTITION + 1;
+    let fresh = Position::new(at(0).generation.0 + 1, 0);
     let rest = |subscription, after: Places| {
         let reason = Some(GapReason::Generation);
         let target = Target::Topic(0);
@@ -125,7 +128,8 @@ fn conflation_of_newest_message_or_other_class_fails() {
     let mut plan = fixture::plan();
     plan.node.classes[0].overflow = OverflowPlan::Conflate;
     assert!(failure(&plan, missed(GapReason::Conflated)).is_none());
-    let (from, to) = (at(1), at(3));
+    let from = at(1);
+    let to = at(3);
     let newest =
         What::Gap { subscription: 1, partition: PARTITION, from, to, reason: Some(GapReason::Conflated) };
     assert!(failure(&plan, all(0).into_iter().chain([delivered(1, 1, 1), newest])).is_some());

@@ -32,7 +32,8 @@ impl Plan {
 
     fn add_clock_jump(&mut self, node: usize, random: &mut Random) {
         let by_s = random.pick(&[8, 600, 86_400, YEAR_S, 30 * YEAR_S]) * random.pick(&[1, 1, -1]);
-        let (at_ms, for_ms) = (QUIET_MS + random.range(500..=3_000), random.pick(&[2_500, 6_000, 20_000]));
+        let at_ms = QUIET_MS + random.range(500..=3_000);
+        let for_ms = random.pick(&[2_500, 6_000, 20_000]);
         self.add(QUIET_MS, Disaster::Revoke { node });
         self.add(at_ms, Disaster::ClockJump { node, by_s, for_ms });
         self.add(at_ms + random.range(0..=400), Disaster::Revoke { node });
@@ -44,7 +45,8 @@ impl Plan {
     }
 
     fn add_rollback(&mut self, node: usize, random: &mut Random) {
-        let (at_ms, for_ms) = (QUIET_MS + random.range(5_000..=8_000), random.pick(&[0, 30, 800]));
+        let at_ms = QUIET_MS + random.range(5_000..=8_000);
+        let for_ms = random.pick(&[0, 30, 800]);
         // Only another node can know that a disk went back. No cluster can tell while all that know are out of reach.
         self.clear_between(at_ms, at_ms + for_ms);
         self.add(QUIET_MS, Disaster::Backup);
@@ -73,7 +75,8 @@ impl Plan {
     }
 
     fn add_lost_quorum(&mut self, node: usize, random: &mut Random) {
-        let (at_ms, keep_disks) = (QUIET_MS + random.range(2_500..=4_000), random.chance(40));
+        let at_ms = QUIET_MS + random.range(2_500..=4_000);
+        let keep_disks = random.chance(40);
         // The operator has to make sure that the lost voters stay away until the recovery, and that the survivor was not
         // cut off before.
         let recovered_ms = 7_000 + self.cluster.slack_ms();
@@ -86,7 +89,8 @@ impl Plan {
 
     /// Removes the faults that keep nodes apart or stall them at any time between these two, and those that lose a disk.
     fn clear_between(&mut self, from_ms: u64, until_ms: u64) {
-        let (nodes, settled_ms) = (self.cluster.nodes, SETTLED_MS + self.cluster.slack_ms());
+        let nodes = self.cluster.nodes;
+        let settled_ms = SETTLED_MS + self.cluster.slack_ms();
         self.faults.retain(|(at_ms, fault)| {
             let FaultEvent::Node(fault) = fault else { return true };
             let (affected, for_ms) = if let NodeFault::DiskStalls { node, for_ms } = *fault {

@@ -65,7 +65,8 @@ fn single_node(random: &mut Random, workload: &Workload) -> Vec<FaultEvent> {
 }
 
 fn client_fault(random: &mut Random, workload: &Workload, kind: usize) -> ClientFault {
-    let (publishers, subscribers) = (workload.publishers.len(), workload.subscribers.len());
+    let publishers = workload.publishers.len();
+    let subscribers = workload.subscribers.len();
     let client = random.length(0..=publishers + subscribers - 1);
     let subscriber = random.length(0..=subscribers - 1);
     let host = random.length(0..=HOSTILE_HOST);

@@ -95,7 +95,8 @@ impl Schedule {
     ) -> bool {
         let hit = self.is_connected(sim, host);
         for node in 0..self.world.nodes.len() {
-            let (node, host) = (self.world.name(node), CLIENTS[host]);
+            let node = self.world.name(node);
+            let host = CLIENTS[host];
             match kind {
                 NetworkFault::Partition => self.network.partition(sim, node, host),
                 NetworkFault::OneWay { from_nodes: true } => self.network.partition_oneway(sim, node, host),
@@ -111,7 +112,8 @@ impl Schedule {
 
     fn end_network(&mut self, sim: &Sim<'_>, host: usize, kind: NetworkFault) {
         for node in 0..self.world.nodes.len() {
-            let (node, host) = (self.world.name(node), CLIENTS[host]);
+            let node = self.world.name(node);
+            let host = CLIENTS[host];
             match kind {
                 NetworkFault::Partition => self.network.repair(sim, node, host),
                 NetworkFault::OneWay { from_nodes: true } => self.network.repair_oneway(sim, node, host),

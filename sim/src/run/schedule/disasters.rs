@@ -13,7 +13,8 @@ impl Schedule {
     /// Returns whether the fault had an effect.
     pub(super) fn begin_disaster(&mut self, sim: &mut Sim<'_>, disaster: Disaster, now_ms: u64) -> bool {
         let world = Rc::clone(&self.world);
-        let (all, state) = (0..world.plan.cluster.nodes, &world.disasters);
+        let all = 0..world.plan.cluster.nodes;
+        let state = &world.disasters;
         match disaster {
             // With fewer than three voters no majority can outvote a clock, and there is no minority to recover.
             Disaster::ClockJump { .. } | Disaster::LoseQuorum { .. } if self.voters().len() < 3 => false,

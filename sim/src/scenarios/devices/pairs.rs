@@ -12,7 +12,8 @@ const POLL: Duration = Duration::from_millis(20);
 impl Run {
     pub(super) async fn pairs(self) {
         for number in (0..).take_while(|_| !self.is_over()) {
-            let (id, has_wills) = (format!("p{number}"), [(); 2].map(|()| self.stage.draw(0..=3) == 0));
+            let id = format!("p{number}");
+            let has_wills = [(); 2].map(|()| self.stage.draw(0..=3) == 0);
             let Some(mut first) = self.connect_one(&id, has_wills[0]).await else { continue };
             let until = Instant::now() + Duration::from_millis(self.stage.draw(0..=1_000));
             while Instant::now() < until && first.poll(until).await.is_some() {}

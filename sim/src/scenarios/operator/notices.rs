@@ -39,7 +39,8 @@ pub(super) async fn run(operator: &Operator) {
     tokio::task::spawn_local(notices.clone().subscribe(operator.clone()));
     while !operator.are_faults_over() {
         // A notice that waits for a failover must not keep the next one from being sent meanwhile.
-        let (operator_of_task, notices) = (operator.clone(), notices.clone());
+        let operator_of_task = operator.clone();
+        let notices = notices.clone();
         tokio::task::spawn_local(async move {
             notices.send(&operator_of_task, operator_of_task.any_node()).await
         });

@@ -77,7 +77,8 @@ pub(super) async fn run(operator: &Operator) {
 
 fn connect_watcher(operator: &Operator) -> Client {
     let client = operator.client(operator.any_node());
-    let (subscriber, stage) = (client.clone(), operator.stage.clone());
+    let subscriber = client.clone();
+    let stage = operator.stage.clone();
     tokio::task::spawn_local(async move {
         while let Ok(mut subscription) = subscriber.subscribe(TOPIC, Start::New) {
             while subscription.next().await.is_some() {}

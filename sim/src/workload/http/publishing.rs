@@ -55,7 +55,8 @@ pub(in crate::workload) async fn post(client: &mut HttpClient, drafts: &[Draft])
 
 /// Records the result of a publish if the results of its topics decide it, and returns whether they do.
 fn record(client: &HttpClient, draft: &Draft, results: &[&Value], is_only_attempt: bool) -> bool {
-    let (world, publish) = (&client.world, draft.publish);
+    let world = &client.world;
+    let publish = draft.publish;
     if let Some(reused) = results.iter().find(|result| result["number"] == ErrorCode::NumberReused as u16) {
         world.fail("P4", format!("{publish:?} has a key of its own, but got {reused}"));
     }

@@ -92,7 +92,8 @@ impl Reader {
 
     /// Reads the next page, and returns whether there are more.
     async fn read_page(&mut self, subscription: usize, topic: &str) -> Option<bool> {
-        let (after, limit) = (self.cursor(subscription), self.client.random.pick(&["1", "3", "20", "200"]));
+        let after = self.cursor(subscription);
+        let limit = self.client.random.pick(&["1", "3", "20", "200"]);
         let mut query = vec![("topic", topic), ("limit", limit)];
         query.extend(after.as_deref().map(|after| ("after", after)));
         let response = self.client.send(ADMIN_PORT, get("/v1/history", &query), String::new()).await?;
@@ -165,7 +166,8 @@ impl Reader {
         if matches!(event["type"].as_str(), Some("subscribed" | "unreachable" | "progress" | "end")) {
             return tracing::debug!("client {} got {event}", self.client.index);
         }
-        let (world, topic) = (&self.client.world, event["topic"].as_str().unwrap_or_default());
+        let world = &self.client.world;
+        let topic = event["topic"].as_str().unwrap_or_default();
         let is_own =
             |(_, own): &&(usize, String)| own == topic || (event["type"] != "gap" && matches(own, topic));
         let Some((subscription, _)) = self.subscriptions.iter().find(is_own) else {
@@ -191,7 +193,8 @@ impl Reader {
     fn parse(&self, subscription: usize, event: &Value) -> Option<What> {
         if event["type"] == "gap" {
             let reason = GapReason::ALL.iter().copied().find(|reason| event["reason"] == reason.label());
-            let (from, to) = (position(&event["from"])?, position(&event["to"])?);
+            let from = position(&event["from"])?;
+            let to = position(&event["to"])?;
             return Some(What::Gap {
                 subscription,
                 partition: partition(&event["partition"])?,
@@ -200,7 +203,8 @@ impl Reader {
                 reason,
             });
         }
-        let (world, (partition, position)) = (&self.client.world, place(event)?);
+        let world = &self.client.world;
+        let (partition, position) = place(event)?;
         let publish = event["text"].as_str().and_then(|text| publish_of(text.as_bytes()));
         let topic =
             check_message(world, subscription, event["topic"].as_str()?, publish, event["sender"].as_str());

@@ -43,7 +43,8 @@ impl Axis {
         if until_ms < self.from_ms || from_ms > self.until_ms {
             return None;
         }
-        let (left, right) = (self.x(from_ms), self.x(until_ms));
+        let left = self.x(from_ms);
+        let right = self.x(until_ms);
         Some((left, Tenths((right.0 - left.0).max(BAR_TENTHS_MIN))))
     }
 
