@@ -33,7 +33,8 @@ pub fn mqtt(bytes: &[u8]) {
             Ok(Step::Frame(packet.clone(), encoded.len()))
         );
         if let Packet::Publish(Publish { topic, .. }) = packet {
-            let (mut native, mut back) = (String::new(), String::new());
+            let mut native = String::new();
+            let mut back = String::new();
             names::to_native(topic, &mut native);
             names::from_native(&native, &mut back);
             assert_eq!(back, topic);

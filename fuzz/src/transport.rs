@@ -87,7 +87,9 @@ fn answer_event_request(request: &[u8]) {
     let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
     let mut shard =
         Shard::new(ShardConfig::default(), ShardSetup { id: ShardId(0), shards: 1, routes, seed: 1 });
-    let (id, now, mut response) = (ConnectionId { slot: 0, generation: 1 }, Time(1), Vec::new());
+    let id = ConnectionId { slot: 0, generation: 1 };
+    let now = Time(1);
+    let mut response = Vec::new();
     shard.turn_started(now);
     shard.opened(id, now);
     shard.open_stream(id, StreamRules { takes_cookie: true, needs_token: false }, now);
@@ -133,12 +135,14 @@ fn join_chunks(mut body: &str) -> String {
 pub fn tls_records(bytes: &[u8]) {
     let Some((first, mut script)) = bytes.split_first() else { return };
     let (mut client, mut server) = connect(*first);
-    let (mut sent, mut answered, mut received) = (b"MB".to_vec(), Vec::new(), Vec::new());
+    let mut sent = b"MB".to_vec();
+    let mut answered = Vec::new();
+    let mut received = Vec::new();
     let mut is_attacked = false;
     client.send(&sent, 0);
     while let [step, size, rest @ ..] = script {
-        let (amount, text) =
-            (usize::from(*size) << (step >> 5), |from: usize| (from..).map(|at| (at % 251) as u8));
+        let amount = usize::from(*size) << (step >> 5);
+        let text = |from: usize| (from..).map(|at| (at % 251) as u8);
         script = rest;
         match step % 8 {
             0 => {
@@ -166,12 +170,13 @@ pub fn tls_records(bytes: &[u8]) {
             }
             5 => {
                 if let Some(byte) = client.output.get_mut(amount) {
-                    (*byte, is_attacked) = (*byte ^ (1 << (size % 8)), true);
+                    *byte ^= 1 << (size % 8);
+                    is_attacked = true;
                 }
             }
             _ => {
-                let injected;
-                (injected, script) = rest.split_at(amount.min(rest.len()));
+                let (injected, later) = rest.split_at(amount.min(rest.len()));
+                script = later;
                 is_attacked |= !injected.is_empty();
                 server.receive(injected);
             }
@@ -194,7 +199,8 @@ fn connect(choices: u8) -> (Client, Server) {
     let tls = Some(server_config(client::certificate(), resumption, Arc::new(DefaultTimeProvider)));
     let mut config = client::config(Arc::new(DefaultTimeProvider));
     config.max_fragment_size = (choices & 4 != 0).then_some(100);
-    let (config, settings) = (Arc::new(config), Settings { tls, ..Settings::default() });
+    let config = Arc::new(config);
+    let settings = Settings { tls, ..Settings::default() };
     let pair = || {
         (Client::new(Some(Arc::clone(&config)), choices & 1 != 0), Server::new(Kind::Tls, settings.clone()))
     };

@@ -68,7 +68,9 @@ pub fn check_sleep(
     if state.awaits_lease && (state.lease_at.is_none() || until.is_none() || until > state.lease_at) {
         return Err(Violation::LostLease);
     }
-    let (connections, handles, dropped) = (state.connections, sockets.held(), sockets.leaks());
+    let connections = state.connections;
+    let handles = sockets.held();
+    let dropped = sockets.leaks();
     if connections != handles || dropped > 0 {
         return Err(Violation::Leak { connections, handles, dropped });
     }

@@ -74,7 +74,8 @@ impl RawClient {
             return Ok(None);
         };
         flow::in_order(self.received, &frame.header).map_err(|error| error.to_string())?;
-        (self.received, self.acked) = (frame.header.seq, frame.header.ack_seq);
+        self.received = frame.header.seq;
+        self.acked = frame.header.ack_seq;
         if matches!(frame.payload, Payload::Welcome(welcome) if welcome.features.has(Features::COMPACT)) {
             self.is_compact = true;
             self.encoder.agree_compact();

@@ -104,7 +104,8 @@ pub(super) fn check_proxy_header(stream: &[u8]) {
 }
 
 fn decode_whole(mut reader: impl Reader, stream: &[u8]) -> Outcome {
-    let (mut outcome, mut rest) = (Outcome::default(), stream);
+    let mut outcome = Outcome::default();
+    let mut rest = stream;
     loop {
         match reader.decode(rest) {
             Ok(Step::Frame(frame, used)) => {
@@ -138,7 +139,9 @@ fn chunks<'a>(stream: &'a [u8], chunk_lens: &'a [u8]) -> impl Iterator<Item = &'
 /// Decodes like a node: only an incomplete frame is kept, and only the bytes that the decoder asks for are
 /// added to it.
 fn parked(mut reader: impl Reader, stream: &[u8], chunk_lens: &[u8]) -> Outcome {
-    let (mut outcome, mut park, mut needed) = (Outcome::default(), Vec::new(), 0);
+    let mut outcome = Outcome::default();
+    let mut park = Vec::new();
+    let mut needed = 0;
     for mut chunk in chunks(stream, chunk_lens) {
         while !chunk.is_empty() {
             let is_parked = !park.is_empty();

@@ -19,14 +19,17 @@ const ITEMS_MAX: u8 = 4;
 /// Calls `each` for all frames that the bytes describe.
 pub(super) fn frames(bytes: &[u8], direction: Direction, mut each: impl FnMut(&Header, &Payload<'_>)) {
     let mut bytes = Bytes(bytes);
-    let (mut seq, mut ack_seq, mut window) = (Seq(bytes.number() as u32), Seq(bytes.number() as u32), 0);
+    let mut seq = Seq(bytes.number() as u32);
+    let mut ack_seq = Seq(bytes.number() as u32);
+    let mut window = 0;
     while !bytes.0.is_empty() {
         let steps = bytes.byte();
         let mut step = |shift: u8| match steps >> shift & 3 {
             3 => bytes.number() as u32,
             small => small.into(),
         };
-        (seq, ack_seq) = (seq.plus(step(0)), ack_seq.plus(step(2)));
+        seq = seq.plus(step(0));
+        ack_seq = ack_seq.plus(step(2));
         if steps & 0x40 != 0 {
             window = bytes.number() as u16;
         }
@@ -131,20 +134,24 @@ impl<'a> Bytes<'a> {
             FrameType::Gap if !to_node => Payload::Gap(self.gap()),
             FrameType::Error if !to_node => Payload::Error(self.refusal()),
             FrameType::GoAway if !to_node => {
-                let (reason, deadline_ms, retry_after_ms) =
-                    (self.number() as u16, self.number_u32(), self.number_u32());
+                let reason = self.number() as u16;
+                let deadline_ms = self.number_u32();
+                let retry_after_ms = self.number_u32();
                 let addresses = self.list(|bytes| bytes.text(ADDRESS_BYTES_MAX));
                 let addresses = Addresses::new(&addresses);
                 return each(&Payload::GoAway(GoAway { reason, deadline_ms, retry_after_ms, addresses }));
             }
             FrameType::Reject if !to_node => {
-                let (code, retry_after_ms) = (self.number() as u16, self.number_u32());
+                let code = self.number() as u16;
+                let retry_after_ms = self.number_u32();
                 let addresses = self.list(|bytes| bytes.text(ADDRESS_BYTES_MAX));
-                let (addresses, detail) = (Addresses::new(&addresses), self.text(DETAIL_BYTES_MAX));
+                let addresses = Addresses::new(&addresses);
+                let detail = self.text(DETAIL_BYTES_MAX);
                 return each(&Payload::Reject(Reject { code, retry_after_ms, addresses, detail }));
             }
             FrameType::Results if !to_node => {
-                let (seq, first) = (Seq(self.number_u32()), self.result());
+                let seq = Seq(self.number_u32());
+                let first = self.result();
                 let results: Vec<_> = iter::once(first).chain(self.list(Self::result)).collect();
                 return each(&Payload::Results(Results::new(seq, &results)));
             }
@@ -170,8 +177,8 @@ impl<'a> Bytes<'a> {
                 detail: self.text(DETAIL_BYTES_MAX),
             }),
             FrameType::Authorized if !to_node => {
-                let (valid_ms, topics) =
-                    (self.number_u32(), self.list(|bytes| bytes.text(TOKEN_TOPIC_BYTES_MAX)));
+                let valid_ms = self.number_u32();
+                let topics = self.list(|bytes| bytes.text(TOKEN_TOPIC_BYTES_MAX));
                 return each(&Payload::Authorized(Authorized { valid_ms, topics: Topics::new(&topics) }));
             }
             FrameType::Bye => {
@@ -203,13 +210,16 @@ impl<'a> Bytes<'a> {
 
     fn publish(&mut self, each: impl FnOnce(&Payload<'_>)) {
         let flags = self.byte();
-        let (number, topic) = (self.number(), self.text(TOPIC_BYTES_MAX));
+        let number = self.number();
+        let topic = self.text(TOPIC_BYTES_MAX);
         let retry_of = (flags & 1 != 0).then(|| Generation(self.number()));
         let ttl_ms = (flags & 2 != 0).then(|| self.number_u32());
         let keys = if flags & 4 != 0 { self.list(|bytes| bytes.text(KEY_BYTES_MAX)) } else { Vec::new() };
         // The numbers of all keys must fit.
         let number = number.min(u64::MAX - (keys.len() as u64).saturating_sub(1));
-        let (keys, is_last_value, mut buffer) = (Keys::new(&keys), flags & 16 != 0, Vec::new());
+        let keys = Keys::new(&keys);
+        let is_last_value = flags & 16 != 0;
+        let mut buffer = Vec::new();
         let (headers, body) = self.content(flags & 8 != 0, &mut buffer);
         each(&Payload::Publish(Publish {
             number,
@@ -225,12 +235,16 @@ impl<'a> Bytes<'a> {
 
     fn delivery(&mut self, each: impl FnOnce(&Payload<'_>)) {
         let flags = self.byte();
-        let (channel, mut position, back) = (ChannelId(self.number_u32()), self.position(), self.number());
+        let channel = ChannelId(self.number_u32());
+        let mut position = self.position();
+        let back = self.number();
         position.offset.0 = position.offset.0.max(1);
         let prev = Offset(position.offset.0 - back.clamp(1, position.offset.0));
         let topic = (flags & 2 != 0).then(|| self.text(TOPIC_BYTES_MAX));
         let sender = (flags & 4 != 0).then(|| self.text(SENDER_BYTES_MAX)).filter(|text| !text.is_empty());
-        let (skipped, time_ms, mut buffer) = (flags & 1 != 0, self.number(), Vec::new());
+        let skipped = flags & 1 != 0;
+        let time_ms = self.number();
+        let mut buffer = Vec::new();
         let (headers, body) = self.content(flags & 8 != 0, &mut buffer);
         let metadata = Metadata { time_ms, sender, headers, is_last_value: flags & 16 != 0 };
         each(&Payload::Delivery(Delivery { channel, position, prev, skipped, topic, metadata, body }));
@@ -291,7 +305,8 @@ impl<'a> Bytes<'a> {
     }
 
     fn subscribe(&mut self, each: impl FnOnce(&Payload<'_>)) {
-        let (subscription, topic) = (SubscriptionId(self.number_u32()), self.text(TOPIC_BYTES_MAX));
+        let subscription = SubscriptionId(self.number_u32());
+        let topic = self.text(TOPIC_BYTES_MAX);
         let cursors;
         let start = match self.byte() % 7 {
             0 => Start::New,
@@ -324,7 +339,8 @@ impl<'a> Bytes<'a> {
         let cursors = self.list(|bytes| {
             let partition = bytes.next_partition(last)?;
             last = Some(partition);
-            let (position, replay_to) = (bytes.position(), bytes.number().checked_sub(1).map(Offset));
+            let position = bytes.position();
+            let replay_to = bytes.number().checked_sub(1).map(Offset);
             Some(Cursor { partition, position, replay_to })
         });
         cursors.into_iter().flatten().collect()
@@ -355,7 +371,8 @@ impl<'a> Bytes<'a> {
     fn gap(&mut self) -> Gap {
         let channel = ChannelId(self.number_u32());
         let reason = GapReason::ALL[usize::from(self.byte()) % GapReason::ALL.len()];
-        let (a, b) = (self.position(), self.position());
+        let a = self.position();
+        let b = self.position();
         let (from, to) =
             if a == b { (Position::default(), Position::new(1, b.offset.0)) } else { (a.min(b), a.max(b)) };
         Gap { channel, from, to, reason }

@@ -88,7 +88,8 @@ fn two_publications() {
     let (mut publisher, readers) = cell(Watched::new(0, &alive));
     let reading = thread::spawn(move || {
         let reader = readers.register();
-        let (first, second) = (load_version(&reader), load_version(&reader));
+        let first = load_version(&reader);
+let second = load_version(&reader);
         assert!(first <= second && second <= 2, "{first}, then {second}");
     });
     publisher.publish(Watched::new(1, &alive)).expect("none retired");

@@ -51,7 +51,8 @@ pub(crate) fn wrap() {
     }
     consumer.release(|_| unreachable!("no producer waits for capacity"));
     let sent = |has_pushed| if has_pushed { [1, 2].as_slice() } else { &[1] };
-    let (a, b) = (a.join().expect("a"), b.join().expect("b"));
+    let a = a.join().expect("a");
+    let b = b.join().expect("b");
     expect_rest(&mut consumer, seen, [sent(a), sent(b)]);
 }
 
@@ -170,11 +171,13 @@ pub(crate) fn capacity_is_never_overestimated() {
     push(&mut a, [1, 2]);
     push(&mut b, [1]);
     let reader = thread::spawn(move || {
-        let (free, popped_now) = (a.free_capacity(), popped());
+        let free = a.free_capacity();
+        let popped_now = popped();
         assert!(free <= popped_now, "free capacity for {free}, {popped_now} popped");
         if free > 0 {
             push(&mut a, [3]);
-            let (capacity_left, popped_now) = (a.free_capacity(), popped());
+            let capacity_left = a.free_capacity();
+            let popped_now = popped();
             assert!(
                 capacity_left < popped_now,
                 "free capacity for {capacity_left}, {popped_now} popped, 1 pushed"
@@ -221,9 +224,11 @@ pub(crate) fn want_capacity_again() {
     let (mut producers, mut consumer) = ring(&[ONE]);
     let mut producer = producers.pop().expect("one producer");
     push(&mut producer, [1]);
-    let (released, published) = (Arc::new(Notifier::new()), Arc::new(Notifier::new()));
+    let released = Arc::new(Notifier::new());
+    let published = Arc::new(Notifier::new());
     let sleeper = {
-        let (released, published) = (Arc::clone(&released), Arc::clone(&published));
+        let released = Arc::clone(&released);
+        let published = Arc::clone(&published);
         thread::spawn(move || {
             for item in [2, 3] {
                 // In a loop: a release may answer the second request with the free capacity that item 2 used.
@@ -267,7 +272,8 @@ pub(crate) fn counter_grows() {
     let reader = {
         let counter = Arc::clone(&counter);
         thread::spawn(move || {
-            let (first, second) = (counter.load(), counter.load());
+            let first = counter.load();
+            let second = counter.load();
             assert!(first <= second && [0, 1, 3].contains(&first) && [0, 1, 3].contains(&second));
         })
     };

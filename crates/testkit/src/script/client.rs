@@ -189,7 +189,8 @@ impl Client {
             self.unanswered[at].sent_at.get_or_insert(self.leased_turns);
             self.send(&Payload::Publish(publish));
             if let Some(connection) = &mut self.connection {
-                let (seq, number) = (connection.raw.sent, pending.number);
+                let seq = connection.raw.sent;
+                let number = pending.number;
                 connection.publishes.push_back(SentPublish { seq, number, bytes });
             }
         }
@@ -237,7 +238,8 @@ impl Client {
         // Frames borrow it while they are checked.
         let mut raw = std::mem::replace(&mut connection.raw, RawClient::new(0));
         raw.push(bytes);
-        let (id, sent) = (self.id, raw.sent);
+        let id = self.id;
+        let sent = raw.sent;
         while let Some(frame) = raw.next_frame().map_err(|error| format!("P9: client {id}: {error}"))? {
             self.frame(&frame, sent, history).map_err(|error| format!("client {id}: {error}"))?;
         }
@@ -478,11 +480,13 @@ impl Client {
             return Err(format!("client {}: no answer to {:?}", self.id, self.unanswered));
         }
         if connection.acked != connection.raw.sent {
-            let (acked, sent) = (connection.acked, connection.raw.sent);
+            let acked = connection.acked;
+            let sent = connection.raw.sent;
             return Err(format!("P10: client {}: {acked:?} is acknowledged, {sent:?} was sent", self.id));
         }
         for subscription in self.subscriptions.values().filter(|subscription| subscription.live) {
-            let (cursor, last) = (subscription.cursor, history.last(subscription.topic));
+            let cursor = subscription.cursor;
+            let last = history.last(subscription.topic);
             if cursor < last {
                 let topic = TOPICS[subscription.topic];
                 return Err(format!(

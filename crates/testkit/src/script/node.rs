@@ -173,7 +173,8 @@ impl Node {
         for (at, thread) in self.threads.iter().enumerate() {
             let sockets = thread.sockets.borrow();
             if thread.next != Next::Done || sockets.held() > 0 || sockets.leaks() > 0 {
-                let (held, leaks) = (sockets.held(), sockets.leaks());
+                let held = sockets.held();
+                let leaks = sockets.leaks();
                 return Err(format!(
                     "shard {at} is in state {:?} after the stop, with {held} sockets and {leaks} leaks",
                     thread.next

@@ -314,12 +314,14 @@ impl World {
                 moved = true;
             }
             let bytes = sockets.pull(socket, max);
-            let (over, destroyed) = (sockets.ended(socket), sockets.destroyed(socket));
-            let (opened, token) = (connection.opened, sockets.token(socket));
+            let over = sockets.ended(socket);
+            let destroyed = sockets.destroyed(socket);
+            let opened = connection.opened;
+            let token = sockets.token(socket);
             let registered = token.is_some();
             drop(sockets);
             moved |= !bytes.is_empty();
-            let (shard, token) = (connection.shard, token);
+            let shard = connection.shard;
             client.receive(&bytes, &mut self.history)?;
             for (seq, topic) in client.new_acks.drain(..) {
                 let Some(token) = token else { continue };
