@@ -242,7 +242,9 @@ impl ClientsState {
     /// admission.
     pub(crate) fn mark_surplus(&mut self, id: ConnectionId, connections_max: usize) {
         self.pending.connections_max = connections_max;
-        self.get_mut(id).into_iter().for_each(|client| client.gate = Gate::Full);
+        if let Some(client) = self.get_mut(id) {
+            client.gate = Gate::Full;
+        }
     }
 
     /// Sets the address of a client before its handshake. It is the user of the client until a token names another one.

@@ -244,7 +244,9 @@ impl Services<'_> {
                 Watcher::Probe
                     if reached.is_some() && matches!(watched, Watched::Skipped | Watched::Lost) =>
                 {
-                    self.state.probe.iter_mut().for_each(|probe| probe.handle_gap(id))
+                    if let Some(probe) = &mut self.state.probe {
+                        probe.handle_gap(id);
+                    }
                 }
                 Watcher::Probe => {
                     if let Some(probe) = &mut self.state.probe {

@@ -283,7 +283,9 @@ impl Shard {
                 // It is committed at once if possible, while the message and its topic log are in the processor's cache.
                 Advance::Appended => self.commit_next(partition, has_lease),
                 Advance::Refused(reply) => {
-                    reply.into_iter().for_each(|reply| self.clients().handle_reply(reply));
+                    if let Some(reply) = reply {
+                        self.clients().handle_reply(reply);
+                    }
                     false
                 }
                 Advance::Waits { leads: true } if self.commit_next(partition, has_lease) => true,

@@ -150,7 +150,9 @@ impl Balance {
         capacity: u32,
         now: Time,
     ) -> Arc<[(SmolStr, u32)]> {
-        self.reports.entry(node).and_modify(|report| report.capacity = capacity);
+        if let Some(report) = self.reports.get_mut(&node) {
+            report.capacity = capacity;
+        }
         let senders = 2 * self.reports.len().saturating_sub(1).clamp(1, ADDRESSES_MAX) as u32;
         let with_capacity = |(other, report): (&NodeId, &Report)| {
             let member = metadata.members().get(other).filter(|member| member.state == MemberState::Up)?;

@@ -313,7 +313,9 @@ impl Logs {
         let topic = self.table.at(slot).expect("the slot has a topic log");
         self.filters.find(&topic.text, topic.partition, &mut self.matching);
         for filter in self.matching.drain(..) {
-            self.trackers.entry(filter).and_modify(|tracker| tracker.record(Losses::of_topic(topic)));
+            if let Some(tracker) = self.trackers.get_mut(&filter) {
+                tracker.record(Losses::of_topic(topic));
+            }
         }
     }
 

@@ -366,7 +366,9 @@ impl TopicLog {
     /// Frees unused memory.
     fn shrink(&mut self) {
         self.frames.take_if(|frames| frames.is_empty());
-        self.frames.iter_mut().for_each(|frames| frames.shrink());
+        if let Some(frames) = &mut self.frames {
+            frames.shrink();
+        }
     }
 
     /// Memory of its messages and their index in bytes.
@@ -467,7 +469,9 @@ impl TopicLog {
     }
 
     pub(crate) fn prefetch_readers(&self) {
-        self.readers.as_deref().into_iter().for_each(crate::broker::base::prefetch::prefetch);
+        if let Some(readers) = self.readers.as_deref() {
+            crate::broker::base::prefetch::prefetch(readers);
+        }
     }
 
     pub(crate) fn readers_mut(&mut self) -> &mut [ReaderCursor] {

@@ -138,9 +138,9 @@ impl Values {
             };
             self.remove(partition, offset);
             // A replica that misses this value would keep the one that it has replaced.
-            self.partitions
-                .entry(partition)
-                .and_modify(|values| values.removed_to = offset.max(values.removed_to));
+            if let Some(values) = self.partitions.get_mut(&partition) {
+                values.removed_to = offset.max(values.removed_to);
+            }
         }
     }
 

@@ -235,7 +235,9 @@ impl Replication {
             ReplicaMessage::Ask { generation, leader_epoch } => {
                 if self.accepts(from.node, generation, leader_epoch) {
                     // A leader that has just started needs the answer even if this disk is full.
-                    self.disk.iter_mut().for_each(|disk| disk.has_refused = false);
+                    if let Some(disk) = &mut self.disk {
+                        disk.has_refused = false;
+                    }
                     self.answer_have(from.node, generation);
                 }
             }

@@ -31,7 +31,9 @@ impl Queries<'_> {
                     if *to == position =>
                 {
                     known_topic = Some(topic.clone());
-                    accepted.into_iter().for_each(|accepted| found.add(TraceEvent::Accepted, accepted));
+                    if let Some(accepted) = accepted {
+                        found.add(TraceEvent::Accepted, accepted);
+                    }
                     if accepted != Some(received) {
                         found.add(
                             if accepted.is_some() { TraceEvent::AtHomeShard } else { TraceEvent::AtLeader },

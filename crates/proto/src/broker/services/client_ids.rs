@@ -144,7 +144,11 @@ impl ClientIds {
                 batch.into_iter().for_each(|announcement| self.handle_announcement(announcement, turn));
             }
             Watched::Current => {}
-            Watched::Skipped | Watched::Lost => self.watch.iter_mut().for_each(|watch| watch.has_gap = true),
+            Watched::Skipped | Watched::Lost => {
+                if let Some(watch) = &mut self.watch {
+                    watch.has_gap = true;
+                }
+            }
         }
     }
 

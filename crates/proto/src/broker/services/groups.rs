@@ -478,7 +478,9 @@ impl Services<'_> {
                 group.partitions.extend(claim::decode_progress(body).map(|(partition, ..)| partition))
             }
             Watched::Current => {
-                group.partitions_watch.take().into_iter().for_each(|watch| self.state.topics.unwatch(watch));
+                if let Some(watch) = group.partitions_watch.take() {
+                    self.state.topics.unwatch(watch);
+                }
                 self.state.groups.schedule(key, now);
             }
             Watched::Skipped | Watched::Lost => {}
@@ -548,7 +550,10 @@ impl Services<'_> {
         if !topics.is_stored(&topic) {
             return Some(SAVE_EACH);
         }
-        group.partitions_watch.into_iter().chain([group.watch]).for_each(|watch| topics.unwatch(watch));
+        if let Some(watch) = group.partitions_watch {
+            topics.unwatch(watch);
+        }
+        topics.unwatch(group.watch);
         self.clients.ledger.release_group(group.charge.0, group.charge.1);
         self.state.groups.all.remove(key);
         None

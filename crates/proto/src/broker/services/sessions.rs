@@ -203,7 +203,9 @@ impl Sessions {
     }
 
     pub(crate) fn save(&mut self, id: SessionId, version: u32, state: Vec<u8>, is_urgent: bool) {
-        self.all.entry(id).and_modify(|session| session.claim.save(version, state));
+        if let Some(session) = self.all.get_mut(&id) {
+            session.claim.save(version, state);
+        }
         self.enqueue(id, is_urgent);
     }
 
@@ -216,7 +218,9 @@ impl Sessions {
         session.claim.close(state, expiry_s, will_after.is_some(), delay.is_some());
         session.connection = None;
         session.closed_at = now;
-        delay.into_iter().for_each(|delay| self.delay_will(id, now + delay));
+        if let Some(delay) = delay {
+            self.delay_will(id, now + delay);
+        }
         self.enqueue(id, false);
     }
 
@@ -247,7 +251,9 @@ impl Sessions {
     pub(super) fn handle_read(&mut self, id: SessionId, watched: Watched<'_>) {
         match watched {
             Watched::Message(body) => {
-                _ = self.reads.entry(id).and_modify(|read| read.found = Record::decode(body))
+                if let Some(read) = self.reads.get_mut(&id) {
+                    read.found = Record::decode(body);
+                }
             }
             Watched::Current => self.finished_reads.push(id),
             Watched::Skipped | Watched::Lost => {}
@@ -422,7 +428,9 @@ impl Sessions {
     }
 
     fn delay_will(&mut self, id: SessionId, until: Time) {
-        self.all.entry(id).and_modify(|session| session.will_at = until);
+        if let Some(session) = self.all.get_mut(&id) {
+            session.will_at = until;
+        }
         self.timers.insert((until, id, Timer::Will));
     }
 
@@ -481,7 +489,9 @@ impl Sessions {
         let Some(after) = self.verified_to.take_if(|_| has_capacity) else { return false };
         self.verified_to =
             self.all.range((Bound::Excluded(after), Bound::Unbounded)).next().map(|(id, _)| *id);
-        self.verified_to.into_iter().for_each(|id| self.update(id, false, |claim, _| claim.verify()));
+        if let Some(id) = self.verified_to {
+            self.update(id, false, |claim, _| claim.verify());
+        }
         true
     }
 
@@ -513,8 +523,12 @@ impl Sessions {
             (value.properties.user, ADOPTER),
             None,
         );
-        self.all.entry(id).and_modify(|session| session.closed_at = now);
-        delay.into_iter().for_each(|delay| self.delay_will(id, now + delay));
+        if let Some(session) = self.all.get_mut(&id) {
+            session.closed_at = now;
+        }
+        if let Some(delay) = delay {
+            self.delay_will(id, now + delay);
+        }
     }
 
     fn may_begin(&self, turn: &Turn) -> bool {
@@ -601,7 +615,9 @@ impl Sessions {
     fn update_inbox(&mut self, topics: &mut ServiceTopics, turn: &Turn) {
         let node = turn.routes().own.node;
         let ended = self.inbox.take_if(|inbox| self.all.is_empty() || inbox.node != node);
-        ended.into_iter().for_each(|inbox| topics.unwatch(inbox.watch));
+        if let Some(inbox) = ended {
+            topics.unwatch(inbox.watch);
+        }
         if self.inbox.is_none() && !self.all.is_empty() {
             let watch = topics
                 .watch(format_smolstr!("$.mqtt-{:x}-{}.live.*", node.0, turn.setup.id.0), Watcher::Evictions);

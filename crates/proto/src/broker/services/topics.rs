@@ -284,8 +284,10 @@ impl ServiceTopics {
     }
 
     pub(crate) fn begin_task(&mut self, lane: Lane) {
-        if let Some(Task::Publish(topic)) = self.queued[lane as usize].pop_front() {
-            self.values.entry(topic).and_modify(|value| value.is_newer = false);
+        if let Some(Task::Publish(topic)) = self.queued[lane as usize].pop_front()
+            && let Some(value) = self.values.get_mut(&topic)
+        {
+            value.is_newer = false;
         }
     }
 
@@ -361,20 +363,26 @@ impl ServiceTopics {
 
     /// A task was refused, and is repeated after a pause.
     pub(crate) fn retry(&mut self, task: Task, now: Time) {
-        if let Task::Subscribe(id) = task {
-            self.watches.entry(id).and_modify(|watch| watch.progress = Progress::Starting);
+        if let Task::Subscribe(id) = task
+            && let Some(watch) = self.watches.get_mut(&id)
+        {
+            watch.progress = Progress::Starting;
         }
         self.retries.push_back((now + RETRY, task));
     }
 
     /// A watch has started, and its retained messages end at `head`.
     pub(crate) fn handle_started(&mut self, id: SubscriptionId, head: Position) {
-        self.watches.entry(id).and_modify(|watch| watch.progress = Progress::Replaying(head));
+        if let Some(watch) = self.watches.get_mut(&id) {
+            watch.progress = Progress::Replaying(head);
+        }
     }
 
     /// A watch has got everything up to a position. Returns whether that has made it current.
     pub(crate) fn advance(&mut self, id: SubscriptionId, position: Position) -> bool {
-        self.watches.entry(id).and_modify(|watch| watch.generation = position.generation);
+        if let Some(watch) = self.watches.get_mut(&id) {
+            watch.generation = position.generation;
+        }
         let is_replayed =
             |watch: &&mut Watch| matches!(watch.progress, Progress::Replaying(head) if head <= position);
         self.watches

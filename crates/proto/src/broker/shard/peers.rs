@@ -116,7 +116,9 @@ impl Shard {
                 self.outbox.entries().release(entry);
             }
             PeerMessage::Ended { topic_log } => {
-                self.logs.slot(topic_log).into_iter().for_each(|slot| self.feeds().request_state(slot))
+                if let Some(slot) = self.logs.slot(topic_log) {
+                    self.feeds().request_state(slot);
+                }
             }
             PeerMessage::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
             PeerMessage::ReadPage(number, request) => {

@@ -155,7 +155,9 @@ impl<T> Ring<T> {
         *oldest = Recorded { connection, at, what };
         self.oldest = if self.oldest + 1 == self.entries_max { 0 } else { self.oldest + 1 };
         // The oldest entries are overwritten next, and have long left the caches.
-        self.entries.get(self.oldest + PREFETCH_AHEAD).into_iter().for_each(prefetch);
+        if let Some(entry) = self.entries.get(self.oldest + PREFETCH_AHEAD) {
+            prefetch(entry);
+        }
     }
 
     pub(crate) fn len(&self) -> usize {

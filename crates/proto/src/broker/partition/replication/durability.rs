@@ -89,7 +89,9 @@ impl Durability {
                 self.commit = Offset(0);
                 self.tail_epoch = 0;
                 self.readable = Position::default();
-                self.writing.iter_mut().for_each(|writing| writing.commit = Position::default());
+                if let Some(writing) = &mut self.writing {
+                    writing.commit = Position::default();
+                }
                 self.invalidate();
             }
         }
@@ -116,7 +118,9 @@ impl Durability {
 
     fn invalidate(&mut self) {
         self.durable = None;
-        self.writing.iter_mut().for_each(|writing| writing.end = None);
+        if let Some(writing) = &mut self.writing {
+            writing.end = None;
+        }
     }
 
     pub(super) const fn has_changes(&self) -> bool {

@@ -176,7 +176,9 @@ impl Leader {
 
     /// Handles what only the HAVE of a replica on disk means.
     pub(super) fn handle_have_on_disk(&mut self, from: Replica, is_ahead: bool) {
-        self.proof.iter_mut().for_each(|proof| proof.add_answer(from, is_ahead));
+        if let Some(proof) = &mut self.proof {
+            proof.add_answer(from, is_ahead);
+        }
         // It may have deleted what it had acknowledged (D11).
         if !self.required().any(|required| required == from)
             && let Some(follower) = self.follower(from)

@@ -215,7 +215,9 @@ impl Services<'_> {
             }
             (None, Some(member)) => self.begin_consumer(key, partition, member),
             (None, None) if self.state.topics.is_stored(&claim.topic) => {
-                claim.watch.into_iter().for_each(|watch| self.state.topics.unwatch(watch));
+                if let Some(watch) = claim.watch {
+                    self.state.topics.unwatch(watch);
+                }
                 group.claims.remove(&partition);
                 None
             }

@@ -351,7 +351,9 @@ impl Claim {
             return;
         }
         self.record.is_exact = state.is_some() || self.resumed != Some(false);
-        state.into_iter().for_each(|state| self.save(self.version, state));
+        if let Some(state) = state {
+            self.save(self.version, state);
+        }
         self.record.will.take_if(|_| !has_will);
         self.record.is_connected = false;
         self.record.expiry_s = expiry_s;

@@ -88,7 +88,9 @@ fn reader_is_told_that_the_last_message_was_evicted() {
         []
     );
     let mut publish = |number: Option<u64>, free| {
-        number.into_iter().for_each(|number| store(&mut shard, entry(&topic(), number), NOW));
+        if let Some(number) = number {
+            store(&mut shard, entry(&topic(), number), NOW);
+        }
         told(turn(&mut shard, Vec::new(), free, NOW))
     };
     assert_eq!(publish(Some(1), 100), [(0, Ok(1)), (1, Ok(1))]);
