@@ -114,7 +114,12 @@ fn put_connect(connect: &Connect<'_>, out: &mut Vec<u8>) {
         put_bytes(will.topic.as_bytes(), out);
         put_bytes(will.payload, out);
     }
-    username.map(str::as_bytes).into_iter().chain(password).for_each(|field| put_bytes(field, out));
+    if let Some(username) = username {
+        put_bytes(username.as_bytes(), out);
+    }
+    if let Some(password) = password {
+        put_bytes(password, out);
+    }
 }
 
 /// The body of a SUBSCRIBE or UNSUBSCRIBE, or of its acknowledgement.
