@@ -177,10 +177,9 @@ impl Revocations {
         *known_s = (*at_s).max(*known_s);
         // This frees the capacity of a subject for further removals.
         if topic.is_none() {
-            self.removals
-                .get_mut(subject_id)
-                .into_iter()
-                .for_each(|topics| topics.retain(|_, it| *it > *at_s));
+            if let Some(topics) = self.removals.get_mut(subject_id) {
+                topics.retain(|_, it| *it > *at_s);
+            }
             self.removals.extract_if(*subject_id..=*subject_id, |_, topics| topics.is_empty()).for_each(drop);
         }
     }
