@@ -119,7 +119,10 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
             }
             Err(RecoverError::NotRecoverable(NotRecoverable::BetterSurvivor(address))) => {
                 let better = (0..world.nodes.len()).find(|other| world.link_address(*other) == address);
-                return better.into_iter().for_each(|other| world.nodes[other].recovery.notify_one());
+                if let Some(other) = better {
+                    world.nodes[other].recovery.notify_one();
+                }
+                return;
             }
             Err(error) => return world.fail("recovery", error.to_string()),
         }

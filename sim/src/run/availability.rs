@@ -222,9 +222,9 @@ impl Availability {
                     true => cluster.drain_member(&address).await.err().map(|error| error.to_string()),
                     false => cluster.remove(&address).await.err().map(|error| error.to_string()),
                 };
-                error
-                    .into_iter()
-                    .for_each(|error| shared.fail("P12", format!("{kind:?} {address}: {error}")));
+                if let Some(error) = error {
+                    shared.fail("P12", format!("{kind:?} {address}: {error}"));
+                }
                 is_answered.set(true);
             });
         }

@@ -180,7 +180,9 @@ impl Ledger {
     }
 
     fn set_due(&mut self, payload: &str) {
-        self.sent.entry(payload.to_owned()).and_modify(|sent| sent.is_due = true);
+        if let Some(sent) = self.sent.get_mut(payload) {
+            sent.is_due = true;
+        }
     }
 
     fn awaited(&self) -> Option<String> {
@@ -330,10 +332,14 @@ impl Run {
                 self.connect(&name, DEVICES[index].0, Session::Persistent, Some(&will)).await
             else {
                 // The node may take this attempt after a later one, so the order of its will is not defined.
-                self.ledger.borrow_mut().sent.entry(will).and_modify(|sent| sent.is_ordered = false);
+                if let Some(sent) = self.ledger.borrow_mut().sent.get_mut(&will) {
+                    sent.is_ordered = false;
+                }
                 continue;
             };
-            replaced.take().into_iter().for_each(|old| drop(spawn_local(self.clone().check_fenced(old))));
+            if let Some(old) = replaced.take() {
+                spawn_local(self.clone().check_fenced(old));
+            }
             if !is_present || self.has_disaster() {
                 let mut ledger = self.ledger.borrow_mut();
                 ledger.views[index] = View { is_subscribed: false, doubts: ledger.views[index].doubts + 1 };

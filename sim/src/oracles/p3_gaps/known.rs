@@ -85,7 +85,9 @@ impl<'a> Known<'a> {
                 What::Mqtt(MqttEvent::Repeated { publish }) => {
                     let Some((topics, _)) = calls.get(publish) else { continue };
                     known.repeated.extend(topics.iter().map(|topic| (*publish, *topic)));
-                    known.publishes.entry(*publish).and_modify(|info| info.repeats += 1);
+                    if let Some(info) = known.publishes.get_mut(publish) {
+                        info.repeats += 1;
+                    }
                 }
                 What::Delivered { .. }
                 | What::Subscribe { .. }

@@ -32,7 +32,9 @@ impl Run {
 
     async fn connect_one(&self, id: &str, has_will: bool) -> Option<Link> {
         let will = has_will.then(|| format!("left {id} {}", self.ledger.borrow().sent.len()));
-        will.iter().for_each(|will| self.ledger.borrow_mut().add(will, None));
+        if let Some(will) = &will {
+            self.ledger.borrow_mut().add(will, None);
+        }
         Some(self.connect(id, Version::V5, Session::Clean, will.as_deref()).await?.0)
     }
 
