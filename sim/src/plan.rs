@@ -253,7 +253,7 @@ impl Plan {
     /// Partition and position of a receipt, with the class that the plan gives its topic. Returns `None` if the class may
     /// have changed.
     #[must_use]
-    pub fn place(&self, topic: usize, (partition, position): (u32, Position)) -> Option<(u32, Position)> {
+    pub fn place(&self, topic: usize, partition: u32, position: Position) -> Option<(u32, Position)> {
         let class = self.moving_topic().is_none().then(|| self.class_of(topic) as u32)?;
         Some((class << 16 | partition, position))
     }

@@ -148,7 +148,7 @@ impl<'a> Checker<'a> {
             return Err(format!("{publish:?} to {} topics has {} receipts", topics.len(), receipts.len()));
         }
         for (topic, (partition, position)) in topics.iter().zip(receipts) {
-            if let Some((partition, position)) = self.plan.place(*topic, (*partition, *position)) {
+            if let Some((partition, position)) = self.plan.place(*topic, *partition, *position) {
                 self.check_position(partition, position, publish, *topic)?;
             }
         }

@@ -219,7 +219,7 @@ impl SubscriptionLog {
                         if last.contains_key(partition) {
                             continue;
                         }
-                        self.begins(known, (*partition, *from), *start, *time_us)?;
+                        self.begins(known, *partition, *from, *start, *time_us)?;
                         // A subscription to a topic in memory is told at once where its first message is.
                         if !matches!(self.target, Target::Topic(topic) if !known.plan.class(topic).is_on_disk)
                         {

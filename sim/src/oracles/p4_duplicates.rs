@@ -56,8 +56,8 @@ impl Checker {
             }
             What::Ended { publish, receipts, .. } => {
                 let topics = self.topics.get(publish).cloned().unwrap_or_default();
-                for (topic, receipt) in topics.iter().zip(receipts) {
-                    if let Some(place) = plan.place(*topic, *receipt) {
+                for (topic, (partition, position)) in topics.iter().zip(receipts) {
+                    if let Some(place) = plan.place(*topic, *partition, *position) {
                         self.check_position(message_id(plan, &self.mqtt, *publish, *topic, place.1), place)?;
                     }
                 }

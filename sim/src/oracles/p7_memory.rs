@@ -41,7 +41,7 @@ impl Default for Memory {
 }
 
 /// Checks a node after a turn of one of its shards.
-pub fn check(world: &World, name: &str, incarnation: &Incarnation, (index, shard): (usize, &Shard)) {
+pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize, shard: &Shard) {
     let knobs = &world.plan.node;
     let stats = incarnation.stats.borrow();
     let budgets = [

@@ -45,7 +45,7 @@ impl Driver {
             let next = account.count(|| shard.release(self.platform.now()));
             self.record(&mut shard, next);
             let SimPlatform { world, incarnation, .. } = &self.platform;
-            p7_memory::check(world, self.platform.node().name, incarnation, (self.index, shard.shard()));
+            p7_memory::check(world, self.platform.node().name, incarnation, self.index, shard.shard());
             self.platform.world.observe_replicas(self.platform.node, shard.shard());
             match next {
                 Next::Done => return,

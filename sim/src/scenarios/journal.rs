@@ -74,7 +74,8 @@ impl Received {
         }
     }
 
-    fn covers(&self, (partition, position): Place) -> bool {
+    fn covers(&self, place: Place) -> bool {
+        let (partition, position) = place;
         let is_in = |(of, from, to): &(PartitionId, Position, Position)| {
             *of == partition && *from < position && position <= *to
         };
@@ -115,7 +116,13 @@ impl Journal {
     }
 
     /// Checks the replay of the values of one partition.
-    fn check_values(&self, text: &str, (partition, head): Place, received: &Received) -> Result<(), String> {
+    fn check_values(
+        &self,
+        text: &str,
+        partition: PartitionId,
+        head: Position,
+        received: &Received,
+    ) -> Result<(), String> {
         let is_replayed = |(of, at): Place| of == partition && at.generation == head.generation && at <= head;
         for (index, write, place) in self.stored(text).filter(|(.., place)| is_replayed(*place)) {
             let others =
@@ -352,7 +359,7 @@ impl Run {
             open.retain(|of, head| *of != partition || reached < *head);
         }
         parts.iter().for_each(|part| {
-            self.check(|journal| journal.check_values(text, (part.partition, part.head), &received))
+            self.check(|journal| journal.check_values(text, part.partition, part.head, &received))
         });
         Some(())
     }

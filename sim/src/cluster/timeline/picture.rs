@@ -87,6 +87,13 @@ fn group(track: &Track) -> u64 {
     rows(track).len() as u64 * ROW + GROUP_GAP
 }
 
+struct Rectangle {
+    x: Tenths,
+    y: u64,
+    width: Tenths,
+    height: u64,
+}
+
 struct Picture<'a> {
     timeline: &'a Timeline,
     svg: Svg,
@@ -246,7 +253,7 @@ impl<'a> Picture<'a> {
         }
         let labels =
             if lane == Lane::Disk { Vec::new() } else { vec![span.state.label(), short(span.state)] };
-        self.bar(class_of_state(span.state), (x, width), (y, height), &tooltip, &labels);
+        self.bar(class_of_state(span.state), Rectangle { x, y, width, height }, &tooltip, &labels);
         if lane == Lane::ClusterMetadata && axis.shows(span.from_ms) {
             self.svg.empty(
                 "line",
@@ -256,14 +263,8 @@ impl<'a> Picture<'a> {
     }
 
     /// Draws a bar with a tooltip and the first of `labels` that fits. Returns whether one fitted.
-    fn bar(
-        &mut self,
-        class: &str,
-        (x, width): (Tenths, Tenths),
-        (y, height): (u64, u64),
-        tooltip: &str,
-        labels: &[String],
-    ) -> bool {
+    fn bar(&mut self, class: &str, area: Rectangle, tooltip: &str, labels: &[String]) -> bool {
+        let Rectangle { x, y, width, height } = area;
         self.svg.begin("g", &[]);
         self.svg.words("title", &[], tooltip);
         self.svg.empty(
@@ -284,7 +285,7 @@ impl<'a> Picture<'a> {
         let Some((x, width)) = axis.place(full_ms, axis.until_ms) else { return };
         let long = format!("{SPANS_MAX} spans are kept: nothing recorded after {}", seconds(full_ms));
         let labels = [long.clone(), "full".to_owned()];
-        self.bar("full", (x, width), (y, BAR), &long, &labels);
+        self.bar("full", Rectangle { x, y, width, height: BAR }, &long, &labels);
     }
 
     fn faults(&mut self, top: u64) {
@@ -311,7 +312,7 @@ impl<'a> Picture<'a> {
         let words = format!("{}{missed}", fault.description);
         let tooltip = format!("{words}, {}", during(fault.from_ms, fault.until_ms));
         let class = format!("{}{}", class_of_fault(fault.kind), if fault.hit { "" } else { " missed" });
-        if self.bar(&class, (x, width), (y, BAR), &tooltip, std::slice::from_ref(&words)) {
+        if self.bar(&class, Rectangle { x, y, width, height: BAR }, &tooltip, std::slice::from_ref(&words)) {
             return;
         }
         let right = Tenths(x.0 + width.0 + 40);

@@ -76,8 +76,8 @@ impl<'a> Known<'a> {
                     if *end == End::Stored {
                         known.acked.extend(topics.iter().map(|topic| ((*publish, *topic), *at)));
                     }
-                    for (topic, receipt) in topics.iter().zip(receipts) {
-                        if let Some(place) = plan.place(*topic, *receipt) {
+                    for (topic, (partition, position)) in topics.iter().zip(receipts) {
+                        if let Some(place) = plan.place(*topic, *partition, *position) {
                             known.add((*publish, *topic), place);
                         }
                     }

@@ -62,7 +62,8 @@ impl SubscriptionLog {
     pub(super) fn begins(
         &self,
         known: &Known<'_>,
-        (partition, from): (u32, Position),
+        partition: u32,
+        from: Position,
         start: StartPlan,
         now_us: u64,
     ) -> Result<(), String> {

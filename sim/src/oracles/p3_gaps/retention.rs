@@ -5,7 +5,7 @@
 use super::expiry::earliest_us;
 use super::known::{Known, MessageId, PublishInfo};
 use super::reasons::COARSE_US;
-use crate::history::{End, PublishId};
+use crate::history::End;
 
 /// A memory budget that no plan exhausts. With a smaller one messages may be evicted at any time.
 const BUDGET_WIDE: usize = 1 << 30;
@@ -69,7 +69,7 @@ fn size(known: &Known<'_>, topic: usize, asked: &PublishInfo) -> usize {
 /// Whether `other` is definitely not stored after `message`.
 fn lies_before(
     known: &Known<'_>,
-    other: (PublishId, usize),
+    other: MessageId,
     asked: &PublishInfo,
     message: MessageId,
     own: &PublishInfo,
