@@ -101,8 +101,11 @@ fn load<P: Platform, R: Read>(
         }
     }
     let metadata = ClusterMetadata::restored_with_messages(
-        (&newest.metadata, &newest.classes),
-        (opened.replica(), opened.disk(), store.id()),
+        &newest.metadata,
+        &newest.classes,
+        opened.replica(),
+        opened.disk(),
+        store.id(),
         sources.keys().copied(),
         platform.wall_ms(),
     )?;

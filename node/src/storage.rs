@@ -43,8 +43,12 @@ impl Storage {
     ) -> Result<(Self, Restored), StorageError> {
         let journal: Arc<dyn Disk> = Arc::new(platform.open_disk(JOURNAL_FILE)?);
         let messages: Arc<dyn Disk> = Arc::new(platform.open_disk(MESSAGES_FILE)?);
-        let files = (Arc::clone(&journal), Arc::clone(&messages));
-        let (store, restored) = MessageStore::open(files, settings, StoreId(platform.random()))?;
+        let (store, restored) = MessageStore::open(
+            Arc::clone(&journal),
+            Arc::clone(&messages),
+            settings,
+            StoreId(platform.random()),
+        )?;
         Ok((Self { store: Arc::new(store), journal, messages, sync_times: Arc::default() }, restored))
     }
 

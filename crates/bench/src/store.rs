@@ -80,7 +80,8 @@ fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
     let open = || -> Result<MessageStore, Box<dyn Error>> {
         let file = |name| directory.open_disk(name).map(|file| Arc::new(file) as Arc<dyn Disk>);
         Ok(MessageStore::open(
-            (file(JOURNAL_FILE)?, file(MESSAGES_FILE)?),
+            file(JOURNAL_FILE)?,
+            file(MESSAGES_FILE)?,
             StoreSettings::default(),
             StoreId(1),
         )?

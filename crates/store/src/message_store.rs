@@ -63,7 +63,8 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn open(
-        (journal, disk): (Arc<dyn Disk>, Arc<dyn Disk>),
+        journal: Arc<dyn Disk>,
+        disk: Arc<dyn Disk>,
         settings: StoreSettings,
         new_id: StoreId,
     ) -> Result<(Self, Restored), StorageError> {

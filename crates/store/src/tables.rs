@@ -31,7 +31,8 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, builder: &Builder) -> Result<Database, 
 }
 
 /// The CRC-32 of a key and some bytes.
-fn checksum((first, second): Key, bytes: &[u8]) -> [u8; 4] {
+fn checksum(key: Key, bytes: &[u8]) -> [u8; 4] {
+    let (first, second) = key;
     let mut crc = crc32fast::Hasher::new();
     crc.update(&first.to_le_bytes());
     crc.update(&second.to_le_bytes());

@@ -65,7 +65,7 @@ impl Node {
         self.files.iter().for_each(MemoryDisk::kill);
         self.store = None;
         let [journal, messages] = self.files.each_ref().map(|file| Arc::new(file.open()) as Arc<dyn Disk>);
-        self.store = Some(MessageStore::open((journal, messages), self.settings, StoreId(1))?.0);
+        self.store = Some(MessageStore::open(journal, messages, self.settings, StoreId(1))?.0);
         Ok(())
     }
 

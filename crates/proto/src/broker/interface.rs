@@ -184,15 +184,12 @@ impl<'a> Broker<'a> {
             // It would match the records of groups, and the secret topic of the console.
             Err(ErrorCode::TopicReserved)
         } else if is_without_presence(&self.0.turn.config.presence, topic) {
-            self.0
-                .clients()
-                .check_subscribe((id, subscription), topic)
-                .and(Err(ErrorCode::PresenceUnavailable))
+            self.0.clients().check_subscribe(id, subscription, topic).and(Err(ErrorCode::PresenceUnavailable))
         } else if let Start::Group(name) = start {
-            self.0.join_group((id, subscription, request), name, topic)
+            self.0.join_group(id, subscription, request, name, topic)
         } else {
             self.0.subscriptions().parts(subscribe, cursors).and_then(|parts| {
-                self.0.clients().check_subscribe((id, subscription), topic)?;
+                self.0.clients().check_subscribe(id, subscription, topic)?;
                 if !id.is_internal() && !self.may_add(id, parts.len()) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }

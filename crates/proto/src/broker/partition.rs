@@ -25,7 +25,7 @@ mod table;
 mod times;
 
 pub(crate) use commit::Advance;
-pub(crate) use requests::{Reply, Target};
+pub(crate) use requests::{LocalPublish, Reply, Target};
 pub(crate) use state::Origin;
 pub(crate) use storage::StoreNews;
 

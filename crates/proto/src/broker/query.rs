@@ -132,7 +132,7 @@ impl Queries<'_> {
                 .find_sessions(client, open)
                 .then(|| QueryResult::Why(self.report(client, topic, *last, &open.found, now))),
             Query::Message { partition, position, topic } => {
-                Some(QueryResult::Message(self.trace_message((*partition, *position), topic.as_deref(), now)))
+                Some(QueryResult::Message(self.trace_message(*partition, *position, topic.as_deref(), now)))
             }
             Query::Groups { name } => Some(QueryResult::Groups(self.shard.list_groups(name.as_deref()))),
             Query::Enforced { epoch } => Some(QueryResult::Enforced(

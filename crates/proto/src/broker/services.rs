@@ -124,20 +124,20 @@ impl Observer for ServicesState {
         &mut self,
         turn: &mut Turn,
         log: &TopicLog,
-        client: (ConnectionId, &Client),
+        (connection, client): (ConnectionId, &Client),
         id: SubscriptionId,
         is_subscribed: bool,
     ) -> (usize, usize) {
-        self.presence.handle_subscription(turn, log, client, id, is_subscribed)
+        self.presence.handle_subscription(turn, log, connection, client, id, is_subscribed)
     }
 
     fn handle_member_left(
         &mut self,
         turn: &Turn,
-        client: (ConnectionId, &mut Client),
+        (connection, client): (ConnectionId, &mut Client),
         id: Option<SubscriptionId>,
     ) {
-        self.groups.leave(client, id, turn.now);
+        self.groups.leave(connection, client, id, turn.now);
     }
 }
 
@@ -217,7 +217,7 @@ impl Services<'_> {
     pub(crate) fn note_connection(&mut self, id: ConnectionId, is_open: bool) {
         let client = &self.clients[id.slot];
         if self.turn.config.connection_events && id.has_socket() && client.was_connected() {
-            self.state.connection_events.handle_client(self.turn, (id, client), is_open);
+            self.state.connection_events.handle_client(self.turn, id, client, is_open);
         }
     }
 

@@ -70,12 +70,13 @@ impl Reachability {
             self.data_links.swap_remove(at);
         }
         if let Some(member) = member {
-            self.mark_down((peer.node, member.joined), now);
+            self.mark_down(peer.node, member.joined, now);
         }
     }
 
-    fn mark_down(&mut self, link: (NodeId, u64), now: Time) {
-        let outage = self.outages.entry(link).or_insert(Outage { began: now, last: now, down_since: None });
+    fn mark_down(&mut self, node: NodeId, joined: u64, now: Time) {
+        let outage =
+            self.outages.entry((node, joined)).or_insert(Outage { began: now, last: now, down_since: None });
         outage.last = now;
         outage.down_since.get_or_insert(now);
     }
@@ -130,10 +131,9 @@ impl Reachability {
                 (peer.dialled || peer.sends_since.is_none())
                     && (!peer.is_watched() || input.is_alive(member.disk, now))
             };
-            let link = (*node, member.joined);
             if !has_data || !input.peers.get(member.disk).is_some_and(has_control) {
-                self.mark_down(link, now);
-            } else if let Some(outage) = self.outages.get_mut(&link) {
+                self.mark_down(*node, member.joined, now);
+            } else if let Some(outage) = self.outages.get_mut(&(*node, member.joined)) {
                 outage.down_since = None;
             }
         }

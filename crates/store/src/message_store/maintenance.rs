@@ -40,7 +40,7 @@ impl MessageStore {
         let can_flush = state.can_flush();
         drop(state);
         self.limit_topics(now);
-        let has_more = can_flush && self.step(&mut catalog, &context, now, (horizon_ms, wall_ms))?;
+        let has_more = can_flush && self.step(&mut catalog, &context, now, horizon_ms, wall_ms)?;
         self.check_space()?;
         let mut state = lock(&self.state);
         let pause = match state.status.space {
@@ -97,10 +97,11 @@ impl MessageStore {
         catalog: &mut Catalog,
         context: &Context,
         now: Time,
-        (horizon_ms, wall_ms): (u64, u64),
+        horizon_ms: u64,
+        wall_ms: u64,
     ) -> Result<bool, StorageError> {
         let (mut rewrites, repaired) = self.build_repairs(wall_ms);
-        let is_sweeping = self.sweep(context, (horizon_ms, wall_ms), &mut rewrites)?;
+        let is_sweeping = self.sweep(context, horizon_ms, wall_ms, &mut rewrites)?;
         let has_chores = |catalog: &Catalog| {
             let mut replicas = catalog.replicas.values();
             !catalog.garbage.is_empty()
@@ -154,7 +155,8 @@ impl MessageStore {
     fn sweep(
         &self,
         context: &Context,
-        times: (u64, u64),
+        horizon_ms: u64,
+        wall_ms: u64,
         rewrites: &mut Rewrites,
     ) -> Result<bool, StorageError> {
         let state = lock(&self.state);
@@ -174,11 +176,11 @@ impl MessageStore {
             else {
                 continue;
             };
-            if !source.with_log(|log| log.needs_sweep(retention, times.0, limits)).unwrap_or(false) {
+            if !source.with_log(|log| log.needs_sweep(retention, horizon_ms, limits)).unwrap_or(false) {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            match store::sweep(&mut source, retention, times, limits, &mut rewrite) {
+            match store::sweep(&mut source, retention, horizon_ms, wall_ms, limits, &mut rewrite) {
                 Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {
                     rewrites.push((source.number, rewrite))
                 }

@@ -298,7 +298,8 @@ impl Clients<'_> {
     /// Checks the right of a subscription to a topic or filter. A missing right is not reported.
     pub(crate) fn may_subscribe(
         &mut self,
-        (id, subscription): (ConnectionId, SubscriptionId),
+        id: ConnectionId,
+        subscription: SubscriptionId,
         text: &str,
     ) -> Result<(), ErrorCode> {
         let policy = &self.turn.config.access.policy;
@@ -355,11 +356,12 @@ impl Clients<'_> {
     /// Fails like [`Policy::check`].
     pub(crate) fn check_subscribe(
         &mut self,
-        subscription: (ConnectionId, SubscriptionId),
+        id: ConnectionId,
+        subscription: SubscriptionId,
         text: &str,
     ) -> Result<(), ErrorCode> {
-        self.may_subscribe(subscription, text)
-            .or_else(|code| self.forbid(subscription.0, Action::Subscribe, text, code))
+        self.may_subscribe(id, subscription, text)
+            .or_else(|code| self.forbid(id, Action::Subscribe, text, code))
     }
 
     /// Whether a client may publish to the classes that are closed to clients. On a node without keys, anybody has all rights on the

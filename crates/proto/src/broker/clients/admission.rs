@@ -258,7 +258,8 @@ impl Clients<'_> {
         let address = self.state[id.slot].address;
         let config = &self.turn.config;
         if let Err(limit) = self.state.ledger.admit(
-            (id.slot, address),
+            id.slot,
+            address,
             authorization.as_deref(),
             is_surplus && silent.is_none(),
             config,

@@ -87,7 +87,8 @@ pub(crate) enum StartKind {
 impl Sub {
     pub(crate) const fn new(
         id: SubscriptionId,
-        (log, subscriber): (LogSlot, u32),
+        log: LogSlot,
+        subscriber: u32,
         cursor: Position,
         waiting: Waiting,
     ) -> Self {
@@ -228,7 +229,8 @@ impl Cursors {
         channel: ChannelId,
         cursor: Position,
         next_index: u64,
-        (reads, wants_values): (Reads, bool),
+        reads: Reads,
+        wants_values: bool,
     ) {
         self[index].cursor = cursor;
         self[index].state =
@@ -318,9 +320,9 @@ mod tests {
                 match kind {
                     0 if taken.len() < 8 => {
                         let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, is_hidden: false, replies_needed: 0 };
-                        let at = subs.add(0, Sub::new(SubscriptionId(1), (index, 0), Position::default(), waiting));
+                        let at = subs.add(0, Sub::new(SubscriptionId(1), index, 0, Position::default(), waiting));
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
-                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, (Reads::Topic, false));
+                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reads::Topic, false);
                         taken.insert(at);
                     }
                     _ if !taken.contains(&index) => prop_assert!(subs.at(index).is_none()),

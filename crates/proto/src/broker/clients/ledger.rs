@@ -403,7 +403,8 @@ impl Ledger {
     /// slot for it.
     pub(super) fn admit(
         &mut self,
-        (slot, address): (ClientSlot, ClientAddress),
+        slot: ClientSlot,
+        address: ClientAddress,
         token: Option<&Authorization>,
         is_surplus: bool,
         config: &ShardConfig,

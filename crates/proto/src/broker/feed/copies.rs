@@ -176,12 +176,7 @@ impl Feeds<'_> {
     }
 
     /// Appends the next message to a copy, with its position and the offset before it in the log. Returns false if the copy has that message already.
-    pub(crate) fn append(
-        &mut self,
-        slot: LogSlot,
-        (position, prev): (Position, Offset),
-        entry: &Entry,
-    ) -> bool {
+    pub(crate) fn append(&mut self, slot: LogSlot, position: Position, prev: Offset, entry: &Entry) -> bool {
         let log = &self.logs[slot];
         let mut last = log.last();
         let is_proxied = log.is_proxied();

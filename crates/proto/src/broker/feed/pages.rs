@@ -33,7 +33,12 @@ pub(crate) enum Requester {
 }
 
 /// The requester of a page, the number that it has given to its request, and the partition.
-type ReturnAddress = (Requester, u64, PartitionId);
+#[derive(Debug, Clone, Copy)]
+struct ReturnAddress {
+    to: Requester,
+    number: u64,
+    partition: PartitionId,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct PageRequests {
@@ -87,7 +92,7 @@ impl Feeds<'_> {
             && let Some((from, number, request)) = self.state.pages.queued.pop_front()
         {
             let partition = request.name.partition;
-            let address = (from, number, partition);
+            let address = ReturnAddress { to: from, number, partition };
             self.turn.work += work::FRAME;
             if !request.name.is_placed(&self.turn.config.classes) {
                 self.return_page(address, None);
@@ -172,7 +177,8 @@ impl Feeds<'_> {
         })))
     }
 
-    fn return_page(&mut self, (to, number, partition): ReturnAddress, page: Option<Box<Page>>) {
+    fn return_page(&mut self, address: ReturnAddress, page: Option<Box<Page>>) {
+        let ReturnAddress { to, number, partition } = address;
         match to {
             Requester::Shard(shard) if shard == self.turn.setup.id => {
                 self.state.pages.answers.push_back((number, page))
@@ -194,7 +200,7 @@ impl Feeds<'_> {
     /// The link to a node has ended. Its requests are dropped, and it will not answer those that it has got.
     pub(super) fn end_page_requests_of(&mut self, node: NodeId) {
         self.state.pages.queued.retain(|(from, ..)| *from != Requester::Node(node));
-        self.state.pages.reading.retain(|_, (_, (from, ..))| *from != Requester::Node(node));
+        self.state.pages.reading.retain(|_, (_, address)| address.to != Requester::Node(node));
         self.fail_forwarded(|to, _| to == node);
     }
 
@@ -204,7 +210,7 @@ impl Feeds<'_> {
             .state
             .pages
             .forwarded
-            .extract_if(.., |_, (node, (.., partition))| has_failed(*node, *partition));
+            .extract_if(.., |_, (node, address)| has_failed(*node, address.partition));
         for (_, (_, address)) in failed.collect::<Vec<_>>() {
             self.return_page(address, None);
         }

@@ -6,7 +6,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::Stall;
 use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand};
-use crate::broker::partition::{Origin, Partitions, Target};
+use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
 use crate::class::PartitionId;
@@ -226,9 +226,7 @@ impl Broker<'_> {
             let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
                 target,
-                producer,
-                clients.properties(id, publish),
-                (publish, predecessor),
+                LocalPublish { producer, properties: clients.properties(id, publish), publish, predecessor },
                 origin,
                 now,
             );

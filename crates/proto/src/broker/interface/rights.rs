@@ -80,7 +80,7 @@ impl Broker<'_> {
         self.0.turn.work += work::of_subscribers(cursors.end() as usize);
         let mut has_ended = false;
         for (subscription, text) in needed {
-            if let Err(code) = self.0.clients().may_subscribe((id, subscription), &text)
+            if let Err(code) = self.0.clients().may_subscribe(id, subscription, &text)
                 && !mutations::on(Mutation::ReducedRightsKept)
             {
                 self.withdraw(id, subscription, code);

@@ -26,18 +26,19 @@ impl Broker<'_> {
         subscription: SubscriptionId,
         topic: &str,
     ) -> bool {
-        self.0.clients().may_subscribe((id, subscription), topic).is_ok()
+        self.0.clients().may_subscribe(id, subscription, topic).is_ok()
     }
 
     /// Begins to make a client the owner of a session. It later gets [`News::Claimed`] or [`News::Refused`]. Returns `None` if the shard
     /// has too many claims in progress.
     pub(crate) fn claim_session(&mut self, id: ConnectionId, request: Request) -> Option<SessionId> {
-        let user = (self.0.clients[id.slot].user_id(), self.0.clients.ledger.user_key(id.slot));
+        let user = self.0.clients[id.slot].user_id();
+        let queue = self.0.clients.ledger.user_key(id.slot);
         self.0
             .state
             .client_ids
             .has_capacity()
-            .then(|| self.0.state.sessions.claim(id, user, request, self.0.turn))?
+            .then(|| self.0.state.sessions.claim(id, user, queue, request, self.0.turn))?
     }
 
     /// Begins to give a client id to a client whose session needs no record. It later gets [`News::Claimed`] or [`News::NeedsRecord`].
@@ -74,6 +75,6 @@ impl Broker<'_> {
         subscription: SubscriptionId,
         (name, text): (&str, &str),
     ) -> Result<usize, ErrorCode> {
-        self.0.begin_group((id, subscription), name, text)
+        self.0.begin_group(id, subscription, name, text)
     }
 }

@@ -199,9 +199,9 @@ impl Logs {
         let to = replay.map_or(end, |replay| replay.to.min(end));
         let since_start = match replay.map(|replay| replay.kind) {
             Some(ReplayKind::Seek(seek)) => {
-                let range = (after.offset, replay.map(|replay| replay.to).filter(|to| *to <= end)?);
+                let replay_to = replay.map(|replay| replay.to).filter(|to| *to <= end)?;
                 let (next, sought) =
-                    self.seek(name, (!is_wide).then_some(&topics[..]), seek, range, step, now);
+                    self.seek(request, (!is_wide).then_some(&topics[..]), seek, replay_to, step, now);
                 let to = if next.kind == ReplayKind::Skip { next.to.max(after.offset) } else { after.offset };
                 return Some((Page { to, replay: Some(next), ..page }, examined + sought));
             }
@@ -254,7 +254,7 @@ impl Logs {
         let PageRequest { name, after, replay } = request;
         let to = replay.filter(|replay| replay.kind == ReplayKind::Values)?.to.min(end);
         let (messages, to, examined) =
-            self.values.read((&name.text, name.partition), (after.offset, to), step as usize, now);
+            self.values.read(&name.text, name.partition, after.offset, to, step as usize, now);
         Some((Page { to, messages, losses: Losses::default(), replay: *replay }, examined))
     }
 

@@ -5,7 +5,7 @@
 
 use super::Logs;
 use super::blocks::Block;
-use super::pages::{Replay, ReplayKind};
+use super::pages::{PageRequest, Replay, ReplayKind};
 use super::topic_log::TopicLogName;
 use crate::broker::base::LogSlot;
 use crate::time::Time;
@@ -90,17 +90,19 @@ impl Search<'_> {
 }
 
 impl Logs {
-    /// Continues a search between two offsets for about `step` messages. `topics` are the matching topics, or `None` for a wide filter.
+    /// Continues a search between the position of a request and `to` for about `step` messages. `topics` are the matching topics, or
+    /// `None` for a wide filter.
     /// Returns how the replay goes on, and the number of messages and topics that were examined.
     pub(super) fn seek(
         &self,
-        name: &TopicLogName,
+        request: &PageRequest,
         topics: Option<&[LogSlot]>,
         seek: Seek,
-        (after, to): (Offset, Offset),
+        to: Offset,
         step: usize,
         now: Time,
     ) -> (Replay, usize) {
+        let after = request.after.offset;
         // A resuming client has already passed the start. A new search would skip messages evicted since then without reporting a gap.
         if matches!(seek, Seek::Recent { .. }) && after > Offset(0) {
             return (Replay { to: after, kind: ReplayKind::Skip }, 0);
@@ -108,7 +110,7 @@ impl Logs {
         let mut search = Search { logs: self, seek, to, is_found: false, examined: 0, step, now };
         match topics {
             Some(topics) => _ = search.walk(topics, after),
-            None => search.scan(name, after),
+            None => search.scan(&request.name, after),
         }
         let replay = match search.seek {
             seek if !search.is_found && search.to > after => {

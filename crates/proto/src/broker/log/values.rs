@@ -160,14 +160,16 @@ impl Values {
         values.map(|(offset, value)| (*offset, value))
     }
 
-    /// The values whose topics begin with `prefix`, by partition and then by topic, after one of them.
+    /// The values whose topics begin with `prefix`, by partition and then by topic. They begin after the topic `after` of the
+    /// partition `first`.
     pub(crate) fn with_prefix<'a>(
         &'a self,
         prefix: &'a str,
-        (first, after): &'a (PartitionId, SmolStr),
+        first: PartitionId,
+        after: &'a str,
     ) -> impl Iterator<Item = (PartitionId, &'a Entry)> {
         self.partitions.range(first..).flat_map(move |(partition, values)| {
-            let start = if partition == first { prefix.max(after) } else { prefix };
+            let start = if *partition == first { prefix.max(after) } else { prefix };
             let topics = values.by_topic.range::<str, _>((Bound::Excluded(start), Bound::Unbounded));
             let matching = topics.take_while(move |(topic, _)| topic.starts_with(prefix));
             matching.map(|(_, offset)| (*partition, &*values.by_offset[offset]))
@@ -178,8 +180,10 @@ impl Values {
     /// about 16 bytes for each. Returns them with the offset that it has reached, and the number of values that it has examined.
     pub(super) fn read(
         &self,
-        (text, partition): (&str, PartitionId),
-        (after, to): (Offset, Offset),
+        text: &str,
+        partition: PartitionId,
+        after: Offset,
+        to: Offset,
         step: usize,
         now: Time,
     ) -> (Vec<(Offset, Arc<Entry>)>, Offset, usize) {
@@ -338,7 +342,7 @@ mod tests {
                 values.invariants();
                 let (mut read, mut after) = (Vec::new(), Offset(0));
                 while after < end {
-                    let (page, to, _) = values.read((&filter, PARTITION), (after, end), step, now);
+                    let (page, to, _) = values.read(&filter, PARTITION, after, end, step, now);
                     prop_assert!(to > after);
                     read.extend(page.into_iter().map(|(offset, _)| offset));
                     after = to;

@@ -122,7 +122,8 @@ impl Outbox {
     /// Returns the result of a publish to the node that has forwarded it, unless that link has ended.
     pub(crate) fn return_result(
         &mut self,
-        (node, link): (NodeId, u64),
+        node: NodeId,
+        link: u64,
         partition: PartitionId,
         number: u64,
         result: ForwardResult,

@@ -351,7 +351,7 @@ impl Partitions<'_> {
             if let Some(accepted) = accepted {
                 let stage = Stage::Stored;
                 let us = now.0.saturating_sub(accepted.0);
-                self.trace.latencies().record((partition.class, stage), us, now, || {
+                self.trace.latencies().record(partition.class, stage, us, now, || {
                     let topic = entry.topic.clone();
                     let client = entry.producer.into();
                     Timed { stage, us, ended: now, partition, position, topic, client }

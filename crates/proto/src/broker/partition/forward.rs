@@ -27,12 +27,7 @@ impl Partitions<'_> {
         if let PeerMessage::Publish(ForwardedPublish { number, entry, .. }) = message
             && self.target(&entry.topic).partition != partition
         {
-            self.outbox.return_result(
-                (from.peer.node, from.link),
-                partition,
-                *number,
-                ForwardResult::OFFLINE,
-            );
+            self.outbox.return_result(from.peer.node, from.link, partition, *number, ForwardResult::OFFLINE);
             return false;
         }
         self.state.open(partition, self.turn, now);
@@ -73,11 +68,11 @@ impl Partitions<'_> {
             self.turn.routes().removed.get(&from.peer).is_some_and(|epoch| *epoch <= known.generation().0)
                 && !mutations::on(Mutation::RemovedNodeBelieved);
         if is_outdated {
-            self.outbox.return_result((node, link), partition, number, ForwardResult::OFFLINE);
+            self.outbox.return_result(node, link, partition, number, ForwardResult::OFFLINE);
         } else if known.replication.leader_epoch().is_some() {
-            self.store_entry(partition, entry, attempt, Origin::Peer { node, link, number }, (now, now));
+            self.store_entry(partition, entry, attempt, Origin::Peer { node, link, number }, now, now);
         } else {
-            self.outbox.return_result((node, link), partition, number, ForwardResult::NotLeader);
+            self.outbox.return_result(node, link, partition, number, ForwardResult::NotLeader);
         }
     }
 

@@ -90,7 +90,8 @@ impl Partitions<'_> {
             self.state.storage.read(
                 Reader::Repair(from, damage),
                 damage.partition,
-                (needs, damage.to),
+                needs,
+                damage.to,
                 ReadKind::Repair(damage.from),
             );
         }

@@ -35,7 +35,7 @@ use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use durability::{Durability, Leave};
-use leader::Leader;
+use leader::{Leader, TailRange};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset};
 use std::collections::VecDeque;
@@ -254,7 +254,7 @@ impl Replication {
             }
             ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {
                 if self.accepts(from.node, generation, leader_epoch) {
-                    self.open(from.node, (generation, leader_epoch), commit, entries);
+                    self.open(from.node, generation, leader_epoch, commit, entries);
                 }
             }
             ReplicaMessage::Entries { commit, entries } => self.extend(from.node, commit, entries),
@@ -273,9 +273,9 @@ impl Replication {
                 self.check_proof();
             }
             ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled } => {
-                let tail = (self.applied, self.end());
+                let tail = TailRange { applied: self.applied, end: self.end() };
                 if let Some(leader) = &mut self.leader {
-                    leader.acked(from, leader_epoch, (last, is_disk_stalled), tail, now);
+                    leader.acked(from, leader_epoch, last, is_disk_stalled, tail, now);
                 }
             }
             ReplicaMessage::Refused { accepted_epoch } => {
@@ -339,7 +339,8 @@ impl Replication {
     fn open(
         &mut self,
         from: NodeId,
-        (generation, leader_epoch): (Generation, u64),
+        generation: Generation,
+        leader_epoch: u64,
         commit: Offset,
         entries: Vec<Arc<Entry>>,
     ) {

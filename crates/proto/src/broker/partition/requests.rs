@@ -35,6 +35,14 @@ pub(crate) enum Reply {
     Request(Box<PublishRequest>),
 }
 
+/// The publish of a client of this shard, with what the shard knows about its sender.
+pub(crate) struct LocalPublish<'a> {
+    pub(crate) producer: ProducerId,
+    pub(crate) properties: PropertiesRef<'a>,
+    pub(crate) publish: &'a Publish<'a>,
+    pub(crate) predecessor: Option<Predecessor>,
+}
+
 impl Partitions<'_> {
     pub(crate) fn target(&self, topic: &str) -> Target {
         self.known_target(topic).unwrap_or_else(|| self.new_target(topic))
@@ -52,15 +60,8 @@ impl Partitions<'_> {
     }
 
     /// Takes the publish of a client of this shard, which is the home shard of its topic. `origin` gets the result after a later commit.
-    pub(crate) fn store(
-        &mut self,
-        target: Target,
-        producer: ProducerId,
-        properties: PropertiesRef<'_>,
-        (publish, predecessor): (&Publish<'_>, Option<Predecessor>),
-        origin: Origin,
-        now: Time,
-    ) {
+    pub(crate) fn store(&mut self, target: Target, local: LocalPublish<'_>, origin: Origin, now: Time) {
+        let LocalPublish { producer, properties, publish, predecessor } = local;
         self.turn.work += work::of_bytes(publish.body.len());
         let entry = self.outbox.entries().fill(|entry| {
             entry.producer = producer;
@@ -71,17 +72,18 @@ impl Partitions<'_> {
             entry.body.extend_from_slice(publish.body);
         });
         let attempt = Attempt { retry_of: publish.retry_of, predecessor };
-        self.store_entry(target.partition, entry, attempt, origin, (now, now));
+        self.store_entry(target.partition, entry, attempt, origin, now, now);
     }
 
-    /// As [`Partitions::store`], for an entry that is complete. `times` are when its node has read it, and the present.
+    /// As [`Partitions::store`], for an entry that is complete. Its node has read it at `accepted_at`.
     pub(crate) fn store_entry(
         &mut self,
         partition: PartitionId,
         mut entry: Arc<Entry>,
         attempt: Attempt,
         origin: Origin,
-        times: (Time, Time),
+        accepted_at: Time,
+        now: Time,
     ) {
         if !entry.properties.sender.is_empty() && self.turn.config.classes.class(partition.class).hide_sender
         {
@@ -92,7 +94,7 @@ impl Partitions<'_> {
         if self.state.expected.last() != Some(&log) {
             self.state.expected.push(log);
         }
-        self.state.open(partition, self.turn, times.1).publish(entry, log, attempt, origin, times);
+        self.state.open(partition, self.turn, now).publish(entry, log, attempt, origin, accepted_at, now);
         self.state.queue_commit(partition);
     }
 
@@ -108,7 +110,7 @@ impl Partitions<'_> {
             .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
         let PublishRequest { producer, retry_of, ref predecessors, ref properties, ref mut body, .. } =
             *request;
-        let times = (request.accepted_at, now);
+        let accepted_at = request.accepted_at;
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
         let mut store = |topic: &str, number: u64, index: u32| {
@@ -127,7 +129,8 @@ impl Partitions<'_> {
             });
             let attempt =
                 Attempt { retry_of, predecessor: predecessors.get(index as usize).copied().flatten() };
-            self.store_entry(target.partition, entry, attempt, Origin::Request { slot, index }, times);
+            let origin = Origin::Request { slot, index };
+            self.store_entry(target.partition, entry, attempt, origin, accepted_at, now);
         };
         if request.keys.is_empty() {
             store(&request.topic, request.number, 0);
@@ -188,7 +191,7 @@ impl Partitions<'_> {
                         is_not_stored: outcome == Outcome::NotStored,
                     },
                 };
-                self.outbox.return_result((node, link), partition, number, result);
+                self.outbox.return_result(node, link, partition, number, result);
             }
         }
         None

@@ -263,7 +263,8 @@ impl Partition {
         topic_log: LogSlot,
         attempt: Attempt,
         origin: Origin,
-        (accepted_at, now): (Time, Time),
+        accepted_at: Time,
+        now: Time,
     ) {
         self.next_number += 1;
         self.publishes.push_back(Publish {
@@ -447,7 +448,7 @@ mod tests {
         let now = Time(1_000_000);
         for seq in 1..=3 {
             let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
-            partition.publish(Arc::default(), 0, Attempt::default(), origin, (now, now));
+            partition.publish(Arc::default(), 0, Attempt::default(), origin, now, now);
         }
         let forward = |partition: &mut Partition, now| {
             let number = partition.next_to_forward(now)?.number;

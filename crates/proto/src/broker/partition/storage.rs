@@ -109,7 +109,8 @@ impl Storage {
         &mut self,
         reader: Reader,
         partition: PartitionId,
-        (needs, end): (Position, Offset),
+        needs: Position,
+        end: Offset,
         kind: ReadKind,
     ) {
         let is_shared = !matches!(reader, Reader::Page(_));
@@ -134,12 +135,7 @@ impl Storage {
             return None;
         }
         let needs = Position { offset: Offset(from.offset.0 + 1), ..from };
-        self.read(
-            Reader::Snapshot(partition, from),
-            partition,
-            (needs, end),
-            ReadKind::Snapshot(from.offset),
-        );
+        self.read(Reader::Snapshot(partition, from), partition, needs, end, ReadKind::Snapshot(from.offset));
         None
     }
 
@@ -222,12 +218,7 @@ impl PartitionsState {
             self.storage.purges.get(&partition).filter(|purge| purge.generation == request.after.generation);
         let needs =
             Position { offset: purge.map_or(offset, |purge| offset.max(purge.offset)), ..request.after };
-        self.storage.read(
-            Reader::Page(number),
-            partition,
-            (needs, Offset(u64::MAX)),
-            ReadKind::Page(request),
-        );
+        self.storage.read(Reader::Page(number), partition, needs, Offset(u64::MAX), ReadKind::Page(request));
     }
 
     /// Whether a write has been waiting for the disk for longer than a replica may.

@@ -15,7 +15,8 @@ impl Queries<'_> {
     /// Sends are only counted if the `topic` is known, because a subscription also passes the positions of other topics.
     pub(super) fn trace_message(
         &mut self,
-        (partition, position): (PartitionId, Position),
+        partition: PartitionId,
+        position: Position,
         topic: Option<&str>,
         now: Time,
     ) -> MessageReport {
@@ -51,7 +52,7 @@ impl Queries<'_> {
         }
         self.shard.turn.work += work::of_subscribers(self.shard.trace.history().messages.len());
         if let Some(topic) = topic {
-            self.count_sends((partition, position), topic, &mut found);
+            self.count_sends(partition, position, topic, &mut found);
         }
         found.complete_since = self.shard.trace.history().complete_since();
         MessageReport { topic: known_topic, nodes: [(self.shard.turn.routes().own.node, found)].into() }
@@ -59,7 +60,8 @@ impl Queries<'_> {
 
     fn count_sends(
         &mut self,
-        (partition, position): (PartitionId, Position),
+        partition: PartitionId,
+        position: Position,
         topic: &str,
         found: &mut NodeTrace,
     ) {

@@ -60,7 +60,8 @@ impl ConnectionEvents {
     pub(super) fn handle_client(
         &mut self,
         turn: &mut Turn,
-        (id, client): (ConnectionId, &Client),
+        id: ConnectionId,
+        client: &Client,
         is_open: bool,
     ) {
         let info = client.info();

@@ -180,7 +180,8 @@ impl Groups {
     /// messages that it discards.
     pub(super) fn leave(
         &mut self,
-        (id, client): (ConnectionId, &mut Client),
+        id: ConnectionId,
+        client: &mut Client,
         subscription: Option<SubscriptionId>,
         now: Time,
     ) {
@@ -327,14 +328,16 @@ impl Services<'_> {
     /// Makes a subscription, whose id is not in use, a member of a group. It gets its partitions later.
     pub(crate) fn join_group(
         &mut self,
-        (connection, subscription, request): (ConnectionId, SubscriptionId, RequestNumber),
+        connection: ConnectionId,
+        subscription: SubscriptionId,
+        request: RequestNumber,
         name: &str,
         text: &str,
     ) -> Result<(), ErrorCode> {
         let key = key_of(name, text)?;
         let partitions = partitions_of(&self.turn.config.classes, text)?.len();
-        self.clients().check_subscribe((connection, subscription), text)?;
-        self.clients().check_subscribe((connection, subscription), &right_of(name))?;
+        self.clients().check_subscribe(connection, subscription, text)?;
+        self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         if self.turn.config.classes.internal_class().is_none() {
             return Err(ErrorCode::GroupsUnavailable);
         }
@@ -393,12 +396,13 @@ impl Services<'_> {
     /// See [`crate::broker::interface::Broker::begin_group`]. It stores the first progress of each partition that has none.
     pub(crate) fn begin_group(
         &mut self,
-        (connection, subscription): (ConnectionId, SubscriptionId),
+        connection: ConnectionId,
+        subscription: SubscriptionId,
         name: &str,
         text: &str,
     ) -> Result<usize, ErrorCode> {
         let key = key_of(name, text)?;
-        self.clients().check_subscribe((connection, subscription), &right_of(name))?;
+        self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         let client = &self.clients[connection.slot];
         let before = self.state.topics.sending();
         if before >= BEGINNINGS_MAX {

@@ -76,8 +76,8 @@ impl Orphans {
         if self.due_at.is_none_or(|at| now < at) {
             return Scanned::Nothing;
         }
-        let after = self.scanned_to.take().unwrap_or_default();
-        let next = values.with_prefix(rules.prefix, &after).next();
+        let (first, after) = self.scanned_to.take().unwrap_or_default();
+        let next = values.with_prefix(rules.prefix, first, &after).next();
         let Some((partition, value)) =
             next.and_then(|(partition, value)| Some((partition, values.get(partition, &value.topic)?)))
         else {

@@ -126,7 +126,8 @@ impl Presence {
         &mut self,
         turn: &mut Turn,
         log: &TopicLog,
-        (connection, client): (ConnectionId, &Client),
+        connection: ConnectionId,
+        client: &Client,
         id: SubscriptionId,
         is_subscribed: bool,
     ) -> (usize, usize) {

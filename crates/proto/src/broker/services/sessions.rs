@@ -190,7 +190,8 @@ impl Sessions {
     pub(crate) fn claim(
         &mut self,
         connection: ConnectionId,
-        user: (UserId, UserKey),
+        user: UserId,
+        queue: UserKey,
         Request { key, is_clean, expiry_s, will }: Request,
         turn: &mut Turn,
     ) -> Option<SessionId> {
@@ -198,7 +199,14 @@ impl Sessions {
         if self.taking.len() >= TAKING_MAX {
             return None;
         }
-        self.add(id, Claim::new(id.0, is_clean, expiry_s, will, EVICTIONS_MAX), key, user, Some(connection));
+        self.add(
+            id,
+            Claim::new(id.0, is_clean, expiry_s, will, EVICTIONS_MAX),
+            key,
+            user,
+            queue,
+            Some(connection),
+        );
         Some(id)
     }
 
@@ -310,7 +318,8 @@ impl Sessions {
         id: SessionId,
         claim: Claim,
         key: SessionKey,
-        (user, queue): (UserId, UserKey),
+        user: UserId,
+        queue: UserKey,
         connection: Option<ConnectionId>,
     ) {
         let session = Session {
@@ -520,7 +529,8 @@ impl Sessions {
             id,
             Claim::adopt(id.0, tag, record, delay.is_some()),
             key,
-            (value.properties.user, ADOPTER),
+            value.properties.user,
+            ADOPTER,
             None,
         );
         if let Some(session) = self.all.get_mut(&id) {

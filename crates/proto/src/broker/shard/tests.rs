@@ -76,7 +76,7 @@ fn entry(topic: &str, number: u64) -> Entry {
 fn store(shard: &mut Shard, entry: Entry, now: Time) {
     let origin = Origin::Peer { node: NodeId(99), link: 1, number: entry.number };
     let partition = shard.turn.config.classes.partition_of(&entry.topic);
-    shard.partitions().store_entry(partition, Arc::new(entry), Attempt::default(), origin, (now, now));
+    shard.partitions().store_entry(partition, Arc::new(entry), Attempt::default(), origin, now, now);
 }
 
 /// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard sends.

@@ -29,7 +29,8 @@ impl<S: Source> Reader<'_, S> {
         let mut bytes = 0;
         let mut removed: BTreeMap<SmolStr, Offset> = BTreeMap::new();
         chunk.to = self.scan(
-            (from, self.end),
+            from,
+            self.end,
             |_| true,
             |scanned| {
                 match scanned {

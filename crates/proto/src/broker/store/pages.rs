@@ -85,12 +85,12 @@ impl<S: Source> Reader<'_, S> {
             Some((_, ReplayKind::Values)) => unreachable!("values are read from memory"),
             Some((_, ReplayKind::Skip)) => return Ok(page),
             Some((_, ReplayKind::Seek(seek))) => {
-                let next = self.seek(name, *seek, (after, to))?;
+                let next = self.seek(name, *seek, after, to)?;
                 let to = if next.kind == ReplayKind::Skip { next.to.max(after) } else { after };
                 return Ok(Page { to, replay: Some(next), ..page });
             }
             Some((_, ReplayKind::Last)) => {
-                let offsets = self.last_offsets(name, (after, to))?;
+                let offsets = self.last_offsets(name, after, to)?;
                 return self.fill(page, offsets);
             }
             Some((_, ReplayKind::All(baseline @ None))) => {
@@ -101,7 +101,7 @@ impl<S: Source> Reader<'_, S> {
                 counter.replay = baseline.time_ms().map(|began_ms| (end, began_ms));
             }
         }
-        let mut page = match self.follow_topics(name, (after, to), &mut counter)? {
+        let mut page = match self.follow_topics(name, after, to, &mut counter)? {
             Some(offsets) => self.fill_counting(page, offsets, &mut counter)?,
             None => self.scan_page(name, after, page, &mut counter)?,
         };
@@ -139,7 +139,8 @@ impl<S: Source> Reader<'_, S> {
     fn follow_topics(
         &mut self,
         name: &TopicLogName,
-        (after, to): (Offset, Offset),
+        after: Offset,
+        to: Offset,
         counter: &mut LossCounter,
     ) -> Result<Option<Vec<Offset>>, S::Error> {
         let Some(heads) = self.few_heads(name, after)? else { return Ok(None) };
@@ -168,7 +169,8 @@ impl<S: Source> Reader<'_, S> {
     fn last_offsets(
         &mut self,
         name: &TopicLogName,
-        (after, to): (Offset, Offset),
+        after: Offset,
+        to: Offset,
     ) -> Result<Vec<Offset>, S::Error> {
         let rule = self.rule;
         let range = Offset(after.0 + 1)..=to;
@@ -235,9 +237,9 @@ impl<S: Source> Reader<'_, S> {
         let mut bytes = 0;
         // A topic has nothing before its log start offset.
         let start = self.source.with_log(|log| log.heads.get(&name.text).map_or(after, |head| head.start))?;
-        let range = (start.clamp(after, page.to), page.to);
         page.to = self.scan(
-            range,
+            start.clamp(after, page.to),
+            page.to,
             |topic| TopicFilter::selects(&name.text, topic),
             |scanned| {
                 match scanned {
@@ -276,7 +278,8 @@ impl<S: Source> Reader<'_, S> {
         &mut self,
         name: &TopicLogName,
         seek: Seek,
-        (after, to): (Offset, Offset),
+        after: Offset,
+        to: Offset,
     ) -> Result<Replay, S::Error> {
         let skip = |to| Replay { to, kind: ReplayKind::Skip };
         match seek {
@@ -284,7 +287,7 @@ impl<S: Source> Reader<'_, S> {
             Seek::Recent { .. } if after > Offset(0) => Ok(skip(after)),
             Seek::Recent { count, start } => match self.follow_recent(name, count, to)? {
                 Some(oldest) => Ok(skip(oldest.map_or(start, |oldest| Offset(oldest.0 - 1)))),
-                None => self.scan_recent(name, (count, start), to),
+                None => self.scan_recent(name, count, start, to),
             },
             Seek::Since(time_ms) => {
                 let is_older =
@@ -293,7 +296,7 @@ impl<S: Source> Reader<'_, S> {
                 // This comes after the heads were read. An evicted topic has no head, but may have had later messages.
                 let has_nothing =
                     has_only_older && self.source.with_log(|log| log.header.evicted_to)? <= after;
-                Ok(skip(if has_nothing { to } else { self.last_before(time_ms, (after, to))? }))
+                Ok(skip(if has_nothing { to } else { self.last_before(time_ms, after, to)? }))
             }
         }
     }
@@ -328,7 +331,8 @@ impl<S: Source> Reader<'_, S> {
     fn scan_recent(
         &mut self,
         name: &TopicLogName,
-        (mut count, mut start): (u32, Offset),
+        mut count: u32,
+        mut start: Offset,
         mut to: Offset,
     ) -> Result<Replay, S::Error> {
         let mut bytes = 0;
@@ -339,7 +343,7 @@ impl<S: Source> Reader<'_, S> {
             let block = self.source.block(to)?;
             let rule = self.rule;
             let records =
-                self.select(&block, (block.from, to), |topic| TopicFilter::selects(&name.text, topic))?;
+                self.select(&block, block.from, to, |topic| TopicFilter::selects(&name.text, topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
                 rule.retains(head, record) && !record.has_expired(rule.wall_ms)
             };
@@ -355,7 +359,7 @@ impl<S: Source> Reader<'_, S> {
 
     /// The highest offset in a range up to which all messages are known to be older than a time. Times never decrease, so this is
     /// a binary search.
-    fn last_before(&mut self, time_ms: u64, (after, to): (Offset, Offset)) -> Result<Offset, S::Error> {
+    fn last_before(&mut self, time_ms: u64, after: Offset, to: Offset) -> Result<Offset, S::Error> {
         let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
         let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
         let mut high = to;
@@ -375,7 +379,7 @@ impl<S: Source> Reader<'_, S> {
                 break;
             }
             // The offsets between this record and the end of its block have no records, and their times are unknown.
-            let later = self.last_before(time_ms, (block.to, high))?;
+            let later = self.last_before(time_ms, block.to, high)?;
             return Ok(if later > block.to { later } else { low });
         }
         Ok(low)

@@ -157,7 +157,8 @@ impl<S: Source> Reader<'_, S> {
     /// the item that it is given. Returns the offset up to which it has seen everything.
     pub(super) fn scan(
         &mut self,
-        (after, to): (Offset, Offset),
+        after: Offset,
+        to: Offset,
         is_selected: impl Fn(&str) -> bool,
         mut visit: impl FnMut(Scanned<'_>) -> ControlFlow<()>,
     ) -> Result<Offset, S::Error> {
@@ -169,7 +170,7 @@ impl<S: Source> Reader<'_, S> {
             if block.is_incomplete && visit(Scanned::Incomplete(block.to.min(to))).is_break() {
                 break;
             }
-            for (record, head) in self.select(&block, (reached, to), &is_selected)? {
+            for (record, head) in self.select(&block, reached, to, &is_selected)? {
                 if visit(Scanned::Record(record, head)).is_break() {
                     return Ok(Offset(record.offset.0 - 1));
                 }
@@ -190,7 +191,8 @@ impl<S: Source> Reader<'_, S> {
     pub(super) fn select<'b>(
         &mut self,
         block: &'b Block,
-        (after, to): (Offset, Offset),
+        after: Offset,
+        to: Offset,
         is_selected: impl Fn(&str) -> bool,
     ) -> Result<Vec<(Record<'b>, Head)>, S::Error> {
         let is_wanted =

@@ -123,7 +123,8 @@ impl StoredLog {
 pub fn sweep<S: Source>(
     source: &mut S,
     retention: Retention,
-    (horizon_ms, wall_ms): (u64, u64),
+    horizon_ms: u64,
+    wall_ms: u64,
     limits: &SweepLimits,
     rewrite: &mut Rewrite,
 ) -> Result<(), S::Error> {

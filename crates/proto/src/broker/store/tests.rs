@@ -142,7 +142,7 @@ impl Disk {
         };
         let mut rewrite = Rewrite::default();
         self.log.needs_sweep(retention, wall_ms, &limits);
-        let Ok(()) = sweep(self, retention, (wall_ms, wall_ms), &limits, &mut rewrite);
+        let Ok(()) = sweep(self, retention, wall_ms, wall_ms, &limits, &mut rewrite);
         self.blocks.retain(|to, _| !rewrite.removed.contains(to));
         self.blocks.extend(rewrite.blocks.into_iter().map(|block| (block.to, block)));
     }

@@ -128,12 +128,12 @@ impl Subscriptions<'_> {
     pub(crate) fn add_to_copy(
         &mut self,
         id: TopicLogId,
-        at: (Position, Offset),
+        (position, prev): (Position, Offset),
         entry: &Arc<Entry>,
         stored_at: Time,
     ) {
         if let Some(slot) = self.feeds().find_copy(id)
-            && self.feeds().append(slot, at, entry)
+            && self.feeds().append(slot, position, prev, entry)
         {
             self.begin_sample(slot, entry, stored_at);
             self.logs.keep_within_budget();

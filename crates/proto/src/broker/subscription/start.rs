@@ -212,7 +212,7 @@ impl Subscriptions<'_> {
         let unneeded = client.cursors.memory() + if log.subscribers.is_empty() { 0 } else { shared };
         let waiting =
             Waiting { start: part.start, request, is_answered, is_hidden: is_answered, replies_needed: 0 };
-        let sub = Sub::new(subscription, (slot, log.subscribers.len() as u32), part.cursor, waiting);
+        let sub = Sub::new(subscription, slot, log.subscribers.len() as u32, part.cursor, waiting);
         let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(from, sub) };
         log.subscribers.push(subscriber);
         self.state.waiting.insert((slot, subscriber), part.replay);
@@ -338,7 +338,8 @@ impl Subscriptions<'_> {
             channel,
             cursor,
             log.index_after(cursor),
-            (reads, matches!(requested, Some(multibeam_wire::Replay::Values))),
+            reads,
+            matches!(requested, Some(multibeam_wire::Replay::Values)),
         );
         cursors.push_pending(index);
         // The delivery history must not count the messages that a replay omits as sent.

@@ -197,7 +197,8 @@ impl Latencies {
     #[inline]
     pub(crate) fn record(
         &mut self,
-        (class, stage): (ClassId, Stage),
+        class: ClassId,
+        stage: Stage,
         us: u64,
         now: Time,
         message: impl FnOnce() -> Timed,
@@ -234,7 +235,7 @@ impl Latencies {
         message.stage = stage;
         message.us = now.0.saturating_sub(message.ended.0);
         message.ended = now;
-        self.record((message.partition.class, stage), message.us, now, || message.clone());
+        self.record(message.partition.class, stage, message.us, now, || message.clone());
     }
 
     /// Handles a send of a subscription's messages up to `to`, the last one as `frame`. Returns whether it included the traced
@@ -312,7 +313,7 @@ mod tests {
             let topic = SmolStr::default();
             let client = ClientId(0);
             let timed = Timed { stage, us, ended, partition, position, topic, client };
-            latencies.record((partition.class, stage), us, ended, || timed);
+            latencies.record(partition.class, stage, us, ended, || timed);
         }
         let slowest =
             |ms: u64| latencies.report(Time(ms * 1000)).slowest.iter().map(|it| it.us).collect::<Vec<_>>();

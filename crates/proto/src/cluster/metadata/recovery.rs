@@ -195,8 +195,11 @@ impl ClusterMetadata {
     /// # Errors
     /// See [`BadBackup`].
     pub fn restored_with_messages(
-        (backup, classes): (&Backup, &ClassSet),
-        (own, disk, store): (Replica, DiskId, StoreId),
+        backup: &Backup,
+        classes: &ClassSet,
+        own: Replica,
+        disk: DiskId,
+        store: StoreId,
         partitions: impl Iterator<Item = PartitionId>,
         time_ms: u64,
     ) -> Result<Self, BadBackup> {

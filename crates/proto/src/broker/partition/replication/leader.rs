@@ -144,6 +144,13 @@ pub(super) struct Leader {
     has_begun: bool,
 }
 
+/// The leader's tail begins after `applied` and ends at `end`.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TailRange {
+    pub(super) applied: Offset,
+    pub(super) end: Offset,
+}
+
 impl Leader {
     pub(super) fn new(own: Replica, is_proven: bool, now: Time) -> Self {
         Self {
@@ -284,15 +291,17 @@ impl Leader {
         }
     }
 
-    /// Handles ACK: the replica has everything up to `last`. The leader's tail begins after `applied` and ends at `end`.
+    /// Handles ACK: the replica has everything up to `last`.
     pub(super) fn acked(
         &mut self,
         from: Replica,
         leader_epoch: u64,
-        (last, is_disk_stalled): (Offset, bool),
-        (applied, end): (Offset, Offset),
+        last: Offset,
+        is_disk_stalled: bool,
+        tail: TailRange,
         now: Time,
     ) {
+        let TailRange { applied, end } = tail;
         if (leader_epoch != self.epoch() && !mutations::on(Mutation::AckOfEarlierEpoch)) || last > end {
             return;
         }

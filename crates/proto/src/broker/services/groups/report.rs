@@ -37,7 +37,7 @@ impl Services<'_> {
             }));
         }
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
-        for (stored_in, value) in self.logs.values.with_prefix(&prefix, &Default::default()) {
+        for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
             let is_wanted = leads(stored_in) && is_listed(&value.topic);
             let progress = decode_progress(&value.body).filter(|_| is_wanted);
             let Some((partition, position, text)) = progress else { continue };

@@ -106,7 +106,7 @@ fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
     shard.logs.id(slot)
 }
 
-fn append(shard: &mut Shard, id: TopicLogId, (offset, prev): (u64, u64), body: &[u8]) {
+fn append(shard: &mut Shard, id: TopicLogId, offset: u64, prev: u64, body: &[u8]) {
     let entry = Arc::new(Entry { body: body.into(), ..entry("a.1", offset) });
     shard.subscriptions().add_to_copy(id, (Position::new(1, offset), Offset(prev)), &entry, NOW);
 }
@@ -153,7 +153,7 @@ fn filters_at_different_messages_share_the_entries_for_their_readers() {
     for number in 0..200 {
         let id = open_copy(&mut shard, &format!("*.{number}"));
         let body = [number as u8 % 2; 8000];
-        append(&mut shard, id, (1 + number % 2, 0), &body);
+        append(&mut shard, id, 1 + number % 2, 0, &body);
         let (entry, delivery) = shard.logs[id.slot].message(0).unwrap();
         lent.push(pool.entry(&shard.logs[id.slot], entry, &delivery, &mut EntryPool::default()));
         assert_eq!(lent.last().unwrap().body, body);

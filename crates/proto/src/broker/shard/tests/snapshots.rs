@@ -103,7 +103,7 @@ fn replica_shard() -> (Shard, PartitionId) {
 }
 
 /// Receives a chunk that has only its last message, and does not apply it yet.
-fn receive_chunk(shard: &mut Shard, partition: PartitionId, (from, to): (u64, u64)) {
+fn receive_chunk(shard: &mut Shard, partition: PartitionId, from: u64, to: u64) {
     let retained =
         vec![Retained { offset: Offset(to), prev: Offset(to - 1), entry: Arc::new(entry(&topic(), 0)) }];
     let chunk = SnapshotChunk { from: Offset(from), to: Offset(to), retained, ..SnapshotChunk::default() };
@@ -136,9 +136,9 @@ fn entries_of_an_earlier_leader_do_not_continue_the_snapshot_of_the_next() {
 #[test]
 fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
     let (mut shard, partition) = replica_shard();
-    receive_chunk(&mut shard, partition, (0, 1));
+    receive_chunk(&mut shard, partition, 0, 1);
     shard.commit_partition(partition, false, NOW);
-    receive_chunk(&mut shard, partition, (1, 2));
+    receive_chunk(&mut shard, partition, 1, 2);
     let slot = shard.feeds().open(&name("a.>", partition), 0);
     shard.commit_partition(partition, false, NOW);
     assert_eq!((shard.logs[slot].prev(0), shard.logs[slot].offset(0)), (Some(Offset(1)), Some(Offset(2))));
@@ -148,8 +148,8 @@ fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
 #[test]
 fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
     let (mut shard, partition) = replica_shard();
-    for chunk in [(0, 1), (1, 5)] {
-        receive_chunk(&mut shard, partition, chunk);
+    for (from, to) in [(0, 1), (1, 5)] {
+        receive_chunk(&mut shard, partition, from, to);
         shard.commit_partition(partition, false, NOW);
     }
     assert_eq!(read_page(&mut shard, "a.>", 5), (vec![1, 5], 4));
