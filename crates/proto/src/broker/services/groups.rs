@@ -21,7 +21,7 @@
 //! While nodes disagree about cluster membership, two members may read the same partition. This only causes duplicates.
 
 mod assignment;
-mod claim;
+mod claimed_partition;
 mod report;
 
 use super::topics::{Kind, Message, Sender, Watched, Watcher, ttl_ms};
@@ -41,7 +41,7 @@ use crate::class::{ClassSet, PartitionId, is_internal, stable_hash};
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use claim::Claim;
+use claimed_partition::ClaimedPartition;
 use multibeam_token::digest;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::link::NodeId;
@@ -112,7 +112,7 @@ struct Group {
     must_repeat: bool,
     /// `None` if it has to be computed again.
     assigned: Option<BTreeMap<PartitionId, u64>>,
-    claims: BTreeMap<PartitionId, Claim>,
+    claims: BTreeMap<PartitionId, ClaimedPartition>,
     /// The partitions that the group is known to have had, and the watch that still reads them from its progress.
     partitions: BTreeSet<PartitionId>,
     partitions_watch: Option<SubscriptionId>,
@@ -280,8 +280,10 @@ pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec
 /// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
 pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
     let is_progress = is_internal(&entry.topic) && entry.properties.is_last_value;
-    if let Some((partition, position, text)) = claim::decode_progress(&entry.body).filter(|_| is_progress) {
-        entry.body = claim::encode_progress(partition, moved(partition, position), text);
+    if let Some((partition, position, text)) =
+        claimed_partition::decode_progress(&entry.body).filter(|_| is_progress)
+    {
+        entry.body = claimed_partition::encode_progress(partition, moved(partition, position), text);
     }
 }
 
@@ -418,7 +420,7 @@ impl Services<'_> {
         for (_, sub) in client.cursors.with_id(subscription) {
             let partition = self.logs[sub.log].partition;
             let topic = progress_topic(&key, partition);
-            let body = claim::encode_progress(partition, sub.cursor, text);
+            let body = claimed_partition::encode_progress(partition, sub.cursor, text);
             self.turn.work += work::FRAME;
             let message = Message { topic, properties: properties.clone(), body, producer: None };
             self.state.topics.send(Sender::Member(connection), message);
@@ -478,9 +480,9 @@ impl Services<'_> {
     pub(super) fn handle_known_partition(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
         let group = self.state.groups.known(key);
         match watched {
-            Watched::Message(body) => {
-                group.partitions.extend(claim::decode_progress(body).map(|(partition, ..)| partition))
-            }
+            Watched::Message(body) => group
+                .partitions
+                .extend(claimed_partition::decode_progress(body).map(|(partition, ..)| partition)),
             Watched::Current => {
                 if let Some(watch) = group.partitions_watch.take() {
                     self.state.topics.unwatch(watch);
@@ -580,7 +582,7 @@ impl Services<'_> {
             group
                 .claims
                 .entry(*partition)
-                .or_insert_with(|| Claim::new(key, *partition, group.own.version + 1));
+                .or_insert_with(|| ClaimedPartition::new(key, *partition, group.own.version + 1));
         }
         group.partitions.extend(partitions);
         group.assigned = Some(assigned);

@@ -1,6 +1,6 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
-use super::claim::decode_progress;
+use super::claimed_partition::decode_progress;
 use super::{KEY_PREFIX, name_of};
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;

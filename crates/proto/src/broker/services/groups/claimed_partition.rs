@@ -1,4 +1,4 @@
-//! Claim of a shard on one partition of a group: its progress, and the member that reads it.
+//! A partition of a group that this shard claims: its progress, and the member that reads it.
 
 use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::broker::base::numbers::DeliveryNumber;
@@ -25,7 +25,7 @@ const SENDS_MAX: usize = 4096;
 const RENEWALS: u32 = 16;
 
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct ClaimedPartition {
     /// The topic in which the progress is stored.
     topic: SmolStr,
     /// Version of the first record with this claim.
@@ -72,7 +72,7 @@ pub(super) fn decode_progress(body: &[u8]) -> Option<(PartitionId, Position, &st
     Some((partition, Position::new(generation, offset), str::from_utf8(text).ok()?))
 }
 
-impl Claim {
+impl ClaimedPartition {
     pub(super) fn new(key: &GroupKey, partition: PartitionId, version: u64) -> Self {
         let topic = progress_topic(key, partition);
         Self {
