@@ -21,6 +21,12 @@ pub struct Position {
 }
 
 impl Position {
+    /// The position before that of a message, whose offset is at least 1.
+    #[must_use]
+    pub const fn previous(self) -> Self {
+        Self { offset: Offset(self.offset.0 - 1), ..self }
+    }
+
     #[must_use]
     pub const fn new(generation: u64, offset: u64) -> Self {
         Self { generation: Generation(generation), offset: Offset(offset) }

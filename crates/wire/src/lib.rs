@@ -30,6 +30,7 @@ pub mod limits;
 pub mod link;
 mod list;
 pub mod mqtt;
+pub mod page;
 mod proxy_header;
 mod rejection;
 mod saved_cursor;

@@ -1,0 +1,274 @@
+//! [`Page`]: assembles a page of history from what a temporary subscription delivers. The HTTP API and the Rust SDK both use it.
+//!
+//! Each partition delivers its messages oldest first, and the partitions arrive in any order. The page keeps the oldest or the newest
+//! messages by time, and drops the others as they arrive, so it never holds more than its limits.
+
+use crate::limits::RECENT_MAX;
+use crate::{GapReason, PartitionId, Position};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// Which end of the history a page keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// The oldest messages.
+    Forwards,
+    /// The newest messages.
+    Backwards,
+}
+
+/// Which messages a page takes. `T` is the type of their times.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits<T> {
+    /// Older messages are left out. They can come if the node was lagging when the subscription began.
+    pub since: T,
+    /// The most messages in the page.
+    pub messages_max: usize,
+    /// The page takes no further message once its messages have more bytes than this.
+    pub bytes_max: usize,
+}
+
+/// The range of one partition that a page is read from.
+#[derive(Clone, Copy, Debug)]
+pub struct Source {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The position after which the subscription has started.
+    pub from: Position,
+    /// The last position that belongs to the page. Without a bound, it is the head of the partition at the start.
+    pub end: Position,
+}
+
+impl Source {
+    /// Lets the range end at the position of a cursor. A partition that the cursor does not have was added later, so it has no older
+    /// messages.
+    #[must_use]
+    pub fn up_to(self, bound: Option<Position>) -> Self {
+        let bound = bound.unwrap_or(self.from);
+        // The head of a lagging node may be before the bound. The subscription gets the rest when that node has caught up.
+        let end = if bound.generation == self.end.generation { bound } else { bound.min(self.end) };
+        Self { end, ..self }
+    }
+}
+
+/// The reason of a gap. A merged gap has the most severe reason of its parts, so that it never hides a loss.
+pub trait Reason: Copy {
+    /// A higher number is more severe.
+    fn severity(self) -> u8;
+}
+
+impl Reason for GapReason {
+    fn severity(self) -> u8 {
+        match self {
+            Self::Expired => 0,
+            Self::Conflated => 1,
+            Self::Uncertain => 2,
+            Self::Overflow => 3,
+            Self::Generation => 4,
+        }
+    }
+}
+
+/// Messages of a partition that are missing from a page.
+#[derive(Clone, Copy, Debug)]
+pub struct Gap<R> {
+    /// The last position before the gap.
+    pub from: Position,
+    /// The last position in the gap.
+    pub to: Position,
+    /// Why the messages are missing.
+    pub reason: R,
+}
+
+/// An element of a page.
+#[derive(Debug)]
+pub enum Item<M, R> {
+    /// A message, in the form that was given to [`Page::add_message`].
+    Message(M),
+    /// Missing messages.
+    Gap(Gap<R>),
+}
+
+/// A page that is being read. Its messages have the type `M` and times of type `T`, and its gaps have reasons of type `R`.
+#[derive(Debug)]
+pub struct Page<T, M, R> {
+    direction: Direction,
+    limits: Limits<T>,
+    partitions: BTreeMap<PartitionId, Partition<T, M, R>>,
+    /// Partitions that have not reached their end.
+    reading: BTreeSet<PartitionId>,
+    /// Time, partition and position of the messages in `partitions`, which is the order of the page, and their sizes.
+    messages: BTreeMap<(T, PartitionId, Position), usize>,
+    bytes: usize,
+    has_dropped: bool,
+}
+
+/// The share of one partition in a page.
+#[derive(Debug)]
+struct Partition<T, M, R> {
+    /// The last position that belongs to the page.
+    end: Position,
+    items: VecDeque<Timed<T, M, R>>,
+}
+
+#[derive(Debug)]
+struct Timed<T, M, R> {
+    /// A gap has the time of the item before it, and none if it is the first.
+    time: Option<T>,
+    item: Item<M, R>,
+}
+
+/// The result of [`Page::finish`].
+#[derive(Debug)]
+pub struct Finished<M, R> {
+    /// Messages and gaps, oldest first in both directions: by time, then partition, then position.
+    pub items: Vec<(PartitionId, Item<M, R>)>,
+    /// The sum of the sizes of the messages.
+    pub bytes: usize,
+    /// Where the next page begins in each partition.
+    pub next: BTreeMap<PartitionId, Position>,
+    /// Whether there are further messages in this direction.
+    pub has_more: bool,
+}
+
+impl<T, M, R> Timed<T, M, R> {
+    const fn is_gap(&self) -> bool {
+        matches!(self.item, Item::Gap(_))
+    }
+}
+
+impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
+    /// An empty page that reads these partitions.
+    #[must_use]
+    pub fn new(direction: Direction, limits: Limits<T>, sources: &[Source]) -> Self {
+        let partition =
+            |source: &Source| (source.partition, Partition { end: source.end, items: VecDeque::new() });
+        let unread = sources.iter().filter(|source| source.from < source.end);
+        Self {
+            direction,
+            limits,
+            partitions: sources.iter().map(partition).collect(),
+            reading: unread.map(|source| source.partition).collect(),
+            messages: BTreeMap::new(),
+            bytes: 0,
+            has_dropped: false,
+        }
+    }
+
+    /// The partitions that have not reached their end. The page is complete when there are none.
+    pub fn reading(&self) -> impl Iterator<Item = PartitionId> {
+        self.reading.iter().copied()
+    }
+
+    /// A partition has no further message up to a position.
+    pub fn add_progress(&mut self, partition: PartitionId, reached: Position) {
+        self.reach(partition, reached);
+    }
+
+    /// Adds the part of a gap that belongs to the page.
+    pub fn add_gap(&mut self, partition: PartitionId, gap: Gap<R>) {
+        let is_forwards = self.direction == Direction::Forwards;
+        let Some(Partition { end, items }) = self.reach(partition, gap.to) else { return };
+        // The partition has begun a new generation since the page began. The page goes on to its start, so that there is only one gap.
+        if gap.to.generation > end.generation && is_forwards {
+            *end = gap.to;
+        }
+        let to = gap.to.min(*end);
+        let is_third = items.iter().rev().take_while(|item| item.is_gap()).count() == 2;
+        match items.back_mut() {
+            // Further gaps in a row are merged, so that the limit of messages also limits the gaps.
+            Some(Timed { item: Item::Gap(last), .. }) if is_third => {
+                last.to = to;
+                last.reason = std::cmp::max_by_key(last.reason, gap.reason, |reason| reason.severity());
+            }
+            last => {
+                let time = last.and_then(|last| last.time);
+                items.push_back(Timed { time, item: Item::Gap(Gap { to, ..gap }) });
+            }
+        }
+    }
+
+    /// Adds a message if it belongs to the page. Only then is `make` called, which returns the message and its size in bytes.
+    pub fn add_message(
+        &mut self,
+        partition: PartitionId,
+        position: Position,
+        time: T,
+        make: impl FnOnce() -> (M, usize),
+    ) {
+        let is_too_old = time < self.limits.since;
+        let Some(Partition { end, items }) = self.reach(partition, position) else { return };
+        if is_too_old || position > *end {
+            return;
+        }
+        let (message, bytes) = make();
+        items.push_back(Timed { time: Some(time), item: Item::Message(message) });
+        self.messages.insert((time, partition, position), bytes);
+        self.bytes += bytes;
+        self.drop_excess();
+    }
+
+    /// Puts the items in order, and tells where the next page begins.
+    #[must_use]
+    pub fn finish(mut self) -> Finished<M, R> {
+        let is_backwards = self.direction == Direction::Backwards;
+        // A replay has at most `RECENT_MAX` messages of a partition, so it can't show that there is one more.
+        let has_more = self.has_dropped || (is_backwards && self.messages.len() == RECENT_MAX as usize);
+        let mut next: BTreeMap<_, _> =
+            self.partitions.iter().map(|(id, partition)| (*id, partition.end)).collect();
+        if is_backwards {
+            next.extend(self.messages.keys().rev().map(|&(_, id, position)| (id, position.previous())));
+        }
+        if is_backwards && has_more {
+            // The gaps before the oldest message of a partition belong to the next page.
+            for Partition { items, .. } in self.partitions.values_mut() {
+                while items.pop_front_if(|item| item.is_gap()).is_some() {}
+            }
+        }
+        let mut items = Vec::new();
+        for (id, partition) in self.partitions {
+            items.extend(partition.items.into_iter().map(|timed| (id, timed)));
+        }
+        items.sort_by_key(|(_, timed)| timed.time);
+        let items = items.into_iter().map(|(id, timed)| (id, timed.item)).collect();
+        Finished { items, bytes: self.bytes, next, has_more }
+    }
+
+    /// A partition has reached this position. Returns that partition unless it had reached its end before.
+    fn reach(&mut self, id: PartitionId, reached: Position) -> Option<&mut Partition<T, M, R>> {
+        let partition = self.partitions.get_mut(&id).filter(|_| self.reading.contains(&id))?;
+        if reached >= partition.end {
+            self.reading.remove(&id);
+        }
+        Some(partition)
+    }
+
+    /// Drops the messages at the far end of the page that exceed its limits, and the gaps beyond them.
+    fn drop_excess(&mut self) {
+        loop {
+            let has_too_many = self.messages.len() > self.limits.messages_max;
+            let farthest = match self.direction {
+                Direction::Forwards => self.messages.last_entry(),
+                Direction::Backwards => self.messages.first_entry(),
+            };
+            let excess =
+                farthest.filter(|entry| has_too_many || self.bytes - entry.get() > self.limits.bytes_max);
+            let Some(((_, id, position), bytes)) = excess.map(|entry| entry.remove_entry()) else { return };
+            let partition = self.partitions.get_mut(&id).expect("each message has a partition");
+            self.bytes -= bytes;
+            self.has_dropped = true;
+            match self.direction {
+                Direction::Forwards => {
+                    while partition.items.pop_back().is_some_and(|item| item.is_gap()) {}
+                    partition.end = position.previous();
+                    self.reading.remove(&id);
+                }
+                Direction::Backwards => {
+                    while partition.items.pop_front().is_some_and(|item| item.is_gap()) {}
+                }
+            }
+            if partition.items.len() < partition.items.capacity() / 4 {
+                partition.items.shrink_to(2 * partition.items.len());
+            }
+        }
+    }
+}
