@@ -366,8 +366,8 @@ const OWNERS: [(&str, &[&str]); 19] = [
     ("services", &[]),
     ("interface", &[]),
     ("native", &["partition", "feed", "services"]),
-    ("sse", &["partition", "feed", "services"]),
-    ("mqtt", &["partition", "feed", "sse"]),
+    ("sse", &["partition", "feed", "services", "native"]),
+    ("mqtt", &["partition", "feed", "native", "sse"]),
     ("internal", &["partition", "feed", "native", "sse", "mqtt"]),
     ("api", &["partition", "feed", "services", "native", "sse", "mqtt", "internal"]),
     ("query", &["native", "sse", "mqtt", "internal", "api"]),
@@ -420,6 +420,22 @@ fn only_the_native_protocol_and_the_stored_format_know_frames() {
         for word in ["Decoder", "Encoder", frame, "Header", "Payload", "Seq"] {
             assert!(!words.contains(word), "{name} uses {word}");
         }
+    }
+}
+
+/// They read a client through `ClientView`, and change it through `Broker` and `Outgoing`.
+#[test]
+fn protocols_use_neither_the_rows_of_clients_nor_the_ledger() {
+    let is_protocol = |owner: usize| ["native", "sse", "mqtt", "api", "internal"].contains(&OWNERS[owner].0);
+    for (name, _, code) in broker_sources().filter(|(_, owner, _)| is_protocol(*owner)) {
+        let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+        for word in ["Client", "Clients", "ledger"] {
+            assert!(!words.contains(word), "{name} uses {word}");
+        }
+        assert!(
+            name.starts_with("native") || !words.contains("Lookahead"),
+            "{name} has a delivery loop of its own"
+        );
     }
 }
 

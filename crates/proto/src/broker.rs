@@ -61,6 +61,7 @@ pub use base::stats::{Stat, StatKind, Stats};
 pub use base::wake::Wake;
 pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
+pub use interface::socket::{Needs, Received};
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
 pub use mail::call::{
     CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
@@ -79,7 +80,7 @@ pub use mail::query::{
 };
 pub use mail::self_checks::{PendingCheck, SelfChecks};
 pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
-pub use native::{FrameRange, Needs, Output, Received, Staged};
+pub use native::{FrameRange, Output, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;
 pub use services::{PROBE_MAX, move_progress, progress_topics};

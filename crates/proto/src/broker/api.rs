@@ -151,7 +151,8 @@ impl Api<'_> {
             None => self.open(caller, now),
         };
         let session = self.state.session(id).expect("the client exists");
-        (session.call, session.deadline) = (Some(OpenCall { number, call, progress: None }), now + CALL_MAX);
+        session.call = Some(OpenCall { number, call, progress: None });
+        session.deadline = now + CALL_MAX;
         self.state.handle_touched(id);
     }
 
@@ -193,14 +194,15 @@ impl Api<'_> {
         self.state.timers.remove(&(timer, id));
         let session = self.state.session(id).expect("the client exists");
         let ended = session.advance(&mut self.broker, id, now);
-        let out = self.broker.outgoing(id, now);
+        let client = self.broker.client(id);
         // A node that drains waits for its clients to leave.
-        let is_usable = out.client.phase() == Phase::Open
-            && out.client.requests.is_empty()
-            && !out.client.requests.has_answers()
-            && !out.redirects.is_owed(out.client)
+        let is_usable = client.phase() == Phase::Open
+            && client.are_requests_done()
+            && !client.has_answers()
+            && !client.is_redirect_owed()
             && now < session.deadline;
-        let (request_deadline, caller) = (out.client.requests.next_deadline(), session.caller.clone());
+        let request_deadline = client.request_deadline();
+        let caller = session.caller.clone();
         match ended {
             Some((
                 OpenCall { number, call, .. },
@@ -210,8 +212,8 @@ impl Api<'_> {
                 self.remove(id);
                 let id = self.open(caller, now);
                 let session = self.state.session(id).expect("the client exists");
-                (session.call, session.deadline) =
-                    (Some(OpenCall { number, call, progress: None }), deadline);
+                session.call = Some(OpenCall { number, call, progress: None });
+                session.deadline = deadline;
                 return self.state.handle_touched(id);
             }
             Some((OpenCall { number, .. }, result)) => {
@@ -247,9 +249,10 @@ impl Session {
         id: ConnectionId,
         now: Time,
     ) -> Option<(OpenCall, CallResult)> {
-        let (mut open, is_late) = (self.call.take()?, now >= self.deadline);
+        let mut open = self.call.take()?;
+        let is_late = now >= self.deadline;
         self.authenticate(broker, id, &open.call.token, now);
-        match broker.outgoing(id, now).client.phase() {
+        match broker.client(id).phase() {
             Phase::Open if open.progress.is_none() => {
                 open.progress = Some(self.begin(broker, id, &open.call, now))
             }
@@ -278,7 +281,7 @@ impl Session {
 
     /// Gives the client the token of its call, and closes it if that is not valid any more.
     fn authenticate(&mut self, broker: &mut Broker<'_>, id: ConnectionId, token: &str, now: Time) {
-        let client = broker.client(id).expect("the client exists");
+        let client = broker.client(id);
         match (client.phase(), client.stalled()) {
             (Phase::Connecting, _) if self.caller == CallSender::Node => broker.connect_node(id),
             (_, _) if self.caller == CallSender::Node => {}
@@ -308,13 +311,13 @@ impl Session {
     fn begin(&mut self, broker: &mut Broker<'_>, id: ConnectionId, call: &Call, now: Time) -> Progress {
         match &call.request {
             CallRequest::Publish { key: Some(key), messages } => {
-                broker.outgoing(id, now).client.use_key(key);
+                broker.use_key(id, key);
                 let order = Some(PublishOrder::new(&broker.turn().config.classes));
                 Progress::Publishing(Publishing::new(broker, id, messages, &mut 0, order, now))
             }
             CallRequest::Publish { key: None, messages } => {
                 let producer = own_producer(broker, id);
-                broker.outgoing(id, now).client.use_producer(producer);
+                broker.use_producer(id, producer);
                 Progress::Publishing(Publishing::new(broker, id, messages, &mut self.last_number, None, now))
             }
             CallRequest::History(_) => Progress::Reading(Reading::default()),
@@ -332,8 +335,8 @@ fn own_producer(broker: &mut Broker<'_>, id: ConnectionId) -> ProducerId {
 /// The result for a call whose client is closing.
 fn closed(broker: &mut Broker<'_>, id: ConnectionId, now: Time) -> Option<CallResult> {
     let out = broker.outgoing(id, now);
-    let code = out.client.close_code()?;
-    let (detail, retry_after_ms) = match out.close_detail {
+    let code = out.client().close_code()?;
+    let (detail, retry_after_ms) = match out.close_detail() {
         None => (code.sentence(), 0),
         Some(CloseDetail::Text(detail)) => (detail.as_str(), 0),
         Some(CloseDetail::Retry { after_ms, .. }) => (code.sentence(), *after_ms),

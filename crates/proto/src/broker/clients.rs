@@ -7,6 +7,7 @@
 //! | `window` | deliveries that the client has not acknowledged |
 //! | `cursors` | the position of each subscription in its topic log |
 //! | `admission` | surge control |
+//! | `view` | what a protocol may read of a client |
 //! | `ledger` | the account of each user, and the rule by which users share the budget |
 //! | `pending` | connections that are not admitted yet, by address |
 //! | `rates` | the publish rate of each user |
@@ -35,6 +36,7 @@ mod redirect;
 pub(crate) mod requests;
 mod ring_queue;
 mod subscription_tokens;
+mod view;
 pub(crate) mod window;
 
 pub use access::{CONSOLE_PREFIX, Denial};
@@ -43,11 +45,11 @@ pub use client::Stall;
 pub(crate) use client::{Client, CloseDetail, Phase};
 pub(crate) use ledger::Exceeded;
 pub use ledger::RESERVE_PART;
-pub(crate) use redirect::Redirects;
+pub(crate) use redirect::{Advice, Redirects};
+pub(crate) use view::ClientView;
 
 use crate::broker::base::columns::{Column, EXTRA_SLOT};
-use crate::broker::base::entry::PropertiesRef;
-use crate::broker::base::identity::{ClientAddress, User, UserId};
+use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
@@ -67,12 +69,11 @@ use cursors::Sub;
 use dismissals::Dismissals;
 use ledger::Ledger;
 use logins::Logins;
-use multibeam_wire::{CloseCode, ProducerId, Publish};
+use multibeam_wire::{CloseCode, ProducerId};
 use pending::Pending;
 use rates::Rates;
 use requests::Answer;
 use ring_queue::RingQueue;
-use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use subscription_tokens::SubscriptionTokens;
@@ -103,8 +104,6 @@ pub(crate) struct ClientsState {
     checks: AccessChecks,
     subscription_tokens: SubscriptionTokens,
     logins: Logins,
-    /// The user for whom the internal client publishes at the moment, and the sender that subscribers see.
-    pub(crate) internal_user: (UserId, SmolStr),
     /// Whether the node is stopping.
     is_stopping: bool,
 }
@@ -183,17 +182,6 @@ impl ClientsState {
     /// The internal client, while it is connected.
     pub(crate) fn internal(&self) -> Option<&Client> {
         self.rows.at(EXTRA_SLOT)
-    }
-
-    /// The properties of a message that a client publishes.
-    #[inline]
-    pub(crate) fn properties<'a>(&'a self, id: ConnectionId, publish: &Publish<'a>) -> PropertiesRef<'a> {
-        let client = &self[id.slot];
-        if id.is_internal() {
-            PropertiesRef::of(publish, &self.internal_user.1, self.internal_user.0)
-        } else {
-            PropertiesRef::of(publish, client.subject().unwrap_or_default(), client.user_id())
-        }
     }
 
     /// All slots in use are below this.

@@ -10,22 +10,26 @@
 //! | publish | [`Broker::publish`] | later, the request is done or has an answer |
 //! | subscribe | [`Broker::subscribe`], [`Broker::unsubscribe`] | later, an answer |
 //! | tokens | [`Broker::renew`], [`Broker::authorize_subscription`] | an answer |
-//! | next | [`Broker::outgoing`] | the answers, and for each pending subscription its messages and gaps |
-//! | sent | [`Outgoing`], then [`Broker::end_output`] | the cursors move |
+//! | answers | [`Broker::outgoing`], then [`Outgoing::take_answer`] | the next answer |
+//! | messages | [`Outgoing::deliver`], then [`Broker::end_output`] | the protocol's sink gets messages and gaps, and the cursors move |
 //! | acknowledged | [`Broker::acknowledge`] | the window opens, and groups make progress |
 //! | close | [`Broker::close`], then [`Broker::remove`] | the subscriptions end |
 //!
-//! The shard never calls a protocol. It *touches* a client when there may be output for it, and the event loop then asks the protocol.
-//! All functions but [`Broker::client`] panic if the client is gone.
+//! A protocol reads a client through a [`ClientView`]. One with sockets also implements the traits in [`socket`].
+//!
+//! The owners below this interface never call a protocol. The shard *touches* a client when there may be output for it, and the event loop then asks the protocol.
+//! All functions but [`Broker::find_client`] panic if the client is gone.
 
 mod class_change;
 mod publish;
 mod publish_order;
 mod rights;
 mod sessions;
+pub(crate) mod socket;
 mod sweeps;
 
 pub(crate) use class_change::ClassChange;
+pub(crate) use publish::Author;
 pub(crate) use publish_order::{Ordered, PublishOrder, Retry};
 
 use crate::broker::base::identity::ClientAddress;
@@ -33,10 +37,10 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Admitted, Client, CloseDetail, Credentials, Exceeded, Stall};
+use crate::broker::clients::{Admitted, ClientView, CloseDetail, Credentials, Exceeded, Stall};
 use crate::broker::services::Services;
 use crate::broker::services::is_without_presence;
-use crate::broker::subscription::delivery::Outgoing;
+use crate::broker::subscription::outgoing::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
 use crate::class::is_internal;
@@ -75,8 +79,14 @@ impl<'a> Broker<'a> {
 
     /// `None` if the connection is gone.
     #[inline]
-    pub(crate) fn client(&mut self, id: ConnectionId) -> Option<&Client> {
-        self.0.clients.get_mut(id).map(|client| &*client)
+    pub(crate) fn find_client(&self, id: ConnectionId) -> Option<ClientView<'_>> {
+        self.0.clients.view(id, &self.0.turn.config)
+    }
+
+    #[inline]
+    #[track_caller]
+    pub(crate) fn client(&self, id: ConnectionId) -> ClientView<'_> {
+        self.find_client(id).expect("the client exists")
     }
 
     /// Lets the event loop check the output, deadline and stall of a client.
@@ -138,7 +148,8 @@ impl<'a> Broker<'a> {
     #[inline]
     pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         self.check_dismissal(id)?;
-        let (client, config) = (&self.0.clients[id.slot], &self.0.turn.config);
+        let client = &self.0.clients[id.slot];
+        let config = &self.0.turn.config;
         if client.requests.are_full(config) {
             return Err(self.stall(id, Stall::Requests));
         }
@@ -209,7 +220,8 @@ impl<'a> Broker<'a> {
         let request = self.0.clients[id.slot].requests.open(0, None);
         let had_token = self.0.clients.remove_subscription_token(id.slot, subscription);
         if !had_token && !self.has_subscription(id, subscription) {
-            let (code, outcome) = (ErrorCode::SubscriptionUnknown, Outcome::NotStored);
+            let code = ErrorCode::SubscriptionUnknown;
+            let outcome = Outcome::NotStored;
             return self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome });
         }
         self.end_subscription(id, subscription);
@@ -221,7 +233,9 @@ impl<'a> Broker<'a> {
         let unanswered =
             self.0.clients[id.slot].cursors.with_id(subscription).next().and_then(|(_, sub)| sub.request());
         self.0.subscriptions().end(id, subscription);
-        unanswered.into_iter().for_each(|request| self.0.clients[id.slot].requests.finish(request));
+        if let Some(request) = unanswered {
+            self.0.clients[id.slot].requests.finish(request);
+        }
         self.touch(id);
     }
 
@@ -274,6 +288,18 @@ impl<'a> Broker<'a> {
         {
             client.tracing = Tracing::None;
         }
+    }
+
+    /// Acknowledges all deliveries in flight, for a protocol without acknowledgements.
+    pub(crate) fn acknowledge_all(&mut self, id: ConnectionId, now: Time) {
+        let client = self.client(id);
+        let in_flight = client.acked().distance(client.sent());
+        self.acknowledge(id, in_flight.cast_unsigned(), 0, now);
+    }
+
+    /// The protocol of a client with a socket has no acknowledgements, so a delivery leaves the window as soon as it is sent.
+    pub(crate) fn disable_acknowledgements(&mut self, id: ConnectionId) {
+        self.0.clients[id.slot].acknowledges = false;
     }
 
     /// Gives the client the full time again to acknowledge the deliveries in flight.

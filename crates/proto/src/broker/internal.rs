@@ -7,25 +7,29 @@
 //! It skips the window for requests, but otherwise waits for whatever stalls this client, and its answer comes in the usual way.
 
 use crate::broker::base::columns::EXTRA_SLOT;
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Client, ClientsState, Stall};
-use crate::broker::interface::{Broker, Halted};
+use crate::broker::clients::{ClientView, ClientsState, Stall};
+use crate::broker::interface::{Author, Broker, Halted};
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::mail::self_checks::{PendingCheck, SelfChecks};
 use crate::broker::services::topics::{Lane, Message, Task, Watched};
 use crate::broker::services::{Services, ServicesState};
-use crate::broker::subscription::delivery::Next;
+use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
+use crate::broker::subscription::lookahead::Gap;
+use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::class::is_internal;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::{
-    CloseCode, ErrorCode, GapReason, Headers, ProducerId, Publish, Subscribe, SubscriptionId,
+    CloseCode, ErrorCode, GapReason, Headers, Position, ProducerId, Publish, Subscribe, SubscriptionId,
 };
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The state that [`Internal`] works on.
@@ -62,19 +66,19 @@ impl InternalState {
     }
 
     /// It has to run if it was touched, or if the services have queued a task that it can take.
-    pub(crate) fn wake(&self, clients: &ClientsState, services: &ServicesState) -> Wake {
-        let client = clients.get(self.id());
+    pub(crate) fn wake(
+        &self,
+        clients: &ClientsState,
+        services: &ServicesState,
+        config: &ShardConfig,
+    ) -> Wake {
+        let client = clients.view(self.id(), config);
         let may_send =
             |lane| services.queued(lane) > 0 && client.is_none_or(|client| takes_tasks(client, lane));
         Wake::earliest([
             Wake::now_if(self.is_due || may_send(Lane::Probes) || may_send(Lane::Services)),
-            Wake::at(self.next_deadline(clients)),
+            Wake::at(client.and_then(ClientView::request_deadline)),
         ])
-    }
-
-    /// The deadline of its first publish.
-    fn next_deadline(&self, clients: &ClientsState) -> Option<Time> {
-        clients.get(self.id())?.requests.next_deadline()
     }
 
     fn take_publish(&mut self, request: RequestNumber) -> Option<Task> {
@@ -105,8 +109,12 @@ impl Internal<'_> {
     pub(crate) fn receive(&mut self, now: Time) {
         let id = self.state.id();
         let is_due = std::mem::take(&mut self.state.is_due)
-            || self.state.next_deadline(self.services.clients).is_some_and(|at| at <= now);
-        if !is_due || self.broker().client(id).is_none() {
+            || self
+                .broker()
+                .find_client(id)
+                .and_then(ClientView::request_deadline)
+                .is_some_and(|at| at <= now);
+        if !is_due || self.broker().find_client(id).is_none() {
             return;
         }
         self.broker().expire_requests(id, now);
@@ -117,7 +125,7 @@ impl Internal<'_> {
             self.state.is_due = self.services.turn.work >= work_max;
         }
         self.broker().end_output(id, now);
-        if self.broker().client(id).is_some_and(|client| client.close_code().is_some()) {
+        if self.broker().find_client(id).is_some_and(|client| client.close_code().is_some()) {
             self.disconnect(now);
         }
     }
@@ -125,17 +133,13 @@ impl Internal<'_> {
     fn receive_answers(&mut self, id: ConnectionId, now: Time) {
         loop {
             let mut broker = self.broker();
-            let out = broker.outgoing(id, now);
-            let Some(answer) = out.client.requests.answers().next() else {
-                return;
-            };
-            out.client.requests.answer_sent();
+            let mut out = broker.outgoing(id, now);
+            let Some(answer) = out.take_answer() else { return };
             match answer {
                 Answer::Subscribed { subscription, .. } => {
                     // If the partition is out of reach, there is another answer when it starts.
-                    if let Some(started) =
-                        { out.client.cursors.with_id(subscription).find_map(|(index, _)| out.started(index)) }
-                    {
+                    let started = out.cursors_of(subscription).find_map(|cursor| out.started(cursor.sub));
+                    if let Some(started) = started {
                         self.services.state.topics().handle_started(subscription, started.head);
                         self.services.notify_watch(subscription, None, Some(started.from), now);
                     }
@@ -158,9 +162,9 @@ impl Internal<'_> {
     fn receive_receipts(&mut self, id: ConnectionId, now: Time) {
         loop {
             let mut broker = self.broker();
-            let requests = &mut broker.outgoing(id, now).client.requests;
-            let Some(receipt) = requests.receipts().next().copied() else { return };
-            requests.receipts_sent(1);
+            let mut out = broker.outgoing(id, now);
+            let Some(receipt) = out.client().receipts().next().copied() else { return };
+            out.receipts_sent(1);
             for step in 0..receipt.count {
                 let task = self.state.take_publish(receipt.first.plus(step));
                 self.handle_result(task.expect("a receipt is for a publish in progress"), Ok(()), now);
@@ -199,55 +203,35 @@ impl Internal<'_> {
     /// Takes the next gaps and message of the first pending subscription. Returns false if no subscription is pending.
     fn receive_delivery(&mut self, id: ConnectionId, now: Time) -> bool {
         let mut broker = self.broker();
-        let mut out = broker.outgoing(id, now);
-        let Some(sub) = out.client.cursors.first_pending() else { return false };
-        let (subscription, mut ahead) =
-            (out.client.cursors[sub].id, out.lookahead(sub).expect("a pending subscription has started"));
-        let mut progress = None;
-        let (gaps, message) = match ahead.next() {
-            None => ([None, None], None),
-            Some(Next::Progress(to)) => {
-                out.progress_sent(sub, *progress.insert(to));
-                ([None, None], None)
-            }
-            Some(Next::Deliver { gaps, message, is_conflated }) => {
-                (gaps, message.map(|_| (ahead.body().to_vec(), ahead.take(1, is_conflated))))
-            }
-            Some(Next::Pause | Next::TooSlow) => {
+        let mut inbox = Inbox::default();
+        match broker.outgoing(id, now).deliver(&mut inbox) {
+            Stop::Full => {}
+            Stop::Exhausted | Stop::Blocked => return false,
+            Stop::TooSlow => {
                 broker.close(id, CloseCode::TooSlow);
                 return false;
             }
-        };
-        gaps.iter().flatten().for_each(|gap| out.gap_sent(sub, gap.to, gap.reason));
-        if let Some((body, batch)) = &message {
-            out.charge_one(sub, batch.to, 0);
-            out.messages_sent(sub, batch);
-            out.turn.work += work::of_bytes(body.len());
         }
-        out.requeue(sub, !ahead.is_at_end());
-        out.turn.work += work::FRAME;
-        let in_flight = out.client.window.acked().distance(out.client.window.sent());
-        broker.acknowledge(id, in_flight.cast_unsigned(), 0, now);
-        for gap in gaps.into_iter().flatten() {
-            let is_lost = matches!(gap.reason, GapReason::Generation | GapReason::Uncertain);
-            self.services.notify_watch(
-                subscription,
-                Some(if is_lost { Watched::Lost } else { Watched::Skipped }),
-                Some(gap.to),
-                now,
-            );
+        broker.turn().work += work::FRAME;
+        broker.acknowledge_all(id, now);
+        for Arrival { watch, reached, content } in inbox.0 {
+            let watched = match &content {
+                Content::Gap(GapReason::Generation | GapReason::Uncertain) => Some(Watched::Lost),
+                Content::Gap(GapReason::Overflow | GapReason::Conflated | GapReason::Expired) => {
+                    Some(Watched::Skipped)
+                }
+                Content::Message(body) => Some(Watched::Message(body)),
+                Content::Progress => None,
+            };
+            self.services.notify_watch(watch, watched, Some(reached), now);
         }
-        if let Some((body, batch)) = message {
-            self.services.notify_watch(subscription, Some(Watched::Message(&body)), Some(batch.to), now);
-        }
-        self.services.notify_watch(subscription, None, progress, now);
         true
     }
 
     /// Sends the requests of the services until the client stalls.
     pub(crate) fn send(&mut self, now: Time) {
         let id = self.state.id();
-        match (self.services.state.topics().is_idle(), self.broker().client(id).is_some()) {
+        match (self.services.state.topics().is_idle(), self.broker().find_client(id).is_some()) {
             (true, true) => return self.disconnect(now),
             (true, false) => return,
             (false, true) => {}
@@ -262,7 +246,7 @@ impl Internal<'_> {
         }
         for lane in [Lane::Probes, Lane::Services] {
             while let Some(task) = self.services.state.topics().next_task(lane, now)
-                && self.broker().client(id).is_some_and(|client| takes_tasks(client, lane))
+                && self.broker().find_client(id).is_some_and(|client| takes_tasks(client, lane))
                 && self.send_task(id, lane, task, now).is_ok()
             {
                 self.services.state.topics().begin_task(lane);
@@ -282,7 +266,7 @@ impl Internal<'_> {
 
     fn pending_check(&mut self) -> PendingCheck {
         let id = self.state.id();
-        let stall = self.broker().client(id).and_then(Client::stalled);
+        let stall = self.broker().find_client(id).and_then(ClientView::stalled);
         let quotas = self.services.outbox.quotas();
         if let Some(Stall::RingFull(to)) = stall
             && quotas.are_reply_slots_full(to)
@@ -328,7 +312,7 @@ impl Internal<'_> {
             Task::SelfCheck => {
                 // The internal client has no such subscription, so the answer is a refusal.
                 self.broker().unsubscribe(id, SubscriptionId::SYSTEM);
-                self.state.self_check = self.broker().client(id).map(|client| client.requests.last());
+                self.state.self_check = self.broker().find_client(id).map(|client| client.last_request());
             }
         }
         Ok(())
@@ -342,8 +326,8 @@ impl Internal<'_> {
             is_last_value: properties.is_last_value,
             ..Publish::new(if producer.is_some() { 1 } else { self.state.last_number + 1 }, topic, body)
         };
-        self.services.clients.internal_user = (properties.user, properties.sender.as_str().into());
-        let request = self.broker().publish_as(id, *producer, &publish, None, body.len() as u32, now)?;
+        let author = Author { producer: *producer, user: Some((properties.user, &properties.sender)) };
+        let request = self.broker().publish_as(id, author, &publish, None, body.len() as u32, now)?;
         self.state.last_number += 1;
         self.state.publishes.push_back((request, task));
         Ok(())
@@ -351,7 +335,8 @@ impl Internal<'_> {
 
     /// Ends the present connection. Another one is opened when the services need it.
     fn disconnect(&mut self, now: Time) {
-        let (id, last_number) = (self.state.id(), self.state.last_number);
+        let id = self.state.id();
+        let last_number = self.state.last_number;
         self.broker().remove(id);
         *self.state = InternalState {
             generation: id.generation.wrapping_add(1),
@@ -364,8 +349,54 @@ impl Internal<'_> {
     }
 }
 
+/// The sink of the internal client. It keeps the deliveries of one step, because the services can't run while the client is borrowed.
+#[derive(Default)]
+struct Inbox(SmallVec<[Arrival; 3]>);
+
+struct Arrival {
+    watch: SubscriptionId,
+    /// The position to which it has moved the watch.
+    reached: Position,
+    content: Content,
+}
+
+enum Content {
+    Gap(GapReason),
+    Message(Vec<u8>),
+    Progress,
+}
+
+impl Inbox {
+    fn push(&mut self, source: &CursorView<'_>, reached: Position, content: Content) {
+        self.0.push(Arrival { watch: source.subscription, reached, content });
+    }
+}
+
+impl Sink for Inbox {
+    fn gap(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
+        self.push(source, gap.to, Content::Gap(gap.reason));
+        Ok(())
+    }
+
+    fn message(
+        &mut self,
+        from: &mut Outgoing<'_>,
+        source: &CursorView<'_>,
+        message: Offered<'_>,
+    ) -> Result<(), Blocked> {
+        let (_, delivery) = message.decode();
+        from.turn_mut().work += work::of_bytes(delivery.body.len());
+        self.push(source, message.position(), Content::Message(delivery.body.to_vec()));
+        Ok(())
+    }
+
+    fn progress(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position) {
+        self.push(source, to, Content::Progress);
+    }
+}
+
 /// Whether the internal client can send a task of this lane now. Probes do not wait for its window.
-fn takes_tasks(client: &Client, lane: Lane) -> bool {
+fn takes_tasks(client: ClientView<'_>, lane: Lane) -> bool {
     let is_stalled = client.stalled().is_some_and(|stall| stall != Stall::Requests || lane != Lane::Probes);
     client.accepts_input() && !is_stalled
 }

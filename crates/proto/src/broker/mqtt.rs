@@ -9,7 +9,8 @@
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
 //! | `connect` | CONNECT: admission, the claim of the session, and its restore |
 //! | `subscribe` | SUBSCRIBE and UNSUBSCRIBE |
-//! | `output` | replies and deliveries |
+//! | `output` | writes replies, and the packet that ends a connection |
+//! | `deliveries` | writes messages and gaps, and gives them packet ids |
 //! | `message` | maps the properties of MQTT 5.0 to headers and back |
 //! | `reasons` | maps close codes and error codes to reason codes |
 //!
@@ -18,6 +19,7 @@
 
 mod connect;
 mod connection;
+mod deliveries;
 mod input;
 mod message;
 mod output;
@@ -32,7 +34,8 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, work};
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Client, Phase, Stall};
+use crate::broker::clients::{ClientView, Phase, Stall};
+use crate::broker::interface::socket::{Received, SocketProtocol};
 use crate::broker::interface::{Broker, Halted};
 use crate::broker::services::sessions::{News, WILL_GRACE};
 use crate::ids::ConnectionId;
@@ -113,8 +116,8 @@ impl Mqtt<'_> {
     }
 
     #[track_caller]
-    fn client(&mut self, id: ConnectionId) -> &Client {
-        self.broker.client(id).expect("the connection exists")
+    fn client(&self, id: ConnectionId) -> ClientView<'_> {
+        self.broker.client(id)
     }
 
     /// Closes a connection with a reason code, and tells the log why.
@@ -140,7 +143,7 @@ impl Mqtt<'_> {
     /// Lets the packet at the start of the input wait, unless the wait is over already.
     fn wait(&mut self, id: ConnectionId, wait: Wait) -> Result<(), Halted> {
         self.handle_answers(id);
-        let client = self.broker.client(id).expect("the connection exists");
+        let client = self.broker.client(id);
         let connection = &mut self.state.connections[id.slot];
         if !client.accepts_input() {
             Err(Halted)
@@ -152,20 +155,9 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Does what has become possible since the client was last touched.
-    pub(crate) fn handle_touched(&mut self, id: ConnectionId, now: Time) {
-        self.handle_answers(id);
-        self.handle_redirect(id, now);
-        if !self.client(id).accepts_input() {
-            return self.close_session(id, now);
-        }
-        self.settle(id, now);
-        self.resume_if_possible(id);
-    }
-
     fn resume_if_possible(&mut self, id: ConnectionId) {
-        let (connection, client) =
-            (&self.state.connections[id.slot], self.broker.client(id).expect("the connection exists"));
+        let connection = &self.state.connections[id.slot];
+        let client = self.broker.client(id);
         if client.stalled() == Some(Stall::Protocol) && connection.is_over(connection.wait, client) {
             self.broker.resume(id);
         }
@@ -173,11 +165,11 @@ impl Mqtt<'_> {
 
     /// Passes on what has changed: acknowledgements, the state that has to be saved, and the memory in use.
     fn settle(&mut self, id: ConnectionId, now: Time) {
-        let (connection, window) =
-            (&mut self.state.connections[id.slot], &self.broker.outgoing(id, now).client.window);
-        let acknowledged = connection.session.in_flight.acknowledged_up_to().unwrap_or(window.sent());
-        let count = window.acked().distance(acknowledged);
-        let is_far_behind = acknowledged.distance(window.sent()) > UNACKNOWLEDGED_MAX;
+        let connection = &mut self.state.connections[id.slot];
+        let client = self.broker.client(id);
+        let acknowledged = connection.session.in_flight.acknowledged_up_to().unwrap_or(client.sent());
+        let count = client.acked().distance(acknowledged);
+        let is_far_behind = acknowledged.distance(client.sent()) > UNACKNOWLEDGED_MAX;
         if count > 0 {
             self.broker.acknowledge(id, count.cast_unsigned(), 0, now);
         }
@@ -196,9 +188,9 @@ impl Mqtt<'_> {
     }
 
     fn handle_answers(&mut self, id: ConnectionId) {
-        let (now, mut has_started) = (self.broker.turn().now, false);
-        while let Some(answer) = { self.client(id).requests.answers().next() } {
-            self.broker.outgoing(id, now).client.requests.answer_sent();
+        let now = self.broker.turn().now;
+        let mut has_started = false;
+        while let Some(answer) = self.broker.outgoing(id, now).take_answer() {
             match answer {
                 Answer::Refused { request, code, .. } => self.handle_refusal(id, request, code),
                 Answer::Unsubscribed { subscription, code } => {
@@ -216,8 +208,8 @@ impl Mqtt<'_> {
         }
         // A publish that has failed must not count as done.
         if self.client(id).close_code().is_none() {
-            let requests = &self.broker.client(id).expect("the connection exists").requests;
-            self.state.connections[id.slot].finish_publishes(|request| requests.is_done(request));
+            let client = self.broker.client(id);
+            self.state.connections[id.slot].finish_publishes(|request| client.is_done(request));
         }
         self.broker.end_output(id, now);
     }
@@ -233,25 +225,18 @@ impl Mqtt<'_> {
 
     /// Clients of MQTT follow no redirect, so they are closed at the time at which a native client would leave.
     fn handle_redirect(&mut self, id: ConnectionId, now: Time) {
-        let out = self.broker.outgoing(id, now);
-        if !out.redirects.is_owed(out.client) {
-            return;
-        }
-        let advice = out.redirects.advice(id, out.client, out.turn, now);
-        let leaves_at = now + Duration::from_millis(advice.retry_after_ms.into()).min(advice.deadline);
-        let must_leave = matches!(advice.reason, GoAwayReason::Isolated | GoAwayReason::Drain);
+        let Some(departure) = self.broker.outgoing(id, now).take_departure() else { return };
+        let must_leave = matches!(departure.reason, GoAwayReason::Isolated | GoAwayReason::Drain);
         let extras = &mut self.state.connections[id.slot].extras;
         if must_leave || extras.is_some() {
-            extras.get_or_insert_default().leaves_at = must_leave.then_some(leaves_at);
+            extras.get_or_insert_default().leaves_at = must_leave.then_some(departure.at);
         }
-        drop(advice);
-        out.redirects.mark_seen(out.client);
     }
 
     /// Handles the news about the records of sessions.
     pub(crate) fn advance(&mut self) {
         while let Some((id, news)) = self.broker.poll_news() {
-            if !self.broker.client(id).is_some_and(Client::accepts_input) {
+            if !self.broker.find_client(id).is_some_and(ClientView::accepts_input) {
                 continue;
             }
             self.broker.turn().work += work::FRAME;
@@ -291,9 +276,14 @@ impl Mqtt<'_> {
             self.broker.close_session(claim, ending, now);
         }
     }
+}
 
-    /// See [`crate::Shard::peer_ended`].
-    pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+impl SocketProtocol for Mqtt<'_> {
+    fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+        self.handle_packets(id, bytes, now)
+    }
+
+    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         if self.client(id).accepts_input() {
             self.connection(id).received_at = now;
             self.broker.end_input(id);
@@ -301,20 +291,20 @@ impl Mqtt<'_> {
         self.broker.touch(id);
     }
 
-    /// See [`crate::Shard::timeout`].
-    pub(crate) fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
+    fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
         self.broker.expire_requests(id, now);
         self.broker.touch(id);
         if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
-        let (connection, out) = (&mut self.state.connections[id.slot], self.broker.outgoing(id, now));
-        let phase = out.client.phase();
+        let connection = &mut self.state.connections[id.slot];
+        let client = self.broker.client(id);
+        let phase = client.phase();
         if is_unread && phase == Phase::Open {
             connection.received_at = now;
         }
-        let overdue = connection.deadlines(out.client, &out.turn.config).find(|(at, _)| *at <= now);
+        let overdue = connection.deadlines(client).find(|(at, _)| *at <= now);
         match (phase, overdue) {
             (Phase::Ending, _) => return overdue.is_some(),
             (_, Some((_, CloseCode::RequestFailed))) => {
@@ -327,14 +317,22 @@ impl Mqtt<'_> {
         false
     }
 
-    /// See [`crate::Shard::restart_timeouts`].
-    pub(crate) fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
         self.connection(id).received_at = now;
         self.broker.restart_ack_timeout(id, now);
     }
 
-    /// The connection is gone. This is called before its client is removed.
-    pub(crate) fn remove(&mut self, id: ConnectionId, now: Time) {
+    fn handle_touched(&mut self, id: ConnectionId, now: Time) {
+        self.handle_answers(id);
+        self.handle_redirect(id, now);
+        if !self.client(id).accepts_input() {
+            return self.close_session(id, now);
+        }
+        self.settle(id, now);
+        self.resume_if_possible(id);
+    }
+
+    fn remove(&mut self, id: ConnectionId, now: Time) {
         self.close_session(id, now);
         self.state.connections.take(id.slot);
     }

@@ -13,14 +13,13 @@ mod input;
 mod output;
 pub(crate) mod session;
 
-pub use input::Received;
 pub use output::{FrameRange, Output, Staged};
-pub use session::Needs;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::{ClientSlot, work};
-use crate::broker::clients::{Client, Phase};
+use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::Broker;
+use crate::broker::interface::socket::{Received, SocketProtocol};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{Cursor, Part, Receipt};
@@ -94,25 +93,45 @@ impl NativeState {
 impl Native<'_> {
     #[inline]
     #[track_caller]
-    fn session(&mut self, id: ConnectionId) -> (&mut Session, &Client) {
-        (&mut self.state.sessions[id.slot], self.broker.client(id).expect("the connection exists"))
+    fn session(&mut self, id: ConnectionId) -> (&mut Session, ClientView<'_>) {
+        (&mut self.state.sessions[id.slot], self.broker.client(id))
     }
 
-    /// See [`crate::Shard::peer_ended`].
-    pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+    /// A heartbeat is due, which means that the session has been idle.
+    fn owe_heartbeat(&mut self, id: ConnectionId) {
+        self.state.sessions[id.slot].is_heartbeat_owed = true;
+        self.broker.handle_idle(id);
+    }
+
+    /// The heartbeat interval minus a random part of up to a quarter, so that clients do not synchronise.
+    #[inline]
+    fn jittered_heartbeat(&mut self) -> Duration {
+        let turn = self.broker.turn();
+        let interval = turn.config.heartbeat_interval;
+        let share = turn.random.below(256) as u32;
+        interval - interval / 4 * share / 256
+    }
+}
+
+impl SocketProtocol for Native<'_> {
+    fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+        self.handle_frames(id, bytes, now)
+    }
+
+    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         let deadline = now + self.broker.turn().config.publish_deadline;
         let (session, client) = self.session(id);
         if client.accepts_input() {
-            (session.heartbeat_at, session.is_heartbeat_owed) = (deadline, false);
+            session.heartbeat_at = deadline;
+            session.is_heartbeat_owed = false;
             self.broker.end_input(id);
         }
         self.broker.touch(id);
     }
 
-    /// See [`crate::Shard::timeout`].
-    pub(crate) fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
+    fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
-        let has_late_request = self.session(id).1.requests.next_deadline().is_some_and(|at| at <= now);
+        let has_late_request = self.session(id).1.request_deadline().is_some_and(|at| at <= now);
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
@@ -128,32 +147,22 @@ impl Native<'_> {
         if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
-        let (session, out) = (&self.state.sessions[id.slot], self.broker.outgoing(id, now));
-        if let Some(code) = session.overdue(out.client, &out.turn.config, now) {
+        let (session, client) = self.session(id);
+        if let Some(code) = session.overdue(client, now) {
             self.broker.time_out(id, code, now);
             return false;
         }
+        let is_over = phase == Phase::Ending && now >= session.heartbeat_at;
         self.broker.touch(id);
-        phase == Phase::Ending && now >= session.heartbeat_at
+        is_over
     }
 
-    /// See [`crate::Shard::restart_timeouts`].
-    pub(crate) fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
         self.state.sessions[id.slot].received_at = now;
         self.broker.restart_ack_timeout(id, now);
     }
 
-    /// A heartbeat is due, which means that the session has been idle.
-    fn owe_heartbeat(&mut self, id: ConnectionId) {
-        self.state.sessions[id.slot].is_heartbeat_owed = true;
-        self.broker.handle_idle(id);
-    }
-
-    /// The heartbeat interval minus a random part of up to a quarter, so that clients do not synchronise.
-    #[inline]
-    fn jittered_heartbeat(&mut self) -> Duration {
-        let turn = self.broker.turn();
-        let (interval, share) = (turn.config.heartbeat_interval, turn.random.below(256) as u32);
-        interval - interval / 4 * share / 256
+    fn remove(&mut self, id: ConnectionId, _now: Time) {
+        self.state.remove(id);
     }
 }

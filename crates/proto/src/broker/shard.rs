@@ -386,7 +386,7 @@ impl Shard {
             clients.wake(turn),
             subscriptions.wake(turn),
             services.wake(turn),
-            internal.wake(clients, services),
+            internal.wake(clients, services, &turn.config),
             api.wake(),
             queries.wake(),
         ])

@@ -23,12 +23,11 @@ mod request;
 mod response;
 
 use crate::broker::base::columns::Column;
-use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, work};
-use crate::broker::clients::{Client, Credentials, Phase, Redirects};
+use crate::broker::clients::{ClientView, Credentials, Phase};
+use crate::broker::interface::socket::{Received, SocketProtocol, SocketState};
 use crate::broker::interface::{Broker, Halted};
-use crate::broker::native::{Needs, Received};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -101,6 +100,8 @@ enum Step {
 struct Rare {
     /// The web page that has asked, until the head of the response is written.
     origin: Option<Box<str>>,
+    /// The headers that a preflight request of CORS has asked for, until they are allowed.
+    preflight: Option<Box<str>>,
     /// Why the stream ends, if its close code does not say it.
     problem: Option<StreamError>,
     /// The rest of an event that is written in pieces.
@@ -125,10 +126,6 @@ impl Index<ClientSlot> for SseState {
 }
 
 impl SseState {
-    pub(crate) fn remove(&mut self, id: ConnectionId) {
-        self.streams.take(id.slot);
-    }
-
     /// Bytes that a stream keeps for an event that it has written in part.
     pub(crate) fn held_bytes(&self, slot: ClientSlot) -> usize {
         let long = self.streams.at(slot).and_then(|stream| stream.rare.as_ref()?.long.as_ref());
@@ -149,55 +146,12 @@ impl SseState {
 }
 
 impl Stream {
-    pub(crate) fn is_ended(&self) -> bool {
-        self.step == Step::Ended
-    }
-
-    pub(crate) fn needs(&self, client: &Client, redirects: &Redirects, config: &ShardConfig) -> Needs {
-        Needs {
-            is_ending: !client.accepts_input(),
-            wants_to_send: self.wants_to_send(client, redirects),
-            is_stalled: client.stalled().is_some(),
-            deadline: self.next_deadline(client, config),
-        }
-    }
-
-    pub(crate) fn wants_to_send(&self, client: &Client, redirects: &Redirects) -> bool {
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => false,
-            Phase::Open if self.step != Step::Streaming => client.requests.has_answers(),
-            Phase::Open => {
-                client.cursors.first_pending().is_some()
-                    || client.requests.has_answers()
-                    || self.is_heartbeat_owed
-                    || redirects.is_owed(client)
-                    || self.rare.as_ref().is_some_and(|rare| rare.long.is_some())
-            }
-            Phase::Closing(_) => !self.is_ended(),
-        }
-    }
-
-    /// Whether it has to send something that is not a delivery.
-    pub(crate) fn has_control_output(&self, client: &Client, redirects: &Redirects) -> bool {
-        client.phase() != Phase::Open
-            || client.requests.has_answers()
-            || self.is_heartbeat_owed
-            || redirects.is_owed(client)
-    }
-
-    fn next_deadline(&self, client: &Client, config: &ShardConfig) -> Option<Time> {
-        // The event loop has a linger deadline.
-        client.close_code().is_none().then(|| {
-            let others = Time::earliest(client.token_deadline(config), self.leaves_at());
-            others.map_or(self.own_deadline(client, config), |at| at.min(self.own_deadline(client, config)))
-        })
-    }
-
     /// When the present step is overdue, or a heartbeat is.
-    fn own_deadline(&self, client: &Client, config: &ShardConfig) -> Time {
+    fn own_deadline(&self, client: ClientView<'_>) -> Time {
+        let config = client.config();
         match self.step {
             _ if client.phase() == Phase::Ending => self.timer + config.ack_timeout,
-            Step::Requesting(_) => self.timer + client.handshake_timeout(config).0,
+            Step::Requesting(_) => self.timer + client.handshake_timeout().0,
             Step::Starting { .. } => self.timer + START_MAX,
             Step::Streaming | Step::Ended if self.is_heartbeat_owed => {
                 self.timer
@@ -217,8 +171,49 @@ impl Stream {
 
     fn free_unused(&mut self) {
         self.rare.take_if(|rare| {
-            rare.origin.is_none() && rare.problem.is_none() && rare.long.is_none() && rare.leaves_at.is_none()
+            rare.origin.is_none()
+                && rare.preflight.is_none()
+                && rare.problem.is_none()
+                && rare.long.is_none()
+                && rare.leaves_at.is_none()
         });
+    }
+}
+
+impl SocketState for Stream {
+    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
+        match client.phase() {
+            Phase::Connecting | Phase::Ending => false,
+            Phase::Open if self.step != Step::Streaming => client.has_answers(),
+            Phase::Open => {
+                client.first_pending().is_some()
+                    || client.has_answers()
+                    || self.is_heartbeat_owed
+                    || client.is_redirect_owed()
+                    || self.rare.as_ref().is_some_and(|rare| rare.long.is_some())
+            }
+            Phase::Closing(_) => !self.is_ended(),
+        }
+    }
+
+    fn has_control_output(&self, client: ClientView<'_>) -> bool {
+        client.phase() != Phase::Open
+            || client.has_answers()
+            || self.is_heartbeat_owed
+            || client.is_redirect_owed()
+    }
+
+    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        // The event loop has a linger deadline.
+        if client.close_code().is_some() {
+            return None;
+        }
+        let others = Time::earliest(client.token_deadline(), self.leaves_at());
+        Time::earliest(others, Some(self.own_deadline(client)))
+    }
+
+    fn is_ended(&self) -> bool {
+        self.step == Step::Ended
     }
 }
 
@@ -236,27 +231,13 @@ impl Sse<'_> {
             rare: None,
         };
         self.state.streams.put(id.slot, stream);
-        self.broker.outgoing(id, now).client.acknowledges = false;
+        self.broker.disable_acknowledgements(id);
         self.broker.turn().stats.add(Stat::EventStreams, 1);
     }
 
     #[track_caller]
-    fn stream(&mut self, id: ConnectionId) -> (&mut Stream, &Client) {
-        (&mut self.state.streams[id.slot], self.broker.client(id).expect("the connection exists"))
-    }
-
-    /// See [`crate::Shard::received`]. The first input has the whole request, and all that follows it is discarded.
-    pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
-        let (stream, client) = self.stream(id);
-        if let (Step::Requesting(rules), Phase::Connecting) = (stream.step, client.phase())
-            && self.broker.check_share(id, true).is_ok()
-            && let Err(problem) = self.handle_request(id, bytes, rules, now)
-        {
-            self.end(id, problem);
-        }
-        // A request that has to wait is passed again.
-        let is_stalled = self.stream(id).1.stalled().is_some();
-        Received { used: if is_stalled { 0 } else { bytes.len() }, needed: 0 }
+    fn stream(&mut self, id: ConnectionId) -> (&mut Stream, ClientView<'_>) {
+        (&mut self.state.streams[id.slot], self.broker.client(id))
     }
 
     fn handle_request(
@@ -272,7 +253,9 @@ impl Sse<'_> {
             self.state.streams[id.slot].rare().origin = Some(origin.into());
         }
         if let Some(headers) = head.preflight {
-            return Err(StreamError::preflight(headers));
+            self.state.streams[id.slot].rare().preflight = Some(headers.into());
+            self.broker.close(id, CloseCode::Normal);
+            return Ok(());
         }
         self.state.streams[id.slot].is_chunked = head.takes_chunks;
         let parameters = Parameters::parse(&head)?;
@@ -317,9 +300,12 @@ impl Sse<'_> {
                 "a stream needs 1 to {TOKEN_TOPICS_MAX} topics; add them to the URL, as in ?topic=alarm.fire"
             )));
         }
-        let (stream, count) = (&mut self.state.streams[id.slot], topics.len() as u8);
-        (stream.step, stream.timer) = (Step::Starting { unanswered: count }, now);
-        (stream.topics, stream.is_tagged) = (count, parameters.topics.len() != 1);
+        let stream = &mut self.state.streams[id.slot];
+        let count = topics.len() as u8;
+        stream.step = Step::Starting { unanswered: count };
+        stream.timer = now;
+        stream.topics = count;
+        stream.is_tagged = parameters.topics.len() != 1;
         let is_tagged = stream.is_tagged;
         for (number, topic) in (0..).zip(&topics) {
             if TopicFilter::has_wildcard(topic) {
@@ -370,35 +356,43 @@ impl Sse<'_> {
             self.broker.close(id, code);
         }
     }
+}
 
-    /// See [`crate::Shard::peer_ended`]. That is how a client leaves a stream.
-    pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+impl SocketProtocol for Sse<'_> {
+    /// The first input has the whole request, and all that follows it is discarded.
+    fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+        let (stream, client) = self.stream(id);
+        if let (Step::Requesting(rules), Phase::Connecting) = (stream.step, client.phase())
+            && self.broker.check_share(id, true).is_ok()
+            && let Err(problem) = self.handle_request(id, bytes, rules, now)
+        {
+            self.end(id, problem);
+        }
+        // A request that has to wait is passed again.
+        let is_stalled = self.stream(id).1.stalled().is_some();
+        Received { used: if is_stalled { 0 } else { bytes.len() }, needed: 0 }
+    }
+
+    /// That is how a client leaves a stream.
+    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         let (stream, client) = self.stream(id);
         if client.accepts_input() {
-            (stream.timer, stream.rare) = (now, None);
+            stream.timer = now;
+            stream.rare = None;
             self.broker.end_input(id);
         }
         self.broker.touch(id);
     }
 
-    /// See [`crate::Shard::restart_timeouts`].
-    pub(crate) fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
-        let stream = &mut self.state.streams[id.slot];
-        if matches!(stream.step, Step::Requesting(_)) {
-            stream.timer = now;
-        }
-    }
-
-    /// See [`crate::Shard::timeout`].
-    pub(crate) fn handle_timeout(&mut self, id: ConnectionId, now: Time) -> bool {
+    fn handle_timeout(&mut self, id: ConnectionId, _is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
         self.broker.touch(id);
         if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
-        let (stream, out) = (&mut self.state.streams[id.slot], self.broker.outgoing(id, now));
-        let is_due = now >= stream.own_deadline(out.client, &out.turn.config);
-        match (out.client.phase(), stream.step) {
+        let (stream, client) = self.stream(id);
+        let is_due = now >= stream.own_deadline(client);
+        match (client.phase(), stream.step) {
             (Phase::Ending, _) => return is_due,
             (Phase::Open, _) if stream.leaves_at().is_some_and(|at| now >= at) => {
                 self.end(
@@ -410,7 +404,7 @@ impl Sse<'_> {
                 );
             }
             (Phase::Connecting, _) if is_due => {
-                let (_, code) = out.client.handshake_timeout(&out.turn.config);
+                let (_, code) = client.handshake_timeout();
                 self.broker.time_out(id, code, now);
             }
             (Phase::Open, Step::Starting { .. }) if is_due => {
@@ -428,9 +422,23 @@ impl Sse<'_> {
                     StreamError::closed(CloseCode::AckTimeout, "the client stopped reading the stream"),
                 );
             }
-            (Phase::Open, _) if is_due => (stream.is_heartbeat_owed, stream.timer) = (true, now),
+            (Phase::Open, _) if is_due => {
+                stream.is_heartbeat_owed = true;
+                stream.timer = now;
+            }
             (Phase::Connecting | Phase::Open | Phase::Closing(_), _) => {}
         }
         false
+    }
+
+    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
+        let stream = &mut self.state.streams[id.slot];
+        if matches!(stream.step, Step::Requesting(_)) {
+            stream.timer = now;
+        }
+    }
+
+    fn remove(&mut self, id: ConnectionId, _now: Time) {
+        self.state.streams.take(id.slot);
     }
 }

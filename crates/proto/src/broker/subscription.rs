@@ -6,13 +6,17 @@
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
 //! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
 //! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
-//! | `delivery` | decides between message, gap, conflation and disconnect, and moves the cursor once that was sent |
+//! | `lookahead` | decides what a subscription gets next: messages, gaps or progress |
+//! | `outgoing` | what a client has to get, and moves its cursors once that was sent |
+//! | `delivery` | the loop that passes deliveries to the sink of a protocol |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
 mod broadcasts;
 mod catch_up;
 pub(crate) mod delivery;
 mod fan_out;
+pub(crate) mod lookahead;
+pub(crate) mod outgoing;
 pub(crate) mod prefetch;
 mod start;
 
@@ -129,13 +133,15 @@ impl SubscriptionsState {
 
     pub(crate) fn invariants(&self, clients: &ClientsState, logs: &Logs, turn: &Turn) {
         let internal = clients.internal().into_iter().flat_map(|client| client.cursors.iter());
-        let (mut count, mut reading_pages) = (0, internal.filter(|(_, sub)| sub.reads_pages()).count());
+        let mut count = 0;
+        let mut reading_pages = internal.filter(|(_, sub)| sub.reads_pages()).count();
         for id in clients.ids() {
             let client = &clients[id.slot];
             for (index, sub) in client.cursors.iter() {
                 count += 1;
                 reading_pages += usize::from(sub.reads_pages());
-                let (log, subscriber) = (&logs[sub.log], SubscriberRef { client: id.slot, sub: index });
+                let log = &logs[sub.log];
+                let subscriber = SubscriberRef { client: id.slot, sub: index };
                 assert_eq!(
                     log.subscribers.get(sub.subscriber as usize),
                     Some(&subscriber),
@@ -231,7 +237,8 @@ impl Subscriptions<'_> {
         if let Some(client) =
             (Clients { state: self.clients, turn: self.turn, outbox: self.outbox }).remove(id)
         {
-            let (ending, sent) = (client.ending().unwrap_or(Ending::Broken), client.window.sent());
+            let ending = client.ending().unwrap_or(Ending::Broken);
+            let sent = client.window.sent();
             self.trace.record_event(
                 id,
                 self.turn.now,
@@ -253,7 +260,9 @@ impl Subscriptions<'_> {
         self.clients[id.slot].cursors.clear_pending();
         while let Some(last) = self.clients[id.slot].cursors.end().checked_sub(1) {
             let client = &mut self.clients[id.slot];
-            client.cursors[last].request().into_iter().for_each(|request| client.requests.finish(request));
+            if let Some(request) = client.cursors[last].request() {
+                client.requests.finish(request);
+            }
             self.leave(id, last, true);
         }
     }
@@ -309,8 +318,8 @@ impl Subscriptions<'_> {
 
     /// Removes a cursor from its topic log.
     fn leave(&mut self, id: ConnectionId, index: SubIndex, is_by_close: bool) {
-        let (client, subscriber) =
-            (&mut self.clients[id.slot], SubscriberRef { client: id.slot, sub: index });
+        let client = &mut self.clients[id.slot];
+        let subscriber = SubscriberRef { client: id.slot, sub: index };
         let before = client.cursors.memory();
         let sub = client.cursors.remove(index);
         let memory = client.cursors.memory();
@@ -325,7 +334,9 @@ impl Subscriptions<'_> {
         self.turn.work += work::SUBSCRIPTION;
         self.turn.stats.sub(Stat::Subscriptions, u64::from(!id.is_internal()));
         if self.state.waiting.remove(&(sub.log, subscriber)).is_none() {
-            let (text, partition, last_sent) = (log.text.clone(), log.partition, client.window.sent());
+            let text = log.text.clone();
+            let partition = log.partition;
+            let last_sent = client.window.sent();
             self.trace.record_event(
                 id,
                 self.turn.now,

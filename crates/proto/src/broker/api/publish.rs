@@ -67,7 +67,7 @@ impl Publishing {
         now: Time,
     ) -> Self {
         let topics = messages.iter().map(CallMessage::topics).sum();
-        let first_request = broker.client(id).expect("the client exists").requests.last().plus(1);
+        let first_request = broker.client(id).last_request().plus(1);
         let first_number = *last_number + 1;
         *last_number += messages.last().map_or(0, |last| numbers_before(messages.len(), last));
         let refused = broker.count_batch(id, topics, now).err();
@@ -96,12 +96,14 @@ impl Publishing {
         let is_late = is_late || (is_outdated && self.sent.len() < messages.len());
         while let Some(message) = messages.get(self.sent.len())
             && !is_late
-            && broker.client(id).is_some_and(|client| client.accepts_input() && client.stalled().is_none())
+            && broker
+                .find_client(id)
+                .is_some_and(|client| client.accepts_input() && client.stalled().is_none())
             && self.send(broker, id, message, now).is_ok()
         {}
-        let client = broker.client(id).expect("the client exists");
+        let client = broker.client(id);
         let has_ended = if client.accepts_input() {
-            is_late || (self.sent.len() == messages.len() && client.requests.is_empty())
+            is_late || (self.sent.len() == messages.len() && client.are_requests_done())
         } else {
             !self.sent.is_empty()
         };
@@ -144,21 +146,22 @@ impl Publishing {
     }
 
     fn receive(&mut self, broker: &mut Broker<'_>, id: ConnectionId, now: Time) {
-        let requests = &mut broker.outgoing(id, now).client.requests;
-        for Receipt { first, count, mut stored } in requests.receipts().copied() {
+        let mut out = broker.outgoing(id, now);
+        for Receipt { first, count, mut stored } in out.client().receipts().copied() {
             for request in (0..count).map(|step| first.plus(step)) {
                 self.results_of(request).fill(Ok(stored));
                 stored.position.offset.0 += 1;
             }
         }
-        requests.receipts_sent(requests.receipts().count());
-        while let Some(answer) = { requests.answers().next() } {
+        let receipts = out.client().receipts().count();
+        out.receipts_sent(receipts);
+        while let Some(answer) = out.client().first_answer() {
             match answer {
                 Answer::Refused { request, code, outcome } => {
                     self.results_of(request).fill(Err(PublishRefusal { code, outcome }));
                 }
                 Answer::Results { request } => {
-                    self.results_of(request).copy_from_slice(requests.results(request))
+                    self.results_of(request).copy_from_slice(out.client().results(request))
                 }
                 Answer::Connected { .. }
                 | Answer::Authorized
@@ -166,7 +169,7 @@ impl Publishing {
                 | Answer::Unsubscribed { .. }
                 | Answer::Subscribed { .. } => {}
             }
-            requests.answer_sent();
+            out.answer_sent();
         }
         broker.end_output(id, now);
     }

@@ -109,10 +109,6 @@ impl Redirects {
 }
 
 impl ClientsState {
-    pub(crate) const fn redirects(&self) -> &Redirects {
-        &self.redirects
-    }
-
     /// Redirects all clients to other nodes, or withdraws that.
     pub(crate) fn set_redirect(&mut self, redirect: Redirect) {
         let redirects = &mut self.redirects;

@@ -71,7 +71,8 @@ impl Broker<'_> {
 
     /// Dismisses a client if one of its subscriptions does not have the partitions that it would get now.
     fn check_placement(&mut self, id: ConnectionId) {
-        let (classes, cursors) = (&self.0.turn.config.classes, &self.0.clients[id.slot].cursors);
+        let classes = &self.0.turn.config.classes;
+        let cursors = &self.0.clients[id.slot].cursors;
         self.0.turn.work += work::MATCH * u64::from(cursors.end());
         let mut filters: BTreeMap<SubscriptionId, (&str, usize)> = BTreeMap::new();
         let mut is_placed = true;

@@ -1,10 +1,12 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 
 use super::{Broker, Halted, Ordered};
+use crate::broker::base::entry::PropertiesRef;
+use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
-use crate::broker::clients::Stall;
+use crate::broker::clients::{Client, Stall};
 use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand};
 use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
@@ -23,8 +25,36 @@ type KeysOfShard = (ShardId, Vec<(usize, String, PartitionId)>);
 /// The request of a valid publish, unless its client was stalled.
 type Taken = Result<RequestNumber, Halted>;
 
-/// The flow control, rate limit and ordering of one publish.
+/// Who has published a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Author<'a> {
+    /// `None` for the producer of the client.
+    pub(crate) producer: Option<ProducerId>,
+    /// The user who is charged, and the sender that subscribers see. `None` for those of the client.
+    pub(crate) user: Option<(UserId, &'a str)>,
+}
+
+impl<'a> Author<'a> {
+    /// The client itself.
+    pub(crate) const CLIENT: Self = Self { producer: None, user: None };
+
+    #[inline]
+    fn producer(self, client: &Client) -> ProducerId {
+        self.producer.unwrap_or_else(|| client.producer())
+    }
+
+    #[inline]
+    fn properties(self, client: &'a Client, publish: &Publish<'a>) -> PropertiesRef<'a> {
+        match self.user {
+            Some((user, sender)) => PropertiesRef::of(publish, sender, user),
+            None => PropertiesRef::of(publish, client.subject().unwrap_or_default(), client.user_id()),
+        }
+    }
+}
+
+/// The author, flow control, rate limit and ordering of one publish.
 struct Terms<'a> {
+    author: Author<'a>,
     /// How much of the client's window for publishes it uses.
     credit: u32,
     /// The publish rate of its user, unless there is none or the publish has been counted.
@@ -43,26 +73,34 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let rate = self.0.clients().publish_rate(id);
-        self.take_or_refuse(id, publish, are_headers_valid(publish), Terms { credit, rate, order: None }, now)
+        let terms = Terms { author: Author::CLIENT, credit, rate, order: None };
+        self.take_or_refuse(id, publish, are_headers_valid(publish), terms, now)
     }
 
     /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved names. The message may have
-    /// another producer than its client.
+    /// another author than its client.
     pub(crate) fn publish_as(
         &mut self,
         id: ConnectionId,
-        producer: Option<ProducerId>,
+        author: Author<'_>,
         publish: &Publish<'_>,
         order: Option<Ordered<'_>>,
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let (rate, own) = (self.0.clients().publish_rate(id), self.0.clients[id.slot].producer());
+        let rate = self.0.clients().publish_rate(id);
         let are_headers_valid = publish.headers.as_bytes().len() <= limits::HEADERS_BYTES_MAX;
-        self.0.clients[id.slot].set_producer(producer.unwrap_or(own));
-        let taken = self.take_or_refuse(id, publish, are_headers_valid, Terms { credit, rate, order }, now);
-        self.0.clients[id.slot].set_producer(own);
-        taken
+        self.take_or_refuse(id, publish, are_headers_valid, Terms { author, credit, rate, order }, now)
+    }
+
+    /// Makes the next publishes of a client those of another producer of the same user.
+    pub(crate) fn use_producer(&mut self, id: ConnectionId, producer: ProducerId) {
+        self.0.clients[id.slot].use_producer(producer);
+    }
+
+    /// Makes the next publishes of a client those of its user's producer for an idempotency key.
+    pub(crate) fn use_key(&mut self, id: ConnectionId, key: &[u8]) {
+        self.0.clients[id.slot].use_key(key);
     }
 
     /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_in_batch`].
@@ -86,7 +124,8 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let are_headers_valid = are_headers_valid(publish) || self.0.clients[id.slot].is_trusted();
-        self.take_or_refuse(id, publish, are_headers_valid, Terms { credit, rate: None, order }, now)
+        let terms = Terms { author: Author::CLIENT, credit, rate: None, order };
+        self.take_or_refuse(id, publish, are_headers_valid, terms, now)
     }
 
     #[inline]
@@ -171,7 +210,8 @@ impl Broker<'_> {
 
     /// Checks the topics of a publish with keys, and sorts the keys by home shard.
     fn check_keys(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<Vec<KeysOfShard>, ErrorCode> {
-        let (mut topic, mut parts) = (String::new(), Vec::<KeysOfShard>::new());
+        let mut topic = String::new();
+        let mut parts = Vec::<KeysOfShard>::new();
         for (index, key) in publish.keys.iter().enumerate() {
             fill_template(publish.topic, key, &mut topic).map_err(|_| ErrorCode::KeysInvalid)?;
             let partition = self.0.turn.config.classes.partition_of(&topic);
@@ -210,15 +250,16 @@ impl Broker<'_> {
         id: ConnectionId,
         publish: &Publish<'_>,
         target: Target,
-        Terms { credit, order, .. }: Terms<'_>,
+        Terms { author, credit, order, .. }: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let (home, is_local) = (target.home, target.home == self.0.turn.setup.id);
+        let home = target.home;
+        let is_local = target.home == self.0.turn.setup.id;
         if !is_local && !self.0.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
         let number = self.open_publish(id, credit, now);
-        let producer = self.0.clients[id.slot].producer();
+        let producer = author.producer(&self.0.clients[id.slot]);
         let predecessor =
             order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
         if is_local {
@@ -226,13 +267,18 @@ impl Broker<'_> {
             let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
                 target,
-                LocalPublish { producer, properties: clients.properties(id, publish), publish, predecessor },
+                LocalPublish {
+                    producer,
+                    properties: author.properties(&clients[id.slot], publish),
+                    publish,
+                    predecessor,
+                },
                 origin,
                 now,
             );
             self.0.subscriptions().prefetch_expected(GROUP);
         } else {
-            let mut request = self.request_for_shard(id, number, publish, target.topic);
+            let mut request = self.request_for_shard(id, number, author, publish, target.topic);
             request.predecessors.extend(predecessor.map(Some));
             self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
         }
@@ -245,7 +291,7 @@ impl Broker<'_> {
         id: ConnectionId,
         publish: &Publish<'_>,
         parts: Vec<KeysOfShard>,
-        Terms { credit, mut order, .. }: Terms<'_>,
+        Terms { author, credit, mut order, .. }: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         // Slots are reserved in all rings or in none, because partial reservations could block each other.
@@ -256,11 +302,12 @@ impl Broker<'_> {
             others().take_while(|home| *home != full).for_each(|home| quotas.release_request(home));
             return Err(self.stall(id, Stall::RingFull(full)));
         }
-        let (count, deadline) = (publish.keys.iter().count(), now + self.0.turn.config.publish_deadline);
+        let count = publish.keys.iter().count();
+        let deadline = now + self.0.turn.config.publish_deadline;
         self.0.turn.work += work::FRAME * count as u64;
         let number = self.0.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
         for (home, keys) in parts {
-            let mut request = self.request_for_shard(id, number, publish, publish.topic.into());
+            let mut request = self.request_for_shard(id, number, author, publish, publish.topic.into());
             for (index, key, partition) in keys {
                 let predecessor = order.as_mut().map(|order| {
                     order.push(partition, number, request.producer, publish.number + index as u64)
@@ -282,16 +329,17 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         number: RequestNumber,
+        author: Author<'_>,
         publish: &Publish<'_>,
         topic: SmolStr,
     ) -> Box<PublishRequest> {
         let mut request = self.0.outbox.spare_request();
         request.connection = id;
         request.request = number;
-        request.producer = self.0.clients[id.slot].producer();
+        request.producer = author.producer(&self.0.clients[id.slot]);
         request.number = publish.number;
         request.retry_of = publish.retry_of;
-        request.properties.set(self.0.clients.properties(id, publish));
+        request.properties.set(author.properties(&self.0.clients[id.slot], publish));
         request.topic = topic;
         request.accepted_at = self.0.turn.now;
         request.keys.clear();

@@ -73,7 +73,8 @@ impl Broker<'_> {
         &mut self,
         id: ConnectionId,
         subscription: SubscriptionId,
-        (name, text): (&str, &str),
+        name: &str,
+        text: &str,
     ) -> Result<usize, ErrorCode> {
         self.0.begin_group(id, subscription, name, text)
     }

@@ -12,7 +12,8 @@ impl Broker<'_> {
     /// policy. This takes at most half of the output of a turn.
     pub(crate) fn check_revocations(&mut self) {
         self.0.clients.begin_revocation_check(self.0.turn.routes().epoch);
-        let (work_max, mut outputs) = (self.0.turn.end_of_share(), self.0.turn.output_capacity.div_ceil(2));
+        let work_max = self.0.turn.end_of_share();
+        let mut outputs = self.0.turn.output_capacity.div_ceil(2);
         while self.0.turn.work < work_max && outputs > 0 {
             if let Some((id, subscription)) = self.0.clients.expired_token(self.0.turn) {
                 self.withdraw(id, subscription, ErrorCode::TokenExpired);

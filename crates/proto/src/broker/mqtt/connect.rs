@@ -115,23 +115,26 @@ impl Mqtt<'_> {
         let will = will.map_err(|code| self.fail_request(id, "setting the will", code))?;
         let client_id = self.client_id(id, connect);
         let key = SessionKey::new(self.client(id).subject(), &client_id);
-        let (request, connection) =
-            (Request { key, is_clean: connect.is_clean, expiry_s, will }, self.connection(id));
-        (connection.terms, connection.received_at) = (Terms::of(connect), now);
+        let request = Request { key, is_clean: connect.is_clean, expiry_s, will };
+        let connection = self.connection(id);
+        connection.terms = Terms::of(connect);
+        connection.received_at = now;
         let setup = connection.setup.insert(Setup::new(SetupStep::Restoring(0), now));
         if request.will.is_some() || expiry_s > 0 {
             return self.claim_record(id, request);
         }
         // The session is transient. A client of MQTT 3 does not learn the id that the node assigns, so nobody can use that again.
         if !connect.client_id.is_empty() || connect.version == Version::V5 {
-            (setup.request, setup.expected_news) = (Some(request), 1);
+            setup.request = Some(request);
+            setup.expected_news = 1;
             self.broker.claim_client_id(id, key);
         }
         Ok(())
     }
 
     fn claim_record(&mut self, id: ConnectionId, request: Request) -> Result<(), Halted> {
-        let (expiry_s, will_bytes) = (request.expiry_s, request.will.as_ref().map_or(0, |will| will.bytes()));
+        let expiry_s = request.expiry_s;
+        let will_bytes = request.will.as_ref().map_or(0, |will| will.bytes());
         let Some(claim) = self.broker.claim_session(id, request) else {
             self.broker.close_and_report(
                 id,
@@ -141,8 +144,8 @@ impl Mqtt<'_> {
             return Err(Halted);
         };
         let connection = self.connection(id);
-        (connection.ownership, connection.setup().expected_news) =
-            (Ownership::new(claim, expiry_s, will_bytes), 1);
+        connection.ownership = Ownership::new(claim, expiry_s, will_bytes);
+        connection.setup().expected_news = 1;
         Ok(())
     }
 
@@ -153,14 +156,16 @@ impl Mqtt<'_> {
     }
 
     fn will(&mut self, id: ConnectionId, will: &Publish<'_>, expiry_s: u32) -> Result<Box<Will>, ErrorCode> {
-        let (mut topic, mut headers) = (String::new(), Vec::new());
+        let mut topic = String::new();
+        let mut headers = Vec::new();
         native_topic(will.topic, &mut topic);
         message::encode_headers(will, None, &mut headers);
         self.broker.check_will(id, &topic)?;
         if headers.len() + will.payload.len() > WILL_BYTES_MAX {
             return Err(ErrorCode::BodyTooLong);
         }
-        let (producer, client) = (self.random_producer(), self.client(id));
+        let producer = self.random_producer();
+        let client = self.client(id);
         let properties = Properties {
             ttl_ms: message::ttl_ms(will).unwrap_or(0),
             sender: client.subject().unwrap_or_default().to_owned(),
@@ -186,7 +191,8 @@ impl Mqtt<'_> {
     ) {
         let connection = &mut self.state.connections[id.slot];
         connection.ownership.handle_claimed(first_claim, resumes);
-        (connection.setup().expected_news, connection.setup().is_session_present) = (0, resumed.is_some());
+        connection.setup().expected_news = 0;
+        connection.setup().is_session_present = resumed.is_some();
         if let Some((state, is_exact)) = resumed {
             self.broker.turn().work += work::of_parsed(state.len());
             connection.session = Session::decode(&state, is_exact);
@@ -198,11 +204,12 @@ impl Mqtt<'_> {
         let assigned_id = connect.client_id.is_empty().then(|| self.client_id(id, connect));
         let connection = self.connection(id);
         let setup = connection.setup.take().expect("the CONNECT is in progress");
-        let (mut properties, mut packet) = (Vec::new(), Vec::new());
+        let mut properties = Vec::new();
+        let mut packet = Vec::new();
         Property::TopicAliasMaximum.put(Value::Number(ALIASES_MAX.into()), &mut properties);
-        assigned_id
-            .iter()
-            .for_each(|assigned| Property::AssignedClientId.put(Value::Text(assigned), &mut properties));
+        if let Some(assigned) = assigned_id {
+            Property::AssignedClientId.put(Value::Text(&assigned), &mut properties);
+        }
         if connect
             .properties
             .number(Property::SessionExpiry)
@@ -211,8 +218,8 @@ impl Mqtt<'_> {
             Property::SessionExpiry.put(Value::Number(connection.ownership.expiry_s()), &mut properties);
         }
         Property::MaximumPacketSize.put(Value::Number(PACKET_BYTES_MAX as u32), &mut properties);
-        let (is_session_present, properties) =
-            (setup.is_session_present, mqtt::Properties::from_encoded(&properties));
+        let is_session_present = setup.is_session_present;
+        let properties = mqtt::Properties::from_encoded(&properties);
         Packet::ConnAck { is_session_present, reason: reason::SUCCESS, properties }
             .encode(connect.version, &mut packet);
         connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true }, None, 0);

@@ -3,11 +3,10 @@
 use super::ownership::Ownership;
 use super::replies::Replies;
 use super::session::{Session, number_of};
-use crate::broker::base::config::ShardConfig;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::clients::{Client, Phase};
+use crate::broker::clients::{ClientView, Phase};
+use crate::broker::interface::socket::SocketState;
 use crate::broker::interface::{Ordered, PublishOrder, Retry};
-use crate::broker::native::Needs;
 use crate::broker::services::sessions::Request;
 use crate::class::ClassSet;
 use crate::mutations::{self, Mutation};
@@ -181,7 +180,7 @@ impl Producer {
     }
 
     /// It differs from the producer of the client only in its low bits, so that it belongs to the same user.
-    pub(super) const fn id(self, client: &Client) -> ProducerId {
+    pub(super) const fn id(self, client: ClientView<'_>) -> ProducerId {
         ProducerId(client.producer().0 ^ self.nonce as u128)
     }
 }
@@ -206,10 +205,6 @@ impl Connection {
         }
     }
 
-    pub(crate) const fn is_ended(&self) -> bool {
-        self.is_ended
-    }
-
     #[track_caller]
     pub(super) fn setup(&mut self) -> &mut Setup {
         self.setup.as_mut().expect("a CONNECT or SUBSCRIBE is in progress")
@@ -221,34 +216,15 @@ impl Connection {
         extras.replay_at = Time::earliest(extras.replay_at, Some(at));
     }
 
-    pub(crate) fn needs(&self, client: &Client, config: &ShardConfig) -> Needs {
-        let own = self.deadlines(client, config).map(|(at, _)| at).min();
-        let others = [
-            client.token_deadline(config),
-            client.requests.next_deadline(),
-            self.ownership.save_due_at(),
-            // The end of a setup is followed by a check anyway.
-            self.extras.as_ref().and_then(|extras| extras.replay_at).filter(|_| self.setup.is_none()),
-        ];
-        let others = others.into_iter().flatten().min().filter(|_| client.phase() == Phase::Open);
-        Needs {
-            is_ending: !client.accepts_input(),
-            wants_to_send: self.wants_to_send(client),
-            is_stalled: client.stalled().is_some(),
-            deadline: Time::earliest(own, others),
-        }
-    }
-
     /// The times at which the connection is closed unless something happens, each with its close code.
     pub(super) fn deadlines(
         &self,
-        client: &Client,
-        config: &ShardConfig,
+        client: ClientView<'_>,
     ) -> impl Iterator<Item = (Time, CloseCode)> + use<> {
         let only = |(timeout, code)| [Some((self.received_at + timeout, code)), None, None, None];
         let deadlines = match client.phase() {
-            Phase::Connecting => only(client.handshake_timeout(config)),
-            Phase::Ending => only((config.ack_timeout, CloseCode::AckTimeout)),
+            Phase::Connecting => only(client.handshake_timeout()),
+            Phase::Ending => only((client.config().ack_timeout, CloseCode::AckTimeout)),
             // The event loop has a linger deadline.
             Phase::Closing(_) => [None; 4],
             Phase::Open => {
@@ -263,8 +239,8 @@ impl Connection {
                         .map(|at| (at, CloseCode::Excluded)),
                     // The other members of a group wait for this one.
                     client
-                        .ack_deadline(config)
-                        .filter(|_| client.is_in_group)
+                        .ack_deadline()
+                        .filter(|_| client.is_in_group())
                         .map(|at| (at, CloseCode::AckTimeout)),
                 ]
             }
@@ -272,39 +248,19 @@ impl Connection {
         deadlines.into_iter().flatten()
     }
 
-    pub(crate) fn wants_to_send(&self, client: &Client) -> bool {
-        self.has_control_output(client)
-            || (client.phase() == Phase::Open
-                && self.may_deliver()
-                && client.cursors.first_pending().is_some())
-    }
-
-    /// Whether it has to send something that is not a delivery.
-    pub(crate) fn has_control_output(&self, client: &Client) -> bool {
-        let saved = self.ownership.saved();
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => false,
-            Phase::Open => {
-                self.replies.has_ready(saved)
-                    || (self.is_acknowledged && self.session.in_flight.has_release(saved))
-            }
-            Phase::Closing(_) => !self.is_ended,
-        }
-    }
-
     pub(super) const fn may_deliver(&self) -> bool {
         !self.is_blocked && self.setup.is_none() && !self.replies.has_barrier()
     }
 
-    pub(super) fn is_over(&self, wait: Wait, client: &Client) -> bool {
+    pub(super) fn is_over(&self, wait: Wait, client: ClientView<'_>) -> bool {
         let is_new = |number| {
             self.session.index_of(number).is_some_and(|at| self.session.subscriptions[at].is_starting)
         };
         match wait {
-            Wait::Requests => client.requests.is_empty(),
+            Wait::Requests => client.are_requests_done(),
             Wait::Starts => {
-                client.requests.is_empty()
-                    && !client.cursors.iter().any(|(_, sub)| sub.is_waiting() && is_new(number_of(sub.id)))
+                client.are_requests_done()
+                    && !client.waiting_subscriptions().any(|source| is_new(number_of(source)))
             }
             Wait::News => self.setup.as_ref().is_none_or(|setup| setup.expected_news == 0),
             Wait::Replies => !self.replies.is_full(),
@@ -364,5 +320,41 @@ impl Connection {
         let bytes =
             size_of::<Self>() + self.ownership.bytes() + self.replies.bytes() + extras + self.session.bytes();
         (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)
+    }
+}
+
+impl SocketState for Connection {
+    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
+        self.has_control_output(client)
+            || (client.phase() == Phase::Open && self.may_deliver() && client.first_pending().is_some())
+    }
+
+    fn has_control_output(&self, client: ClientView<'_>) -> bool {
+        let saved = self.ownership.saved();
+        match client.phase() {
+            Phase::Connecting | Phase::Ending => false,
+            Phase::Open => {
+                self.replies.has_ready(saved)
+                    || (self.is_acknowledged && self.session.in_flight.has_release(saved))
+            }
+            Phase::Closing(_) => !self.is_ended,
+        }
+    }
+
+    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        let own = self.deadlines(client).map(|(at, _)| at).min();
+        let others = [
+            client.token_deadline(),
+            client.request_deadline(),
+            self.ownership.save_due_at(),
+            // The end of a setup is followed by a check anyway.
+            self.extras.as_ref().and_then(|extras| extras.replay_at).filter(|_| self.setup.is_none()),
+        ];
+        let others = others.into_iter().flatten().min().filter(|_| client.phase() == Phase::Open);
+        Time::earliest(own, others)
+    }
+
+    fn is_ended(&self) -> bool {
+        self.is_ended
     }
 }

@@ -8,8 +8,9 @@ use crate::broker::base::identity::bound_producer;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::clients::Phase;
+use crate::broker::interface::Author;
 use crate::broker::interface::Halted;
-use crate::broker::native::Received;
+use crate::broker::interface::socket::Received;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -37,11 +38,11 @@ pub(super) fn native_topic(topic: &str, out: &mut String) {
 }
 
 impl Mqtt<'_> {
-    /// See [`crate::Shard::received`].
-    pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+    pub(super) fn handle_packets(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
         let needed = loop {
-            let (version, client) = (self.state[id.slot].terms.version, self.client(id));
+            let version = self.state[id.slot].terms.version;
+            let client = self.client(id);
             let bytes_max =
                 if client.phase() == Phase::Connecting { CONNECT_BYTES_MAX } else { PACKET_BYTES_MAX };
             if !client.accepts_input() {
@@ -58,7 +59,8 @@ impl Mqtt<'_> {
                         if let Packet::Publish(publish) = &packet { publish.payload.len() } else { 0 };
                     self.broker.turn().work += work::FRAME + work::of_parsed(length - payload);
                     if self.handle_packet(id, &packet, now).is_ok() {
-                        (used, self.connection(id).received_at) = (used + length, now);
+                        used = used + length;
+                        self.connection(id).received_at = now;
                     }
                 }
                 Err(violation) => {
@@ -75,7 +77,7 @@ impl Mqtt<'_> {
     }
 
     fn handle_packet(&mut self, id: ConnectionId, packet: &Packet<'_>, now: Time) -> Result<(), Halted> {
-        let client = self.broker.client(id).expect("the connection exists");
+        let client = self.broker.client(id);
         if !self.state[id.slot].is_over(Wait::Replies, client) {
             self.wait(id, Wait::Replies)?;
         }
@@ -88,7 +90,7 @@ impl Mqtt<'_> {
             (Packet::Connect(connect), false) => return self.handle_connect(id, connect, now),
             (Packet::Publish(publish), true) => return self.handle_publish(id, publish, now),
             (Packet::Subscribe { id: packet_id, properties, filters }, true) => {
-                return self.handle_subscribe(id, *packet_id, (*properties, *filters), now);
+                return self.handle_subscribe(id, *packet_id, *properties, *filters, now);
             }
             (Packet::Unsubscribe { id: packet_id, filters }, true) => {
                 return self.handle_unsubscribe(id, *packet_id, *filters, now);
@@ -133,7 +135,8 @@ impl Mqtt<'_> {
     /// PUBREC and PUBREL for an unknown packet are repetitions, and get the same answer as the first time.
     fn handle_ack(&mut self, id: ConnectionId, ack: Ack, now: Time) {
         let connection = self.connection(id);
-        let (session, ownership) = (&mut connection.session, &mut connection.ownership);
+        let session = &mut connection.session;
+        let ownership = &mut connection.ownership;
         if ack.kind == AckKind::PubRel {
             // The client may use the packet id again after PUBCOMP, so that waits until the id is gone from the record.
             let version =
@@ -169,7 +172,8 @@ impl Mqtt<'_> {
             return Ok(());
         }
         let content = (is_exact && connection.ownership.is_persistent()).then(|| self.digest_of(publish));
-        let (connection, fingerprint) = (self.connection(id), content.unwrap_or(0) as u32);
+        let connection = self.connection(id);
+        let fingerprint = content.unwrap_or(0) as u32;
         let refusal = content
             .filter(|_| publish.is_duplicate)
             .and_then(|_| connection.session.received.as_ref()?.refusal(publish.id, fingerprint));
@@ -182,8 +186,9 @@ impl Mqtt<'_> {
             return Ok(());
         }
         let producer = content.map(|content| self.producer_of(id, publish.id, content));
-        let (connection, buffers) = (&mut self.state.connections[id.slot], &mut self.state.buffers);
-        let client = self.broker.client(id).expect("the connection exists");
+        let connection = &mut self.state.connections[id.slot];
+        let buffers = &mut self.state.buffers;
+        let client = self.broker.client(id);
         let origin = connection.session.has_no_local().then(|| client.public_id());
         message::encode_headers(publish, origin, &mut buffers.metadata);
         let own = (connection.producer.id(client), connection.producer.last_number + 1);
@@ -197,7 +202,8 @@ impl Mqtt<'_> {
         let credit =
             flow::credit((buffers.topic.len() + buffers.metadata.len() + publish.payload.len()) as u32);
         let order = connection.ordered(publish.qos, &self.broker.turn().config.classes);
-        let request = Some(self.broker.publish_as(id, Some(producer), &native, order, credit, now)?);
+        let author = Author { producer: Some(producer), ..Author::CLIENT };
+        let request = Some(self.broker.publish_as(id, author, &native, order, credit, now)?);
         connection.producer.last_number += 1;
         match publish.qos {
             Qos::AtMostOnce => {}
@@ -217,7 +223,7 @@ impl Mqtt<'_> {
     /// Covers the cases in which the next message could overtake an earlier one although it names its predecessor: this node has refused
     /// the earlier one itself, or their topic has moved to another partition.
     fn await_predecessors(&mut self, id: ConnectionId) -> Result<(), Halted> {
-        if self.client(id).requests.has_answers() {
+        if self.client(id).has_answers() {
             self.handle_answers(id);
         }
         let extras = self.state.connections[id.slot].extras.as_ref();
@@ -231,7 +237,8 @@ impl Mqtt<'_> {
 
     /// Puts the native topic of a PUBLISH into the buffer, and sets or uses its topic alias.
     fn resolve_topic(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<(), Halted> {
-        let (extras, topic) = (&mut self.state.connections[id.slot].extras, &mut self.state.buffers.topic);
+        let extras = &mut self.state.connections[id.slot].extras;
+        let topic = &mut self.state.buffers.topic;
         native_topic(publish.topic, topic);
         let Some(alias) = publish.properties.number(Property::TopicAlias).map(|alias| alias as usize) else {
             return Ok(());
@@ -303,9 +310,9 @@ impl Mqtt<'_> {
 
     /// Lets the client learn the results before a publish that ends its connection. Otherwise it would repeat a refused message for ever.
     fn finish_publishes_before(&mut self, id: ConnectionId, failed: RequestNumber) {
-        let client = self.broker.client(id).expect("the connection exists");
+        let client = self.broker.client(id);
         if client.close_code().is_none() {
-            let is_done = |request| request != failed && client.requests.is_done(request);
+            let is_done = |request| request != failed && client.is_done(request);
             self.state.connections[id.slot].finish_publishes(is_done);
         }
     }

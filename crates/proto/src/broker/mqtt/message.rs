@@ -42,7 +42,9 @@ pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<ClientId>, ou
         Qos::AtLeastOnce => {}
         Qos::ExactlyOnce => _ = put(QOS, "2"),
     }
-    origin.into_iter().for_each(|origin| _ = put(ORIGIN, &origin.to_string()));
+    if let Some(origin) = origin {
+        _ = put(ORIGIN, &origin.to_string());
+    }
     let mut named = SmallVec::<[&str; NAMED_MAX]>::new();
     for (index, property) in publish.properties.iter().enumerate() {
         let length = match property {
@@ -141,7 +143,8 @@ mod tests {
         }
         Property::ContentType.put(Value::Text("text/plain"), &mut properties);
         let publish = Publish { properties: Properties::from_encoded(&properties), ..Publish::default() };
-        let (mut headers, mut back) = (Vec::new(), Vec::new());
+        let mut headers = Vec::new();
+        let mut back = Vec::new();
         encode_headers(&publish, Some(ClientId(7)), &mut headers);
         let headers = Headers::from_encoded(&headers);
         encode_properties(headers, &mut back);

@@ -113,7 +113,10 @@ impl Ownership {
 
     /// Takes what the client has said in its DISCONNECT.
     pub(super) fn handle_disconnect(&mut self, expiry_s: u32, has_will: bool) {
-        self.change(|owned| (owned.expiry_s, owned.has_will) = (expiry_s, has_will));
+        self.change(|owned| {
+            owned.expiry_s = expiry_s;
+            owned.has_will = has_will;
+        });
     }
 
     /// From now on, the state is saved when the connection ends.
@@ -182,7 +185,9 @@ impl Ownership {
     pub(super) fn poll_save(&mut self, now: Time) -> Option<(SessionId, u32, bool)> {
         let owned = self.0.as_deref_mut()?;
         let claim = owned.claim.filter(|_| owned.is_required || owned.due_at.is_some_and(|at| at <= now))?;
-        (owned.begun, owned.due_at, owned.is_used) = (owned.begun + 1, None, true);
+        owned.begun = owned.begun + 1;
+        owned.due_at = None;
+        owned.is_used = true;
         Some((claim, owned.begun, std::mem::take(&mut owned.is_required)))
     }
 
@@ -203,7 +208,8 @@ impl Ownership {
     ) -> Option<(SessionId, Ending)> {
         let owned = self.0.as_deref_mut()?;
         owned.due_at = None;
-        let (claim, expiry_s) = (owned.claim.take()?, owned.expiry_s);
+        let claim = owned.claim.take()?;
+        let expiry_s = owned.expiry_s;
         let state = owned.is_used.then(|| if expiry_s > 0 { state() } else { Vec::new() });
         Some((claim, Ending { state, expiry_s, will_after: owned.has_will.then_some(will_after) }))
     }

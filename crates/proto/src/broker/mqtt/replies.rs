@@ -79,7 +79,8 @@ impl Replies {
             reply.request = None;
             if let Content::Receiving(ack, fingerprint) = reply.content {
                 self.receiving -= 1;
-                (reply.content, reply.version) = (Content::Ack(ack), receive(ack, fingerprint));
+                reply.content = Content::Ack(ack);
+                reply.version = receive(ack, fingerprint);
             }
         }
     }

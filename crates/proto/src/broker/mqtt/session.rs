@@ -6,6 +6,7 @@ mod in_flight;
 pub(super) use in_flight::{InFlight, Packet, Stage};
 
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::subscription::outgoing::CursorView;
 use multibeam_wire::mqtt::{Ack, Options, Qos, names, reason};
 use multibeam_wire::{Offset, Position, SubscriptionId};
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,12 @@ pub(super) struct Place {
     pub(super) partition: u32,
 }
 
+impl Place {
+    pub(super) const fn of(cursor: &CursorView<'_>) -> Self {
+        Self { source: cursor.subscription.0, partition: cursor.log.partition.number() }
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Cursor {
     pub(super) place: Place,
@@ -128,7 +135,8 @@ pub(super) const fn weight_of(filter: &str, cursors: usize) -> usize {
 impl Subscription {
     /// The native name of its group, if it is shared.
     pub(super) fn group(&self) -> Option<String> {
-        let (name, mut native) = (names::split_shared(&self.filter).0?, String::new());
+        let name = names::split_shared(&self.filter).0?;
+        let mut native = String::new();
         names::to_native(name, &mut native);
         Some(native)
     }
@@ -279,7 +287,8 @@ impl Session {
         self.no_local -= u32::from(subscription.weight > 0 && subscription.options.is_no_local());
         self.no_local += u32::from(weight > 0 && options.is_no_local());
         self.weight = self.weight - subscription.weight + weight as u32;
-        (subscription.options, subscription.weight) = (options, weight as u32);
+        subscription.options = options;
+        subscription.weight = weight as u32;
         if subscription.filter == GAP_FILTER {
             self.gap_qos = (weight > 0).then(|| options.qos());
         }

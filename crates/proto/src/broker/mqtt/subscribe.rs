@@ -54,17 +54,17 @@ impl Mqtt<'_> {
         &mut self,
         id: ConnectionId,
         index: usize,
-        (subscription, topic): (SubscriptionId, &str),
-        (start, cursors): (Start<'_>, &[multibeam_wire::Cursor]),
+        subscribe: &Subscribe<'_>,
+        cursors: &[multibeam_wire::Cursor],
     ) {
         self.broker.turn().work += work::FRAME;
-        let request = self.broker.subscribe(id, &Subscribe { subscription, topic, start }, cursors);
-        self.subscription(id, index).requests[usize::from(is_parent(subscription))] = Some(request);
+        let request = self.broker.subscribe(id, subscribe, cursors);
+        self.subscription(id, index).requests[usize::from(is_parent(subscribe.subscription))] = Some(request);
     }
 
     fn unsubscribe(&mut self, id: ConnectionId, number: u32) {
         for source in [2 * number, 2 * number + 1].map(SubscriptionId) {
-            self.broker.turn().work += work::of_subscribers(self.client(id).cursors.end() as usize);
+            self.broker.turn().work += work::of_subscribers(self.client(id).cursor_slots());
             if self.broker.has_subscription(id, source) {
                 self.broker.unsubscribe(id, source);
             }
@@ -78,8 +78,10 @@ impl Mqtt<'_> {
 
     /// Sets the options of a subscription, and returns the QoS that is granted.
     fn configure(&mut self, id: ConnectionId, index: usize, mut options: Options) -> Result<Qos, ErrorCode> {
-        let (sources, connection) = (self.sources(id, index), &mut self.state.connections[id.slot]);
-        let (session, is_persistent) = (&mut connection.session, connection.ownership.is_persistent());
+        let sources = self.sources(id, index);
+        let connection = &mut self.state.connections[id.slot];
+        let session = &mut connection.session;
+        let is_persistent = connection.ownership.is_persistent();
         let subscription = &session.subscriptions[index];
         let is_shared = is_shared(&subscription.filter);
         if is_shared || subscription.filter == GAP_FILTER {
@@ -110,7 +112,8 @@ impl Mqtt<'_> {
         &mut self,
         id: ConnectionId,
         packet_id: u16,
-        (properties, filters): (Properties<'_>, Filters<'_>),
+        properties: Properties<'_>,
+        filters: Filters<'_>,
         now: Time,
     ) -> Result<(), Halted> {
         self.broker.check_expiry(id, now)?;
@@ -145,13 +148,15 @@ impl Mqtt<'_> {
 
     /// Ends the setup with a SUBACK or UNSUBACK, which waits until the session is saved.
     fn reply(&mut self, id: ConnectionId, reply: &Packet<'_>) {
-        let (connection, mut packet) = (self.connection(id), Vec::new());
+        let connection = self.connection(id);
+        let mut packet = Vec::new();
         reply.encode(connection.terms.version, &mut packet);
         let content =
             Content::Encoded { packet: packet.into(), is_barrier: matches!(reply, Packet::SubAck { .. }) };
         let version = connection.ownership.require_save();
         connection.replies.push(content, None, version);
-        (connection.setup, connection.is_blocked) = (None, false);
+        connection.setup = None;
+        connection.is_blocked = false;
     }
 
     fn find(&mut self, id: ConnectionId, filter: &str) -> Option<usize> {
@@ -169,7 +174,8 @@ impl Mqtt<'_> {
         identifier: u32,
         now: Time,
     ) -> Result<(), Halted> {
-        let (known, subscriptions_max) = (self.find(id, filter), self.broker.turn().config.subscriptions_max);
+        let known = self.find(id, filter);
+        let subscriptions_max = self.broker.turn().config.subscriptions_max;
         let session = &mut self.connection(id).session;
         let index = match known {
             Some(index) => Ok(index),
@@ -186,10 +192,11 @@ impl Mqtt<'_> {
         let (index, qos) = match index.and_then(|index| Ok((index, self.configure(id, index, options)?))) {
             Ok(granted) => granted,
             Err(code) => {
-                index
-                    .into_iter()
-                    .filter(|_| known.is_none())
-                    .for_each(|index| self.remove_subscription(id, index));
+                if known.is_none()
+                    && let Ok(index) = index
+                {
+                    self.remove_subscription(id, index);
+                }
                 let connection = self.connection(id);
                 let reason = reasons::of_subscription(code, connection.terms.version);
                 connection.setup().reasons.push((reason, None));
@@ -201,19 +208,16 @@ impl Mqtt<'_> {
         let wants_retained = options.wants_retained(known.is_none()) && subscription.group().is_none();
         subscription.identifier = identifier;
         subscription.owes_retained |= wants_retained && !subscription.is_starting;
-        let (number, owes_retained) = (subscription.number, subscription.owes_retained);
+        let number = subscription.number;
+        let owes_retained = subscription.owes_retained;
         let connection = self.connection(id);
         connection.setup().reasons.push((qos as u8, Some(number)));
         if owes_retained {
             connection.replay_by(now);
         }
         for (source, text) in self.sources(id, index).iter().filter(|_| known.is_none()) {
-            self.subscribe(
-                id,
-                index,
-                (*source, text),
-                (if wants_retained { VALUES } else { Start::New }, &[]),
-            );
+            let start = if wants_retained { VALUES } else { Start::New };
+            self.subscribe(id, index, &Subscribe { subscription: *source, topic: text, start }, &[]);
         }
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
     }
@@ -233,9 +237,10 @@ impl Mqtt<'_> {
         self.connection(id).setup().step = SetupStep::BeginningGroups;
         // A refusal removes its subscription, which moves the later ones.
         for (index, group) in self.new_members(id).into_iter().rev() {
-            let (sources, number) = (self.sources(id, index), self.subscription(id, index).number);
+            let sources = self.sources(id, index);
+            let number = self.subscription(id, index).number;
             for (source, text) in sources {
-                match self.broker.begin_group(id, source, (&group, &text)) {
+                match self.broker.begin_group(id, source, &group, &text) {
                     Ok(news) => self.connection(id).setup().expected_news += news,
                     Err(code) => {
                         self.handle_lost_subscription(id, SubscriptionId(2 * number), code);
@@ -276,8 +281,8 @@ impl Mqtt<'_> {
         if is_parent(source) && reasons::is_lack_of_rights(code) {
             connection.session.in_flight.give_up(|packet| packet.place.source == source.0);
         } else if subscription.is_starting && !reasons::is_temporary(code) {
-            let (number, refused) =
-                (Some(subscription.number), reasons::of_subscription(code, connection.terms.version));
+            let number = Some(subscription.number);
+            let refused = reasons::of_subscription(code, connection.terms.version);
             let reasons = connection.setup().reasons.iter_mut();
             reasons.filter(|(_, of)| *of == number).for_each(|(reason, _)| *reason = refused);
             self.remove_subscription(id, index);
@@ -317,7 +322,9 @@ impl Mqtt<'_> {
         for (index, (filter, _)) in filters.iter().skip(done).enumerate() {
             self.broker.check_share(id, index > 0)?;
             let known = self.find(id, filter);
-            known.into_iter().for_each(|index| self.remove_subscription(id, index));
+            if let Some(index) = known {
+                self.remove_subscription(id, index);
+            }
             let reason = if known.is_some() { reason::SUCCESS } else { reason::NO_SUBSCRIPTION_EXISTED };
             self.connection(id).setup().reasons.push((reason, None));
         }
@@ -336,7 +343,8 @@ impl Mqtt<'_> {
             let index =
                 connection.session.subscriptions.partition_point(|subscription| subscription.number < number);
             let Some(subscription) = connection.session.subscriptions.get(index) else { break };
-            let (next, options) = (subscription.number + 1, subscription.options);
+            let next = subscription.number + 1;
+            let options = subscription.options;
             if subscription.owes_retained {
                 connection.replay_by(now);
             }
@@ -370,24 +378,31 @@ impl Mqtt<'_> {
 
     /// Makes the native subscriptions for a subscription that has started before.
     fn resume(&mut self, id: ConnectionId, index: usize) {
-        let (sources, subscription) = (self.sources(id, index), self.subscription(id, index));
-        let (group, is_tracked) = (subscription.group(), subscription.is_tracked);
-        let known = std::mem::take(&mut subscription.cursors);
+        if self.subscription(id, index).is_tracked {
+            return self.resume_from_cursors(id, index);
+        }
+        let group = self.subscription(id, index).group();
+        for (source, text) in self.sources(id, index) {
+            if !self.client(id).accepts_input() {
+                return;
+            }
+            let start = group.as_deref().map_or(Start::New, Start::Group);
+            self.subscribe(id, index, &Subscribe { subscription: source, topic: &text, start }, &[]);
+        }
+    }
+
+    /// Makes the native subscriptions, so that they continue after the cursors of a subscription.
+    fn resume_from_cursors(&mut self, id: ConnectionId, index: usize) {
+        let sources = self.sources(id, index);
+        let known = std::mem::take(&mut self.subscription(id, index).cursors);
         for (source, text) in sources {
             if !self.client(id).accepts_input() {
                 self.subscription(id, index).cursors = known;
                 return;
-            } else if !is_tracked {
-                self.subscribe(
-                    id,
-                    index,
-                    (source, &text),
-                    (group.as_deref().map_or(Start::New, Start::Group), &[]),
-                );
-                continue;
             }
-            let (session, mut cursors, mut own) =
-                (&mut self.state.connections[id.slot].session, Vec::new(), Vec::new());
+            let session = &mut self.state.connections[id.slot].session;
+            let mut cursors = Vec::new();
+            let mut own = Vec::new();
             for partition in partitions_of(&self.broker.turn().config.classes, &text).unwrap_or_default() {
                 // A partition without a cursor comes from a change of the classes, and begins with a gap.
                 let place = Place { source: source.0, partition: partition.number() };
@@ -399,25 +414,31 @@ impl Mqtt<'_> {
                 cursors.push(multibeam_wire::Cursor { partition: place.partition, position, replay_to });
             }
             session.subscriptions[index].add_cursors(own.into_iter());
-            self.subscribe(id, index, (source, &text), (VALUES, &cursors));
+            self.subscribe(
+                id,
+                index,
+                &Subscribe { subscription: source, topic: &text, start: VALUES },
+                &cursors,
+            );
         }
     }
 
     /// Notes the positions at which partitions have started, for the tracked subscriptions and for the one with the index `also`.
     pub(super) fn track_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
-        let (session, out) = (&mut self.state.connections[id.slot].session, self.broker.outgoing(id, now));
-        out.turn.work += u64::from(out.client.cursors.end());
+        let session = &mut self.state.connections[id.slot].session;
+        let mut out = self.broker.outgoing(id, now);
+        out.turn_mut().work += out.client().cursor_slots() as u64;
         let mut started = Vec::new();
-        for (at, sub) in out.client.cursors.iter().filter(|(_, sub)| !sub.is_waiting()) {
-            let index = session.index_of(number_of(sub.id));
-            let Some(index) =
-                index.filter(|index| session.subscriptions[*index].is_tracked || also == Some(*index))
-            else {
-                continue;
-            };
-            let place = Place { source: sub.id.0, partition: out.logs[sub.log].partition.number() };
-            if session.subscriptions[index].cursor(place).is_none() {
-                started.push((index, Cursor { place, sent: sub.cursor, replay_to: out.replay_end(at) }));
+        for cursor in out.cursors().filter(|cursor| !cursor.is_waiting) {
+            let index = session.index_of(number_of(cursor.subscription));
+            let index =
+                index.filter(|index| session.subscriptions[*index].is_tracked || also == Some(*index));
+            let place = Place::of(&cursor);
+            if let Some(index) = index
+                && let Some(sent) = cursor.position
+                && session.subscriptions[index].cursor(place).is_none()
+            {
+                started.push((index, Cursor { place, sent, replay_to: out.replay_end(cursor.sub) }));
             }
         }
         started.sort_by_key(|(index, _)| *index);
@@ -437,16 +458,16 @@ impl Mqtt<'_> {
         }
         let work_max = self.broker.turn().end_of_share();
         for index in 0..self.connection(id).session.subscriptions.len() {
-            let client = self.broker.client(id).expect("the connection exists");
+            let client = self.broker.client(id);
             let session = &self.state.connections[id.slot].session;
             let Subscription { number, is_tracked, owes_retained, .. } = session.subscriptions[index];
-            if !owes_retained || !client.accepts_input() || client.dismissal().is_some() {
+            if !owes_retained || !client.accepts_input() || client.is_dismissed() {
                 continue;
             }
             let is_busy = (is_tracked
                 && session.in_flight.needs_message(|packet| packet.place.source / 2 == number))
-                || client.cursors.iter().any(|(_, sub)| number_of(sub.id) == number && sub.is_waiting());
-            self.broker.turn().work += work::of_subscribers(self.client(id).cursors.end() as usize);
+                || client.waiting_subscriptions().any(|source| number_of(source) == number);
+            self.broker.turn().work += work::of_subscribers(self.client(id).cursor_slots());
             if is_busy || self.broker.turn().work >= work_max {
                 self.connection(id).replay_by(now + REPLAY_EACH);
             } else {
@@ -467,14 +488,13 @@ impl Mqtt<'_> {
             cursor.sent = Position { offset: Offset(0), ..cursor.sent };
         }
         subscription.owes_retained = false;
-        let (number, is_tracked) =
-            (subscription.number, std::mem::replace(&mut subscription.is_tracked, true));
+        let number = subscription.number;
         self.unsubscribe(id, number);
-        self.resume(id, index);
+        self.resume_from_cursors(id, index);
         let connection = self.connection(id);
         let subscription = &mut connection.session.subscriptions[index];
-        if !is_tracked {
-            (subscription.is_tracked, subscription.cursors) = (false, Box::default());
+        if !subscription.is_tracked {
+            subscription.cursors = Box::default();
         }
         connection.is_blocked = false;
         connection.ownership.note_change(now);

@@ -5,8 +5,9 @@
 use super::Native;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
-use crate::broker::clients::{Client, Credentials, Phase};
+use crate::broker::clients::{ClientView, Credentials, Phase};
 use crate::broker::interface::Halted;
+use crate::broker::interface::socket::Received;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
@@ -16,20 +17,11 @@ use multibeam_wire::{
     WindowUnit, flow,
 };
 
-/// Result of [`crate::Shard::received`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Received {
-    /// Bytes of handled frames. The rest must be passed again.
-    pub used: usize,
-    /// Bytes needed from `used` on for the next frame, or 0 if that is unknown because the session has stalled.
-    pub needed: usize,
-}
-
 /// Checks the sequence number and the acknowledgement of a frame. Returns how many deliveries it acknowledges for the first time.
 #[inline]
-fn check_header(client: &Client, header: &Header) -> Result<u32, Rejection> {
-    flow::in_order(Seq(client.requests.last().0), header)?;
-    Ok(flow::newly_acked(Seq(client.window.acked().0), header, Seq(client.window.sent().0))?)
+fn check_header(client: ClientView<'_>, header: &Header) -> Result<u32, Rejection> {
+    flow::in_order(Seq(client.last_request().0), header)?;
+    Ok(flow::newly_acked(Seq(client.acked().0), header, Seq(client.sent().0))?)
 }
 
 /// The charge for cursors that wait for their SUBSCRIBE.
@@ -38,8 +30,8 @@ fn charged_bytes(cursors: &Vec<Cursor>) -> usize {
 }
 
 impl Native<'_> {
-    /// See [`crate::Shard::received`].
-    pub(crate) fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
+    #[inline]
+    pub(super) fn handle_frames(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
         loop {
             let (session, client) = self.session(id);
@@ -138,7 +130,8 @@ impl Native<'_> {
     /// Keeps cursors for the next SUBSCRIBE. Those of partitions that do not exist are dropped, so that the list can't be longer than
     /// the subscription that it is for.
     fn handle_cursors(&mut self, id: ConnectionId, cursors: &Cursors<'_>) {
-        let (known, turn) = (self.state.cursors.entry(id.slot).or_default(), self.broker.turn());
+        let known = self.state.cursors.entry(id.slot).or_default();
+        let turn = self.broker.turn();
         if cursors
             .iter()
             .next()
@@ -205,7 +198,8 @@ impl Native<'_> {
         self.broker.connect(id, &credentials, hello.system, now)?;
         self.state.sessions[id.slot].unit = unit;
         self.apply_header(id, header, 0, now);
-        let (heartbeat_at, session) = (now + self.jittered_heartbeat(), &mut self.state.sessions[id.slot]);
+        let heartbeat_at = now + self.jittered_heartbeat();
+        let session = &mut self.state.sessions[id.slot];
         session.heartbeat_at = heartbeat_at;
         if hello.features.has(Features::COMPACT) {
             session.decoder.agree_compact();

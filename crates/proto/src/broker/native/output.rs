@@ -24,7 +24,8 @@ use crate::broker::clients::Phase;
 use crate::broker::log::Logs;
 use crate::broker::log::frames::StoredFrame;
 use crate::broker::log::topic_log::TopicLog;
-use crate::broker::subscription::delivery::{Lookahead, Next, Outgoing};
+use crate::broker::subscription::lookahead::{Lookahead, Next};
+use crate::broker::subscription::outgoing::Outgoing;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -51,7 +52,8 @@ pub struct FrameRange {
 
 impl FrameRange {
     pub(crate) fn frames<'a>(&self, logs: &'a Logs) -> &'a [u8] {
-        let (log, at) = (&logs[self.log], logs[self.log].relative_index(self.first));
+        let log = &logs[self.log];
+        let at = logs[self.log].relative_index(self.first);
         log.frames().expect("the log has not changed").slice(at..at + self.count as usize)
     }
 }
@@ -124,33 +126,33 @@ impl Sender<'_> {
             return Some(Output::default());
         }
         self.session.is_blocked_after_send = false;
-        let client = &*self.out.client;
+        let client = self.out.client();
         let mut output = OutputBuilder {
             start: out.len(),
             bytes_max,
             compact: self.session.decoder.is_compact(),
-            seq: Seq(client.window.sent().0),
+            seq: Seq(client.sent().0),
             sent_ack: self.session.sent_ack,
-            ack: Seq(client.requests.done().0),
-            window: self.session.unit.window(self.out.turn.config.publish_window_bytes),
-            in_flight: client.window.bytes(),
+            ack: Seq(client.done_up_to().0),
+            window: self.session.unit.window(self.out.turn().config.publish_window_bytes),
+            in_flight: client.bytes_in_flight(),
             range: None,
             out,
             staged,
         };
-        if client.requests.has_answers() {
+        if client.has_answers() {
             self.stage_answers(&mut output);
         }
         // After the answers, so that GOAWAY follows WELCOME.
-        if self.out.redirects.is_owed(self.out.client) && !output.full() {
+        if self.out.client().is_redirect_owed() && !output.full() {
             self.stage_redirect(&mut output);
         }
-        match self.out.client.phase() {
+        match self.out.client().phase() {
             Phase::Closing(code) if !output.full() => self.stage_close(code, &mut output),
             Phase::Open => self.stage_deliveries(&mut output, direct)?,
             Phase::Connecting | Phase::Ending | Phase::Closing(_) => {}
         }
-        if output.is_empty() && self.session.is_ack_owed(self.out.client) {
+        if output.is_empty() && self.session.is_ack_owed(self.out.client()) {
             output.frame(&Payload::Ack, Effect::Header);
         }
         if output.is_empty() && self.session.is_heartbeat_owed {
@@ -163,18 +165,22 @@ impl Sender<'_> {
     }
 
     fn stage_deliveries(&mut self, output: &mut OutputBuilder<'_>, direct: bool) -> Option<()> {
-        let mut next = self.out.client.cursors.first_pending();
+        let mut next = self.out.client().first_pending();
         // Messages of several topic logs are copied into one send, and those of a single one are not copied.
         let direct = direct
             && output.compact
-            && next.is_some_and(|sub| self.out.client.cursors.pending_after(sub).is_none());
+            && next.is_some_and(|sub| self.out.client().pending_after(sub).is_none());
         while let Some(sub) = next {
-            next = self.out.client.cursors.pending_after(sub);
+            next = self.out.client().pending_after(sub);
             match self.stage_subscription(sub, output, direct) {
                 // The next message of its topic log queues it again.
                 Stop::Empty => self.out.requeue(sub, false),
                 // It leaves the queue when its last frame is sent.
-                Stop::Exhausted => output.staged.last_mut().into_iter().for_each(|part| part.is_last = true),
+                Stop::Exhausted => {
+                    if let Some(part) = output.staged.last_mut() {
+                        part.is_last = true;
+                    }
+                }
                 Stop::Full => break,
                 Stop::OutOfCredit => {
                     self.out.count(Stat::WindowFull, 1);
@@ -185,14 +191,15 @@ impl Sender<'_> {
             }
         }
         if output.is_empty() {
-            self.out.client.is_blocked = self.session.is_blocked_after_send;
+            self.out.set_blocked(self.session.is_blocked_after_send);
         }
         Some(())
     }
 
     fn stage_subscription(&mut self, sub: SubIndex, output: &mut OutputBuilder<'_>, direct: bool) -> Stop {
         let mut ahead = self.out.lookahead(sub).expect("only subscriptions that have started are pending");
-        let (framing, mut stop) = (self.framing(sub, ahead.log), Stop::Empty);
+        let framing = self.framing(sub, ahead.log);
+        let mut stop = Stop::Empty;
         while let Some(next) = ahead.next() {
             stop = Stop::Exhausted;
             let (gaps, message, is_conflated) = match next {
@@ -200,7 +207,7 @@ impl Sender<'_> {
                 Next::Pause => return Stop::Full,
                 Next::TooSlow => return Stop::TooSlow,
                 Next::Progress(to) => {
-                    let progress = Progress { channel: self.out.client.cursors.channel(sub), to };
+                    let progress = Progress { channel: self.out.client().channel(sub), to };
                     output.frame(&Payload::Progress(progress), Effect::Progress { sub, to });
                     continue;
                 }
@@ -208,18 +215,19 @@ impl Sender<'_> {
             };
             if let Some(first) = message {
                 let (credit, _) = framing.sizes(ahead.log.frame_len(first));
-                if !fits_window(self.out.client.window.size(), output.in_flight, credit) {
+                if !fits_window(self.out.client().window_bytes(), output.in_flight, credit) {
                     return Stop::OutOfCredit;
                 }
             }
             for (at, gap) in gaps.iter().enumerate().filter_map(|(at, gap)| Some((at, (*gap)?))) {
-                let (to, reason, is_joined) =
-                    (gap.to, gap.reason, message.is_some() || (at == 0 && gaps[1].is_some()));
-                let gap = Gap { channel: self.out.client.cursors.channel(sub), from: gap.from, to, reason };
+                let to = gap.to;
+                let reason = gap.reason;
+                let is_joined = message.is_some() || (at == 0 && gaps[1].is_some());
+                let gap = Gap { channel: self.out.client().channel(sub), from: gap.from, to, reason };
                 output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
             }
             if let Some(first) = message {
-                self.stage_messages((sub, framing), &mut ahead, (first, is_conflated), output, direct);
+                self.stage_messages(sub, &mut ahead, first, is_conflated, output, direct);
             }
             if output.range.is_some() {
                 // Nothing can follow a range in one send.
@@ -232,17 +240,24 @@ impl Sender<'_> {
     /// Stages the message at `first`, which fits into the window, and those after it until there is a gap or a limit is reached.
     fn stage_messages(
         &mut self,
-        (sub, framing): (SubIndex, Framing),
+        sub: SubIndex,
         ahead: &mut Lookahead<'_>,
-        (first, is_conflated): (u64, bool),
+        first: u64,
+        is_conflated: bool,
         output: &mut OutputBuilder<'_>,
         direct: bool,
     ) {
         output.write_ack();
-        let (log, now, window) = (ahead.log, self.out.now, self.out.client.window.size());
+        let framing = self.framing(sub, ahead.log);
+        let log = ahead.log;
+        let now = self.out.now();
+        let window = self.out.client().window_bytes();
         // The flag *skipped* makes the first frame differ from the stored one, so that frame is staged alone.
         let space = if is_conflated { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
-        let (mut count, mut bytes, mut each, mut in_flight) = (0, 0, None, output.in_flight);
+        let mut count = 0;
+        let mut bytes = 0;
+        let mut each = None;
+        let mut in_flight = output.in_flight;
         // Returns whether there is space for another frame.
         let add = |stored_bytes| {
             let (credit, frame_bytes) = framing.sizes(stored_bytes);
@@ -250,24 +265,24 @@ impl Sender<'_> {
                 return false;
             }
             each = (count == 0 || each == Some(credit)).then_some(credit);
-            (count, bytes, in_flight) = (count + 1, bytes + frame_bytes, in_flight + credit);
+            count = count + 1;
+            bytes = bytes + frame_bytes;
+            in_flight = in_flight + credit;
             bytes < space
         };
-        let (frames, at) = (log.frames().expect("the log has a message"), log.relative_index(first));
+        let frames = log.frames().expect("the log has a message");
+        let at = log.relative_index(first);
         frames.chain(at, now).all(add);
         output.in_flight = in_flight;
         if !framing.is_stored() || is_conflated {
-            let (channel, skipped) = (
-                self.out.client.cursors.channel(sub),
-                is_conflated && !mutations::on(Mutation::SkippedNotSaid),
-            );
+            let channel = self.out.client().channel(sub);
+            let skipped = is_conflated && !mutations::on(Mutation::SkippedNotSaid);
             (at..at + count as usize)
                 .for_each(|at| output.copy(&StoredFrame::of(frames.slice(at..at + 1)), channel, skipped));
         } else {
             // A range can only refer to a topic log, and not to a page.
-            if direct && !self.out.client.cursors[sub].reads_pages() {
-                output.range =
-                    Some(FrameRange { log: self.out.client.cursors[sub].log, first, count, bytes });
+            if direct && let Some(log) = self.out.log_slot(sub) {
+                output.range = Some(FrameRange { log, first, count, bytes });
             } else {
                 output.out.extend_from_slice(frames.slice(at..at + count as usize));
             }
@@ -279,7 +294,8 @@ impl Sender<'_> {
 
     #[inline]
     fn framing(&self, sub: SubIndex, log: &TopicLog) -> Framing {
-        let (stored, own) = (log.channel, self.out.client.cursors.channel(sub));
+        let stored = log.channel;
+        let own = self.out.client().channel(sub);
         Framing {
             compact: self.session.decoder.is_compact(),
             channels: (stored != own).then_some((stored, own)),

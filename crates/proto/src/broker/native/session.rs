@@ -1,7 +1,8 @@
 //! [`Session`]: what the native protocol keeps for one connection, beside the row of its client.
 
 use crate::broker::base::config::ShardConfig;
-use crate::broker::clients::{Client, Phase, Redirects, Stall};
+use crate::broker::clients::{ClientView, Phase, Stall};
+use crate::broker::interface::socket::SocketState;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{CloseCode, Decoder, Direction, Seq, WindowUnit};
@@ -14,19 +15,6 @@ const HEARTBEATS_MISSED_MAX: u32 = 3;
 /// to a PING.
 const STALLED_HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// Result of [`crate::Shard::needs`]: what the event loop has to do for a connection.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
-    /// The session has a close code, or the client has shut down its sending direction.
-    pub is_ending: bool,
-    /// As [`crate::Shard::wants_to_send`].
-    pub wants_to_send: bool,
-    /// See [`crate::Shard::stalled`].
-    pub is_stalled: bool,
-    /// When [`crate::Shard::timeout`] has to be called.
-    pub deadline: Option<Time>,
-}
-
 /// Its size counts for the memory per connection, see `docs/internals/memory.md`.
 #[derive(Debug)]
 pub(crate) struct Session {
@@ -37,7 +25,7 @@ pub(crate) struct Session {
     pub(super) is_heartbeat_owed: bool,
     /// The socket has accepted the close frame, at least in part.
     pub(super) is_bye_sent: bool,
-    /// The value of [`Client::is_blocked`] once all staged output is sent.
+    /// The value of [`ClientView::is_blocked`] once all staged output is sent.
     pub(super) is_blocked_after_send: bool,
     /// When the next heartbeat is due. In [`Phase::Ending`], the deadline for answers.
     pub(super) heartbeat_at: Time,
@@ -63,51 +51,12 @@ impl Session {
         self.received_at
     }
 
-    pub(crate) const fn is_bye_sent(&self) -> bool {
-        self.is_bye_sent
-    }
-
-    #[inline]
-    pub(crate) fn needs(&self, client: &Client, redirects: &Redirects, config: &ShardConfig) -> Needs {
-        Needs {
-            is_ending: !client.accepts_input(),
-            wants_to_send: self.wants_to_send(client, redirects),
-            is_stalled: client.stalled().is_some(),
-            deadline: self.next_deadline(client, config),
-        }
-    }
-
-    /// Whether there is output that may be sent now. It may be wrong about deliveries, because it does not look at topic logs.
-    #[inline]
-    pub(crate) fn wants_to_send(&self, client: &Client, redirects: &Redirects) -> bool {
-        let is_owed = client.requests.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed;
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => is_owed,
-            Phase::Open => {
-                is_owed
-                    || redirects.is_owed(client)
-                    || (client.cursors.first_pending().is_some() && !client.is_blocked)
-            }
-            Phase::Closing(_) => !self.is_bye_sent,
-        }
-    }
-
-    /// Whether it has to send something that is not a delivery.
-    #[inline]
-    pub(crate) fn has_control_output(&self, client: &Client, redirects: &Redirects) -> bool {
-        client.phase() != Phase::Open
-            || client.requests.has_answers()
-            || self.is_ack_owed(client)
-            || self.is_heartbeat_owed
-            || redirects.is_owed(client)
-    }
-
-    pub(super) fn is_ack_owed(&self, client: &Client) -> bool {
-        client.requests.done().0 != self.sent_ack.0
+    pub(super) fn is_ack_owed(&self, client: ClientView<'_>) -> bool {
+        client.done_up_to().0 != self.sent_ack.0
     }
 
     /// Brings the next heartbeat forward if the input is held back for an unknown time.
-    pub(super) fn hasten_heartbeat(&mut self, client: &Client, now: Time) {
+    pub(super) fn hasten_heartbeat(&mut self, client: ClientView<'_>, now: Time) {
         if matches!(client.stalled(), Some(Stall::Requests | Stall::RingFull(_)))
             && client.phase() == Phase::Open
         {
@@ -115,35 +64,15 @@ impl Session {
         }
     }
 
-    #[inline]
-    fn next_deadline(&self, client: &Client, config: &ShardConfig) -> Option<Time> {
-        match client.phase() {
-            Phase::Connecting => Some(self.received_at + client.handshake_timeout(config).0),
-            Phase::Open => {
-                let silent = self.silent_at(config);
-                let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
-                Time::earliest(
-                    Time::earliest(client.ack_deadline(config), client.requests.next_deadline()),
-                    Time::earliest(client.token_deadline(config), Some(heartbeat)),
-                )
-            }
-            Phase::Ending => Time::earliest(Some(self.heartbeat_at), client.requests.next_deadline()),
-            // The event loop has a linger deadline.
-            Phase::Closing(_) => None,
-        }
-    }
-
     /// The close code if a timeout has expired.
-    pub(super) fn overdue(&self, client: &Client, config: &ShardConfig, now: Time) -> Option<CloseCode> {
+    pub(super) fn overdue(&self, client: ClientView<'_>, now: Time) -> Option<CloseCode> {
         match client.phase() {
             Phase::Connecting => {
-                let (timeout, code) = client.handshake_timeout(config);
+                let (timeout, code) = client.handshake_timeout();
                 (now >= self.received_at + timeout).then_some(code)
             }
-            Phase::Open if now >= self.silent_at(config) => Some(CloseCode::HeartbeatTimeout),
-            Phase::Open if client.ack_deadline(config).is_some_and(|at| now >= at) => {
-                Some(CloseCode::AckTimeout)
-            }
+            Phase::Open if now >= self.silent_at(client.config()) => Some(CloseCode::HeartbeatTimeout),
+            Phase::Open if client.ack_deadline().is_some_and(|at| now >= at) => Some(CloseCode::AckTimeout),
             Phase::Open | Phase::Ending | Phase::Closing(_) => None,
         }
     }
@@ -157,5 +86,56 @@ impl Session {
             HEARTBEATS_MISSED_MAX
         };
         self.received_at + config.heartbeat_interval * missed_max
+    }
+}
+
+impl SocketState for Session {
+    #[inline]
+    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
+        let is_owed = client.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed;
+        match client.phase() {
+            Phase::Connecting | Phase::Ending => is_owed,
+            Phase::Open => {
+                is_owed
+                    || client.is_redirect_owed()
+                    || (client.first_pending().is_some() && !client.is_blocked())
+            }
+            Phase::Closing(_) => !self.is_bye_sent,
+        }
+    }
+
+    #[inline]
+    fn has_control_output(&self, client: ClientView<'_>) -> bool {
+        client.phase() != Phase::Open
+            || client.has_answers()
+            || self.is_ack_owed(client)
+            || self.is_heartbeat_owed
+            || client.is_redirect_owed()
+    }
+
+    #[inline]
+    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        match client.phase() {
+            Phase::Connecting => Some(self.received_at + client.handshake_timeout().0),
+            Phase::Open => {
+                let silent = self.silent_at(client.config());
+                let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
+                Time::earliest(
+                    Time::earliest(client.ack_deadline(), client.request_deadline()),
+                    Time::earliest(client.token_deadline(), Some(heartbeat)),
+                )
+            }
+            Phase::Ending => Time::earliest(Some(self.heartbeat_at), client.request_deadline()),
+            // The event loop has a linger deadline.
+            Phase::Closing(_) => None,
+        }
+    }
+
+    fn is_ended(&self) -> bool {
+        self.is_bye_sent
+    }
+
+    fn owes_answers(&self, client: ClientView<'_>) -> bool {
+        !client.are_requests_done()
     }
 }

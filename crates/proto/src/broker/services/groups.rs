@@ -523,7 +523,7 @@ impl Services<'_> {
             && let Some(Member { connection, subscription, request }) =
                 self.state.groups.known(key).members.values().next().copied()
         {
-            self.subscriptions().refuse((connection, subscription, request), code);
+            self.subscriptions().refuse(connection, subscription, request, code);
             return Some(Duration::ZERO);
         }
         let group = self.state.groups.known(key);

@@ -5,10 +5,11 @@
 use super::{Protocols, Shard};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::ClientAddress;
-use crate::broker::clients::{Client, Denial, Phase, Stall};
+use crate::broker::clients::{Client, ClientView, Denial, Phase, Stall};
+use crate::broker::interface::socket::{Needs, Received, SocketProtocol, SocketState};
 use crate::broker::mail::login::Login;
 use crate::broker::mail::query::SocketId;
-use crate::broker::native::{FrameRange, Needs, Output, Received, Staged};
+use crate::broker::native::{FrameRange, Output, Staged};
 use crate::broker::sse::StreamRules;
 use crate::broker::subscription::SubscriptionsState;
 use crate::ids::ConnectionId;
@@ -20,6 +21,46 @@ pub(super) enum Protocol {
     Native,
     Sse,
     Mqtt,
+}
+
+/// Evaluates an expression with the [`SocketProtocol`] of a connection. It is a macro so that the calls need no dynamic dispatch.
+macro_rules! with_protocol {
+    ($shard:ident, $id:ident, |$protocol:ident| $call:expr) => {
+        match $shard.protocols.of($id) {
+            Protocol::Native => {
+                let mut $protocol = $shard.native();
+                $call
+            }
+            Protocol::Sse => {
+                let mut $protocol = $shard.sse();
+                $call
+            }
+            Protocol::Mqtt => {
+                let mut $protocol = $shard.mqtt();
+                $call
+            }
+        }
+    };
+}
+
+/// Evaluates an expression with the [`SocketState`] of a connection.
+macro_rules! with_state {
+    ($shard:ident, $id:ident, |$state:ident| $call:expr) => {
+        match $shard.protocols.of($id) {
+            Protocol::Native => {
+                let $state = &$shard.protocols.native[$id.slot];
+                $call
+            }
+            Protocol::Sse => {
+                let $state = &$shard.protocols.sse[$id.slot];
+                $call
+            }
+            Protocol::Mqtt => {
+                let $state = &$shard.protocols.mqtt[$id.slot];
+                $call
+            }
+        }
+    };
 }
 
 impl Protocols {
@@ -150,21 +191,16 @@ impl Shard {
     /// [`Shard::closing`].
     pub fn received(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         debug_assert!(self.stalled(id).is_none(), "{id:?} was read while it was stalled");
-        match self.protocol(id) {
-            Some(Protocol::Native) => self.native().handle_input(id, bytes, now),
-            Some(Protocol::Sse) => self.sse().handle_input(id, bytes, now),
-            Some(Protocol::Mqtt) => self.mqtt().handle_input(id, bytes, now),
-            None => Received { used: bytes.len(), needed: 0 },
+        if !self.exists(id) {
+            return Received { used: bytes.len(), needed: 0 };
         }
+        with_protocol!(self, id, |protocol| protocol.handle_input(id, bytes, now))
     }
 
     /// The client has shut down its sending direction. Its requests are still answered.
     pub fn peer_ended(&mut self, id: ConnectionId, now: Time) {
-        match self.protocol(id) {
-            Some(Protocol::Native) => self.native().handle_end_of_input(id, now),
-            Some(Protocol::Sse) => self.sse().handle_end_of_input(id, now),
-            Some(Protocol::Mqtt) => self.mqtt().handle_end_of_input(id, now),
-            None => {}
+        if self.exists(id) {
+            with_protocol!(self, id, |protocol| protocol.handle_end_of_input(id, now));
         }
     }
 
@@ -172,22 +208,14 @@ impl Shard {
     ///
     /// Returns true if the client has ended its input and the time for answers is over, so that the connection can be dropped.
     pub fn timeout(&mut self, id: ConnectionId, unread: bool, now: Time) -> bool {
-        match self.protocol(id) {
-            Some(Protocol::Native) => self.native().handle_timeout(id, unread, now),
-            Some(Protocol::Sse) => self.sse().handle_timeout(id, now),
-            Some(Protocol::Mqtt) => self.mqtt().handle_timeout(id, unread, now),
-            None => false,
-        }
+        self.exists(id) && with_protocol!(self, id, |protocol| protocol.handle_timeout(id, unread, now))
     }
 
     /// Restarts the time-outs for the handshake, for heartbeats and for acknowledgements, because the process was suspended. The
     /// client may have sent them meanwhile, and the kernel may take many turns to report that.
     pub fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
-        match self.protocol(id) {
-            Some(Protocol::Native) => self.native().restart_timeouts(id, now),
-            Some(Protocol::Sse) => self.sse().restart_timeouts(id, now),
-            Some(Protocol::Mqtt) => self.mqtt().restart_timeouts(id, now),
-            None => {}
+        if self.exists(id) {
+            with_protocol!(self, id, |protocol| protocol.restart_timeouts(id, now));
         }
     }
 
@@ -207,14 +235,10 @@ impl Shard {
 
     /// The connection is gone.
     pub fn closed(&mut self, id: ConnectionId) {
-        if let Some(protocol) = self.protocol(id) {
-            if protocol == Protocol::Mqtt {
-                let now = self.turn.now;
-                self.mqtt().remove(id, now);
-            }
+        if self.exists(id) {
+            let now = self.turn.now;
+            with_protocol!(self, id, |protocol| protocol.remove(id, now));
             self.broker().remove(id);
-            self.protocols.native.remove(id);
-            self.protocols.sse.remove(id);
             self.queries.remove_socket(id.slot);
         }
     }
@@ -224,10 +248,8 @@ impl Shard {
         loop {
             let id = self.clients.poll_touched()?;
             if id.has_socket() {
-                if self.protocols.of(id) == Protocol::Mqtt {
-                    let now = self.turn.now;
-                    self.mqtt().handle_touched(id, now);
-                }
+                let now = self.turn.now;
+                with_protocol!(self, id, |protocol| protocol.handle_touched(id, now));
                 return Some(id);
             } else if id.is_internal() {
                 self.internal.handle_touched();
@@ -280,39 +302,23 @@ impl Shard {
     #[must_use]
     #[inline]
     pub fn needs(&self, id: ConnectionId) -> Needs {
-        let (redirects, config) = (self.clients.redirects(), &self.turn.config);
-        let Some(client) = self.clients.get(id) else { return Needs::default() };
-        match self.protocols.of(id) {
-            Protocol::Native => self.protocols.native[id.slot].needs(client, redirects, config),
-            Protocol::Sse => self.protocols.sse[id.slot].needs(client, redirects, config),
-            Protocol::Mqtt => self.protocols.mqtt[id.slot].needs(client, config),
-        }
+        let Some(client) = self.view(id) else { return Needs::default() };
+        with_state!(self, id, |state| state.needs(client))
     }
 
     /// Whether [`Shard::stage`] would produce output.
     #[must_use]
     pub fn wants_to_send(&self, id: ConnectionId) -> bool {
-        let (Some(client), redirects) = (self.clients.get(id), self.clients.redirects()) else {
-            return false;
-        };
-        match self.protocols.of(id) {
-            Protocol::Native => self.protocols.native[id.slot].wants_to_send(client, redirects),
-            Protocol::Sse => self.protocols.sse[id.slot].wants_to_send(client, redirects),
-            Protocol::Mqtt => self.protocols.mqtt[id.slot].wants_to_send(client),
-        }
+        self.view(id).is_some_and(|client| with_state!(self, id, |state| state.wants_to_send(client)))
     }
 
     /// Whether a connection that [`Shard::wants_to_send`] has nothing but messages of broadcasts to send. Other output should go first.
     #[must_use]
     #[inline]
     pub fn has_only_broadcasts(&self, id: ConnectionId) -> bool {
-        let (client, redirects) = (&self.clients[id.slot], self.clients.redirects());
-        let has_control_output = match self.protocols.of(id) {
-            Protocol::Native => self.protocols.native[id.slot].has_control_output(client, redirects),
-            Protocol::Sse => self.protocols.sse[id.slot].has_control_output(client, redirects),
-            Protocol::Mqtt => self.protocols.mqtt[id.slot].has_control_output(client),
-        };
-        !has_control_output && SubscriptionsState::has_only_broadcasts(client, &self.logs, &self.turn)
+        let client = self.view(id).expect("the connection exists");
+        !with_state!(self, id, |state| state.has_control_output(client))
+            && SubscriptionsState::has_only_broadcasts(&self.clients[id.slot], &self.logs, &self.turn)
     }
 
     #[must_use]
@@ -329,21 +335,16 @@ impl Shard {
     /// Whether the socket has accepted BYE, at least in part. Nothing follows it.
     #[must_use]
     pub fn bye_sent(&self, id: ConnectionId) -> bool {
-        self.clients.get(id).is_some()
-            && match self.protocols.of(id) {
-                Protocol::Native => self.protocols.native[id.slot].is_bye_sent(),
-                Protocol::Sse => self.protocols.sse[id.slot].is_ended(),
-                Protocol::Mqtt => self.protocols.mqtt[id.slot].is_ended(),
-            }
+        self.view(id).is_some() && with_state!(self, id, |state| state.is_ended())
     }
 
     /// Whether the client has ended its input, and has got the answers to all its requests.
     #[must_use]
     pub fn finished(&self, id: ConnectionId) -> bool {
-        self.clients.get(id).is_some_and(|client| {
-            client.phase() == Phase::Ending
-                && (client.requests.is_empty() || !self.protocols.native.has_session(id))
-        }) && !self.wants_to_send(id)
+        let Some(client) = self.view(id).filter(|client| client.phase() == Phase::Ending) else {
+            return false;
+        };
+        with_state!(self, id, |state| !state.owes_answers(client) && !state.wants_to_send(client))
     }
 
     /// Why the input of the session must not be read, if it is stalled.
@@ -356,6 +357,11 @@ impl Shard {
     #[must_use]
     pub fn awaits_hello(&self, id: ConnectionId) -> bool {
         self.clients.get(id).is_some_and(|client| client.phase() == Phase::Connecting)
+    }
+
+    #[inline]
+    fn view(&self, id: ConnectionId) -> Option<ClientView<'_>> {
+        self.clients.view(id, &self.turn.config)
     }
 
     /// `None` if the connection is gone.

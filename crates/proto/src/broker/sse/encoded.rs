@@ -53,8 +53,9 @@ impl EncodedMessages {
         let slot = &mut self.slots[if is_long { SHORT_MAX } else { (spread % SHORT_MAX as u64) as usize }];
         if slot.key.replace((log.partition, position)) != Some((log.partition, position)) {
             let (_, delivery) = log.message(index).expect("the message is in the log");
-            let (topic, metadata, body) =
-                (delivery.topic.unwrap_or(&log.text), delivery.metadata, delivery.body);
+            let topic = delivery.topic.unwrap_or(&log.text);
+            let metadata = delivery.metadata;
+            let body = delivery.body;
             slot.lines.clear();
             slot.lines.extend_from_slice(b"event: message\ndata: ");
             let encoding = Message { topic, partition: log.partition, position, metadata, body }
@@ -85,7 +86,8 @@ impl LongBody {
 
     /// Writes the next piece. Returns true if that completes the event.
     pub(super) fn write_piece(&mut self, out: &mut Vec<u8>, turn: &mut Turn) -> bool {
-        let (before, end) = (out.len(), self.body.len().min(self.written + PIECE_BYTES));
+        let before = out.len();
+        let end = self.body.len().min(self.written + PIECE_BYTES);
         self.encoding.write(&self.body[self.written..end], out);
         self.written = end;
         turn.work += work::of_parsed(out.len() - before);

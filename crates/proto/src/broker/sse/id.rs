@@ -6,13 +6,13 @@
 
 use super::Stream;
 use super::response::StreamError;
-use crate::broker::base::work;
-use crate::broker::subscription::delivery::Outgoing;
+use crate::broker::base::{SubIndex, work};
+use crate::broker::subscription::outgoing::Outgoing;
 use crate::class::stable_hash;
 use crate::http::put;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
-use multibeam_wire::{PartitionId, SavedCursor, ShortCursor};
+use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor};
 
 /// A quarter of what nginx allows for a line of a request. It holds 400 partitions with millions of messages each.
 const ID_BYTES_MAX: usize = 2048;
@@ -27,21 +27,29 @@ fn tag(topic: &str) -> u64 {
     stable_hash(topic.as_bytes()) >> 16
 }
 
+/// The position to which the event that is being written moves a cursor.
+#[derive(Clone, Copy)]
+pub(super) struct Moved {
+    pub(super) sub: SubIndex,
+    pub(super) to: Position,
+}
+
 /// Writes the line with the id, unless no subscription has a position yet.
-pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, out: &mut Vec<u8>) {
+pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<Moved>, out: &mut Vec<u8>) {
     stream.is_id_owed = false;
-    let (mut start, mut current, mut short) = (out.len(), None, ShortCursor::default());
+    let mut start = out.len();
+    let mut current = None;
+    let mut short = ShortCursor::default();
     // The cursors of a subscription are consecutive, because a stream never replaces one.
-    for (_, sub) in from.client.cursors.iter() {
-        let Some(position) = (if sub.is_waiting() { sub.resumes_at() } else { Some(sub.cursor) }) else {
-            continue;
-        };
-        let later_topics = usize::from(stream.topics) - 1 - sub.id.0 as usize;
+    for cursor in from.cursors() {
+        let moved_to = moved.filter(|moved| moved.sub == cursor.sub).map(|moved| moved.to);
+        let Some(position) = moved_to.or(cursor.position) else { continue };
+        let later_topics = usize::from(stream.topics) - 1 - cursor.subscription.0 as usize;
         let is_full =
             out.len() - start + ShortCursor::ENTRY_BYTES_MAX + later_topics * TOPIC_BYTES > ID_BYTES_MAX;
-        let log = &from.logs[sub.log];
-        if current != Some(sub.id) {
-            if current.replace(sub.id).is_none() {
+        let log = cursor.log;
+        if current != Some(cursor.subscription) {
+            if current.replace(cursor.subscription).is_none() {
                 out.extend_from_slice(b"id: ");
                 start = out.len();
             } else {
@@ -66,7 +74,7 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, out: &mut Vec<
     if current.is_some() {
         out.push(b'\n');
     }
-    from.turn.work += work::of_subscribers(from.client.cursors.end() as usize);
+    from.turn_mut().work += work::of_subscribers(from.client().cursor_slots());
 }
 
 /// The cursor of a topic in an id, if it has one.

@@ -1,19 +1,22 @@
 //! Output: writes the response and its events, and moves the cursors at once.
 
 use super::encoded::EncodedMessages;
-use super::response::{LAST_CHUNK, StreamError, make_chunk, write_stream_head};
-use super::{Sse, Step, Stream, id};
+use super::id::{self, Moved};
+use super::response::{LAST_CHUNK, StreamError, make_chunk, write_preflight, write_stream_head};
+use super::{Sse, Step, Stream};
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{SubIndex, work};
+use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{CloseDetail, Phase};
-use crate::broker::subscription::delivery::{Lookahead, Next, Outgoing};
+use crate::broker::interface::socket::SocketState;
+use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
+use crate::broker::subscription::lookahead::Gap;
+use crate::broker::subscription::outgoing::{CursorView, Departure, Outgoing};
 use crate::http::{Event, put};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{CloseCode, GapReason, GoAwayReason, Position, SubscriptionId};
-use std::time::Duration;
+use multibeam_wire::{CloseCode, GoAwayReason, Position, SubscriptionId};
 
 /// A client whose stream has ended returns after this time, and a random part of the spread.
 const RETRY_MS: u32 = 1000;
@@ -39,7 +42,8 @@ impl Sse<'_> {
         out: &mut Vec<u8>,
         now: Time,
     ) -> usize {
-        let (start, work_max) = (out.len(), self.broker.turn().end_of_share());
+        let start = out.len();
+        let work_max = self.broker.turn().end_of_share();
         let mut events_at = (self.state[id.slot].step == Step::Streaming).then_some(start);
         loop {
             let mut writer = Writer {
@@ -60,18 +64,19 @@ impl Sse<'_> {
                 out.extend_from_slice(LAST_CHUNK);
             }
         }
-        let (turn, bytes) = (self.broker.turn(), out.len() - start);
+        let turn = self.broker.turn();
+        let bytes = out.len() - start;
         turn.work += work::of_bytes(bytes);
         // The jitter keeps the receivers of a broadcast from having their heartbeats at the same time.
         let interval = turn.config.heartbeat_interval;
         let heartbeat_at = now + (interval - interval / 4 * turn.random.below(256) as u32 / 256);
-        let (stream, client) = self.stream(id);
+        let stream = &mut self.state.streams[id.slot];
         if bytes > 0 {
-            (stream.is_heartbeat_owed, stream.timer) = (false, heartbeat_at);
+            stream.is_heartbeat_owed = false;
+            stream.timer = heartbeat_at;
         }
         stream.free_unused();
-        let in_flight = client.window.acked().distance(client.window.sent());
-        self.broker.acknowledge(id, in_flight.cast_unsigned(), 0, now);
+        self.broker.acknowledge_all(id, now);
         self.broker.end_output(id, now);
         bytes
     }
@@ -82,18 +87,18 @@ impl Writer<'_> {
     fn write(&mut self, end: usize, work_max: u64) -> Result<(), StreamError> {
         let start = self.out.len();
         while self.write_next()? {
-            self.from.turn.work += work::FRAME;
-            if self.out.len() >= end || self.from.turn.work >= work_max {
+            self.from.turn_mut().work += work::FRAME;
+            if self.out.len() >= end || self.from.turn().work >= work_max {
                 break;
             }
         }
         let is_between_events = self.stream.rare.as_ref().is_none_or(|rare| rare.long.is_none());
-        let is_quiet = self.out.len() == start && self.from.client.phase() == Phase::Open;
+        let is_quiet = self.out.len() == start && self.from.client().phase() == Phase::Open;
         if self.stream.is_heartbeat_owed && is_quiet && is_between_events {
             // Some libraries report each blank line as an event, so one follows only data.
             if self.stream.is_id_owed {
                 self.out.extend_from_slice(b"event: progress\ndata: {\"type\":\"progress\"}\n");
-                id::write(self.stream, &mut self.from, self.out);
+                id::write(self.stream, &mut self.from, None, self.out);
                 self.out.push(b'\n');
             } else {
                 self.out.extend_from_slice(b":\n");
@@ -107,29 +112,32 @@ impl Writer<'_> {
         if let Some(rare) = &mut self.stream.rare
             && let Some(long) = &mut rare.long
         {
-            if long.write_piece(self.out, self.from.turn) {
+            if long.write_piece(self.out, self.from.turn_mut()) {
                 rare.long = None;
             }
             return Ok(true);
         }
-        let client = &*self.from.client;
-        let answer = client.requests.answers().next();
-        match (client.phase(), answer) {
-            (Phase::Closing(code), _) if !self.stream.is_ended() => self.write_end(code),
-            (Phase::Connecting | Phase::Ending | Phase::Closing(_), _) => return Ok(false),
-            (Phase::Open, Some(answer)) => self.handle_answer(answer)?,
-            (Phase::Open, None) if self.stream.step != Step::Streaming => return Ok(false),
-            (Phase::Open, None) if self.from.redirects.is_owed(client) => self.handle_redirect()?,
-            (Phase::Open, None) => {
-                let Some(sub) = client.cursors.first_pending() else { return Ok(false) };
-                self.write_delivery(sub)?;
+        match self.from.client().phase() {
+            Phase::Open => {}
+            Phase::Closing(code) if !self.stream.is_ended() => {
+                self.write_end(code);
+                return Ok(true);
             }
+            Phase::Connecting | Phase::Ending | Phase::Closing(_) => return Ok(false),
+        }
+        if let Some(answer) = self.from.take_answer() {
+            self.handle_answer(answer)?;
+        } else if self.stream.step != Step::Streaming {
+            return Ok(false);
+        } else if let Some(departure) = self.from.take_departure() {
+            self.handle_redirect(&departure)?;
+        } else {
+            return self.write_delivery();
         }
         Ok(true)
     }
 
     fn handle_answer(&mut self, answer: Answer) -> Result<(), StreamError> {
-        self.from.client.requests.answer_sent();
         match (answer, self.stream.step) {
             (Answer::Refused { code, .. }, _) => return Err(StreamError::refused(code, code.sentence())),
             (Answer::Subscribed { request: Some(_), .. }, Step::Starting { unanswered: 1 }) => {
@@ -160,118 +168,76 @@ impl Writer<'_> {
         let origin = self.stream.rare.as_mut().and_then(|rare| rare.origin.take());
         write_stream_head(origin.as_deref(), self.stream.is_chunked, self.out);
         *self.events_at = Some(self.out.len());
-        let retry_ms = retry_ms.unwrap_or(RETRY_MS + self.from.turn.random.below(RETRY_SPREAD_MS) as u32);
+        let retry_ms =
+            retry_ms.unwrap_or(RETRY_MS + self.from.turn_mut().random.below(RETRY_SPREAD_MS) as u32);
         put(self.out, format_args!("retry: {retry_ms}\n"));
         self.stream.step = Step::Streaming;
     }
 
     /// Writes which partitions of these subscriptions are out of reach, and that the others have started.
     fn write_started(&mut self, subscriptions: std::ops::Range<u32>) {
-        let logs = self.from.logs;
         for subscription in subscriptions {
-            let subs = || self.from.client.cursors.with_id(SubscriptionId(subscription)).map(|(_, sub)| sub);
+            let cursors = || self.from.cursors_of(SubscriptionId(subscription));
             // A subscription that has ended has its refusal in the queue.
-            let Some(topic) = subs().next().map(|sub| logs[sub.log].text.as_str()) else { continue };
+            let Some(topic) = cursors().next().map(|cursor| cursor.log.text.as_str()) else { continue };
             let partitions: Vec<_> =
-                subs().filter(|sub| sub.is_waiting()).map(|sub| logs[sub.log].partition).collect();
+                cursors().filter(|cursor| cursor.is_waiting).map(|cursor| cursor.log.partition).collect();
             let events = [
                 (!partitions.is_empty()).then_some(Event::Unreachable { topic, partitions: &partitions }),
-                subs().any(|sub| !sub.is_waiting()).then_some(Event::Subscribed { topic }),
+                cursors().any(|cursor| !cursor.is_waiting).then_some(Event::Subscribed { topic }),
             ];
             for event in events.into_iter().flatten() {
                 write_event(event, self.out);
                 // A client that breaks off after any of them has to resume where the stream began.
-                id::write(self.stream, &mut self.from, self.out);
+                id::write(self.stream, &mut self.from, None, self.out);
                 self.out.push(b'\n');
             }
         }
     }
 
-    fn handle_redirect(&mut self) -> Result<(), StreamError> {
-        let Outgoing { id, client, redirects, turn, now, .. } = &mut self.from;
-        let advice = redirects.advice(*id, client, turn, *now);
-        let (reason, after_ms, deadline) = (advice.reason, advice.retry_after_ms, advice.deadline);
-        drop(advice);
-        redirects.mark_seen(client);
-        match reason {
+    fn handle_redirect(&mut self, departure: &Departure) -> Result<(), StreamError> {
+        match departure.reason {
             GoAwayReason::Isolated => {
                 let mut problem = StreamError::closed(
                     CloseCode::Excluded,
                     "this node is cut off from its cluster; connect to another node",
                 );
-                problem.retry_ms = Some(RETRY_MS.saturating_add(after_ms));
+                problem.retry_ms = Some(RETRY_MS.saturating_add(departure.retry_after_ms));
                 return Err(problem);
             }
             GoAwayReason::Drain if mutations::on(Mutation::StreamNotDrained) => {}
             // The node still delivers, so the stream stays until the time at which a native client would leave.
-            GoAwayReason::Drain => {
-                self.stream.rare().leaves_at =
-                    Some(*now + Duration::from_millis(after_ms.into()).min(deadline));
-            }
+            GoAwayReason::Drain => self.stream.rare().leaves_at = Some(departure.at),
             // A stream can't choose its node, so it does not move for the sake of balance.
             GoAwayReason::Withdrawn | GoAwayReason::Balance => self.stream.rare().leaves_at = None,
         }
         Ok(())
     }
 
-    /// Writes the next gaps and message of a pending subscription.
-    fn write_delivery(&mut self, sub: SubIndex) -> Result<(), StreamError> {
-        let mut ahead = self.from.lookahead(sub).expect("only subscriptions that have started are pending");
-        match ahead.next() {
-            None => {}
-            Some(Next::Pause | Next::TooSlow) => {
+    /// Writes the next gaps and message of a pending subscription. Returns false if there is none.
+    fn write_delivery(&mut self) -> Result<bool, StreamError> {
+        let mut events = Events { stream: self.stream, encoded: self.encoded, out: self.out };
+        match self.from.deliver(&mut events) {
+            Stop::Full => Ok(true),
+            Stop::Exhausted | Stop::Blocked => Ok(false),
+            Stop::TooSlow => {
                 self.from.count(Stat::TooSlow, 1);
-                return Err(StreamError::closed(CloseCode::TooSlow, CloseCode::TooSlow.sentence()));
+                Err(StreamError::closed(CloseCode::TooSlow, CloseCode::TooSlow.sentence()))
             }
-            Some(Next::Progress(to)) => {
-                self.from.progress_sent(sub, to);
-                self.stream.is_id_owed = true;
-            }
-            Some(Next::Deliver { gaps, message, is_conflated }) => {
-                gaps.into_iter().flatten().for_each(|gap| self.write_gap(sub, gap.to, gap.reason));
-                if let Some(index) = message {
-                    let before =
-                        ahead.log.position(ahead.log.prev(index).expect("the message is in the log"));
-                    if is_conflated && before > self.from.client.cursors[sub].cursor {
-                        self.write_gap(sub, before, GapReason::Conflated);
-                    }
-                    self.write_message(sub, &mut ahead, index);
-                }
-            }
-        }
-        self.from.requeue(sub, !ahead.is_at_end());
-        Ok(())
-    }
-
-    fn write_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
-        let cursor = &self.from.client.cursors[sub];
-        let (log, from) = (&self.from.logs[cursor.log], cursor.cursor);
-        let gap = Event::Gap { topic: &log.text, partition: log.partition, from, to, reason: reason.label() };
-        write_event(gap, self.out);
-        self.from.gap_sent(sub, to, reason);
-        id::write(self.stream, &mut self.from, self.out);
-        self.out.push(b'\n');
-    }
-
-    fn write_message(&mut self, sub: SubIndex, ahead: &mut Lookahead<'_>, index: u64) {
-        let encoded = self.encoded.get(ahead.log, index, self.from.turn);
-        self.out.extend_from_slice(&encoded.lines);
-        let (mut long, batch) = (encoded.long_body(), ahead.take(1, false));
-        self.from.charge_one(sub, batch.to, 0);
-        self.from.messages_sent(sub, &batch);
-        // The id follows the data, because some clients use it before the event is complete.
-        let out = long.as_mut().map_or(&mut *self.out, |long| &mut long.last_lines);
-        id::write(self.stream, &mut self.from, out);
-        out.push(b'\n');
-        if long.is_some() {
-            self.stream.rare().long = long;
         }
     }
 
     /// Completes the response of a client that is closing.
     fn write_end(&mut self, code: CloseCode) {
+        if let Some(rare) = &mut self.stream.rare
+            && let Some(headers) = rare.preflight.take()
+        {
+            write_preflight(rare.origin.as_deref(), &headers, self.out);
+            self.stream.step = Step::Ended;
+            return;
+        }
         let problem = self.stream.rare.as_mut().and_then(|rare| rare.problem.take());
-        let problem = problem.unwrap_or_else(|| match self.from.close_detail {
+        let problem = problem.unwrap_or_else(|| match self.from.close_detail() {
             None => StreamError::closed(code, code.sentence()),
             Some(CloseDetail::Text(detail)) => StreamError::closed(code, detail),
             Some(CloseDetail::Retry { after_ms, .. }) => {
@@ -282,10 +248,9 @@ impl Writer<'_> {
             }
         });
         if self.stream.step == Step::Streaming {
-            problem
-                .retry_ms
-                .into_iter()
-                .for_each(|retry_ms| put(self.out, format_args!("retry: {retry_ms}\n")));
+            if let Some(retry_ms) = problem.retry_ms {
+                put(self.out, format_args!("retry: {retry_ms}\n"));
+            }
             problem.write_event(self.out);
         } else if problem.is_temporary() {
             self.write_head(problem.retry_ms);
@@ -295,6 +260,52 @@ impl Writer<'_> {
                 .write_response(self.stream.rare.as_ref().and_then(|rare| rare.origin.as_deref()), self.out);
         }
         self.stream.step = Step::Ended;
+    }
+}
+
+/// Writes the deliveries of a stream as events.
+struct Events<'a> {
+    stream: &'a mut Stream,
+    encoded: &'a mut EncodedMessages,
+    out: &'a mut Vec<u8>,
+}
+
+impl Sink for Events<'_> {
+    fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
+        let event = Event::Gap {
+            topic: &source.log.text,
+            partition: source.log.partition,
+            from: gap.from,
+            to: gap.to,
+            reason: gap.reason.label(),
+        };
+        write_event(event, self.out);
+        id::write(self.stream, from, Some(Moved { sub: source.sub, to: gap.to }), self.out);
+        self.out.push(b'\n');
+        Ok(())
+    }
+
+    fn message(
+        &mut self,
+        from: &mut Outgoing<'_>,
+        source: &CursorView<'_>,
+        message: Offered<'_>,
+    ) -> Result<(), Blocked> {
+        let encoded = self.encoded.get(message.log(), message.index(), from.turn_mut());
+        self.out.extend_from_slice(&encoded.lines);
+        let mut long = encoded.long_body();
+        // The id follows the data, because some clients use it before the event is complete.
+        let out = long.as_mut().map_or(&mut *self.out, |long| &mut long.last_lines);
+        id::write(self.stream, from, Some(Moved { sub: source.sub, to: message.position() }), out);
+        out.push(b'\n');
+        if long.is_some() {
+            self.stream.rare().long = long;
+        }
+        Ok(())
+    }
+
+    fn progress(&mut self, _from: &mut Outgoing<'_>, _source: &CursorView<'_>, _to: Position) {
+        self.stream.is_id_owed = true;
     }
 }
 

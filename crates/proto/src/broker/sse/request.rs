@@ -75,7 +75,10 @@ impl<'a> Head<'a> {
 
 impl Parameters {
     pub(super) fn parse(head: &Head<'_>) -> Result<Self, StreamError> {
-        let (mut topics, mut start, mut since, mut after) = (Vec::new(), None, None, None);
+        let mut topics = Vec::new();
+        let mut start = None;
+        let mut since = None;
+        let mut after = None;
         let mut last_event_id = None;
         for (name, value) in form_urlencoded::parse(head.query.as_bytes()) {
             match (&*name, &*value) {

@@ -7,13 +7,10 @@ use crate::http::{put, put_string, status_of_close, status_of_refusal};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{CloseCode, ErrorCode};
 
-const NO_CONTENT: u16 = 204;
-
 /// Why a stream ends, or does not begin.
 #[derive(Debug)]
 pub(super) struct StreamError {
     status: u16,
-    /// For a preflight request, the headers that it has asked for.
     error: String,
     code: Option<Code>,
     /// When the client should return, if the node has planned that.
@@ -27,11 +24,6 @@ enum Code {
 }
 
 impl StreamError {
-    /// Ends a preflight request of CORS, and allows the headers that it has asked for. Tracing libraries add their own.
-    pub(super) fn preflight(headers: &str) -> Self {
-        Self { status: NO_CONTENT, ..Self::malformed(headers) }
-    }
-
     pub(super) fn malformed(error: impl ToString) -> Self {
         Self { status: 400, error: error.to_string(), code: None, retry_ms: None }
     }
@@ -48,8 +40,8 @@ impl StreamError {
     pub(super) const fn close_code(&self) -> CloseCode {
         match self.code {
             Some(Code::Closed(code)) => code,
-            None if self.status != NO_CONTENT => CloseCode::BadUpgrade,
-            Some(Code::Refused(_)) | None => CloseCode::Normal,
+            Some(Code::Refused(_)) => CloseCode::Normal,
+            None => CloseCode::BadUpgrade,
         }
     }
 
@@ -59,11 +51,6 @@ impl StreamError {
 
     /// Writes a whole response with the status of the problem.
     pub(super) fn write_response(&self, origin: Option<&str>, out: &mut Vec<u8>) {
-        if self.status == NO_CONTENT {
-            write_start("204 No Content", origin, out);
-            put(out, format_args!("Access-Control-Allow-Headers: {}\r\n", self.error));
-            return out.extend_from_slice(b"Access-Control-Max-Age: 3600\r\n\r\n");
-        }
         let reason = match self.status {
             400 => "Bad Request",
             401 => "Unauthorized\r\nWWW-Authenticate: Bearer",
@@ -96,6 +83,13 @@ impl StreamError {
         };
         put(out, format_args!(r#","code":"{name}","number":{number}"#));
     }
+}
+
+/// Answers a preflight request of CORS, and allows the headers that it has asked for. Tracing libraries add their own.
+pub(super) fn write_preflight(origin: Option<&str>, headers: &str, out: &mut Vec<u8>) {
+    write_start("204 No Content", origin, out);
+    put(out, format_args!("Access-Control-Allow-Headers: {headers}\r\n"));
+    out.extend_from_slice(b"Access-Control-Max-Age: 3600\r\n\r\n");
 }
 
 /// Writes the head of a response with events.

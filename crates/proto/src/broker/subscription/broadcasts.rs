@@ -69,7 +69,8 @@ impl SubscriptionsState {
         let cursors = &client.cursors;
         let pending = std::iter::successors(cursors.first_pending(), |index| cursors.pending_after(*index));
         pending.take(PENDING_EXAMINED_MAX).all(|index| {
-            let (sub, log) = (&cursors[index], &logs[cursors[index].log]);
+            let sub = &cursors[index];
+            let log = &logs[cursors[index].log];
             is_large(log, turn) || sub.cursor.generation < log.generation()
         })
     }
@@ -92,7 +93,8 @@ impl Subscriptions<'_> {
 
     /// Wakes as many subscribers as the event loop has capacity for in this turn.
     pub(super) fn advance_broadcasts(&mut self) {
-        let (passes, mut capacity) = (&mut self.state.broadcasts.passes, self.turn.output_capacity);
+        let passes = &mut self.state.broadcasts.passes;
+        let mut capacity = self.turn.output_capacity;
         while capacity > 0
             && let Some((user, Pass { log: id, left })) = passes.pop_and_postpone()
         {

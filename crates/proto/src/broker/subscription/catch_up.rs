@@ -118,7 +118,8 @@ impl HeldPage {
     fn new(filter: &TopicLog, cursor: Position, page: &Page, catch_up: &CatchUp) -> Option<Self> {
         let open_gap = catch_up.open_gap;
         let omits_messages = catch_up.replay.is_some_and(Replay::omits_messages);
-        let (Position { generation, offset: mut last }, losses) = (cursor, page.losses.including(open_gap));
+        let Position { generation, offset: mut last } = cursor;
+        let losses = page.losses.including(open_gap);
         let state = TopicLogState {
             generation,
             start: last,
@@ -196,7 +197,8 @@ impl CatchUps {
             Phase::Queued => _ = client.queued.insert(subscriber.sub),
             Phase::Requested(number) => {
                 self.requests.entry(*number).or_default().push(subscriber);
-                (client.requests, client.last_served) = (client.requests + 1, subscriber.sub);
+                client.requests = client.requests + 1;
+                client.last_served = subscriber.sub;
             }
             Phase::Held(number, page) => {
                 client.held += 1;
@@ -330,12 +332,13 @@ impl Subscriptions<'_> {
     /// Requests the next page of a subscription, or lets it join a request for the same page.
     fn request_page(&mut self, subscriber: SubscriberRef) {
         self.turn.work += work::SUBSCRIPTION;
-        let (catch_ups, sub) =
-            (&mut self.state.catch_ups, &self.clients[subscriber.client].cursors[subscriber.sub]);
+        let catch_ups = &mut self.state.catch_ups;
+        let sub = &self.clients[subscriber.client].cursors[subscriber.sub];
         let CatchUp { replay, open_gap, .. } = *catch_ups.get(subscriber);
         let after = Position { offset: sub.cursor.offset.max(open_gap.to), ..sub.cursor };
         catch_ups.last_request += 1;
-        let (new, is_joinable) = (catch_ups.last_request, replay.is_none() && after == sub.cursor);
+        let new = catch_ups.last_request;
+        let is_joinable = replay.is_none() && after == sub.cursor;
         let number = if is_joinable {
             *catch_ups.joinable.entry((self.logs.id(sub.log), after)).or_insert(new)
         } else {
@@ -357,7 +360,8 @@ impl Subscriptions<'_> {
         }) else {
             return;
         };
-        let (log, cursor) = (&self.logs[sub.log], sub.cursor);
+        let log = &self.logs[sub.log];
+        let cursor = sub.cursor;
         let index = log.index_after(cursor);
         let own_reads = reads_of(log, self.turn);
         let is_before = own_reads == Reads::Latest && is_before(log, cursor, index, self.turn.now);
@@ -384,7 +388,8 @@ impl Subscriptions<'_> {
         if let SubState::Active { reads, next_index, .. } =
             &mut self.clients[subscriber.client].cursors[subscriber.sub].state
         {
-            (*reads, *next_index) = (own_reads, index);
+            *reads = own_reads;
+            *next_index = index;
         }
         self.clients.wake_subscriber(subscriber);
     }

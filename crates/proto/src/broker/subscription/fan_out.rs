@@ -223,8 +223,11 @@ impl Subscriptions<'_> {
             [only] => only,
             ref subscribers => subscribers[log.next_index() as usize % subscribers.len()],
         };
-        let (connection, client) = (self.clients.id(subscriber.client), &mut self.clients[subscriber.client]);
-        let (sub, partition, position) = (&client.cursors[subscriber.sub], log.partition, log.last());
+        let connection = self.clients.id(subscriber.client);
+        let client = &mut self.clients[subscriber.client];
+        let sub = &client.cursors[subscriber.sub];
+        let partition = log.partition;
+        let position = log.last();
         if client.tracing == Tracing::None
             && self.trace.includes(&log.text)
             && !sub.is_waiting()
@@ -232,7 +235,8 @@ impl Subscriptions<'_> {
             && let Some(vacancy) = self.trace.latencies().vacancy(subscriber.client)
         {
             client.tracing = Tracing::Send;
-            let (topic, client) = (entry.topic.clone(), client.producer().into());
+            let topic = entry.topic.clone();
+            let client = client.producer().into();
             let message =
                 Timed { stage: Stage::Stored, us: 0, ended: stored_at, partition, position, topic, client };
             *vacancy = Some(Sample { connection, sub: subscriber.sub, frame: None, message });

@@ -57,12 +57,20 @@ impl Subscriptions<'_> {
 fn prefetch_appends(logs: &Logs, clients: &ClientsState, slots: impl Iterator<Item = LogSlot> + Clone) {
     let logs = slots.filter_map(|slot| logs.at(slot));
     for log in logs.clone() {
-        log.frames().into_iter().for_each(prefetch);
-        log.subscribers.first().into_iter().for_each(|subscriber| clients.prefetch(subscriber.client));
+        if let Some(frames) = log.frames() {
+            prefetch(frames);
+        }
+        if let Some(subscriber) = log.subscribers.first() {
+            clients.prefetch(subscriber.client);
+        }
         log.prefetch_readers();
     }
     for log in logs {
-        log.frames().into_iter().for_each(Frames::prefetch_push);
-        log.readers().first().into_iter().for_each(prefetch);
+        if let Some(frames) = log.frames() {
+            Frames::prefetch_push(frames);
+        }
+        if let Some(reader) = log.readers().first() {
+            prefetch(reader);
+        }
     }
 }

@@ -136,7 +136,7 @@ impl Subscriptions<'_> {
     ) -> Result<(), ErrorCode> {
         let mut from = 0;
         for part in parts {
-            from = self.join((id, from), subscription, &part, (request, false))?;
+            from = self.join(id, from, subscription, &part, request, false)?;
         }
         self.start(id, subscription)
     }
@@ -171,7 +171,9 @@ impl Subscriptions<'_> {
     /// that subscription is answered already, and its other partitions do not wait for this one.
     pub(crate) fn add_partition(
         &mut self,
-        (id, subscription, request): (ConnectionId, SubscriptionId, RequestNumber),
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        request: RequestNumber,
         name: TopicLogName,
         cursor: Option<Position>,
     ) {
@@ -179,7 +181,7 @@ impl Subscriptions<'_> {
         self.turn.work += u64::from(self.clients[id.slot].cursors.end());
         let part = Part::resuming(name, cursor, StartKind::First);
         if let Err(code) = self
-            .join((id, 0), subscription, &part, (Some(request), true))
+            .join(id, 0, subscription, &part, Some(request), true)
             .and_then(|_| self.start(id, subscription))
         {
             self.report_refusal(id, Some(request), code);
@@ -190,10 +192,12 @@ impl Subscriptions<'_> {
     /// whole subscription.
     fn join(
         &mut self,
-        (id, from): (ConnectionId, SubIndex),
+        id: ConnectionId,
+        from: SubIndex,
         subscription: SubscriptionId,
         part: &Part,
-        (request, is_answered): (Option<RequestNumber>, bool),
+        request: Option<RequestNumber>,
+        is_answered: bool,
     ) -> Result<SubIndex, ErrorCode> {
         self.turn.work += work::SUBSCRIPTION;
         let shared = shared_bytes(&part.name.text, part.name.filter, part.name.partition, self.turn);
@@ -207,7 +211,8 @@ impl Subscriptions<'_> {
         }
         let user_bytes = self.clients.ledger.bytes_of_user(id.slot);
         let slot = self.feeds().open(&part.name, u32::try_from(user_bytes).unwrap_or(u32::MAX));
-        let (client, log) = (&mut self.clients[id.slot], &mut self.logs[slot]);
+        let client = &mut self.clients[id.slot];
+        let log = &mut self.logs[slot];
         self.turn.work += if log.subscribers.is_empty() { work::LOG } else { 0 };
         let unneeded = client.cursors.memory() + if log.subscribers.is_empty() { 0 } else { shared };
         let waiting =
@@ -267,7 +272,8 @@ impl Subscriptions<'_> {
         let client = &mut self.clients[id.slot];
         for index in unreachable {
             let waiting = client.cursors[index].waiting_mut().expect("the partition has not started");
-            (waiting.is_answered, waiting.is_hidden) = (true, false);
+            waiting.is_answered = true;
+            waiting.is_hidden = false;
         }
         match request {
             Some(_) => client.requests.answer(Answer::Subscribed { request, subscription }),
@@ -294,13 +300,15 @@ impl Subscriptions<'_> {
 
     fn place_cursor(&mut self, id: ConnectionId, index: SubIndex, channel: ChannelId) {
         let cursors = &mut self.clients[id.slot].cursors;
-        let (mut sub, log) = (cursors[index], &self.logs[cursors[index].log]);
+        let mut sub = cursors[index];
+        let log = &self.logs[cursors[index].log];
         let start = sub.waiting().expect("the subscription has not started").start;
         let subscriber = SubscriberRef { client: id.slot, sub: index };
         let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
         let to = requested.and_then(|replay| Some(std::mem::replace(&mut sub.cursor.offset, replay.after?)));
         let requested = requested.map(|replay| replay.kind);
-        let (head, after) = (log.head(), sub.resumes_at().unwrap_or(log.position(Offset(0))));
+        let head = log.head();
+        let after = sub.resumes_at().unwrap_or(log.position(Offset(0)));
         let reads = reads_of(log, self.turn);
         // The log of a topic on disk may know where the subscription starts, which saves a read.
         let has_start = reads == Reads::Topic
@@ -354,7 +362,9 @@ impl Subscriptions<'_> {
     /// Ends the subscription of a member of a group with an error.
     pub(crate) fn refuse(
         &mut self,
-        (id, subscription, request): (ConnectionId, SubscriptionId, RequestNumber),
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        request: RequestNumber,
         code: ErrorCode,
     ) {
         self.end(id, subscription);
@@ -404,9 +414,12 @@ impl Subscriptions<'_> {
                 .waiting
                 .range((slot, from)..)
                 .map_while(|(key, _)| (key.0 == slot).then_some(key.1));
-            let (first, next) = (waiting.next(), waiting.next());
+            let first = waiting.next();
+            let next = waiting.next();
             self.state.starting.extend(next.map(|next| (slot, next)));
-            first.into_iter().for_each(|subscriber| self.try_start(subscriber, Ok(())));
+            if let Some(subscriber) = first {
+                self.try_start(subscriber, Ok(()));
+            }
             self.turn.work += work::SUBSCRIPTION;
             if self.turn.work >= work_max {
                 return;
@@ -432,9 +445,9 @@ impl Subscriptions<'_> {
         self.logs[slot].pending_replies = self.logs[slot].pending_replies.saturating_sub(1);
         for subscriber in self.waiting(slot) {
             let waiting = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut();
-            waiting
-                .into_iter()
-                .for_each(|waiting| waiting.replies_needed = waiting.replies_needed.saturating_sub(1));
+            if let Some(waiting) = waiting {
+                waiting.replies_needed = waiting.replies_needed.saturating_sub(1);
+            }
         }
         let result = match (result, self.logs[slot].is_proxied()) {
             (Ok(state), _) => {
@@ -533,8 +546,8 @@ impl Subscriptions<'_> {
     /// Subscribers that do not fit into one share of the turn are moved later.
     fn move_subscribers(&mut self, name: &TopicLogName) {
         let Some((from, to)) = self.feeds().move_readers(name) else { return };
-        let (shared, work_max) =
-            (shared_bytes(&name.text, name.filter, name.partition, self.turn), self.turn.end_of_share());
+        let shared = shared_bytes(&name.text, name.filter, name.partition, self.turn);
+        let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
             && let Some(subscriber) = self.logs[from].subscribers.pop()
         {
@@ -542,9 +555,10 @@ impl Subscriptions<'_> {
             // The first subscriber of each log pays for it.
             let paid_for = |slot: LogSlot| if self.logs[slot].subscribers.is_empty() { shared } else { 0 };
             self.clients.ledger.adjust(subscriber.client, paid_for(from), paid_for(to));
-            let (log, sub) =
-                (&mut self.logs[to], &mut self.clients[subscriber.client].cursors[subscriber.sub]);
-            (sub.log, sub.subscriber) = (to, log.subscribers.len() as u32);
+            let log = &mut self.logs[to];
+            let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
+            sub.log = to;
+            sub.subscriber = log.subscribers.len() as u32;
             log.subscribers.push(subscriber);
             if mutations::on(Mutation::ReadersMovedToStart) {
                 sub.cursor = log.first_prev();

@@ -109,7 +109,8 @@ impl InFlight {
             packet.stage = if packet.needs_message() { Stage::Restored } else { Stage::Received };
         }
         if !is_exact {
-            (self.last_id, self.unsaved_ids) = (self.last_id.wrapping_add(UNSAVED_IDS_MAX), UNSAVED_IDS_MAX);
+            self.last_id = self.last_id.wrapping_add(UNSAVED_IDS_MAX);
+            self.unsaved_ids = UNSAVED_IDS_MAX;
         }
     }
 
@@ -138,7 +139,8 @@ impl InFlight {
             self.last_id = self.last_id.wrapping_add(1);
             self.last_id == 0 || self.packets.iter().any(|known| known.id == self.last_id)
         } {}
-        (packet.id, self.unsaved_ids) = (self.last_id, self.unsaved_ids.saturating_add(1));
+        packet.id = self.last_id;
+        self.unsaved_ids = self.unsaved_ids.saturating_add(1);
         self.packets.push_back(packet);
         self.packets.back_mut().expect("a packet was added")
     }
@@ -158,7 +160,8 @@ impl InFlight {
                 return true;
             }
             let is_released = (packet.stage, packet.qos) == (Stage::Restored, Qos::ExactlyOnce);
-            (has_found, packet.stage) = (true, Stage::Received);
+            has_found = true;
+            packet.stage = Stage::Received;
             is_released
         });
         has_found
@@ -190,7 +193,8 @@ impl InFlight {
                 _ = self.packets.remove(index)
             }
             (AckKind::PubRec, Qos::ExactlyOnce, _) => {
-                (packet.stage, packet.version) = (Stage::Received, save())
+                packet.stage = Stage::Received;
+                packet.version = save();
             }
             _ => {
                 return Err(Violation::protocol(

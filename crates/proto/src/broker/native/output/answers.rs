@@ -2,13 +2,11 @@
 
 use super::Sender;
 use super::staged::{Effect, OutputBuilder};
-use crate::broker::base::SubIndex;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::CloseDetail;
-use crate::broker::clients::cursors::Sub;
 use crate::broker::clients::requests::{self, Answer};
 use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
-use crate::broker::subscription::delivery::{Outgoing, Started};
+use crate::broker::subscription::outgoing::{Outgoing, Started};
 use multibeam_wire::limits::{PARTS_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
     Addresses, Authorized, Bye, CloseCode, Features, Generation, GoAway, KeyResult, Part, Parts, Payload,
@@ -25,8 +23,8 @@ fn millis(millis: impl TryInto<u32>) -> u32 {
 impl Sender<'_> {
     pub(super) fn stage_answers(&mut self, output: &mut OutputBuilder<'_>) {
         self.stage_receipts(output);
-        let client = &*self.out.client;
-        for answer in client.requests.answers() {
+        let client = self.out.client();
+        for answer in client.answers() {
             if output.full() {
                 break;
             }
@@ -38,7 +36,7 @@ impl Sender<'_> {
                     let valid_ms = millis(
                         authorization
                             .expires_ms
-                            .saturating_sub(self.out.turn.config.access.wall_ms(self.out.now)),
+                            .saturating_sub(self.out.turn().config.access.wall_ms(self.out.now())),
                     );
                     let topics: Vec<&str> = authorization.topics.iter().collect();
                     output.frame(
@@ -54,7 +52,7 @@ impl Sender<'_> {
                         output.frame(&Payload::Parts(Parts::new(parts)), Effect::Parts);
                     }
                     if let Some(request) = request {
-                        output.ack = Seq(client.requests.done_with(RequestNumber(output.ack.0), request).0);
+                        output.ack = Seq(client.done_with(RequestNumber(output.ack.0), request).0);
                     }
                     output.frame(
                         &Payload::Subscribed(Subscribed { subscription, parts: Parts::new(last) }),
@@ -74,8 +72,7 @@ impl Sender<'_> {
                         .frame(&Payload::Error(Refusal::new(Seq(request.0), code, outcome)), Effect::Answer);
                 }
                 Answer::Results { request } => {
-                    let results: Vec<KeyResult> =
-                        client.requests.results(request).iter().map(key_result).collect();
+                    let results: Vec<KeyResult> = client.results(request).iter().map(key_result).collect();
                     output.frame(&Payload::Results(Results::new(Seq(request.0), &results)), Effect::Answer);
                 }
             }
@@ -84,9 +81,11 @@ impl Sender<'_> {
 
     /// Receipts are sent no later than the acknowledgement of their publishes.
     fn stage_receipts(&mut self, output: &mut OutputBuilder<'_>) {
-        let (sent, done, receipts) = (output.sent_ack, output.ack, &mut self.buffers.receipts);
+        let sent = output.sent_ack;
+        let done = output.ack;
+        let receipts = &mut self.buffers.receipts;
         receipts.clear();
-        receipts.extend(self.out.client.requests.receipts().map(|receipt| {
+        receipts.extend(self.out.client().receipts().map(|receipt| {
             let requests::Receipt { first, count, stored: Stored { partition, position, replicas } } =
                 *receipt;
             Receipt {
@@ -104,19 +103,20 @@ impl Sender<'_> {
     }
 
     fn stage_welcome(&self, names_nodes: bool, output: &mut OutputBuilder<'_>) {
-        let (client, turn) = (&*self.out.client, &*self.out.turn);
+        let client = self.out.client();
+        let turn = self.out.turn();
         let flag = |is_set, features| if is_set { features } else { Features::NONE };
         let addresses = if names_nodes { turn.routes().others() } else { SmallVec::new() };
         let welcome = Welcome {
             features: flag(output.compact, Features::COMPACT)
-                .with(flag(client.requests.wants_receipts, Features::RECEIPTS))
+                .with(flag(client.wants_receipts(), Features::RECEIPTS))
                 .with(flag(names_nodes, Features::NODES))
                 .with(flag(client.authorization().is_some(), Features::TOKEN)),
             window_unit: self.session.unit,
             heartbeat_interval_ms: millis(turn.config.heartbeat_interval.as_millis()),
             // Clients return it when they retry a publish.
             generation: Generation(turn.routes().epoch),
-            session: turn.session_number(self.out.id),
+            session: turn.session_number(self.out.id()),
             requests_in_flight_max: turn.config.requests_in_flight_max as u32,
             has_lease: turn.has_lease,
             addresses: Addresses::new(&addresses),
@@ -125,7 +125,7 @@ impl Sender<'_> {
     }
 
     pub(super) fn stage_redirect(&self, output: &mut OutputBuilder<'_>) {
-        let advice = self.out.redirects.advice(self.out.id, self.out.client, self.out.turn, self.out.now);
+        let advice = self.out.redirect_advice();
         let go_away = GoAway {
             reason: advice.reason as u16,
             deadline_ms: millis(advice.deadline.as_millis()),
@@ -136,8 +136,9 @@ impl Sender<'_> {
     }
 
     pub(super) fn stage_close(&self, code: CloseCode, output: &mut OutputBuilder<'_>) {
-        let (detail, code) = (code.sentence(), code as u16);
-        match self.out.close_detail {
+        let detail = code.sentence();
+        let code = code as u16;
+        match self.out.close_detail() {
             None => output.frame(&Payload::Bye(Bye { code, detail }), Effect::Bye),
             Some(CloseDetail::Text(detail)) => output.frame(&Payload::Bye(Bye { code, detail }), Effect::Bye),
             Some(CloseDetail::Retry { after_ms, addresses }) => {
@@ -153,10 +154,10 @@ impl Sender<'_> {
 /// Replaces `parts` by those of a subscription, ordered by partition.
 fn list_parts(out: &Outgoing<'_>, subscription: SubscriptionId, parts: &mut Vec<Part>) {
     parts.clear();
-    let is_listed = |(_, sub): &(SubIndex, &Sub)| !sub.waiting().is_some_and(|waiting| waiting.is_hidden);
-    for (index, sub) in out.client.cursors.with_id(subscription).filter(is_listed) {
-        let (channel, partition) = (out.client.cursors.channel(index), out.logs[sub.log].partition.number());
-        parts.push(match out.started(index) {
+    for cursor in out.cursors_of(subscription).filter(|cursor| !cursor.is_hidden) {
+        let channel = out.client().channel(cursor.sub);
+        let partition = cursor.log.partition.number();
+        parts.push(match out.started(cursor.sub) {
             Some(Started { from, head, count, has_gap }) => {
                 Part { channel, partition, from, head, count, gap: has_gap, waits: false }
             }

@@ -6,7 +6,7 @@ use crate::broker::base::SubIndex;
 use crate::broker::base::stats::Stat;
 use crate::broker::clients::Phase;
 use crate::broker::native::Native;
-use crate::broker::subscription::delivery::Batch;
+use crate::broker::subscription::lookahead::Batch;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use std::time::Duration;
@@ -27,7 +27,9 @@ impl Sender<'_> {
         if taken > 0 && !staged.is_empty() {
             self.restart_heartbeat(jittered);
         }
-        let (mut end, mut is_joined, mut is_all) = (0, false, true);
+        let mut end = 0;
+        let mut is_joined = false;
+        let mut is_all = true;
         for part in staged {
             is_all = end < taken || is_joined;
             if !is_all {
@@ -38,9 +40,9 @@ impl Sender<'_> {
             let mut bytes = part.bytes;
             match part.effect {
                 Effect::Header | Effect::Parts => {}
-                Effect::Answer => self.out.client.requests.answer_sent(),
-                Effect::Receipts(count) => self.out.client.requests.receipts_sent(count),
-                Effect::Redirect => self.out.redirects.mark_seen(self.out.client),
+                Effect::Answer => self.out.answer_sent(),
+                Effect::Receipts(count) => self.out.receipts_sent(count),
+                Effect::Redirect => self.out.redirect_sent(),
                 Effect::Bye => self.session.is_bye_sent = true,
                 Effect::Gap { sub, to, reason, .. } => self.out.gap_sent(sub, to, reason),
                 Effect::Progress { sub, to } => self.out.progress_sent(sub, to),
@@ -61,7 +63,7 @@ impl Sender<'_> {
         self.requeue(staged, end);
         // If only the rest of an earlier frame was sent, the window was not checked.
         if is_all && !staged.is_empty() {
-            self.out.client.is_blocked = self.session.is_blocked_after_send;
+            self.out.set_blocked(self.session.is_blocked_after_send);
         }
         self.out.count(Stat::PartialWrites, u64::from(end > taken));
         end
@@ -72,10 +74,10 @@ impl Sender<'_> {
         // After a heartbeat of its own, the node waits for the full interval. The client's next heartbeat comes earlier, because of its
         // jitter, and is answered at once.
         let was_owed = std::mem::take(&mut self.session.is_heartbeat_owed);
-        if self.out.client.phase() == Phase::Open {
+        if self.out.client().phase() == Phase::Open {
             self.session.heartbeat_at =
-                self.out.now + if was_owed { self.out.turn.config.heartbeat_interval } else { jittered };
-            self.session.hasten_heartbeat(self.out.client, self.out.now);
+                self.out.now() + if was_owed { self.out.turn().config.heartbeat_interval } else { jittered };
+            self.session.hasten_heartbeat(self.out.client(), self.out.now());
         }
     }
 
@@ -83,11 +85,12 @@ impl Sender<'_> {
     /// length.
     fn charge_accepted(&mut self, sub: SubIndex, batch: &mut Batch, accepted: usize) -> usize {
         let log = self.out.log(sub);
-        let (framing, mut bytes) = (self.framing(sub, log), 0);
+        let framing = self.framing(sub, log);
+        let mut bytes = 0;
         for (count, index) in (1..=batch.count).zip(batch.first..) {
             let (credit, frame_bytes) = framing.sizes(log.frame_len(index));
-            (batch.count, batch.to) =
-                (count, log.position(log.offset(index).expect("the log has not changed")));
+            batch.count = count;
+            batch.to = log.position(log.offset(index).expect("the log has not changed"));
             self.out.charge_one(sub, batch.to, credit);
             bytes += frame_bytes;
             if bytes >= accepted {

@@ -3,7 +3,7 @@
 use super::FrameRange;
 use crate::broker::base::SubIndex;
 use crate::broker::log::frames::{StoredFrame, payload_bytes};
-use crate::broker::subscription::delivery::Batch;
+use crate::broker::subscription::lookahead::Batch;
 use multibeam_wire::{
     ChannelId, Encoder, FrameType, GapReason, HEADER_BYTES, Header, Payload, Position, Seq, flow,
 };

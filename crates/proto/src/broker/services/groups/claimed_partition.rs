@@ -185,7 +185,7 @@ impl Services<'_> {
             if let Some(Member { connection, subscription, request }) =
                 claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
             {
-                self.subscriptions().refuse((connection, subscription, request), code);
+                self.subscriptions().refuse(connection, subscription, request, code);
                 return Some(Duration::ZERO);
             }
         }
@@ -269,7 +269,9 @@ impl Services<'_> {
             filter: TopicFilter::has_wildcard(&group.text),
         };
         self.subscriptions().add_partition(
-            (member.connection, member.subscription, member.request),
+            member.connection,
+            member.subscription,
+            member.request,
             name,
             cursor,
         );

@@ -1,0 +1,80 @@
+//! What a protocol with sockets implements, so that the shard can pass it the events of the event loop.
+//!
+//! Its output is not part of these traits, because the native protocol sends in two steps. See [`crate::Shard::stage`].
+
+use crate::broker::clients::ClientView;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+
+/// Result of [`crate::Shard::received`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Received {
+    /// Bytes of handled frames. The rest must be passed again.
+    pub used: usize,
+    /// Bytes needed from `used` on for the next frame, or 0 if that is unknown because the session has stalled.
+    pub needed: usize,
+}
+
+/// Result of [`crate::Shard::needs`]: what the event loop has to do for a connection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Needs {
+    /// The session has a close code, or the client has shut down its sending direction.
+    pub is_ending: bool,
+    /// As [`crate::Shard::wants_to_send`].
+    pub wants_to_send: bool,
+    /// See [`crate::Shard::stalled`].
+    pub is_stalled: bool,
+    /// When [`crate::Shard::timeout`] has to be called.
+    pub deadline: Option<Time>,
+}
+
+/// What a protocol keeps for one connection.
+pub(crate) trait SocketState {
+    /// Whether there is output that may be sent now. It may be wrong about deliveries, because it does not look at topic logs.
+    fn wants_to_send(&self, client: ClientView<'_>) -> bool;
+
+    /// Whether it has to send something that is not a delivery.
+    fn has_control_output(&self, client: ClientView<'_>) -> bool;
+
+    /// When [`SocketProtocol::handle_timeout`] has to be called.
+    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time>;
+
+    /// Whether its last output, such as a close frame, was sent.
+    fn is_ended(&self) -> bool;
+
+    /// Whether a client that has shut down its sending direction still has to get answers.
+    fn owes_answers(&self, _client: ClientView<'_>) -> bool {
+        false
+    }
+
+    #[inline]
+    fn needs(&self, client: ClientView<'_>) -> Needs {
+        Needs {
+            is_ending: !client.accepts_input(),
+            wants_to_send: self.wants_to_send(client),
+            is_stalled: client.stalled().is_some(),
+            deadline: self.next_deadline(client),
+        }
+    }
+}
+
+/// The connections of one protocol on a shard. The functions panic if the connection is gone, or has another protocol.
+pub(crate) trait SocketProtocol {
+    /// See [`crate::Shard::received`].
+    fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received;
+
+    /// See [`crate::Shard::peer_ended`].
+    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time);
+
+    /// See [`crate::Shard::timeout`].
+    fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool;
+
+    /// See [`crate::Shard::restart_timeouts`].
+    fn restart_timeouts(&mut self, id: ConnectionId, now: Time);
+
+    /// The client may have new answers, and the event loop is about to check what it needs.
+    fn handle_touched(&mut self, _id: ConnectionId, _now: Time) {}
+
+    /// The connection is gone. The protocol drops its state, and the shard then removes the client.
+    fn remove(&mut self, id: ConnectionId, now: Time);
+}

@@ -1,0 +1,301 @@
+//! [`Deliveries`]: the sink that writes messages and gaps as PUBLISH packets, and gives them their packet ids.
+
+use super::connection::{Connection, Terms};
+use super::output::Limits;
+use super::session::{GAP_FILTER, Packet, Place, Stage, number_of};
+use super::{Buffers, message};
+use crate::broker::base::{Turn, work};
+use crate::broker::log::frames::IndexEntry;
+use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
+use crate::broker::subscription::lookahead::Gap;
+use crate::broker::subscription::outgoing::{CursorView, Outgoing};
+use crate::class::PartitionId;
+use crate::http::Event;
+use crate::time::Time;
+use multibeam_wire::mqtt::{Properties, Property, Publish, Qos, Value, Version, names};
+use multibeam_wire::{Delivery, GapReason, Position};
+
+/// See the module's documentation.
+pub(super) struct Deliveries<'a> {
+    connection: &'a mut Connection,
+    buffers: &'a mut Buffers,
+    out: &'a mut Vec<u8>,
+    limits: Limits,
+    source: Source,
+    /// Some packets in flight have an id, but are not sent yet.
+    has_unsent: bool,
+    has_freed: bool,
+}
+
+/// The native subscription in one partition whose messages are being written.
+#[derive(Clone, Copy, Default)]
+struct Source {
+    /// The index of its MQTT subscription.
+    index: usize,
+    place: Place,
+    /// Where its packets begin in the buffer.
+    start: usize,
+}
+
+/// A packet has to wait for an acknowledgement, or for a save of the session.
+struct Waits;
+
+impl Sink for Deliveries<'_> {
+    const STEP_WORK: u64 = work::MATCH;
+
+    fn begin(&mut self, source: &CursorView<'_>) {
+        let index = self.connection.session.index_of(number_of(source.subscription));
+        let index = index.expect("a native subscription has its MQTT subscription");
+        self.source = Source { index, place: Place::of(source), start: self.out.len() };
+    }
+
+    /// Tells the client of the gap if that has subscribed to `$gap`.
+    fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
+        let place = self.source.place;
+        let is_lost =
+            |packet: &Packet| packet.place == place && packet.after < gap.to && packet.stage != Stage::Sent;
+        let is_news = !self.was_sent(gap.to) || self.connection.session.in_flight.needs_message(is_lost);
+        if is_news {
+            self.write_notice(from, gap).map_err(|Waits| self.blocked())?;
+        }
+        self.pass(gap.to, from.now());
+        Ok(())
+    }
+
+    fn message(
+        &mut self,
+        from: &mut Outgoing<'_>,
+        _source: &CursorView<'_>,
+        message: Offered<'_>,
+    ) -> Result<(), Blocked> {
+        self.write_message(from, message).map_err(|Waits| self.blocked())?;
+        self.pass(message.position(), from.now());
+        Ok(())
+    }
+
+    fn progress(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, to: Position) {
+        self.pass(to, from.now());
+    }
+
+    fn has_capacity(&self, turn: &Turn) -> bool {
+        self.out.len() < self.limits.end && turn.work < self.limits.work_max
+    }
+}
+
+impl<'a> Deliveries<'a> {
+    pub(super) fn new(
+        connection: &'a mut Connection,
+        buffers: &'a mut Buffers,
+        out: &'a mut Vec<u8>,
+        limits: Limits,
+    ) -> Self {
+        let has_unsent = connection.session.in_flight.has_unsent();
+        Self { connection, buffers, out, limits, source: Source::default(), has_unsent, has_freed: false }
+    }
+
+    /// Whether unsent packets were given up, so that a subscription that was blocked may go on.
+    pub(super) const fn has_freed(&self) -> bool {
+        self.has_freed
+    }
+
+    fn blocked(&self) -> Blocked {
+        let is_full = self.connection.session.in_flight.len() >= self.connection.terms.in_flight_max.into();
+        // The unsent packets that hold this subscription up may belong to a later one.
+        Blocked { has_sent: self.out.len() > self.source.start, blocks_all: is_full && !self.has_unsent }
+    }
+
+    /// The native subscription has moved to a position. Unsent packets before it have lost their messages.
+    fn pass(&mut self, to: Position, now: Time) {
+        let Source { index, place, .. } = self.source;
+        let session = &mut self.connection.session;
+        if let Some(cursor) = session.subscriptions[index].cursor(place) {
+            cursor.advance(to);
+            self.connection.ownership.note_change(now);
+        }
+        self.has_freed |=
+            self.has_unsent && session.in_flight.give_up(|packet| packet.place == place && packet.after < to);
+    }
+
+    /// Whether an earlier connection has sent everything up to a position.
+    fn was_sent(&mut self, to: Position) -> bool {
+        let subscription = &mut self.connection.session.subscriptions[self.source.index];
+        subscription.cursor(self.source.place).is_some_and(|cursor| to <= cursor.sent)
+    }
+
+    /// Adds a packet in flight, unless it has to wait.
+    fn add_packet(
+        &mut self,
+        from: &Outgoing<'_>,
+        after: Position,
+        qos: Qos,
+        is_gap: bool,
+    ) -> Result<&mut Packet, Waits> {
+        let Source { index, place, .. } = self.source;
+        let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
+        let subscription = &mut session.subscriptions[index];
+        let number = subscription.number;
+        let is_draining = subscription.owes_retained && subscription.is_tracked;
+        let is_full = session.in_flight.len() >= usize::from(*in_flight_max)
+            || (is_draining && session.in_flight.needs_message(|packet| packet.place.source / 2 == number));
+        // No acknowledgement will come for restored packets, and their subscriptions may first have to send something else.
+        // Nor will one come for a reserved packet whose message is gone. It is given up only after the gap is sent.
+        let is_stuck = session.in_flight.are_all_restored() || (is_gap && session.in_flight.sent() == 0);
+        if is_full && !is_stuck {
+            return Err(Waits);
+        } else if ownership.is_persistent() && session.in_flight.needs_save() {
+            ownership.require_save_for_ids();
+            return Err(Waits);
+        }
+        let replay_to =
+            subscription.cursor(place).and_then(|cursor| cursor.replay_to).filter(|end| after.offset < *end);
+        let delivery = from.client().sent().plus(1);
+        let packet =
+            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, is_gap, version: 0, delivery };
+        Ok(session.in_flight.push(packet))
+    }
+
+    fn write_notice(&mut self, from: &Outgoing<'_>, gap: Gap) -> Result<(), Waits> {
+        let Some(qos) = self.connection.session.gap_qos() else { return Ok(()) };
+        let event = Event::Gap {
+            topic: &self.connection.session.subscriptions[self.source.index].filter,
+            partition: PartitionId::from_number(self.source.place.partition),
+            from: gap.from,
+            to: gap.to,
+            reason: gap.reason.label(),
+        };
+        let mut payload = Vec::new();
+        event.write(&mut payload);
+        let mut publish = Publish { qos, topic: GAP_FILTER, payload: &payload, ..Publish::default() };
+        if self.is_too_long(&publish) {
+            return Ok(());
+        }
+        if qos != Qos::AtMostOnce {
+            publish.id = self.add_packet(from, gap.from, qos, true)?.id;
+        }
+        publish.encode(self.connection.terms.version, self.out);
+        Ok(())
+    }
+
+    /// MQTT-3.1.2-25: the client gets nothing that is larger than it allows.
+    fn is_too_long(&self, publish: &Publish<'_>) -> bool {
+        let terms = &self.connection.terms;
+        publish.encoded_len(terms.version) > terms.packet_bytes_max as usize
+    }
+
+    fn write_message(&mut self, from: &Outgoing<'_>, message: Offered<'_>) -> Result<(), Waits> {
+        let (entry, delivery) = message.decode();
+        let Some(flags) = self.prepare(from, message, entry, &delivery) else { return Ok(()) };
+        if self.is_too_long(&packet_of(self.buffers, flags, delivery.body)) {
+            let to = message.position();
+            if !self.was_sent(to) {
+                self.write_notice(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
+            }
+        } else if let Some(flags) = self.assign_id(from, message, flags)? {
+            packet_of(self.buffers, flags, delivery.body).encode(self.connection.terms.version, self.out);
+        }
+        Ok(())
+    }
+
+    /// Puts the topic and the properties of a message into the buffers, and returns the flags of its packet. `None` if the client does not
+    /// want its own message.
+    fn prepare(
+        &mut self,
+        from: &Outgoing<'_>,
+        offered: Offered<'_>,
+        entry: IndexEntry,
+        delivery: &Delivery<'_>,
+    ) -> Option<Publish<'static>> {
+        let Delivery { topic, metadata, .. } = *delivery;
+        let subscription = &self.connection.session.subscriptions[self.source.index];
+        let buffers = &mut *self.buffers;
+        let options = subscription.options;
+        if options.is_no_local() && message::is_from(metadata.headers, from.client().public_id()) {
+            return None;
+        }
+        names::from_native(topic.unwrap_or(&offered.log().text), &mut buffers.topic);
+        buffers.metadata.clear();
+        if self.connection.terms.version == Version::V5 {
+            if subscription.identifier > 0 {
+                Property::SubscriptionId.put(Value::Number(subscription.identifier), &mut buffers.metadata);
+            }
+            message::encode_properties(metadata.headers, &mut buffers.metadata);
+            if let Some(left) = entry.time_left(from.now()) {
+                Property::MessageExpiry
+                    .put(Value::Number(left.as_millis().div_ceil(1000) as u32), &mut buffers.metadata);
+            }
+        }
+        Some(Publish {
+            qos: options.qos().min(message::qos_of(metadata.headers)),
+            is_retained: offered.is_replayed_value()
+                || (metadata.is_last_value && options.keeps_retain_flag()),
+            ..Publish::default()
+        })
+    }
+
+    /// Gives a message its packet id. Returns `None` if an earlier connection has completed its delivery.
+    fn assign_id(
+        &mut self,
+        from: &Outgoing<'_>,
+        message: Offered<'_>,
+        flags: Publish<'static>,
+    ) -> Result<Option<Publish<'static>>, Waits> {
+        let position = message.position();
+        let after = position.previous();
+        let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
+        let has_quota = self.has_unsent && session.in_flight.sent() < usize::from(*in_flight_max);
+        if self.has_unsent
+            && let Some(packet) = session.in_flight.find_unsent(self.source.place, after)
+        {
+            if !has_quota || packet.version > ownership.saved() {
+                return Err(Waits);
+            }
+            let is_duplicate = std::mem::replace(&mut packet.stage, Stage::Sent) == Stage::Restored;
+            packet.delivery = from.client().sent().plus(1);
+            return Ok(Some(Publish { id: packet.id, qos: packet.qos, is_duplicate, ..flags }));
+        }
+        match flags.qos {
+            _ if self.was_sent(position) => Ok(None),
+            Qos::AtMostOnce => Ok(Some(flags)),
+            Qos::ExactlyOnce if self.connection.ownership.is_persistent() => {
+                self.reserve(from, message);
+                Err(Waits)
+            }
+            qos @ (Qos::AtLeastOnce | Qos::ExactlyOnce) => {
+                Ok(Some(Publish { id: self.add_packet(from, after, qos, false)?.id, ..flags }))
+            }
+        }
+    }
+
+    /// Reserves packet ids for a message at QoS 2 and for those that follow it, so that one save covers them all.
+    fn reserve(&mut self, from: &Outgoing<'_>, mut offered: Offered<'_>) {
+        let place = self.source.place;
+        let mut after = offered.position().previous();
+        while let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, false) {
+            packet.stage = Stage::Reserved;
+            let version = self.connection.ownership.require_save();
+            let in_flight = &mut self.connection.session.in_flight;
+            if let Some(packet) = in_flight.find_unsent(place, after) {
+                packet.version = version;
+            }
+            self.has_unsent = true;
+            let Some(following) = offered.following() else { return };
+            offered = following;
+            after = offered.position().previous();
+            let (_, delivery) = offered.decode();
+            let is_reserved = in_flight.find_unsent(place, after).is_some();
+            if is_reserved || message::qos_of(delivery.metadata.headers) != Qos::ExactlyOnce {
+                return;
+            }
+        }
+    }
+}
+
+/// The packet for a message that [`Deliveries::prepare`] has put into the buffers.
+fn packet_of<'a>(buffers: &'a Buffers, flags: Publish<'static>, payload: &'a [u8]) -> Publish<'a> {
+    Publish {
+        topic: &buffers.topic,
+        properties: Properties::from_encoded(&buffers.metadata),
+        payload,
+        ..flags
+    }
+}

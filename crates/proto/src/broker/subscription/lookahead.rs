@@ -1,0 +1,190 @@
+//! [`Lookahead`]: decides what a subscription gets next, without changing anything. This is where a gap is decided.
+//!
+//! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not taken can still be evicted
+//! or conflated.
+
+use super::catch_up::HeldPage;
+use crate::broker::clients::cursors::Reads;
+use crate::broker::log::topic_log::{NextStep, TopicLog};
+use crate::class::{Overflow, PartitionId};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{GapReason, Offset, Position};
+
+/// A copy of a cursor, which runs ahead of what was sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Lookahead<'a> {
+    /// The topic log of the subscription, or the log that holds its page.
+    pub(crate) log: &'a TopicLog,
+    pub(super) reads: Reads,
+    pub(super) page: Option<&'a HeldPage>,
+    pub(super) overflow: Overflow,
+    pub(super) has_delivered: bool,
+    /// Where the subscription is.
+    pub(super) sent: Position,
+    pub(super) cursor: Position,
+    pub(super) next_index: u64,
+    pub(super) now: Time,
+}
+
+/// What a subscription gets next.
+pub(crate) enum Next {
+    /// Up to two gaps, first for missing messages and then for expired ones, and then the message at an index of the log. If
+    /// `is_conflated`, that message stands for earlier ones, and no gap is reported for them.
+    Deliver { gaps: [Option<Gap>; 2], message: Option<u64>, is_conflated: bool },
+    /// A filter has no further message up to this position.
+    Progress(Position),
+    /// Nothing until what was found so far has been sent.
+    Pause,
+    /// Messages were evicted before the client got them, and their class says to disconnect it.
+    TooSlow,
+}
+
+/// Messages after `from` and up to `to` will not be delivered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Gap {
+    pub(crate) from: Position,
+    pub(crate) to: Position,
+    pub(crate) reason: GapReason,
+}
+
+/// Consecutive messages of a subscription. It has all that is needed to move the cursor without reading the log, which the sends have
+/// displaced from the processor's cache by then.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Batch {
+    pub(crate) partition: PartitionId,
+    /// Index and offset of the first message.
+    pub(crate) first: u64,
+    pub(crate) from: Offset,
+    pub(crate) count: u32,
+    /// Position of the last message.
+    pub(crate) to: Position,
+    /// The first message stands for earlier ones.
+    pub(crate) is_conflated: bool,
+}
+
+impl Lookahead<'_> {
+    /// What comes next, or `None` at the end of the log. Moves past the gaps, but not past the message.
+    #[inline]
+    pub(crate) fn next(&mut self) -> Option<Next> {
+        let Some(NextStep { gap, expired, message }) = self.step() else {
+            self.cursor = self.end_of_page()?;
+            return Some(Next::Progress(self.cursor));
+        };
+        if expired.is_some() && self.page.is_some_and(|page| page.omits_messages) {
+            return Some(self.next_expired_alone());
+        }
+        let is_overflow = matches!(gap, Some((_, GapReason::Overflow)));
+        if is_overflow && self.overflow == Overflow::Disconnect {
+            if self.cursor > self.sent {
+                // The messages before the gap come first, so that the client resumes after them.
+                return Some(Next::Pause);
+            } else if self.has_delivered {
+                return Some(Next::TooSlow);
+            }
+        }
+        let is_conflated = is_overflow && self.is_replaced() && expired.is_none() && message.is_some();
+        let is_hidden = |reason| {
+            is_conflated || (reason == GapReason::Generation && mutations::on(Mutation::GenerationWithoutGap))
+        };
+        let missing = gap.filter(|(_, reason)| !is_hidden(*reason)).map(|(to, reason)| Gap {
+            from: self.cursor,
+            to,
+            reason,
+        });
+        let from = missing.map_or(self.cursor, |missing| missing.to);
+        let too_old = expired.filter(|_| !mutations::on(Mutation::ExpiredWithoutGap)).map(|to| Gap {
+            from,
+            to,
+            reason: GapReason::Expired,
+        });
+        self.cursor = expired.or(gap.map(|(to, _)| to)).unwrap_or(self.cursor);
+        self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
+        let gaps = if mutations::on(Mutation::GapOmitted) { [None, None] } else { [missing, too_old] };
+        Some(Next::Deliver { gaps, message, is_conflated })
+    }
+
+    /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could cover retained messages.
+    #[cold]
+    fn next_expired_alone(&mut self) -> Next {
+        let offset =
+            self.log.offset(self.log.index_after(self.cursor)).expect("the log has an expired message");
+        let from = self.log.position(Offset(offset.0 - 1));
+        let to = self.log.position(offset);
+        if self.cursor < from {
+            self.cursor = from;
+            return Next::Progress(from);
+        }
+        self.cursor = to;
+        Next::Deliver {
+            gaps: [None, Some(Gap { from, to, reason: GapReason::Expired })],
+            message: None,
+            is_conflated: false,
+        }
+    }
+
+    /// Whether the messages come from a replay of last values.
+    pub(crate) fn is_replaying_values(&self) -> bool {
+        self.page.is_some_and(|page| page.omits_messages)
+    }
+
+    /// Moves past `count` messages without a gap between them, beginning with the one that [`Lookahead::next`] has returned.
+    #[inline]
+    pub(crate) fn take(&mut self, count: u32, is_conflated: bool) -> Batch {
+        let log = self.log;
+        let first = self.next_index;
+        let offset = |index| log.offset(index).expect("the messages are in the log");
+        self.next_index += u64::from(count);
+        self.cursor = log.position(offset(self.next_index - 1));
+        Batch { partition: log.partition, first, from: offset(first), count, to: self.cursor, is_conflated }
+    }
+
+    #[inline]
+    pub(crate) fn is_at_end(&self) -> bool {
+        self.step().is_none() && self.end_of_page().is_none()
+    }
+
+    #[inline]
+    pub(super) fn step(&self) -> Option<NextStep> {
+        let step = self.log.next_step(self.cursor, self.next_index, self.now);
+        match self.reads {
+            Reads::Topic => step,
+            Reads::Latest if mutations::on(Mutation::FilterNotPaged) => step,
+            Reads::Latest => match step?.gap {
+                None => step,
+                Some((_, GapReason::Generation)) => {
+                    Some(gap_only(self.log.position(Offset(0)), GapReason::Generation))
+                }
+                // Only a page can say whether these messages are lost.
+                Some(_) => None,
+            },
+            Reads::Pages => self.page.and_then(|page| step.or_else(|| self.gap_at_end(page))),
+        }
+    }
+
+    /// The gap between the last message of a page and its end.
+    fn gap_at_end(&self, page: &HeldPage) -> Option<NextStep> {
+        let to = page.losses.to.min(page.to);
+        let reason = match to <= page.losses.uncertain_to {
+            true => GapReason::Uncertain,
+            false if self.is_replaced() => GapReason::Conflated,
+            false => GapReason::Overflow,
+        };
+        (self.cursor.offset < to).then(|| gap_only(self.log.position(to), reason))
+    }
+
+    /// Whether the messages that are missing after the cursor count as conflated, provided that later ones exist.
+    fn is_replaced(&self) -> bool {
+        self.overflow == Overflow::Conflate
+            && self.page.is_none_or(|page| page.losses.unreplaced_to <= self.cursor.offset)
+    }
+
+    /// The end of the page, unless the cursor has reached it.
+    fn end_of_page(&self) -> Option<Position> {
+        self.page.map(|page| self.log.position(page.to)).filter(|end| self.cursor < *end)
+    }
+}
+
+const fn gap_only(to: Position, reason: GapReason) -> NextStep {
+    NextStep { gap: Some((to, reason)), expired: None, message: None }
+}

@@ -1,0 +1,396 @@
+//! [`Outgoing`]: what one client has to get, and the means to report what it was sent.
+//!
+//! A protocol takes its answers from here, and passes a sink to [`Outgoing::deliver`] for its messages. Only the native protocol looks
+//! ahead and moves the cursors itself, because it does so only after its socket has accepted the frames.
+
+use super::Subscriptions;
+use super::catch_up::{CatchUps, is_before};
+use super::lookahead::{Batch, Lookahead};
+use crate::broker::base::stats::Stat;
+use crate::broker::base::{LogSlot, SubIndex, Turn};
+use crate::broker::clients::cursors::{Reads, Sub, SubState};
+use crate::broker::clients::requests::Answer;
+use crate::broker::clients::window::Runs;
+use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
+use crate::broker::log::Logs;
+use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
+use crate::broker::trace::Trace;
+use crate::broker::trace::history::{Event, Send};
+use crate::broker::trace::latency::Tracing;
+use crate::class::PartitionId;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::{GapReason, GoAwayReason, Offset, Position, SubscriptionId};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The output of one client.
+pub(crate) struct Outgoing<'a> {
+    id: ConnectionId,
+    client: &'a mut Client,
+    close_detail: Option<&'a CloseDetail>,
+    redirects: &'a Redirects,
+    logs: &'a Logs,
+    turn: &'a mut Turn,
+    now: Time,
+    runs: &'a mut Runs,
+    trace: &'a mut Trace,
+    sent_to_member: &'a mut Vec<Send>,
+    catch_ups: &'a CatchUps,
+    exhausted: &'a mut VecDeque<SubscriberRef>,
+}
+
+/// The cursor of a subscription in one partition.
+#[derive(Clone, Copy)]
+pub(crate) struct CursorView<'a> {
+    pub(crate) sub: SubIndex,
+    pub(crate) subscription: SubscriptionId,
+    /// The log of its topic or filter in that partition.
+    pub(crate) log: &'a TopicLog,
+    /// The last position that was sent. While it waits, the position at which it is to resume, if it has one.
+    pub(crate) position: Option<Position>,
+    /// It waits for its partition.
+    pub(crate) is_waiting: bool,
+    /// It waits, and its client is not to be told of it yet.
+    pub(crate) is_hidden: bool,
+}
+
+/// A redirect for a client that can't choose its node, and so can only be disconnected.
+pub(crate) struct Departure {
+    pub(crate) reason: GoAwayReason,
+    /// The client should not connect again any earlier.
+    pub(crate) retry_after_ms: u32,
+    /// When a native client would leave.
+    pub(crate) at: Time,
+}
+
+/// Where a subscription has started in one partition.
+pub(crate) struct Started {
+    pub(crate) from: Position,
+    /// The last message at present, or the end of a replay of values.
+    pub(crate) head: Position,
+    /// Number of retained messages up to there. For a filter or a replay by pages it is not known in advance, and 0.
+    pub(crate) count: u64,
+    /// Whether a gap comes first.
+    pub(crate) has_gap: bool,
+}
+
+impl<'a> Subscriptions<'a> {
+    #[inline]
+    pub(crate) fn outgoing(self, id: ConnectionId, now: Time) -> Outgoing<'a> {
+        let ClientOutput { client, runs, redirects, close_detail } = self.clients.for_output(id.slot);
+        let Self { state, turn, trace, logs, .. } = self;
+        Outgoing {
+            id,
+            client,
+            close_detail,
+            redirects,
+            logs,
+            turn,
+            now,
+            runs,
+            trace,
+            sent_to_member: &mut state.sent_to_member,
+            catch_ups: &state.catch_ups,
+            exhausted: &mut state.exhausted,
+        }
+    }
+}
+
+/// The turn, the connection and its answers.
+impl<'a> Outgoing<'a> {
+    pub(crate) const fn id(&self) -> ConnectionId {
+        self.id
+    }
+
+    pub(crate) const fn now(&self) -> Time {
+        self.now
+    }
+
+    pub(crate) const fn turn(&self) -> &Turn {
+        self.turn
+    }
+
+    pub(crate) const fn turn_mut(&mut self) -> &mut Turn {
+        self.turn
+    }
+
+    #[inline]
+    pub(crate) fn client(&self) -> ClientView<'_> {
+        ClientView::new(self.client, self.redirects, &self.turn.config)
+    }
+
+    /// What a client that is closing is told besides its close code.
+    pub(crate) const fn close_detail(&self) -> Option<&'a CloseDetail> {
+        self.close_detail
+    }
+
+    /// The first answer was sent.
+    pub(crate) fn answer_sent(&mut self) {
+        self.client.requests.answer_sent();
+    }
+
+    /// Returns the first answer, which counts as sent from then on.
+    pub(crate) fn take_answer(&mut self) -> Option<Answer> {
+        let answer = self.client().first_answer()?;
+        self.answer_sent();
+        Some(answer)
+    }
+
+    /// The first `count` receipts were sent.
+    pub(crate) fn receipts_sent(&mut self, count: usize) {
+        self.client.requests.receipts_sent(count);
+    }
+
+    /// What the client has to be told if [`ClientView::is_redirect_owed`].
+    pub(crate) fn redirect_advice(&self) -> Advice<'_> {
+        self.redirects.advice(self.id, self.client, self.turn, self.now)
+    }
+
+    pub(crate) const fn redirect_sent(&mut self) {
+        self.redirects.mark_seen(self.client);
+    }
+
+    /// Returns the redirect that the client is owed, which counts as sent from then on.
+    pub(crate) fn take_departure(&mut self) -> Option<Departure> {
+        if !self.client().is_redirect_owed() {
+            return None;
+        }
+        let Advice { reason, deadline, retry_after_ms, .. } = self.redirect_advice();
+        self.redirect_sent();
+        let at = self.now + Duration::from_millis(retry_after_ms.into()).min(deadline);
+        Some(Departure { reason, retry_after_ms, at })
+    }
+
+    /// Notes whether the next delivery exceeds the client's window.
+    pub(crate) const fn set_blocked(&mut self, is_blocked: bool) {
+        self.client.is_blocked = is_blocked;
+    }
+}
+
+/// The cursors.
+impl<'a> Outgoing<'a> {
+    pub(crate) fn cursor(&self, sub: SubIndex) -> CursorView<'a> {
+        self.view_of(sub, &self.client.cursors[sub])
+    }
+
+    pub(crate) fn cursors(&self) -> impl Iterator<Item = CursorView<'a>> {
+        self.client.cursors.iter().map(|(index, sub)| self.view_of(index, sub))
+    }
+
+    /// The cursors of one subscription.
+    pub(crate) fn cursors_of(&self, subscription: SubscriptionId) -> impl Iterator<Item = CursorView<'a>> {
+        self.client.cursors.with_id(subscription).map(|(index, sub)| self.view_of(index, sub))
+    }
+
+    fn view_of(&self, index: SubIndex, sub: &Sub) -> CursorView<'a> {
+        CursorView {
+            sub: index,
+            subscription: sub.id,
+            log: &self.logs[sub.log],
+            position: if sub.is_waiting() { sub.resumes_at() } else { Some(sub.cursor) },
+            is_waiting: sub.is_waiting(),
+            is_hidden: sub.waiting().is_some_and(|waiting| waiting.is_hidden),
+        }
+    }
+
+    /// The slot of the topic log that a subscription reads. `None` while it reads a page instead.
+    #[inline]
+    pub(crate) fn log_slot(&self, index: SubIndex) -> Option<LogSlot> {
+        let sub = &self.client.cursors[index];
+        (!sub.reads_pages()).then_some(sub.log)
+    }
+
+    /// The log that a subscription reads at present: its topic log, or the one that holds its page.
+    #[inline]
+    pub(crate) fn log(&self, index: SubIndex) -> &'a TopicLog {
+        let sub = &self.client.cursors[index];
+        let page = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).page());
+        page.flatten().map_or_else(|| &self.logs[sub.log], |page| &page.log)
+    }
+
+    const fn subscriber(&self, sub: SubIndex) -> SubscriberRef {
+        SubscriberRef { client: self.id.slot, sub }
+    }
+
+    /// Looks ahead from the cursor of a subscription. `None` while that waits for its partition.
+    #[inline]
+    pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
+        let sub = &self.client.cursors[index];
+        let SubState::Active { mut next_index, mut has_delivered, reads, .. } = sub.state else {
+            return None;
+        };
+        let log = self.log(index);
+        let cursor = sub.cursor;
+        let mut page = None;
+        if reads == Reads::Pages {
+            let catch_up = self.catch_ups.get(self.subscriber(index));
+            page = catch_up.page();
+            next_index = log.index_after(cursor);
+            has_delivered &= cursor.offset >= catch_up.began_at;
+        }
+        let overflow = self.turn.config.classes.class(log.partition.class).overflow;
+        Some(Lookahead {
+            log,
+            reads,
+            page,
+            overflow,
+            has_delivered,
+            sent: cursor,
+            cursor,
+            next_index,
+            now: self.now,
+        })
+    }
+
+    /// `None` while the subscription waits for its partition.
+    pub(crate) fn started(&self, index: SubIndex) -> Option<Started> {
+        let ahead = self.lookahead(index)?;
+        let from = ahead.cursor;
+        let has_gap = ahead.step().is_some_and(|step| step.gap.is_some());
+        let log = &self.logs[self.client.cursors[index].log];
+        let is_known = !log.filter
+            && ahead.reads != Reads::Pages
+            && (ahead.reads == Reads::Topic || from >= log.first_prev());
+        let count = if !is_known { 0 } else { log.next_index() - log.index_after(from) };
+        // A client tells values from later messages by the head, so that must not include what was stored since the start.
+        let head = match self.client.cursors[index].state {
+            SubState::Active { wants_values: true, reads, .. } => {
+                let replay =
+                    (reads == Reads::Pages).then(|| self.catch_ups.get(self.subscriber(index)).replay);
+                replay.flatten().map_or(from, |replay| Position { offset: replay.to, ..from })
+            }
+            SubState::Active { .. } | SubState::Waiting(_) => log.head(),
+        };
+        Some(Started { from, head: head.max(from), count, has_gap })
+    }
+
+    /// The last offset of the replay that a subscription has not finished yet.
+    pub(crate) fn replay_end(&self, index: SubIndex) -> Option<Offset> {
+        let sub = &self.client.cursors[index];
+        let replay = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).replay)??;
+        Some(replay.to).filter(|to| sub.cursor.offset < *to)
+    }
+
+    /// Counts an event, unless this is the internal client.
+    #[inline]
+    pub(crate) fn count(&mut self, stat: Stat, count: u64) {
+        if !self.id.is_internal() {
+            self.turn.stats.add(stat, count);
+        }
+    }
+
+    /// Counts messages as in flight that use the same credit each. Returns false and does nothing for a member of a group, whose
+    /// messages have to be passed to [`Outgoing::charge_one`].
+    #[inline]
+    pub(crate) fn charge_all(&mut self, count: u32, credit: u32) -> bool {
+        if !self.client.is_in_group {
+            self.client.window.add(self.runs, count, credit, self.now);
+        }
+        !self.client.is_in_group
+    }
+
+    /// Counts one delivery as in flight, which moves a subscription to the position `to`.
+    pub(crate) fn charge_one(&mut self, sub: SubIndex, to: Position, credit: u32) {
+        self.client.window.add(self.runs, 1, credit, self.now);
+        if self.client.is_in_group {
+            self.sent_to_member.push(Send {
+                sub,
+                number: self.client.window.sent(),
+                to,
+                partition: PartitionId::default(),
+                span: 0,
+            });
+        }
+    }
+
+    /// Moves a cursor past messages that were sent and charged.
+    #[inline]
+    pub(crate) fn messages_sent(&mut self, sub: SubIndex, batch: &Batch) {
+        let Batch { partition, first, from, count, to, is_conflated } = *batch;
+        if is_conflated {
+            let log = self.log(sub);
+            self.record_gap(
+                sub,
+                log.position(log.prev(first).expect("the message is in the log")),
+                GapReason::Conflated,
+            );
+        }
+        self.count(Stat::Delivered, count.into());
+        self.move_cursor(sub, to, first + u64::from(count));
+        let number = self.client.window.sent();
+        let span = u32::try_from(to.offset.0 - from.0).unwrap_or(u32::MAX);
+        self.trace.record_send(self.id, self.now, Send { sub, number, to, partition, span });
+        if self.client.tracing == Tracing::Send
+            && self.trace.latencies().handle_sent(self.id, sub, to, number, self.now)
+        {
+            self.client.tracing = Tracing::Ack;
+        }
+    }
+
+    /// Moves a cursor past a gap that was sent. A gap counts as a delivery without credit.
+    pub(crate) fn gap_sent(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
+        self.record_gap(sub, to, reason);
+        self.count(Stat::Gaps, 1);
+        self.charge_one(sub, to, 0);
+        self.move_cursor(sub, to, self.log(sub).index_after(to));
+        if let SubState::Active { has_delivered, reads: Reads::Latest, .. } =
+            &mut self.client.cursors[sub].state
+        {
+            // The subscription begins anew in another generation. What that has evicted so far does not show that the client is slow.
+            *has_delivered &= reason != GapReason::Generation;
+        }
+    }
+
+    /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without credit.
+    pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
+        self.charge_one(sub, to, 0);
+        self.client.cursors[sub].cursor = to;
+    }
+
+    fn record_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
+        if self.client.tracing == Tracing::Send && self.trace.latencies().cancel(self.id, Some(sub)) {
+            self.client.tracing = Tracing::None;
+        }
+        self.trace.record_event(
+            self.id,
+            self.now,
+            Event::Gap { sub, from: self.client.cursors[sub].cursor, to, reason },
+        );
+    }
+
+    #[inline]
+    fn move_cursor(&mut self, index: SubIndex, to: Position, next: u64) {
+        let sub = &mut self.client.cursors[index];
+        assert!(sub.cursor < to, "{:?} moved from {} back to {to}", sub.id, sub.cursor);
+        let SubState::Active { next_index, has_delivered, .. } = &mut sub.state else {
+            unreachable!("a waiting subscription has delivered")
+        };
+        sub.cursor = to;
+        *next_index = next;
+        *has_delivered = true;
+    }
+
+    /// A subscription was served. If it has more, it goes to the end of the queue, so that busy topics do not starve others.
+    #[inline]
+    pub(crate) fn requeue(&mut self, sub: SubIndex, has_more: bool) {
+        self.client.cursors.remove_pending(sub);
+        if has_more {
+            self.client.cursors.push_pending(sub);
+        } else if self.may_need_page(sub) {
+            self.exhausted.push_back(self.subscriber(sub));
+        }
+    }
+
+    #[inline]
+    fn may_need_page(&self, index: SubIndex) -> bool {
+        let sub = &self.client.cursors[index];
+        match sub.state {
+            SubState::Waiting(_) | SubState::Active { reads: Reads::Topic, .. } => false,
+            SubState::Active { reads: Reads::Latest, next_index, .. } => {
+                is_before(&self.logs[sub.log], sub.cursor, next_index, self.now)
+            }
+            SubState::Active { reads: Reads::Pages, .. } => true,
+        }
+    }
+}
