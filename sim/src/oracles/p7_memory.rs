@@ -15,9 +15,12 @@ use std::collections::BTreeMap;
 /// Memory that an empty shard keeps for its tables.
 const RESERVED_BYTES: u64 = 16 << 10;
 
-/// What a shard may hold without a charge: the first chunks of its tables, which take about 750 KiB with all protocols, its partitions, the buffers of its
+/// What a shard may hold without a charge: the first chunks of its tables, which take about 600 KiB, its partitions, the buffers of its
 /// event loop, commands on their way, and the send buffers of the kernel model.
-const OVERHEAD_BYTES: u64 = 1280 << 10;
+const OVERHEAD_BYTES: u64 = 1 << 20;
+
+/// With MQTT clients also the first chunks of the tables for their connections and client ids.
+const MQTT_OVERHEAD_BYTES: u64 = 256 << 10;
 
 /// In a cluster also the buffers in which it encodes messages and snapshots for other nodes. They keep their largest size.
 const CLUSTER_OVERHEAD_BYTES: u64 = 2 << 20;
@@ -58,7 +61,13 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
     let own = shard.memory();
     charged.borrow_mut().insert(index, (own.charged + IN_TRANSIT_FACTOR * own.in_transit) as u64);
     charged_max.set(charged_max.get().max(charged.borrow().values().sum()));
-    let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
+    let of_shard = if world.plan.cluster.nodes > 1 {
+        CLUSTER_OVERHEAD_BYTES
+    } else if world.plan.has_devices {
+        OVERHEAD_BYTES + MQTT_OVERHEAD_BYTES
+    } else {
+        OVERHEAD_BYTES
+    };
     let held = account.bytes();
     let charged = charged_max.get();
     let overhead = of_shard * stats.len() as u64;
