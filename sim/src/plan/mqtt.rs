@@ -1,10 +1,13 @@
 //! MQTT clients in a plan.
 
-use super::{HostileKind, HostilePlan, Interface, Plan};
+use super::{FaultEvent, HostileKind, HostilePlan, Interface, NodeFault, Plan, QUIET_MS};
 use crate::random::Random;
 use crate::scenarios::Scenario;
 use multibeam_wire::mqtt::{Qos, Version};
 use serde::{Deserialize, Serialize};
+
+/// Just longer than a publish waits for the leader of its partition.
+const OUTAGE_MS: u64 = 2_100;
 
 /// Settings of a publisher or subscriber that uses MQTT.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +85,22 @@ impl Plan {
             self.hostile.push(HostilePlan { start_ms, kind: HostileKind::Mqtt, seed: random.number() });
         }
         self.add_devices(random);
+        self.add_outage();
+    }
+
+    /// Cuts off the node of a publisher that repeats its messages, so that the first ones time out and the later ones do not.
+    fn add_outage(&mut self) {
+        let mut clients = self.workload.publishers.iter().map(|publisher| &publisher.client);
+        let repeating = clients.find(|client| client.interface.mqtt().is_some_and(MqttKnobs::is_durable));
+        // A disaster needs the other nodes undisturbed.
+        if let Some(client) = repeating
+            && self.cluster.nodes > 1
+            && !self.has_disaster()
+        {
+            let outage = NodeFault::CutOff { node: client.server, for_ms: OUTAGE_MS };
+            self.faults.push((QUIET_MS, FaultEvent::Node(outage)));
+            self.faults.sort_by_key(|(at_ms, _)| *at_ms);
+        }
     }
 
     fn publish_with_mqtt(&mut self, index: usize, random: &mut Random) {
