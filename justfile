@@ -72,7 +72,7 @@ rolling-update multibeam="target/debug/multibeam":
 
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:
-    cargo run --release -- dev --nodes 3
+    cargo run --profile quick -- dev --nodes 3
 
 # Build the binary to install; its debug symbols go to target/dist/multibeam.debug
 dist:

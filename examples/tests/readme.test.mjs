@@ -5,7 +5,7 @@ import { ROOT, expectTexts, follow } from "./reader.mjs";
 const SIMULATOR = process.env.SIMULATOR ?? join(ROOT, "target/sim/multibeam-sim");
 
 follow("README.md", {}, async (reader) => {
-  await reader.startNode("cargo run --release\n", (script) => script.replace("cargo run --release", "multibeam"));
+  await reader.startNode("cargo run --profile quick\n", (script) => script.replace("cargo run --profile quick", "multibeam"));
 
   writeFileSync(join(reader.folder, "index.html"), reader.take("html"));
   await reader.startWebServer("http.server");
