@@ -388,10 +388,12 @@ mod tests {
     proptest! {
         #[test]
         fn any_text_survives_in_a_message(text in "[\\x00-\\x7fä€]{0,40}", is_binary: bool) {
-            let (mut headers, body) = (Vec::new(), [text.as_bytes(), &[0xff][..is_binary.into()]].concat());
+            let mut headers = Vec::new();
+            let body = [text.as_bytes(), &[0xff][..is_binary.into()]].concat();
             let headers = Headers::encode([("a", text.as_str()), ("b", "")], &mut headers);
             let metadata = Metadata { time_ms: 1, sender: Some(&text), headers, is_last_value: true };
-            let (partition, position) = (PartitionId::default(), Position::new(1, 2));
+            let partition = PartitionId::default();
+            let position = Position::new(1, 2);
             let (field, value) = if is_binary { ("base64", STANDARD.encode(&body)) } else { ("text", text.clone()) };
             prop_assert_eq!(
                 parsed(Event::Message(Message { topic: &text, partition, position, metadata, body: &body })),

@@ -229,9 +229,11 @@ mod tests {
             prop_assume!(members.len() > 3);
             let mut rest = members.clone();
             let (left, _) = rest.remove(leaver.index(members.len()));
-            let (before, after) = (of(&members), of(&rest));
+            let before = of(&members);
+            let after = of(&rest);
             for number in 0..256 {
-                let (before, after) = (preferred(&before, number, 3), preferred(&after, number, 3));
+                let before = preferred(&before, number, 3);
+                let after = preferred(&after, number, 3);
                 let stayed: Vec<u64> = before.iter().copied().filter(|node| *node != left).collect();
                 prop_assert!(stayed.iter().all(|node| after.contains(node)), "{before:?} became {after:?}");
                 if stayed.len() == before.len() {

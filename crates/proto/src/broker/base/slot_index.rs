@@ -79,7 +79,8 @@ mod tests {
         #[test]
         fn agrees_with_a_set(steps in proptest::collection::vec((any::<bool>(), 0u32..600), 0..500)) {
             let hash_of = |slot: &u32| mix(u64::from(*slot));
-            let (mut index, mut set) = (SlotIndex::default(), BTreeSet::new());
+            let mut index = SlotIndex::default();
+            let mut set = BTreeSet::new();
             // Start close to the limit, so that the steps cause the table to be split.
             for slot in (1000..).take(SINGLE_MAX - 50) {
                 set.insert(slot);

@@ -297,7 +297,8 @@ mod tests {
             let mut lists = [VecDeque::new(), VecDeque::new()];
             let mut sizes = [0; 2];
             for (kind, n, second) in steps {
-                let (window, list) = (&mut windows[usize::from(second)], &mut lists[usize::from(second)]);
+                let window = &mut windows[usize::from(second)];
+                let list = &mut lists[usize::from(second)];
                 match kind {
                     0 => {
                         let acked = list.drain(..(n as usize).min(list.len())).count() as u32;

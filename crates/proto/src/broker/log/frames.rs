@@ -279,7 +279,8 @@ mod tests {
             let mut queue = VecDeque::new();
             for (offset, (len, pops)) in (1u64..).zip(steps) {
                 let body = vec![offset as u8; len * len / 7];
-                let (position, prev) = (Position::new(3, offset), Offset(offset - 1));
+                let position = Position::new(3, offset);
+                let prev = Offset(offset - 1);
                 let delivery =
                     Delivery { channel: ChannelId(300), position, prev, skipped: false, topic: None, metadata: Metadata::default(), body: &body };
                 frames.push(&delivery, Ingress::default(), 0);

@@ -324,23 +324,29 @@ mod tests {
             step in 1usize..200,
             filter in "a\\.\\*|\\*\\.3|>|b\\.1",
         ) {
-            let (mut leader, mut replica, mut model) = (Values::default(), Values::default(), BTreeMap::new());
+            let mut leader = Values::default();
+            let mut replica = Values::default();
+            let mut model = BTreeMap::new();
             for (at, (topic, length, ttl_ms)) in messages.iter().enumerate() {
-                let (offset, entry) = (Offset(at as u64 + 1), value(topic, &vec![1; *length], *ttl_ms));
+                let offset = Offset(at as u64 + 1);
+                let entry = value(topic, &vec![1; *length], *ttl_ms);
                 leader.apply(PARTITION, offset, &entry);
                 if at < applied {
                     replica.apply(PARTITION, offset, &entry);
                 }
                 model.insert(topic, (*length > 0 && *ttl_ms == 0 && TopicFilter::selects(&filter, topic)).then_some(offset));
             }
-            let (from, end, now) = (Offset(applied as u64), Offset(60), Time(1000));
+            let from = Offset(applied as u64);
+            let end = Offset(60);
+            let now = Time(1000);
             leader.expire(now);
             leader.kept(PARTITION, from, end).into_iter().for_each(|kept| replica.keep_only(PARTITION, &kept, end));
             leader.after(PARTITION, from).for_each(|(offset, value)| replica.apply(PARTITION, offset, value));
             let expected: BTreeSet<Offset> = model.into_values().flatten().collect();
             for values in [leader, replica] {
                 values.invariants();
-                let (mut read, mut after) = (Vec::new(), Offset(0));
+                let mut read = Vec::new();
+                let mut after = Offset(0);
                 while after < end {
                     let (page, to, _) = values.read(&filter, PARTITION, after, end, step, now);
                     prop_assert!(to > after);

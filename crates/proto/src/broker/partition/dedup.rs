@@ -539,7 +539,8 @@ mod tests {
             let mut producers = Producers::new(7, records * (PRODUCER_BYTES + 64 * NUMBER_BYTES));
             let mut lists: BTreeMap<_, Vec<u64>> = BTreeMap::new();
             for (producer, second, number) in steps {
-                let (producer, partition) = (ProducerId(producer), if second { A } else { B });
+                let producer = ProducerId(producer);
+                let partition = if second { A } else { B };
                 let list = lists.entry((producer, partition)).or_default();
                 let stored = list.iter().position(|known| *known == number);
                 let is_higher = list.last().is_none_or(|last| *last < number);

@@ -467,7 +467,8 @@ mod tests {
     proptest! {
         #[test]
         fn tail_numbers_agree_with_a_queue(steps in proptest::collection::vec((any::<bool>(), 0u128..3), 1..60)) {
-            let (mut numbers, mut queue) = (TailNumbers::default(), VecDeque::new());
+            let mut numbers = TailNumbers::default();
+            let mut queue = VecDeque::new();
             for (number, (is_new, producer)) in (1..).zip(steps) {
                 if is_new {
                     numbers.add(ProducerId(producer), number, Offset(number));

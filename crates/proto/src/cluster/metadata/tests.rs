@@ -551,7 +551,9 @@ proptest! {
 
     #[test]
     fn leader_always_has_the_history(batches in proptest::collection::vec(proptest::collection::vec(draw(), 1..4), 1..40)) {
-        let (mut metadata, mut model, mut disks) = (ClusterMetadata::default(), Model::default(), 0);
+        let mut metadata = ClusterMetadata::default();
+        let mut model = Model::default();
+        let mut disks = 0;
         let mut log = Vec::new();
         for draws in batches {
             let before = metadata.clone();
