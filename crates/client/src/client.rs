@@ -49,7 +49,8 @@ impl Client {
     /// If called outside a tokio runtime with timers enabled.
     #[must_use]
     pub fn connect(config: Config, connector: impl Connector) -> Self {
-        let (token, token_timeout) = (config.token.clone(), config.token_timeout);
+        let token = config.token.clone();
+        let token_timeout = config.token_timeout;
         let shared = Arc::new(Shared::new(Session::new(config)));
         tokio::spawn(driver::run(Arc::clone(&shared), connector, token, token_timeout));
         Self { handle: Arc::new(Handle { shared }), subscription_token: None }
@@ -198,7 +199,8 @@ impl Client {
             None => start_if_none.into(),
             Some(SavedCursor { topic: stored, cursor }) if stored == topic => Start::After(cursor),
             Some(SavedCursor { topic: stored, .. }) => {
-                let (name, requested) = (name.to_owned(), topic.to_owned());
+                let name = name.to_owned();
+                let requested = topic.to_owned();
                 return Err(CursorStoreError::TopicMismatch { name, stored, requested }.into());
             }
         };

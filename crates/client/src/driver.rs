@@ -236,7 +236,8 @@ fn close_in_background<S: AsyncRead + AsyncWrite + Send + 'static>(socket: Socke
 async fn serve<C: Connector>(shared: &Shared, connector: &C, stream: C::Stream) -> io::Result<()> {
     let mut socket = Socket::new(stream);
     let mut pending: Pending<'_, C::Stream> = Pending::None;
-    let (mut input, mut pending_input) = (vec![0; READ_BYTES], Vec::new());
+    let mut input = vec![0; READ_BYTES];
+    let mut pending_input = Vec::new();
     let mut sleep = std::pin::pin!(sleep_until(Instant::now() + IDLE_MAX));
     loop {
         let mut bytes = Vec::new();

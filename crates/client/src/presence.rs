@@ -92,7 +92,8 @@ impl Presence {
                 Event::Gap { .. } | Event::Subscribed { .. } => {
                     self.subscription = replay_values(&self.subscriber, self.subscription.topic()).ok()?;
                     self.changed.extend(std::mem::take(&mut self.values).into_keys());
-                    (self.replay, self.owners) = Default::default();
+                    self.replay = None;
+                    self.owners = BTreeMap::new();
                 }
                 Event::Ended(error) => return Some(PresenceEvent::Ended(error)),
             }
@@ -120,7 +121,9 @@ impl Presence {
     }
 
     fn advance(&mut self, partition: PartitionId, to: Position) {
-        self.replay.iter_mut().for_each(|ends| ends.retain(|of, end| *of != partition || to < *end));
+        if let Some(ends) = &mut self.replay {
+            ends.retain(|of, end| *of != partition || to < *end);
+        }
     }
 
     /// Applies the next change to the list of the application.

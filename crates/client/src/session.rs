@@ -306,7 +306,8 @@ impl Session {
     /// The driver has stopped. Closes the session without further output.
     pub fn finish(&mut self) {
         self.close();
-        (self.link, self.redirect) = (Link::Closed, None);
+        self.link = Link::Closed;
+        self.redirect = None;
         self.status.session = None;
         self.set_state(State::Closed);
         self.invariants();

@@ -69,7 +69,9 @@ impl Shared {
     pub(crate) fn with<R>(&self, call: impl FnOnce(&mut Locked, u64) -> R) -> R {
         let now_ms = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX / 4);
         let mut wakers = Vec::new();
-        let (mut status_changed, mut fetch_changed, mut topics_changed) = (false, false, false);
+        let mut status_changed = false;
+        let mut fetch_changed = false;
+        let mut topics_changed = false;
         let (returned, wake_driver) = {
             let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
             let returned = call(&mut locked, now_ms);

@@ -47,7 +47,8 @@ impl StoredSubscription {
         store: impl CursorStore,
         interval: Duration,
     ) -> Self {
-        let (shared, id) = (Arc::clone(&subscription.shared), subscription.id);
+        let shared = Arc::clone(&subscription.shared);
+        let id = subscription.id;
         let loaded = subscription.acked_cursor();
         let saving = Arc::new(Saving::default());
         shared.with(|locked, _| locked.savers.insert(id, Arc::clone(&saving.moved)));

@@ -41,10 +41,9 @@ impl Subscriber {
     ) -> Result<Subscription, SubscribeError> {
         let id = self.shared.with(|locked, _| {
             let id = add(&mut locked.session)?;
-            self.token
-                .clone()
-                .into_iter()
-                .for_each(|source| locked.session.set_subscription_token(id, source));
+            if let Some(source) = self.token.clone() {
+                locked.session.set_subscription_token(id, source);
+            }
             Ok::<_, SubscribeError>(id)
         })?;
         Ok(Subscription::new(Arc::clone(&self.shared), id, topic))

@@ -32,7 +32,8 @@ impl KeysError {
 
 impl fmt::Display for KeysError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (refused, all) = (self.refusals().count(), self.results.len());
+        let refused = self.refusals().count();
+        let all = self.results.len();
         write!(f, "the message was not stored for {refused} of {all} keys")?;
         self.refusals().next().map_or(Ok(()), |first| write!(f, "; first error: {first}"))
     }

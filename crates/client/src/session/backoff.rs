@@ -50,7 +50,8 @@ mod tests {
 
     #[test]
     fn pauses_grow_until_reset() {
-        let (mut backoff, mut random) = (Backoff::new(100, 15_000), Random::new(7));
+        let mut backoff = Backoff::new(100, 15_000);
+        let mut random = Random::new(7);
         let longest = (0..50).map(|_| backoff.next_ms(&mut random)).max().unwrap();
         assert!(longest > 5_000, "{longest}");
         backoff.reset();

@@ -152,7 +152,8 @@ impl Credentials {
     pub(super) fn start_fetch(&mut self, now_ms: u64) -> bool {
         let is_wanted = self.fetch == Fetch::Wanted;
         if is_wanted {
-            (self.fetch, self.called_ms) = (Fetch::Running { until_ms: now_ms + self.timeout_ms }, now_ms);
+            self.fetch = Fetch::Running { until_ms: now_ms + self.timeout_ms };
+            self.called_ms = now_ms;
         }
         is_wanted
     }
@@ -169,8 +170,10 @@ impl Credentials {
         self.failure = fetched.as_ref().err().cloned();
         match fetched {
             Ok(token) => {
-                (self.token, self.number) = (Some(Secret(token)), TokenNumber(self.number.0 + 1));
-                (self.is_usable, self.usable_until_ms) = (true, u64::MAX);
+                self.token = Some(Secret(token));
+                self.number = TokenNumber(self.number.0 + 1);
+                self.is_usable = true;
+                self.usable_until_ms = u64::MAX;
                 self.fetch = if is_outdated { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } };
                 self.backoff.reset();
                 Ok(())
@@ -242,7 +245,8 @@ impl Credentials {
         if self.is_fetching() {
             notices.push_back(Notice::TokenFetch);
         }
-        (self.is_renewable, self.fetch) = (false, Fetch::Idle { next_at_ms: None });
+        self.is_renewable = false;
+        self.fetch = Fetch::Idle { next_at_ms: None };
     }
 
     pub(super) fn invariants(&self) {

@@ -200,7 +200,8 @@ impl Publishes {
         let (id, message) = self.queue.pop_first()?;
         self.forget_timer(message.unsent_until_ms(), id);
         self.timers.extend(message.deadline_ms.map(|due_ms| (due_ms, id)));
-        let (number, numbers) = (self.next_number, message.publish.numbers());
+        let number = self.next_number;
+        let numbers = message.publish.numbers();
         self.next_number += numbers;
         self.numbers += numbers;
         let first_sent_in = generation.max(self.generation);
@@ -312,7 +313,8 @@ impl Publishes {
         self.to_resend.clear();
         self.abandoned.clear();
         self.timers.clear();
-        (self.bytes, self.numbers) = (0, 0);
+        self.bytes = 0;
+        self.numbers = 0;
         for id in std::mem::take(&mut self.sent).into_keys() {
             notices.push_back(Notice::PublishEnded(id, Err(PublishError::Unknown)));
         }

@@ -178,7 +178,8 @@ impl Session {
         // The current server name may lead to another node (DNS, load balancer). It is tried last if the node is isolated, and
         // otherwise only if the client is asked to leave and knows no other server. A slow node would just welcome it again.
         let current = connection.server();
-        let (mut servers, mut last) = (request.addresses.clone(), None);
+        let mut servers = request.addresses.clone();
+        let mut last = None;
         for server in &self.config.servers {
             if server == current {
                 last = connection.node_is_isolated().then(|| server.clone());
@@ -285,8 +286,9 @@ impl Session {
         self.closing = Some(ClosingConnection::Previous(bytes));
         self.status.last_error = previous.into_ending().map(|ending| ending.error);
         let stats = &mut self.state.stats;
-        (stats.connects, stats.disconnects, stats.redirects) =
-            (stats.connects + 1, stats.disconnects + 1, stats.redirects + 1);
+        stats.connects += 1;
+        stats.disconnects += 1;
+        stats.redirects += 1;
         self.status.failures_in_row = 0;
         self.retry_after.handle_welcome();
         self.set_state(State::Connected);

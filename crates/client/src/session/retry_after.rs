@@ -31,7 +31,8 @@ impl RetryAfter {
                 if names_others && !std::mem::replace(&mut self.followed_reject, true) {
                     pause_ms = 0;
                 }
-                (self.named_at_ms, self.others_at_ms) = (now_ms + pause_ms, now_ms + others_after_ms);
+                self.named_at_ms = now_ms + pause_ms;
+                self.others_at_ms = now_ms + others_after_ms;
                 self.is_rejected = true;
             }
         }
@@ -56,6 +57,7 @@ impl RetryAfter {
     }
 
     pub(super) const fn handle_welcome(&mut self) {
-        (self.others_at_ms, self.followed_reject) = (0, false);
+        self.others_at_ms = 0;
+        self.followed_reject = false;
     }
 }

@@ -90,7 +90,9 @@ impl Subscriptions {
     ) -> Result<SubscriptionId, SubscribeError> {
         check_group_name(group)?;
         let id = self.add(selector, Start::First)?;
-        self.subscriptions.entry(id).and_modify(|member| member.group = Some(group.to_owned()));
+        if let Some(member) = self.subscriptions.get_mut(&id) {
+            member.group = Some(group.to_owned());
+        }
         Ok(id)
     }
 
@@ -108,7 +110,9 @@ impl Subscriptions {
             Cursor::of_positions(bound.position().is_some(), positions)
         });
         let id = self.add(selector, beginning.map_or(Start::First, Start::After))?;
-        self.subscriptions.entry(id).and_modify(|added| added.replay = Some(Replay::recent(count, bound)));
+        if let Some(added) = self.subscriptions.get_mut(&id) {
+            added.replay = Some(Replay::recent(count, bound));
+        }
         Ok(id)
     }
 
@@ -378,7 +382,9 @@ impl Subscriptions {
 
     /// Does not request a subscription until it is [released](Self::release).
     pub(super) fn hold(&mut self, id: SubscriptionId) {
-        self.subscriptions.entry(id).and_modify(|subscription| subscription.is_held = true);
+        if let Some(subscription) = self.subscriptions.get_mut(&id) {
+            subscription.is_held = true;
+        }
         self.to_subscribe.remove(&id);
     }
 

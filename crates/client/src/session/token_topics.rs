@@ -55,7 +55,8 @@ impl TokenTopics {
         if matches!(start_if_none, Start::After(_)) {
             return Err(SubscribeError::CursorMismatch);
         }
-        (self.saved, self.start_if_none) = (saved, start_if_none);
+        self.saved = saved;
+        self.start_if_none = start_if_none;
         Ok(())
     }
 

@@ -203,11 +203,13 @@ impl Unacked {
     /// Removes acked entries whose cursor update is overwritten by a later one, with no unacked entry in between.
     /// The `acked` cursor never stops between the two.
     fn compact(&mut self) {
-        let (mut advanced_later, mut begins_later) = (BTreeSet::new(), false);
+        let mut advanced_later = BTreeSet::new();
+        let mut begins_later = false;
         for entry in std::mem::take(&mut self.entries).into_iter().rev() {
             let is_needed = match entry.cursor_update {
                 _ if entry.state != State::Acked => {
-                    (advanced_later, begins_later) = (BTreeSet::new(), false);
+                    advanced_later = BTreeSet::new();
+                    begins_later = false;
                     true
                 }
                 CursorUpdate::Keep => false,
@@ -250,7 +252,8 @@ mod tests {
 
     /// A message of a filter with three partitions, which are used round-robin.
     fn message(offset: u64) -> QueuedEvent {
-        let (partition, position) = (PartitionId((offset % 3) as u32), Position::new(1, offset));
+        let partition = PartitionId((offset % 3) as u32);
+        let position = Position::new(1, offset);
         let message = Message {
             topic: TopicName::new("a.b").unwrap(),
             partition,

@@ -68,7 +68,8 @@ impl CursorStore for FileCursorStore {
     }
 
     async fn save(&self, name: &str, saved: &SavedCursor) -> Result<(), CursorStoreError> {
-        let (path, text) = (self.path(name)?, text_of(saved));
+        let path = self.path(name)?;
+        let text = text_of(saved);
         blocking(move || replace(&path, &text).map_err(|error| CursorStoreError::io(&path, &error))).await
     }
 }

@@ -484,10 +484,11 @@ impl Exchange {
             }
             let Some((id, subscription)) = subscriptions.next_subscribe() else { return };
             let mut parts = Vec::new();
-            let (topic, (earlier, start)) =
-                (subscription.selector.as_str(), subscription.resume_start(&mut parts));
+            let topic = subscription.selector.as_str();
+            let (earlier, start) = subscription.resume_start(&mut parts);
             let payload = Payload::Subscribe(Subscribe { subscription: id, topic, start });
-            let (is_early, used) = (self.established.is_none(), self.early_bytes);
+            let is_early = self.established.is_none();
+            let used = self.early_bytes;
             if is_early && !earlier.is_empty() {
                 return;
             }
@@ -560,7 +561,9 @@ impl Exchange {
         fits: impl FnOnce(&Requests, u32) -> bool,
     ) -> Result<u32, u32> {
         let (ack_seq, window) = self.deliveries.header_fields();
-        let (start, seq, mut encoder) = (out.len(), self.requests.last().next(), self.encoder);
+        let start = out.len();
+        let seq = self.requests.last().next();
+        let mut encoder = self.encoder;
         let credit = flow::credit(encoder.encode(payload, seq, ack_seq, window, out) as u32);
         if !fits(&self.requests, credit) {
             out.truncate(start);
@@ -620,7 +623,8 @@ impl Exchange {
     /// deadline.
     pub(super) fn handle_acks(&mut self, subscriptions: &mut Subscriptions, now_ms: u64) -> bool {
         let due_before = self.deliveries.ack_due_ms();
-        let (number, deliveries) = (self.number, &mut self.deliveries);
+        let number = self.number;
+        let deliveries = &mut self.deliveries;
         subscriptions.drain_acked_frames(|frame| {
             if frame.connection == number {
                 deliveries.ack(frame.seq, now_ms);
@@ -643,7 +647,8 @@ impl Exchange {
         let mut hint = ReconnectHint { addresses, retry_after_ms: None, others_after_ms: Some(delay_ms) };
         if hint.addresses.is_empty() && delay_ms > 0 {
             // The retry-after time is a reservation at this node.
-            (hint.addresses, hint.retry_after_ms) = (vec![self.server.clone()], Some(delay_ms));
+            hint.addresses = vec![self.server.clone()];
+            hint.retry_after_ms = Some(delay_ms);
         }
         Ending { hint: Some(hint), ..Ending::new(None, error) }
     }

@@ -56,7 +56,8 @@ impl Silence {
 
     /// Bytes count rather than frames, because a long frame can take seconds on a slow network.
     pub(super) fn bytes_received(&mut self, now_ms: u64, random: &mut Random) {
-        (self.contact, self.received_ms) = (Contact::Heard, now_ms);
+        self.contact = Contact::Heard;
+        self.received_ms = now_ms;
         let gap_ms = now_ms - self.burst_ms;
         if gap_ms < BURST_MS {
             return;
