@@ -210,6 +210,42 @@ fn unsafe_code_is_only_in_the_listed_files() {
     }
 }
 
+/// Whether `before` ends inside a tuple that begins a statement, a match arm or a closure, and so is no pattern of a `let`.
+fn ends_in_tuple_of_places(before: &str) -> bool {
+    let mut depth = 1;
+    for (at, character) in before.char_indices().rev() {
+        match character {
+            ')' => depth += 1,
+            '(' => depth -= 1,
+            _ => {}
+        }
+        if depth == 0 {
+            return before[..at].trim_end().ends_with([';', '{', '}', '>', '|']);
+        }
+    }
+    false
+}
+
+#[test]
+fn values_are_not_assigned_through_tuples() {
+    assert!(ends_in_tuple_of_places("; (a.x, *b.y()") && !ends_in_tuple_of_places("; let (a, b"));
+    let mut found = Vec::new();
+    for path in ["crates", "node", "sim", "fuzz"].into_iter().flat_map(sources) {
+        let name = path.strip_prefix(root()).unwrap().display().to_string();
+        if !name.contains("/src/") {
+            continue;
+        }
+        let code = code(&path);
+        for (at, operator) in code.match_indices(") =") {
+            let value = code[at + operator.len()..].trim_start();
+            if value.starts_with('(') && ends_in_tuple_of_places(&code[..at]) {
+                found.push(format!("{name}:{}", code[..at].lines().count()));
+            }
+        }
+    }
+    assert!(found.is_empty(), "assign each value in a statement of its own:\n{}", found.join("\n"));
+}
+
 #[test]
 fn socket_layer_does_not_know_the_protocol() {
     let kernel = code(&root().join("node/src/shard/kernel.rs"));
