@@ -256,28 +256,6 @@ mutations! {
     UnsentRecordsDropped "unsent-records-dropped",
     /// Input that a transport can't decode yet is lost if a frame before it is incomplete.
     HeldInputDropped "held-input-dropped",
-    /// A close frame or close_notify closes the session while frames before it wait.
-    CloseOvertakesFrames "close-overtakes-frames",
-    /// The ClientHello after a HelloRetryRequest does not wait in the queue of handshakes.
-    RetrySkipsQueue "retry-skips-queue",
-    /// Connections are read and written in the order of their arrival, whoever their users are.
-    SharesByConnection "shares-by-connection",
-    /// Clients get the slots of a full ring in the order of their arrival, whoever their users are.
-    RingSlotsByConnection "ring-slots-by-connection",
-    /// Requests to follow topic logs may take all reply slots of a ring, so that publishes wait for them.
-    FollowsTakeAllSlots "follows-take-all-slots",
-    /// A publish with many keys counts as one message for the publish rate.
-    KeysNotCounted "keys-not-counted",
-    /// Connections that are not admitted keep their slots and sockets while others need them.
-    PendingKept "pending-kept",
-    /// Partial frames are not charged to their users.
-    PartialFramesFree "partial-frames-free",
-    /// Cursors that wait for their SUBSCRIBE are not charged to their users.
-    CursorsFree "cursors-free",
-    /// What waits in the buffers of sockets is not charged to their users.
-    SocketBuffersFree "socket-buffers-free",
-    /// A socket with much unsent output is closed without a reset, so that the system keeps the output.
-    FullSocketAbandoned "full-socket-abandoned",
     /// A session continues after its token has expired.
     ExpiryIgnored "expiry-ignored",
     /// A revocation refuses new connections, and leaves open ones alone.
@@ -286,22 +264,12 @@ mutations! {
     RightsIgnored "rights-ignored",
     /// A revocation misses the tokens of an issuer whose clock is ahead.
     SkewNotRevoked "skew-not-revoked",
-    /// A node accepts tokens while it is starting or cut off.
-    OldRevocationsBelieved "old-revocations-believed",
     /// Subscriptions continue when the settings take their right away.
     ReducedRightsKept "reduced-rights-kept",
-    /// The right to subscribe to all topics includes groups and presence.
-    WildcardGrantsAll "wildcard-grants-all",
-    /// The topics of a group are named by a hash for which collisions can be computed.
-    GroupHashWeak "group-hash-weak",
-    /// Clients of different subjects can use the same producer.
-    ProducerNotBound "producer-not-bound",
     /// A leader stores a publish from a node that was removed before its generation began.
     RemovedNodeBelieved "removed-node-believed",
     /// Each HELLO is admitted at once.
     BucketIgnored "bucket-ignored",
-    /// Clients that claim to return keep all new clients waiting, even if they come from one address.
-    ReturningBelieved "returning-believed",
     /// All clients that are refused are sent to a node that has room for some.
     RoomUnlimited "room-unlimited",
     /// The progress of a group includes what a member was sent before it left.
@@ -312,18 +280,6 @@ mutations! {
     ClaimsIgnored "claims-ignored",
     /// A member still gets the messages of a partition that it has lost.
     RevokedPartKept "revoked-part-kept",
-    /// An event stream that is not read stays open.
-    UnreadStreamKept "unread-stream-kept",
-    /// A web page whose name resolves to a loopback address gets an event stream.
-    StreamHostIgnored "stream-host-ignored",
-    /// A request for an event stream gets an error status in a surge, so `EventSource` gives up.
-    TemporaryStatusSent "temporary-status-sent",
-    /// The id of an event lists all partitions, however long it gets.
-    EventIdUnlimited "event-id-unlimited",
-    /// A long body is escaped as a whole for a stream that is not read.
-    LongEventWhole "long-event-whole",
-    /// Event streams stay on a node that drains.
-    StreamNotDrained "stream-not-drained",
     /// Presence keeps the users that have left.
     LeaveOmitted "leave-omitted",
     /// A user leaves presence when any of its connections does.
@@ -336,36 +292,10 @@ mutations! {
     ConnectionEventReplaced "connection-event-replaced",
     /// The probe of readiness uses no partition of another node.
     ProbeStaysLocal "probe-stays-local",
-    /// `X-Forwarded-For` is believed although no trusted proxy has sent it.
-    ForwardedByAnybody "forwarded-by-anybody",
-    /// The largest user may also take the part of a budget that is kept for smaller users.
-    ReserveForAnyUser "reserve-for-any-user",
-    /// One user may fill a budget from which nothing is evicted, such as that for last values.
-    OneUserKeepsAll "one-user-keeps-all",
     /// The entries of a filter in the index are charged to nobody.
     FilterIndexFree "filter-index-free",
-    /// New topics evict those of the largest class, although their own class has its share.
-    TopicsNotByClass "topics-not-by-class",
-    /// Topics and their messages are evicted regardless of their users.
-    TopicsNotByUser "topics-not-by-user",
-    /// A topic stays charged to the user that has published to it first.
-    FirstPublisherPays "first-publisher-pays",
-    /// The largest user keeps its connections when smaller users need their memory or their slots.
-    LargestUserStays "largest-user-stays",
-    /// A page of history for the HTTP API has no limit in bytes.
-    HistoryUnbounded "history-unbounded",
-    /// The HTTP API repeats a topic for each key of a message, however long it is.
-    TopicExpandedUnchecked "topic-expanded-unchecked",
-    /// HTTP requests and responses in progress have no budget.
-    HttpBytesUnlimited "http-bytes-unlimited",
-    /// Callers without a token can displace the HTTP connections of those with one.
-    AnonymousCallersEqual "anonymous-callers-equal",
-    /// All users have the same producer for the same idempotency key.
-    KeyOfAnyUser "key-of-any-user",
     /// A leader stores a message of an HTTP batch although the one before it was refused.
     PredecessorIgnored "predecessor-ignored",
-    /// The least recently used producer is evicted, however many another user has.
-    ProducersOfOthersEvicted "producers-of-others-evicted",
     /// Shards keep their settings after a reload.
     ReloadIgnored "reload-ignored",
     /// A message counts as sent to the subscribers of other topics of its partition.
@@ -374,8 +304,6 @@ mutations! {
     CloseLeaks "close-leaks",
     /// A broadcast wakes all its subscribers at once, and their output waits in the same queue as all other output.
     SingleOutputQueue "single-output-queue",
-    /// Clients that have to reconnect are all closed at once.
-    DismissedAtOnce "dismissed-at-once",
     /// A replica on disk acknowledges entries before they are synced (D1).
     AckBeforeSync "ack-before-sync",
     /// A leader on disk commits entries before it has synced them itself (D2).

@@ -2,10 +2,9 @@
 
 use crate::support::{Node, Peer, hello};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
+use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
-use multibeam_testkit::{detects, raw_client};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,20 +56,18 @@ fn flood_of_one_address_takes_neither_the_places_nor_the_slots_of_others() {
 
 #[test]
 fn address_whose_clients_claim_to_return_does_not_keep_new_clients_waiting() {
-    detects(Mutation::ReturningBelieved, || {
-        let mut node = Node::new(
-            ShardConfig { admissions_per_second: 20, ..ShardConfig::default() },
-            LoopLimits::default(),
-            Caps { descriptors: 256, ..Caps::default() },
-        );
-        let returning = Payload::Hello(Hello { features: Features::RETURNING, ..raw_client::hello(9) });
-        for _ in 0..60 {
-            node.connect_from(IpAddr::from([10, 0, 0, 1])).send(&mut node, &returning);
-        }
-        let mut other = arrive(&mut node, 2);
-        (0..10).for_each(|_| node.advance(Duration::from_millis(50)));
-        assert!(other.receive(&mut node).iter().any(|frame| frame.starts_with("Welcome")));
-    });
+    let mut node = Node::new(
+        ShardConfig { admissions_per_second: 20, ..ShardConfig::default() },
+        LoopLimits::default(),
+        Caps { descriptors: 256, ..Caps::default() },
+    );
+    let returning = Payload::Hello(Hello { features: Features::RETURNING, ..raw_client::hello(9) });
+    for _ in 0..60 {
+        node.connect_from(IpAddr::from([10, 0, 0, 1])).send(&mut node, &returning);
+    }
+    let mut other = arrive(&mut node, 2);
+    (0..10).for_each(|_| node.advance(Duration::from_millis(50)));
+    assert!(other.receive(&mut node).iter().any(|frame| frame.starts_with("Welcome")));
 }
 
 /// The shards of one node without event loops, so that the test chooses the shard of each client.

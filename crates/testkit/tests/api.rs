@@ -178,30 +178,26 @@ fn rest_of_a_batch_does_not_overtake_a_message_whose_topic_has_moved() {
 
 #[test]
 fn idempotency_key_belongs_to_its_subject_or_address() {
-    detects(Mutation::KeyOfAnyUser, || {
-        let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });
-        for (mut node, own, other) in [
-            (node_with_keys(ShardConfig::default()), Caller::Token(&alice), Caller::Token(&bob)),
-            (node(ShardConfig::default()), Caller::Host(1), Caller::Host(2)),
-        ] {
-            let mut store =
-                |from, body| publish(&mut node, from, "order-1", vec![message("alarm.fire", body)])[0];
-            assert_eq!([store(other, "mine"), store(own, "fire"), store(own, "fire")], [Ok(1), Ok(2), Ok(2)]);
-            assert_eq!(store(own, "water"), Err(ErrorCode::NumberReused));
-        }
-    });
+    let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });
+    for (mut node, own, other) in [
+        (node_with_keys(ShardConfig::default()), Caller::Token(&alice), Caller::Token(&bob)),
+        (node(ShardConfig::default()), Caller::Host(1), Caller::Host(2)),
+    ] {
+        let mut store =
+            |from, body| publish(&mut node, from, "order-1", vec![message("alarm.fire", body)])[0];
+        assert_eq!([store(other, "mine"), store(own, "fire"), store(own, "fire")], [Ok(1), Ok(2), Ok(2)]);
+        assert_eq!(store(own, "water"), Err(ErrorCode::NumberReused));
+    }
 }
 
 #[test]
 fn flood_of_keys_evicts_no_producer_of_another_user() {
-    detects(Mutation::ProducersOfOthersEvicted, || {
-        let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() });
-        let mut store =
-            |host, key: &str| publish(&mut node, Caller::Host(host), key, vec![message("alarm.fire", "")])[0];
-        assert_eq!(store(1, "order-1"), Ok(1));
-        (2..500).for_each(|offset| assert_eq!(store(66, &offset.to_string()), Ok(offset)));
-        assert_eq!([store(1, "order-1"), store(66, "480")], [Ok(1), Ok(480)]);
-    });
+    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() });
+    let mut store =
+        |host, key: &str| publish(&mut node, Caller::Host(host), key, vec![message("alarm.fire", "")])[0];
+    assert_eq!(store(1, "order-1"), Ok(1));
+    (2..500).for_each(|offset| assert_eq!(store(66, &offset.to_string()), Ok(offset)));
+    assert_eq!([store(1, "order-1"), store(66, "480")], [Ok(1), Ok(480)]);
 }
 
 #[test]
@@ -263,15 +259,13 @@ fn pages_of_a_filter_or_topic_have_each_message_once_in_both_directions() {
 
 #[test]
 fn page_has_a_limit_in_bytes() {
-    detects(Mutation::HistoryUnbounded, || {
-        // JSON takes six bytes for each of these.
-        let (mut node, body) = (node(ShardConfig::default()), "\u{1}".repeat(HISTORY_BYTES_MAX / 6 / 4));
-        publish(&mut node, Caller::Host(1), "", vec![message("alarm.fire", &body); 12]);
-        for is_backwards in [false, true] {
-            let (bodies, pages) = all_pages(&mut node, "alarm.fire", is_backwards, 1000);
-            assert_eq!((bodies.len(), pages), (12, 3));
-        }
-    });
+    // JSON takes six bytes for each of these.
+    let (mut node, body) = (node(ShardConfig::default()), "\u{1}".repeat(HISTORY_BYTES_MAX / 6 / 4));
+    publish(&mut node, Caller::Host(1), "", vec![message("alarm.fire", &body); 12]);
+    for is_backwards in [false, true] {
+        let (bodies, pages) = all_pages(&mut node, "alarm.fire", is_backwards, 1000);
+        assert_eq!((bodies.len(), pages), (12, 3));
+    }
 }
 
 #[test]

@@ -2,9 +2,7 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ConnectionId, ShardConfig, Stat};
-use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;
 use multibeam_transport::client::REQUEST;
@@ -34,25 +32,23 @@ fn through_load_balancer(node: &mut Node, client: IpAddr) -> Peer {
 
 #[test]
 fn forwarded_address_counts_only_from_a_trusted_proxy() {
-    detects(Mutation::ForwardedByAnybody, || {
-        let other = IpAddr::from([192, 0, 2, 66]);
-        for (connect, from, expected) in [
-            (directly as Connect, LOAD_BALANCER, "192.0.2.7"),
-            (directly, other, "192.0.2.66"),
-            (through_load_balancer, other, "192.0.2.66"),
-            (through_load_balancer, LOAD_BALANCER, "192.0.2.7"),
-        ] {
-            let trusted_proxies = vec![LOAD_BALANCER.into()];
-            let limits = LoopLimits { trusted_proxies: trusted_proxies.clone(), ..LoopLimits::default() };
-            let mut node = Node::new(ShardConfig::default(), limits, Caps::default())
-                .with_transports(Settings { trusted_proxies, ..Settings::default() });
-            let request = REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-For: 1.1.1.1, 192.0.2.7\r\n\r\n");
-            connect(&mut node, from).send_raw(&mut node, request.as_bytes());
-            node.run();
-            let address = node.shard.shard().address(ConnectionId { slot: 0, generation: 1 });
-            assert_eq!((node.stat(Stat::WebSockets), address.to_string().as_str()), (1, expected));
-        }
-    });
+    let other = IpAddr::from([192, 0, 2, 66]);
+    for (connect, from, expected) in [
+        (directly as Connect, LOAD_BALANCER, "192.0.2.7"),
+        (directly, other, "192.0.2.66"),
+        (through_load_balancer, other, "192.0.2.66"),
+        (through_load_balancer, LOAD_BALANCER, "192.0.2.7"),
+    ] {
+        let trusted_proxies = vec![LOAD_BALANCER.into()];
+        let limits = LoopLimits { trusted_proxies: trusted_proxies.clone(), ..LoopLimits::default() };
+        let mut node = Node::new(ShardConfig::default(), limits, Caps::default())
+            .with_transports(Settings { trusted_proxies, ..Settings::default() });
+        let request = REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-For: 1.1.1.1, 192.0.2.7\r\n\r\n");
+        connect(&mut node, from).send_raw(&mut node, request.as_bytes());
+        node.run();
+        let address = node.shard.shard().address(ConnectionId { slot: 0, generation: 1 });
+        assert_eq!((node.stat(Stat::WebSockets), address.to_string().as_str()), (1, expected));
+    }
 }
 
 /// The two halves of a publish of 3 kB.
@@ -70,30 +66,28 @@ fn node_with_budget(users_bytes_max: usize, caps: Caps) -> Node {
 
 #[test]
 fn publish_in_two_pieces_succeeds_while_another_user_begins_frames() {
-    detects(Mutation::PartialFramesFree, || {
-        for connect in [directly as Connect, through_load_balancer] {
-            let mut node = node_with_budget(200 << 10, Caps::default());
-            let mut client = |address: [u8; 4]| {
-                let mut peer = connect(&mut node, address.into());
-                peer.send(&mut node, &hello());
-                assert!(peer.receive(&mut node)[0].starts_with("Welcome"));
-                peer
-            };
-            let mut publisher = client([192, 0, 2, 1]);
-            let mut flood: Vec<Peer> = (0..100).map(|_| client(HOSTILE)).collect();
-            for peer in &mut flood {
-                let (first, _) = halves(peer);
-                peer.send_raw(&mut node, &first);
-            }
-            let (first, second) = halves(&mut publisher);
-            publisher.send_raw(&mut node, &first);
-            let held = node.stat(Stat::PartialFrameBytes);
-            assert!((50 << 10..200 << 10).contains(&held), "{held} bytes");
-            publisher.send_raw(&mut node, &second);
-            assert_eq!(publisher.receive(&mut node), ["Ack"]);
-            assert_eq!(flood[99].bye(&mut node), Some(CloseCode::UsersBytesMax as u16));
+    for connect in [directly as Connect, through_load_balancer] {
+        let mut node = node_with_budget(200 << 10, Caps::default());
+        let mut client = |address: [u8; 4]| {
+            let mut peer = connect(&mut node, address.into());
+            peer.send(&mut node, &hello());
+            assert!(peer.receive(&mut node)[0].starts_with("Welcome"));
+            peer
+        };
+        let mut publisher = client([192, 0, 2, 1]);
+        let mut flood: Vec<Peer> = (0..100).map(|_| client(HOSTILE)).collect();
+        for peer in &mut flood {
+            let (first, _) = halves(peer);
+            peer.send_raw(&mut node, &first);
         }
-    });
+        let (first, second) = halves(&mut publisher);
+        publisher.send_raw(&mut node, &first);
+        let held = node.stat(Stat::PartialFrameBytes);
+        assert!((50 << 10..200 << 10).contains(&held), "{held} bytes");
+        publisher.send_raw(&mut node, &second);
+        assert_eq!(publisher.receive(&mut node), ["Ack"]);
+        assert_eq!(flood[99].bye(&mut node), Some(CloseCode::UsersBytesMax as u16));
+    }
 }
 
 /// One user has 60 kB sent to each of 40 connections that never read. Returns the bytes that their sockets hold a little later.
@@ -116,61 +110,50 @@ fn held_by_sockets(users_bytes_max: usize, then: fn(&mut Node, &mut Peer)) -> us
 
 #[test]
 fn unsent_output_in_sockets_is_charged_to_its_user() {
-    detects(Mutation::SocketBuffersFree, || {
-        let held = held_by_sockets(1 << 20, |_, _| {});
-        assert!((1 << 19..1 << 20).contains(&held), "{held} bytes");
-    });
+    let held = held_by_sockets(1 << 20, |_, _| {});
+    assert!((1 << 19..1 << 20).contains(&held), "{held} bytes");
 }
 
 #[test]
 fn unsent_output_does_not_outlast_its_connection() {
-    detects(Mutation::FullSocketAbandoned, || {
-        assert_eq!(held_by_sockets(1 << 30, |node, peer| node.sockets.borrow_mut().end(peer.socket)), 0);
-        assert_eq!(
-            held_by_sockets(1 << 30, |node, peer| peer.send(node, &Payload::bye(CloseCode::Normal))),
-            0
-        );
-    });
+    assert_eq!(held_by_sockets(1 << 30, |node, peer| node.sockets.borrow_mut().end(peer.socket)), 0);
+    assert_eq!(held_by_sockets(1 << 30, |node, peer| peer.send(node, &Payload::bye(CloseCode::Normal))), 0);
 }
 
 #[test]
 fn connections_that_never_say_hello_give_way_to_others() {
-    detects(Mutation::PendingKept, || {
-        // They come from one address, or from so many that each has only one, in which case they get a second.
-        for (addresses, pause_ms) in [(1, 0), (200, 1100)] {
-            let mut node = Node::new(
-                ShardConfig::default(),
-                LoopLimits::default(),
-                Caps { descriptors: 64, ..Caps::default() },
-            );
-            let mut slow = node.connect();
-            let mut crowd: Vec<Peer> =
-                (0..80).map(|at| node.connect_from([192, 0, 2, at % addresses].into())).collect();
-            node.advance(Duration::from_millis(pause_ms));
-            for at in 0..30 {
-                node.client_from([198, 51, 100, at].into());
-            }
-            assert_eq!(crowd[0].bye(&mut node), Some(CloseCode::HandshakesMax as u16));
-            if addresses == 1 {
-                slow.send(&mut node, &hello());
-                assert!(slow.receive(&mut node)[0].starts_with("Welcome"));
-            }
+    // They come from one address, or from so many that each has only one, in which case they get a second.
+    for (addresses, pause_ms) in [(1, 0), (200, 1100)] {
+        let mut node = Node::new(
+            ShardConfig::default(),
+            LoopLimits::default(),
+            Caps { descriptors: 64, ..Caps::default() },
+        );
+        let mut slow = node.connect();
+        let mut crowd: Vec<Peer> =
+            (0..80).map(|at| node.connect_from([192, 0, 2, at % addresses].into())).collect();
+        node.advance(Duration::from_millis(pause_ms));
+        for at in 0..30 {
+            node.client_from([198, 51, 100, at].into());
         }
-    });
+        assert_eq!(crowd[0].bye(&mut node), Some(CloseCode::HandshakesMax as u16));
+        if addresses == 1 {
+            slow.send(&mut node, &hello());
+            assert!(slow.receive(&mut node)[0].starts_with("Welcome"));
+        }
+    }
 }
 
 #[test]
 fn client_that_says_hello_takes_the_slot_of_a_young_silent_connection() {
-    detects(Mutation::PendingKept, || {
-        let limits = LoopLimits { connections_max: 8, ..LoopLimits::default() };
-        let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
-        let mut silent: Vec<Peer> = (0..8).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
-        for at in 0..8 {
-            node.client_from([198, 51, 100, at].into());
-        }
-        silent[0].send(&mut node, &hello());
-        assert_eq!(silent[0].reject(&mut node).unwrap().0, CloseCode::ConnectionsMax as u16);
-    });
+    let limits = LoopLimits { connections_max: 8, ..LoopLimits::default() };
+    let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+    let mut silent: Vec<Peer> = (0..8).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
+    for at in 0..8 {
+        node.client_from([198, 51, 100, at].into());
+    }
+    silent[0].send(&mut node, &hello());
+    assert_eq!(silent[0].reject(&mut node).unwrap().0, CloseCode::ConnectionsMax as u16);
 }
 
 #[test]

@@ -3,11 +3,10 @@
 use crate::support::{Node, Peer, publish};
 use crate::{tokens, why};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::why::Verdict;
 use multibeam_proto::{Class, ClassSet, Overflow, Redirect, ShardCommand, ShardConfig, Stat, built_in};
+use multibeam_testkit::classes_keeping;
 use multibeam_testkit::sockets::Caps;
-use multibeam_testkit::{classes_keeping, detects};
 use multibeam_transport::Settings;
 use multibeam_transport::websocket::Origins;
 use serde_json::{Value, json};
@@ -178,46 +177,39 @@ fn stream_resumes_after_any_of_its_events() {
 
 #[test]
 fn ids_stay_short_and_lose_nothing_with_thousands_of_partitions() {
-    detects(Mutation::EventIdUnlimited, || {
-        let classes = classes_with("user.{id}.msg", |class| class.partitions = 1024);
-        let mut node = node_with(ShardConfig { classes, subscriptions_max: 4096, ..ShardConfig::default() });
-        let query = "topic=*.*.msg&topic=user.>&topic=user.*.msg&topic=zone";
-        let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, query, ""));
-        assert_eq!(stream.summary(&mut node), ["subscribed"; 4]);
-        assert!(stream.last_id.len() <= 2048, "{}", stream.last_id.len());
-        let topics: BTreeSet<_> =
-            (0..20).map(|user| format!("user.{user}.msg")).chain(["zone".to_owned()]).collect();
-        topics.iter().for_each(|topic| publisher.publish(&mut node, topic, topic));
-        let resumed = stream.resume(&mut node, query).summary(&mut node);
-        // The node can't know whether a partition that the id lacks has begun a new generation meanwhile.
-        let expected = topics.into_iter().chain(["subscribed", "generation"].map(str::to_owned));
-        assert_eq!(resumed.into_iter().collect::<BTreeSet<_>>(), expected.collect::<BTreeSet<_>>());
-    });
+    let classes = classes_with("user.{id}.msg", |class| class.partitions = 1024);
+    let mut node = node_with(ShardConfig { classes, subscriptions_max: 4096, ..ShardConfig::default() });
+    let query = "topic=*.*.msg&topic=user.>&topic=user.*.msg&topic=zone";
+    let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, query, ""));
+    assert_eq!(stream.summary(&mut node), ["subscribed"; 4]);
+    assert!(stream.last_id.len() <= 2048, "{}", stream.last_id.len());
+    let topics: BTreeSet<_> =
+        (0..20).map(|user| format!("user.{user}.msg")).chain(["zone".to_owned()]).collect();
+    topics.iter().for_each(|topic| publisher.publish(&mut node, topic, topic));
+    let resumed = stream.resume(&mut node, query).summary(&mut node);
+    // The node can't know whether a partition that the id lacks has begun a new generation meanwhile.
+    let expected = topics.into_iter().chain(["subscribed", "generation"].map(str::to_owned));
+    assert_eq!(resumed.into_iter().collect::<BTreeSet<_>>(), expected.collect::<BTreeSet<_>>());
 }
 
 #[test]
 fn unread_stream_holds_a_piece_of_a_long_event_and_completes_it_after_its_eviction() {
-    detects(Mutation::LongEventWhole, || {
-        let mut node = narrow_node(classes_keeping(1));
-        let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, "topic=a", ""));
-        stream.events(&mut node);
-        let text = "\u{1}".repeat(64_000) + &"€".repeat(300);
-        for body in [text.as_bytes(), b"evicted", &[0xff; 65_000]] {
-            publisher.publish(&mut node, "a", body);
-        }
-        let unsent = node.shard.asleep().map(|connection| connection.unsent_bytes).sum::<usize>();
-        assert!(unsent < 40_000, "{unsent}");
-        let charged = node.shard.shard().memory().charged;
-        node.advance(Duration::from_millis(300));
-        assert!(
-            node.shard.shard().memory().charged >= charged + unsent + text.len(),
-            "the body is not charged"
-        );
-        let events = stream.events(&mut node);
-        assert!(events[0]["text"] == text.as_str() && events[1]["reason"] == "overflow");
-        assert!(events[2]["base64"] == "/".repeat(86_666) + "8=");
-        assert_eq!(events[2]["position"], stream.last_id);
-    });
+    let mut node = narrow_node(classes_keeping(1));
+    let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, "topic=a", ""));
+    stream.events(&mut node);
+    let text = "\u{1}".repeat(64_000) + &"€".repeat(300);
+    for body in [text.as_bytes(), b"evicted", &[0xff; 65_000]] {
+        publisher.publish(&mut node, "a", body);
+    }
+    let unsent = node.shard.asleep().map(|connection| connection.unsent_bytes).sum::<usize>();
+    assert!(unsent < 40_000, "{unsent}");
+    let charged = node.shard.shard().memory().charged;
+    node.advance(Duration::from_millis(300));
+    assert!(node.shard.shard().memory().charged >= charged + unsent + text.len(), "the body is not charged");
+    let events = stream.events(&mut node);
+    assert!(events[0]["text"] == text.as_str() && events[1]["reason"] == "overflow");
+    assert!(events[2]["base64"] == "/".repeat(86_666) + "8=");
+    assert_eq!(events[2]["position"], stream.last_id);
 }
 
 #[test]
@@ -239,19 +231,17 @@ fn slow_reader_is_treated_as_its_class_says() {
 
 #[test]
 fn quiet_stream_gets_comments_and_unread_stream_is_closed() {
-    detects(Mutation::UnreadStreamKept, || {
-        let (heartbeat_interval, ack_timeout) = (Duration::from_secs(1), Duration::from_secs(2));
-        let config = ShardConfig { heartbeat_interval, ack_timeout, ..ShardConfig::default() };
-        let mut node = Node::new(config, LoopLimits::default(), Caps { tx_bytes: 2_000, ..Caps::default() });
-        let [mut quiet, _unread] = ["topic=a", "topic=b"].map(|query| Stream::open(&mut node, query, ""));
-        quiet.events(&mut node);
-        Publisher::new(&mut node).publish(&mut node, "b", [b'x'; 3_000]);
-        node.advance(Duration::from_millis(1_900));
-        assert_eq!(node.stat(Stat::Subscriptions), 3);
-        node.advance(Duration::from_secs(4));
-        assert_eq!(node.stat(Stat::Subscriptions), 1);
-        assert!(quiet.read(&mut node).starts_with(&":\n".repeat(5)));
-    });
+    let (heartbeat_interval, ack_timeout) = (Duration::from_secs(1), Duration::from_secs(2));
+    let config = ShardConfig { heartbeat_interval, ack_timeout, ..ShardConfig::default() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps { tx_bytes: 2_000, ..Caps::default() });
+    let [mut quiet, _unread] = ["topic=a", "topic=b"].map(|query| Stream::open(&mut node, query, ""));
+    quiet.events(&mut node);
+    Publisher::new(&mut node).publish(&mut node, "b", [b'x'; 3_000]);
+    node.advance(Duration::from_millis(1_900));
+    assert_eq!(node.stat(Stat::Subscriptions), 3);
+    node.advance(Duration::from_secs(4));
+    assert_eq!(node.stat(Stat::Subscriptions), 1);
+    assert!(quiet.read(&mut node).starts_with(&":\n".repeat(5)));
 }
 
 #[test]
@@ -284,37 +274,31 @@ fn incomplete_request_gets_no_status_that_would_stop_an_event_source() {
 
 #[test]
 fn surge_ends_a_stream_so_that_it_is_retried() {
-    detects(Mutation::TemporaryStatusSent, || {
-        let mut node = node_with(ShardConfig { admissions_per_second: 1, ..ShardConfig::default() });
-        let [mut first, mut queued, mut refused] =
-            [(); 3].map(|()| Stream::open(&mut node, "topic=a", "Origin: http://localhost:8000\r\n"));
-        assert!(refused.read(&mut node).starts_with("retry: 2000\n"), "{}", refused.head);
-        assert!(refused.head.contains("Access-Control-Allow-Origin: http://localhost:8000\r\n"));
-        assert!(
-            refused.summary(&mut node) == ["SURGE"] && refused.has_last_chunk && refused.peer.ended(&node)
-        );
-        assert!(first.summary(&mut node) == ["subscribed"] && queued.read(&mut node).is_empty());
-        node.advance(Duration::from_secs(1));
-        assert_eq!(queued.summary(&mut node), ["subscribed"]);
-    });
+    let mut node = node_with(ShardConfig { admissions_per_second: 1, ..ShardConfig::default() });
+    let [mut first, mut queued, mut refused] =
+        [(); 3].map(|()| Stream::open(&mut node, "topic=a", "Origin: http://localhost:8000\r\n"));
+    assert!(refused.read(&mut node).starts_with("retry: 2000\n"), "{}", refused.head);
+    assert!(refused.head.contains("Access-Control-Allow-Origin: http://localhost:8000\r\n"));
+    assert!(refused.summary(&mut node) == ["SURGE"] && refused.has_last_chunk && refused.peer.ended(&node));
+    assert!(first.summary(&mut node) == ["subscribed"] && queued.read(&mut node).is_empty());
+    node.advance(Duration::from_secs(1));
+    assert_eq!(queued.summary(&mut node), ["subscribed"]);
 }
 
 #[test]
 fn drain_and_isolation_end_streams_so_that_they_are_retried() {
-    detects(Mutation::StreamNotDrained, || {
-        let mut node = node();
-        let mut streams: Vec<_> = (0..20).map(|_| Stream::open(&mut node, "topic=a", "")).collect();
-        let within = Duration::from_secs(2);
-        node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));
-        node.advance(within / 2);
-        assert!((1..20).contains(&node.stat(Stat::Subscriptions)), "the streams do not leave over time");
-        node.advance(within);
-        assert!(streams.iter_mut().all(|stream| stream.summary(&mut node) == ["subscribed", "SHUTDOWN"]));
-        for redirect in [Redirect::Isolated, Redirect::Closed] {
-            node.command(ShardCommand::Redirect(redirect));
-            assert_eq!(Stream::open(&mut node, "topic=a", "").summary(&mut node).last().unwrap(), "EXCLUDED");
-        }
-    });
+    let mut node = node();
+    let mut streams: Vec<_> = (0..20).map(|_| Stream::open(&mut node, "topic=a", "")).collect();
+    let within = Duration::from_secs(2);
+    node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));
+    node.advance(within / 2);
+    assert!((1..20).contains(&node.stat(Stat::Subscriptions)), "the streams do not leave over time");
+    node.advance(within);
+    assert!(streams.iter_mut().all(|stream| stream.summary(&mut node) == ["subscribed", "SHUTDOWN"]));
+    for redirect in [Redirect::Isolated, Redirect::Closed] {
+        node.command(ShardCommand::Redirect(redirect));
+        assert_eq!(Stream::open(&mut node, "topic=a", "").summary(&mut node).last().unwrap(), "EXCLUDED");
+    }
 }
 
 #[test]
@@ -371,17 +355,15 @@ fn preflight_is_answered_without_a_token() {
 
 #[test]
 fn page_whose_name_resolves_to_a_local_node_gets_no_stream() {
-    detects(Mutation::StreamHostIgnored, || {
-        let origins = Origins::new(vec!["https://app.example".to_owned()]).unwrap();
-        let mut node = node().with_transports(Settings { is_local: true, origins, ..Settings::default() });
-        let request = |host| {
-            format!("GET /v1/subscribe?topic=a HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer x\r\n\r\n")
-        };
-        assert_eq!(Stream::ask(&mut node, &request("evil.example:7400")).refusal(&mut node), (403, 206));
-        for host in ["localhost:7400", "[::1]:7400", "app.example"] {
-            assert_eq!(Stream::ask(&mut node, &request(host)).summary(&mut node), ["subscribed"], "{host}");
-        }
-    });
+    let origins = Origins::new(vec!["https://app.example".to_owned()]).unwrap();
+    let mut node = node().with_transports(Settings { is_local: true, origins, ..Settings::default() });
+    let request = |host| {
+        format!("GET /v1/subscribe?topic=a HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer x\r\n\r\n")
+    };
+    assert_eq!(Stream::ask(&mut node, &request("evil.example:7400")).refusal(&mut node), (403, 206));
+    for host in ["localhost:7400", "[::1]:7400", "app.example"] {
+        assert_eq!(Stream::ask(&mut node, &request(host)).summary(&mut node), ["subscribed"], "{host}");
+    }
 }
 
 #[test]

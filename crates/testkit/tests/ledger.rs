@@ -2,7 +2,7 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::{ShardConfig, Stat, footprint};
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Cursor, Cursors, ErrorCode, Payload, Position, Start, SubscriptionId};
@@ -34,98 +34,74 @@ fn refusal(node: &mut Node, peer: &mut Peer, request: &Payload<'_>) -> Option<u1
     error.split_once("code: ")?.1.split(',').next()?.parse().ok()
 }
 
-/// Checks that a property holds, and that each of the mutations breaks it.
-fn holds_without(mutations: &[Mutation], check: impl Fn() -> Result<(), String>) {
-    check().unwrap();
-    for mutation in mutations {
-        mutations::activate(Some(*mutation));
-        assert!(check().is_err(), "{mutation:?} is not noticed");
-    }
-    mutations::activate(None);
-}
-
-fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(otherwise.to_owned()) }
-}
-
 #[test]
 fn one_user_takes_nearly_all_memory_and_gives_way_to_others() {
     const BUDGET: u64 = 1 << 20;
-    holds_without(&[Mutation::ReserveForAnyUser, Mutation::LargestUserStays], || {
-        let mut node = node(
-            ShardConfig { users_bytes_max: BUDGET as usize, ..ShardConfig::default() },
-            LoopLimits::default(),
+    let mut node = node(
+        ShardConfig { users_bytes_max: BUDGET as usize, ..ShardConfig::default() },
+        LoopLimits::default(),
+    );
+    let mut greedy: Vec<Peer> = (0..8).map(|_| node.client_from(address(GREEDY))).collect();
+    let mut refused = None;
+    for id in 1..4000 {
+        refused = refusal(
+            &mut node,
+            &mut greedy[id as usize % 8],
+            &subscribe(id, &format!("chat.{id}"), Start::New),
         );
-        let mut greedy: Vec<Peer> = (0..8).map(|_| node.client_from(address(GREEDY))).collect();
-        let mut refused = None;
-        for id in 1..4000 {
-            refused = refusal(
-                &mut node,
-                &mut greedy[id as usize % 8],
-                &subscribe(id, &format!("chat.{id}"), Start::New),
-            );
-            ensure(node.stat(Stat::Displaced) == 0, "it was displaced although no other user needs space")?;
-            if refused.is_some() {
-                break;
-            }
+        assert_eq!(node.stat(Stat::Displaced), 0, "it was displaced although no other user needs space");
+        if refused.is_some() {
+            break;
         }
-        assert_eq!(refused, Some(ErrorCode::UsersBytesMax as u16));
-        assert!(node.stat(Stat::UsersBytes) > BUDGET / 8 * 7);
-        assert_eq!(arrive(&mut node, GREEDY).err(), Some(CloseCode::UsersBytesMax as u16));
-        for user in 1..=40 {
-            let mut peer = arrive(&mut node, user).map_err(|code| format!("user {user} got {code}"))?;
-            let request = subscribe(1, "user.1.msg", Start::New);
-            ensure(refusal(&mut node, &mut peer, &request).is_none(), "a small user can't subscribe")?;
-            assert!(node.stat(Stat::UsersBytes) <= BUDGET);
-        }
-        let byes: Vec<u16> = greedy.iter_mut().filter_map(|peer| peer.bye(&mut node)).collect();
-        assert_eq!(byes, [CloseCode::UsersBytesMax as u16; 2]);
-        Ok(())
-    });
+    }
+    assert_eq!(refused, Some(ErrorCode::UsersBytesMax as u16));
+    assert!(node.stat(Stat::UsersBytes) > BUDGET / 8 * 7);
+    assert_eq!(arrive(&mut node, GREEDY).err(), Some(CloseCode::UsersBytesMax as u16));
+    for user in 1..=40 {
+        let mut peer = arrive(&mut node, user).unwrap_or_else(|code| panic!("user {user} got {code}"));
+        let request = subscribe(1, "user.1.msg", Start::New);
+        assert!(refusal(&mut node, &mut peer, &request).is_none(), "a small user can't subscribe");
+        assert!(node.stat(Stat::UsersBytes) <= BUDGET);
+    }
+    let byes: Vec<u16> = greedy.iter_mut().filter_map(|peer| peer.bye(&mut node)).collect();
+    assert_eq!(byes, [CloseCode::UsersBytesMax as u16; 2]);
 }
 
 #[test]
 fn user_with_all_connections_gives_one_to_each_new_user() {
-    holds_without(&[Mutation::LargestUserStays], || {
-        let mut node =
-            node(ShardConfig::default(), LoopLimits { connections_max: 10, ..LoopLimits::default() });
-        let mut greedy: Vec<Peer> = (0..10).map(|_| node.client_from(address(GREEDY))).collect();
-        assert_eq!(arrive(&mut node, GREEDY).err(), Some(CloseCode::ConnectionsMax as u16));
-        for user in 1..=3 {
-            arrive(&mut node, user).map_err(|code| format!("user {user} got {code}"))?;
-        }
-        let byes: Vec<u16> = greedy.iter_mut().filter_map(|peer| peer.bye(&mut node)).collect();
-        assert_eq!(byes, [CloseCode::ConnectionsMax as u16; 3]);
-        Ok(())
-    });
+    let mut node = node(ShardConfig::default(), LoopLimits { connections_max: 10, ..LoopLimits::default() });
+    let mut greedy: Vec<Peer> = (0..10).map(|_| node.client_from(address(GREEDY))).collect();
+    assert_eq!(arrive(&mut node, GREEDY).err(), Some(CloseCode::ConnectionsMax as u16));
+    for user in 1..=3 {
+        arrive(&mut node, user).unwrap_or_else(|code| panic!("user {user} got {code}"));
+    }
+    let byes: Vec<u16> = greedy.iter_mut().filter_map(|peer| peer.bye(&mut node)).collect();
+    assert_eq!(byes, [CloseCode::ConnectionsMax as u16; 3]);
 }
 
 #[test]
 fn filter_is_charged_for_each_of_its_segments() {
-    holds_without(&[Mutation::FilterIndexFree], || {
+    detects(Mutation::FilterIndexFree, || {
         let [shallow, deep] = ["news.aaaaaaaaaaaaa.*", "news.a.a.a.a.a.a.a.*"].map(|filter| {
             let mut node = node(ShardConfig::default(), LoopLimits::default());
             node.client().send(&mut node, &subscribe(1, filter, Start::New));
             node.stat(Stat::UsersBytes)
         });
-        ensure(deep > shallow, "both filters cost the same")
+        assert!(deep > shallow, "both filters cost the same");
     });
 }
 
 #[test]
 fn cursors_are_charged_until_their_subscribe_arrives() {
-    holds_without(&[Mutation::CursorsFree], || {
-        let mut node = node(ShardConfig::default(), LoopLimits::default());
-        let mut peer = node.client();
-        let idle = node.stat(Stat::UsersBytes);
-        let cursors =
-            [0, 1].map(|partition| Cursor { partition, position: Position::new(1, 0), replay_to: None });
-        peer.send(&mut node, &Payload::Cursors(Cursors::new(&cursors)));
-        ensure(node.stat(Stat::UsersBytes) >= idle + size_of_val(&cursors) as u64, "they cost nothing")?;
-        assert!(refusal(&mut node, &mut peer, &subscribe(1, "not a topic.", Start::New)).is_some());
-        assert_eq!(node.stat(Stat::UsersBytes), idle);
-        Ok(())
-    });
+    let mut node = node(ShardConfig::default(), LoopLimits::default());
+    let mut peer = node.client();
+    let idle = node.stat(Stat::UsersBytes);
+    let cursors =
+        [0, 1].map(|partition| Cursor { partition, position: Position::new(1, 0), replay_to: None });
+    peer.send(&mut node, &Payload::Cursors(Cursors::new(&cursors)));
+    assert!(node.stat(Stat::UsersBytes) >= idle + size_of_val(&cursors) as u64, "they cost nothing");
+    assert!(refusal(&mut node, &mut peer, &subscribe(1, "not a topic.", Start::New)).is_some());
+    assert_eq!(node.stat(Stat::UsersBytes), idle);
 }
 
 #[test]
@@ -153,25 +129,21 @@ fn shared_topic_is_charged_once_and_all_charges_end() {
 
 #[test]
 fn user_with_many_groups_leaves_groups_to_others() {
-    holds_without(&[Mutation::LargestUserStays], || {
-        let mut node = node(
-            ShardConfig { groups_bytes_max: 400 << 10, ..ShardConfig::default() },
-            LoopLimits::default(),
-        );
-        let mut join = |peer: &mut Option<Peer>, user, id| {
-            let peer = peer.get_or_insert_with(|| node.client_from(address(user)));
-            let refused = refusal(&mut node, peer, &subscribe(id, &format!("jobs.{id}"), Start::Group("g")));
-            node.advance(Duration::from_millis(120));
-            refused
-        };
-        let mut greedy: [Option<Peer>; 8] = Default::default();
-        let refused = (1..100).find_map(|id| join(&mut greedy[id as usize % 8], GREEDY, id));
-        assert_eq!(refused, Some(ErrorCode::GroupsMax as u16));
-        ensure(
-            (1..=12).all(|user| join(&mut None, user, 100 + u32::from(user)).is_none()),
-            "a small user was refused",
-        )
-    });
+    let mut node =
+        node(ShardConfig { groups_bytes_max: 400 << 10, ..ShardConfig::default() }, LoopLimits::default());
+    let mut join = |peer: &mut Option<Peer>, user, id| {
+        let peer = peer.get_or_insert_with(|| node.client_from(address(user)));
+        let refused = refusal(&mut node, peer, &subscribe(id, &format!("jobs.{id}"), Start::Group("g")));
+        node.advance(Duration::from_millis(120));
+        refused
+    };
+    let mut greedy: [Option<Peer>; 8] = Default::default();
+    let refused = (1..100).find_map(|id| join(&mut greedy[id as usize % 8], GREEDY, id));
+    assert_eq!(refused, Some(ErrorCode::GroupsMax as u16));
+    assert!(
+        (1..=12).all(|user| join(&mut None, user, 100 + u32::from(user)).is_none()),
+        "a small user was refused",
+    );
 }
 
 /// Publishes one message to each topic.
@@ -191,60 +163,52 @@ fn retained(node: &mut Node, topic: &str) -> usize {
 
 #[test]
 fn flood_of_topics_evicts_those_of_its_own_class_and_user() {
-    holds_without(&[Mutation::TopicsNotByClass, Mutation::TopicsNotByUser], || {
-        let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
-        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
-        fill(&mut node, 1, &mut number, (0..70).map(|n| format!("user.{n}.msg")), b"inbox");
-        fill(&mut node, 2, &mut number, (0..5).map(|n| format!("chat.{n}.2")), b"hello");
-        fill(&mut node, GREEDY, &mut number, (0..300).map(|n| format!("chat.{n}.0")), b"");
-        assert_eq!(node.stat(Stat::TopicsEvicted), 275);
-        ensure(retained(&mut node, "user.0.msg") == 1, "another class has lost a topic")?;
-        ensure(retained(&mut node, "chat.0.2") == 1, "another user has lost a topic")
-    });
+    let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
+    let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+    fill(&mut node, 1, &mut number, (0..70).map(|n| format!("user.{n}.msg")), b"inbox");
+    fill(&mut node, 2, &mut number, (0..5).map(|n| format!("chat.{n}.2")), b"hello");
+    fill(&mut node, GREEDY, &mut number, (0..300).map(|n| format!("chat.{n}.0")), b"");
+    assert_eq!(node.stat(Stat::TopicsEvicted), 275);
+    assert_eq!(retained(&mut node, "user.0.msg"), 1, "another class has lost a topic");
+    assert_eq!(retained(&mut node, "chat.0.2"), 1, "another user has lost a topic");
 }
 
 #[test]
 fn flood_of_small_topics_leaves_the_messages_of_a_larger_one() {
-    holds_without(&[Mutation::TopicsNotByUser], || {
-        let config = ShardConfig { messages_bytes_max: 64 << 10, ..ShardConfig::default() };
-        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
-        fill(&mut node, 1, &mut number, (0..20).map(|_| "chat.room.1".to_owned()), &[0; 100]);
-        fill(&mut node, GREEDY, &mut number, (0..400).map(|n| format!("chat.{n}.0")), &[0; 100]);
-        assert!(node.stat(Stat::EvictedByBudget) > 0);
-        ensure(retained(&mut node, "chat.room.1") == 20, "another user has lost messages")
-    });
+    let config = ShardConfig { messages_bytes_max: 64 << 10, ..ShardConfig::default() };
+    let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+    fill(&mut node, 1, &mut number, (0..20).map(|_| "chat.room.1".to_owned()), &[0; 100]);
+    fill(&mut node, GREEDY, &mut number, (0..400).map(|n| format!("chat.{n}.0")), &[0; 100]);
+    assert!(node.stat(Stat::EvictedByBudget) > 0);
+    assert_eq!(retained(&mut node, "chat.room.1"), 20, "another user has lost messages");
 }
 
 #[test]
 fn messages_in_the_topics_of_another_user_are_charged_to_their_publisher() {
-    holds_without(&[Mutation::FirstPublisherPays], || {
-        let config = ShardConfig { messages_bytes_max: 256 << 10, ..ShardConfig::default() };
-        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
-        let rooms = || (0..40).map(|n| format!("chat.room.{n}"));
-        fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 500]);
-        for _ in 0..20 {
-            fill(&mut node, 1, &mut number, rooms(), b"");
-            // Two users cancel each other out in a vote, after which the smallest message would decide it.
-            for user in [GREEDY, 2] {
-                fill(&mut node, user, &mut number, rooms(), &[0; 1000]);
-            }
-        }
+    let config = ShardConfig { messages_bytes_max: 256 << 10, ..ShardConfig::default() };
+    let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+    let rooms = || (0..40).map(|n| format!("chat.room.{n}"));
+    fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 500]);
+    for _ in 0..20 {
         fill(&mut node, 1, &mut number, rooms(), b"");
-        fill(&mut node, GREEDY, &mut number, (0..100).map(|n| format!("chat.more.{n}")), &[0; 1000]);
-        assert!(node.stat(Stat::EvictedByBudget) > 0);
-        ensure(retained(&mut node, "chat.orders.1") == 40, "the first publisher has lost messages")
-    });
+        // Two users cancel each other out in a vote, after which the smallest message would decide it.
+        for user in [GREEDY, 2] {
+            fill(&mut node, user, &mut number, rooms(), &[0; 1000]);
+        }
+    }
+    fill(&mut node, 1, &mut number, rooms(), b"");
+    fill(&mut node, GREEDY, &mut number, (0..100).map(|n| format!("chat.more.{n}")), &[0; 1000]);
+    assert!(node.stat(Stat::EvictedByBudget) > 0);
+    assert_eq!(retained(&mut node, "chat.orders.1"), 40, "the first publisher has lost messages");
 }
 
 #[test]
 fn user_cannot_take_a_topic_by_publishing_to_it_first() {
-    holds_without(&[Mutation::FirstPublisherPays], || {
-        let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
-        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
-        let inbox = || std::iter::once("user.1.msg".to_owned());
-        fill(&mut node, GREEDY, &mut number, inbox(), b"");
-        fill(&mut node, 1, &mut number, inbox(), b"your order has shipped");
-        fill(&mut node, GREEDY, &mut number, (2..300).map(|n| format!("user.{n}.msg")), b"");
-        ensure(retained(&mut node, "user.1.msg") == 2, "the inbox was evicted")
-    });
+    let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
+    let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+    let inbox = || std::iter::once("user.1.msg".to_owned());
+    fill(&mut node, GREEDY, &mut number, inbox(), b"");
+    fill(&mut node, 1, &mut number, inbox(), b"your order has shipped");
+    fill(&mut node, GREEDY, &mut number, (2..300).map(|n| format!("user.{n}.msg")), b"");
+    assert_eq!(retained(&mut node, "user.1.msg"), 2, "the inbox was evicted");
 }

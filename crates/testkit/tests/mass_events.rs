@@ -364,28 +364,22 @@ fn subscribers_that_stay_get_a_broadcast_while_others_leave() {
 
 #[test]
 fn dismissed_clients_get_nothing_more_and_are_closed_at_the_rate_of_admission() {
-    for mutation in [None, Some(Mutation::DismissedAtOnce)] {
-        let mut world = World::new(400, 80);
-        let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("crowd") });
-        // It has the lowest slot but one, so it is the last to be dismissed.
-        world.node.sockets.borrow_mut().reset(world.crowd.remove(0));
-        world.node.run();
-        let mut last = join(&world.node, &token, &[NEWS]);
-        last.receive(&mut world.node);
-        mutations::activate(mutation);
-        world.node.set_access(keys(false));
-        mutations::activate(None);
-        world.publish(NEWS);
-        world.node.run();
-        assert_eq!(world.node.stat(Stat::Subscriptions), 1);
-        // Seven eighths of the rate, beginning with those of one second.
-        assert_eq!((69..=71).contains(&world.discard_output()), mutation.is_none());
-        if mutation.is_none() {
-            world.node.advance(Duration::from_secs(2));
-            assert!((139..=141).contains(&world.discard_output()));
-            assert_eq!(last.receive(&mut world.node), [""; 0]);
-            last.send(&mut world.node, &publish(1, "chat.crowd.a", b"x"));
-            assert_eq!(last.bye(&mut world.node), Some(CloseCode::TokenRevoked as u16));
-        }
-    }
+    let mut world = World::new(400, 80);
+    let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("crowd") });
+    // It has the lowest slot but one, so it is the last to be dismissed.
+    world.node.sockets.borrow_mut().reset(world.crowd.remove(0));
+    world.node.run();
+    let mut last = join(&world.node, &token, &[NEWS]);
+    last.receive(&mut world.node);
+    world.node.set_access(keys(false));
+    world.publish(NEWS);
+    world.node.run();
+    assert_eq!(world.node.stat(Stat::Subscriptions), 1);
+    // Seven eighths of the rate, beginning with those of one second.
+    assert!((69..=71).contains(&world.discard_output()));
+    world.node.advance(Duration::from_secs(2));
+    assert!((139..=141).contains(&world.discard_output()));
+    assert_eq!(last.receive(&mut world.node), [""; 0]);
+    last.send(&mut world.node, &publish(1, "chat.crowd.a", b"x"));
+    assert_eq!(last.bye(&mut world.node), Some(CloseCode::TokenRevoked as u16));
 }

@@ -326,18 +326,16 @@ pub(crate) fn assert_holds_unless(mutation: Mutation, holds: impl Fn() -> bool) 
 
 #[test]
 fn node_without_current_metadata_accepts_no_token_and_asks_to_retry() {
-    assert_holds_unless(Mutation::OldRevocationsBelieved, || {
-        let (mut node, token) = (node(), sign(&claims("42")));
-        node.lease.set_metadata_current_until(Time(0));
-        let at_start = connect(&mut node, &token).bye(&mut node);
-        node.lease.set_metadata_current_until(node.now + Duration::from_secs(1));
-        let [mut quiet, mut renewing] = [0, 1].map(|_| client(&mut node, &claims("42")));
-        node.advance(Duration::from_secs(1));
-        let when_isolated = connect(&mut node, &token).bye(&mut node);
-        renewing.send(&mut node, &Payload::Token(&token));
-        assert_eq!(quiet.bye(&mut node), None);
-        [at_start, when_isolated, renewing.bye(&mut node)] == [Some(CloseCode::NotReady as u16); 3]
-    });
+    let (mut node, token) = (node(), sign(&claims("42")));
+    node.lease.set_metadata_current_until(Time(0));
+    let at_start = connect(&mut node, &token).bye(&mut node);
+    node.lease.set_metadata_current_until(node.now + Duration::from_secs(1));
+    let [mut quiet, mut renewing] = [0, 1].map(|_| client(&mut node, &claims("42")));
+    node.advance(Duration::from_secs(1));
+    let when_isolated = connect(&mut node, &token).bye(&mut node);
+    renewing.send(&mut node, &Payload::Token(&token));
+    assert_eq!(quiet.bye(&mut node), None);
+    assert_eq!([at_start, when_isolated, renewing.bye(&mut node)], [Some(CloseCode::NotReady as u16); 3]);
 }
 
 #[test]
@@ -394,32 +392,26 @@ fn right_to_all_topics_includes_neither_groups_nor_presence() {
     for (topic, start) in
         [("jobs.a", Start::Group("workers")), ("$presence.a.*", Start::New), ("$presence.>", Start::New)]
     {
-        assert_holds_unless(Mutation::WildcardGrantsAll, || {
-            let mut node = node();
-            let mut peer = client(&mut node, &Claims { subscribe: vec![">".to_owned()], ..claims("1") });
-            peer.send(&mut node, &subscribe(1, topic, start));
-            peer.receive(&mut node)[0].contains("code: 19")
-        });
+        let mut node = node();
+        let mut peer = client(&mut node, &Claims { subscribe: vec![">".to_owned()], ..claims("1") });
+        peer.send(&mut node, &subscribe(1, topic, start));
+        assert!(peer.receive(&mut node)[0].contains("code: 19"), "{topic}");
     }
 }
 
 #[test]
 fn groups_on_topics_with_the_same_fnv_hash_have_their_own_progress() {
-    assert_holds_unless(Mutation::GroupHashWeak, || {
-        let progress = |topic| progress_topics(&ClassSet::default(), "workers", topic).unwrap();
-        progress("jobs.alice.in") != progress("jobs.evil.1664!N{!;f?9wY")
-    });
+    let progress = |topic| progress_topics(&ClassSet::default(), "workers", topic).unwrap();
+    assert_ne!(progress("jobs.alice.in"), progress("jobs.evil.1664!N{!;f?9wY"));
 }
 
 #[test]
 fn producer_id_of_one_subject_means_nothing_to_another() {
-    assert_holds_unless(Mutation::ProducerNotBound, || {
-        let mut node = node();
-        // All present the same producer id and sequence number, and the last one repeats the first.
-        for subject in ["1", "2", "1"] {
-            let mut peer = client(&mut node, &Claims { publish: vec!["a".to_owned()], ..claims(subject) });
-            peer.send(&mut node, &publish(1, "a", b""));
-        }
-        node.stat(Stat::Stored) == 2
-    });
+    let mut node = node();
+    // All present the same producer id and sequence number, and the last one repeats the first.
+    for subject in ["1", "2", "1"] {
+        let mut peer = client(&mut node, &Claims { publish: vec!["a".to_owned()], ..claims(subject) });
+        peer.send(&mut node, &publish(1, "a", b""));
+    }
+    assert_eq!(node.stat(Stat::Stored), 2);
 }

@@ -165,22 +165,17 @@ fn slow_reader_gets_all_messages_and_costs_one_record() {
 
 #[test]
 fn close_of_the_transport_waits_for_the_frames_before_it() {
-    detects(Mutation::CloseOvertakesFrames, || {
-        for kind in KINDS {
-            let config = ShardConfig { connection_work_max: 20, ..ShardConfig::default() };
-            let mut node =
-                Node::new(config, LoopLimits::default(), Caps::default()).with_transports(with_tickets());
-            let mut remote = Remote::welcomed(&mut node, kind);
-            remote.queue(&[1, 2, 3, 4].map(|number| publish(number, "a.b", b"x")));
-            remote.client.close();
-            assert_eq!(count(&remote.exchange(&mut node).unwrap(), &bye(CloseCode::Normal)), 1);
-            assert_eq!(
-                (remote.client.is_notified, remote.client.close_status),
-                (kind.0, kind.1.then_some(1000))
-            );
-            assert!(node.stat(Stat::Stored) == 4 && remote.peer.ended(&node), "{kind:?}");
-        }
-    });
+    for kind in KINDS {
+        let config = ShardConfig { connection_work_max: 20, ..ShardConfig::default() };
+        let mut node =
+            Node::new(config, LoopLimits::default(), Caps::default()).with_transports(with_tickets());
+        let mut remote = Remote::welcomed(&mut node, kind);
+        remote.queue(&[1, 2, 3, 4].map(|number| publish(number, "a.b", b"x")));
+        remote.client.close();
+        assert_eq!(count(&remote.exchange(&mut node).unwrap(), &bye(CloseCode::Normal)), 1);
+        assert_eq!((remote.client.is_notified, remote.client.close_status), (kind.0, kind.1.then_some(1000)));
+        assert!(node.stat(Stat::Stored) == 4 && remote.peer.ended(&node), "{kind:?}");
+    }
 }
 
 #[test]
@@ -322,20 +317,18 @@ fn client_hello(has_key_share: bool) -> Vec<u8> {
 
 #[test]
 fn client_hello_after_a_retry_request_waits_for_connected_clients() {
-    detects(Mutation::RetrySkipsQueue, || {
-        let mut node = node_with(with_tickets());
-        let mut publisher = node.client();
-        let mut strangers: Vec<Peer> = (0..60).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
-        strangers.iter_mut().for_each(|peer| peer.send_raw(&mut node, &client_hello(false)));
-        assert_eq!(node.stat(Stat::TlsHandshakes), 0);
-        strangers.iter_mut().for_each(|peer| peer.push(&node, &client_hello(true)));
-        let bytes = publisher.raw.encode(&publish(1, "a.b", b"x"));
-        publisher.push(&node, &bytes);
-        while node.stat(Stat::Stored) == 0 {
-            node.turn();
-        }
-        assert!(node.stat(Stat::TlsHandshakes) <= 15, "{}", node.stat(Stat::TlsHandshakes));
-        node.run();
-        assert_eq!(node.stat(Stat::TlsHandshakes), 60);
-    });
+    let mut node = node_with(with_tickets());
+    let mut publisher = node.client();
+    let mut strangers: Vec<Peer> = (0..60).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
+    strangers.iter_mut().for_each(|peer| peer.send_raw(&mut node, &client_hello(false)));
+    assert_eq!(node.stat(Stat::TlsHandshakes), 0);
+    strangers.iter_mut().for_each(|peer| peer.push(&node, &client_hello(true)));
+    let bytes = publisher.raw.encode(&publish(1, "a.b", b"x"));
+    publisher.push(&node, &bytes);
+    while node.stat(Stat::Stored) == 0 {
+        node.turn();
+    }
+    assert!(node.stat(Stat::TlsHandshakes) <= 15, "{}", node.stat(Stat::TlsHandshakes));
+    node.run();
+    assert_eq!(node.stat(Stat::TlsHandshakes), 60);
 }

@@ -3,10 +3,9 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ClassSet, PartitionId, ShardCommand, ShardConfig, Stat, Stored, built_in};
+use multibeam_testkit::raw_client;
 use multibeam_testkit::sockets::Caps;
-use multibeam_testkit::{detects, raw_client};
 use multibeam_wire::{ErrorCode, Generation, Keys, Payload, Position, Publish, Start};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -44,39 +43,35 @@ fn growth_during_publish(node: &mut Node, peer: &mut Peer, stat: Stat) -> u64 {
 
 #[test]
 fn input_of_many_connections_delays_a_neighbour_no_more_than_that_of_one() {
-    detects(Mutation::SharesByConnection, || {
-        // In the second case a turn is full before a share is used up.
-        for (connection_work_max, turn_work_max) in [(200, 1200), (1200, 200)] {
-            let [one, many] = [1, 100].map(|count| {
-                let config = ShardConfig { connection_work_max, turn_work_max, ..ShardConfig::default() };
-                let mut node = Node::new(config, LoopLimits::default(), Caps::default());
-                let (mut crowd, mut neighbour) = (crowd(&mut node, count), node.client());
-                crowd.iter_mut().for_each(|peer| push_publishes(&node, peer, "flood", 150));
-                (0..3).for_each(|_| node.turn());
-                growth_during_publish(&mut node, &mut neighbour, Stat::Stored)
-            });
-            assert!(many <= 2 * one, "{many} publishes came first, and {one} with one connection");
-        }
-    });
+    // In the second case a turn is full before a share is used up.
+    for (connection_work_max, turn_work_max) in [(200, 1200), (1200, 200)] {
+        let [one, many] = [1, 100].map(|count| {
+            let config = ShardConfig { connection_work_max, turn_work_max, ..ShardConfig::default() };
+            let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+            let (mut crowd, mut neighbour) = (crowd(&mut node, count), node.client());
+            crowd.iter_mut().for_each(|peer| push_publishes(&node, peer, "flood", 150));
+            (0..3).for_each(|_| node.turn());
+            growth_during_publish(&mut node, &mut neighbour, Stat::Stored)
+        });
+        assert!(many <= 2 * one, "{many} publishes came first, and {one} with one connection");
+    }
 }
 
 #[test]
 fn output_to_many_connections_of_one_user_does_not_come_before_that_of_a_neighbour() {
-    detects(Mutation::SharesByConnection, || {
-        let limits = LoopLimits { send_budget: 8, stage_bytes: 16 << 10, ..LoopLimits::default() };
-        // The message is no broadcast, which any other output would overtake.
-        let config = ShardConfig { small_fan_out_max: 100, ..ShardConfig::default() };
-        let mut node = Node::new(config, limits, Caps::default());
-        let (mut crowd, mut neighbour) = (crowd(&mut node, 100), node.client());
-        for peer in &mut crowd {
-            peer.send(&mut node, &subscribe(1, "flood", Start::New));
-        }
-        let bytes = crowd[0].raw.encode(&publish(7, "flood", &[7; 2000]));
-        crowd[0].push(&node, &bytes);
-        node.turn();
-        let deliveries = growth_during_publish(&mut node, &mut neighbour, Stat::Delivered);
-        assert!(deliveries <= 16, "{deliveries} deliveries came first");
-    });
+    let limits = LoopLimits { send_budget: 8, stage_bytes: 16 << 10, ..LoopLimits::default() };
+    // The message is no broadcast, which any other output would overtake.
+    let config = ShardConfig { small_fan_out_max: 100, ..ShardConfig::default() };
+    let mut node = Node::new(config, limits, Caps::default());
+    let (mut crowd, mut neighbour) = (crowd(&mut node, 100), node.client());
+    for peer in &mut crowd {
+        peer.send(&mut node, &subscribe(1, "flood", Start::New));
+    }
+    let bytes = crowd[0].raw.encode(&publish(7, "flood", &[7; 2000]));
+    crowd[0].push(&node, &bytes);
+    node.turn();
+    let deliveries = growth_during_publish(&mut node, &mut neighbour, Stat::Delivered);
+    assert!(deliveries <= 16, "{deliveries} deliveries came first");
 }
 
 /// A node with eight reply slots for a second shard that never runs, and the topics whose home that is.
@@ -94,48 +89,43 @@ fn node_with_idle_home() -> (Node, impl Iterator<Item = String>) {
 
 #[test]
 fn subscriptions_leave_slots_of_a_ring_to_publishes() {
-    detects(Mutation::FollowsTakeAllSlots, || {
-        let (mut node, mut topics) = node_with_idle_home();
-        let (mut subscriber, mut neighbour) = (node.client_from(HOSTILE), node.client());
-        for (id, topic) in (1..50).zip(&mut topics) {
-            subscriber.send(&mut node, &subscribe(id, &topic, Start::New));
-        }
-        neighbour.send(&mut node, &publish(1, &topics.next().unwrap(), b"x"));
-        let mut home = node.mailbox_of(1);
-        assert!(
-            std::iter::from_fn(|| home.receive())
-                .any(|(_, command)| matches!(command, ShardCommand::Publish(_)))
-        );
-    });
+    let (mut node, mut topics) = node_with_idle_home();
+    let (mut subscriber, mut neighbour) = (node.client_from(HOSTILE), node.client());
+    for (id, topic) in (1..50).zip(&mut topics) {
+        subscriber.send(&mut node, &subscribe(id, &topic, Start::New));
+    }
+    neighbour.send(&mut node, &publish(1, &topics.next().unwrap(), b"x"));
+    let mut home = node.mailbox_of(1);
+    assert!(
+        std::iter::from_fn(|| home.receive()).any(|(_, command)| matches!(command, ShardCommand::Publish(_)))
+    );
 }
 
 #[test]
 fn slots_of_a_full_ring_are_shared_by_user() {
-    detects(Mutation::RingSlotsByConnection, || {
-        let (mut node, mut topics) = node_with_idle_home();
-        let [flood, quiet] = [(); 2].map(|()| topics.next().unwrap());
-        let (mut crowd, mut neighbour) = (crowd(&mut node, 60), node.client());
-        crowd.iter_mut().for_each(|peer| push_publishes(&node, peer, &flood, 50));
-        node.run();
-        push_publishes(&node, &mut neighbour, &quiet, 4);
-        node.run();
+    let (mut node, mut topics) = node_with_idle_home();
+    let [flood, quiet] = [(); 2].map(|()| topics.next().unwrap());
+    let (mut crowd, mut neighbour) = (crowd(&mut node, 60), node.client());
+    crowd.iter_mut().for_each(|peer| push_publishes(&node, peer, &flood, 50));
+    node.run();
+    push_publishes(&node, &mut neighbour, &quiet, 4);
+    node.run();
 
-        // The home shard answers all requests at once, so each user could take all slots.
-        let (mut home, mut topics) = (node.mailbox_of(1), Vec::new());
-        for _ in 0..2 {
-            while let Some((from, ShardCommand::Publish(mut request))) = home.receive() {
-                topics.push(request.topic.to_string());
-                let (partition, position) = (PartitionId::default(), Position::new(1, 1));
-                request.results.push(Ok(Stored { partition, position, replicas: 1 }));
-                home.send_to_shard(from, ShardCommand::Published(request));
-            }
-            home.drained();
-            home.flush();
-            home.arm();
-            node.run();
+    // The home shard answers all requests at once, so each user could take all slots.
+    let (mut home, mut topics) = (node.mailbox_of(1), Vec::new());
+    for _ in 0..2 {
+        while let Some((from, ShardCommand::Publish(mut request))) = home.receive() {
+            topics.push(request.topic.to_string());
+            let (partition, position) = (PartitionId::default(), Position::new(1, 1));
+            request.results.push(Ok(Stored { partition, position, replicas: 1 }));
+            home.send_to_shard(from, ShardCommand::Published(request));
         }
-        assert_eq!((topics.len(), topics.iter().filter(|topic| **topic == quiet).count()), (16, 4));
-    });
+        home.drained();
+        home.flush();
+        home.arm();
+        node.run();
+    }
+    assert_eq!((topics.len(), topics.iter().filter(|topic| **topic == quiet).count()), (16, 4));
 }
 
 /// The error that a request gets, if any.
@@ -146,37 +136,34 @@ fn refusal(node: &mut Node, peer: &mut Peer, publish: Publish<'_>) -> Option<Str
 
 #[test]
 fn publish_rate_counts_each_key_and_all_connections_of_a_user() {
-    detects(Mutation::KeysNotCounted, || {
-        let config = ShardConfig { publishes_per_second: 4, ..ShardConfig::default() };
-        let mut node = Node::new(config, LoopLimits::default(), Caps::default());
-        let one = |number| Publish::new(number, "user.1.msg", b"x");
-        let many =
-            |number, keys| Publish { keys: Keys::new(keys), ..Publish::new(number, "user.*.msg", b"x") };
-        let mut first = node.client_from(HOSTILE);
-        assert_eq!(refusal(&mut node, &mut first, many(1, &["1", "2", "3"])), None);
-        node.sockets.borrow_mut().reset(first.socket);
-        node.run();
+    let config = ShardConfig { publishes_per_second: 4, ..ShardConfig::default() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let one = |number| Publish::new(number, "user.1.msg", b"x");
+    let many = |number, keys| Publish { keys: Keys::new(keys), ..Publish::new(number, "user.*.msg", b"x") };
+    let mut first = node.client_from(HOSTILE);
+    assert_eq!(refusal(&mut node, &mut first, many(1, &["1", "2", "3"])), None);
+    node.sockets.borrow_mut().reset(first.socket);
+    node.run();
 
-        let (mut second, mut neighbour) = (node.client_from(HOSTILE), node.client());
-        assert_eq!(refusal(&mut node, &mut second, one(4)), None);
-        let retry = Publish { retry_of: Some(Generation(3)), ..one(4) };
-        for (publish, outcome) in [(one(5), "NotStored"), (retry, "Unknown")] {
-            let error = refusal(&mut node, &mut second, publish).unwrap();
-            let expected = format!("code: {}, outcome: {outcome}", ErrorCode::PublishRate as u16);
-            assert!(error.contains(&expected) && error.contains("publishes_per_second"), "{error}");
-        }
-        assert_eq!(refusal(&mut node, &mut neighbour, one(6)), None);
+    let (mut second, mut neighbour) = (node.client_from(HOSTILE), node.client());
+    assert_eq!(refusal(&mut node, &mut second, one(4)), None);
+    let retry = Publish { retry_of: Some(Generation(3)), ..one(4) };
+    for (publish, outcome) in [(one(5), "NotStored"), (retry, "Unknown")] {
+        let error = refusal(&mut node, &mut second, publish).unwrap();
+        let expected = format!("code: {}, outcome: {outcome}", ErrorCode::PublishRate as u16);
+        assert!(error.contains(&expected) && error.contains("publishes_per_second"), "{error}");
+    }
+    assert_eq!(refusal(&mut node, &mut neighbour, one(6)), None);
 
-        // More keys than a second allows need a full bucket, and are paid for afterwards.
-        let keys = ["1", "2", "3", "4", "5", "6", "7", "8"];
-        for (pause_ms, publish, is_refused) in [
-            (500, many(10, &keys), true),
-            (500, many(20, &keys), false),
-            (1000, one(30), true),
-            (260, one(31), false),
-        ] {
-            node.advance(Duration::from_millis(pause_ms));
-            assert_eq!(refusal(&mut node, &mut second, publish).is_some(), is_refused, "{publish:?}");
-        }
-    });
+    // More keys than a second allows need a full bucket, and are paid for afterwards.
+    let keys = ["1", "2", "3", "4", "5", "6", "7", "8"];
+    for (pause_ms, publish, is_refused) in [
+        (500, many(10, &keys), true),
+        (500, many(20, &keys), false),
+        (1000, one(30), true),
+        (260, one(31), false),
+    ] {
+        node.advance(Duration::from_millis(pause_ms));
+        assert_eq!(refusal(&mut node, &mut second, publish).is_some(), is_refused, "{publish:?}");
+    }
 }

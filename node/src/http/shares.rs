@@ -17,7 +17,6 @@ use super::lock;
 use super::problem::Problem;
 use axum::http::StatusCode;
 use multibeam_proto::User;
-use multibeam_proto::mutations::{self, Mutation};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -155,8 +154,7 @@ impl State {
     /// The connection that gives way to a new one: of the user with the most, the one that has waited longest for its client. Users
     /// without a token come first while they have more than a quarter. That quarter protects new connections until their first request.
     fn least_needed(&self) -> Option<u64> {
-        let are_many_anonymous = self.totals[1].connections > self.connections_max / 4
-            && !mutations::on(Mutation::AnonymousCallersEqual);
+        let are_many_anonymous = self.totals[1].connections > self.connections_max / 4;
         let (_, account) = self.accounts.iter().max_by_key(|(user, account)| {
             let oldest = account.connections.first_key_value().map(|(id, _)| *id);
             let is_first = are_many_anonymous && group(user) == 1;
@@ -169,7 +167,7 @@ impl State {
     /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user has to give them up.
     fn make_room(&mut self, user: &User, bytes: usize) -> bool {
         let (total, max) = (self.totals[group(user)].bytes + bytes, self.bytes_max);
-        if total <= max / 4 * 3 || mutations::on(Mutation::HttpBytesUnlimited) {
+        if total <= max / 4 * 3 {
             return true;
         }
         let own = self.accounts.get(user).map_or(0, |account| account.bytes) + bytes;
@@ -285,7 +283,6 @@ impl Drop for Charge {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_testkit::detects;
     use std::net::IpAddr;
 
     fn address(host: u8) -> User {
@@ -305,13 +302,10 @@ mod tests {
 
     #[test]
     fn anonymous_callers_never_displace_connections_with_a_token() {
-        detects(Mutation::AnonymousCallersEqual, || {
-            let shares = HttpShares::new(16, 0);
-            let backend: Vec<Slot> =
-                (0..8).map(|_| connect(&shares, &User::Subject("backend".into()))).collect();
-            (1..200).for_each(|host| connect(&shares, &address(host)).set_served(true));
-            assert!(backend.iter().all(is_open));
-        });
+        let shares = HttpShares::new(16, 0);
+        let backend: Vec<Slot> = (0..8).map(|_| connect(&shares, &User::Subject("backend".into()))).collect();
+        (1..200).for_each(|host| connect(&shares, &address(host)).set_served(true));
+        assert!(backend.iter().all(is_open));
     }
 
     #[test]
@@ -328,23 +322,21 @@ mod tests {
 
     #[test]
     fn largest_user_is_refused_first_and_loses_its_slow_connections() {
-        detects(Mutation::HttpBytesUnlimited, || {
-            let (shares, evil) = (HttpShares::new(1000, 1600), User::Subject("evil".into()));
-            let take = |user: &User, bytes| connect(&shares, user).charge(user, bytes).ok();
-            let anonymous: Vec<Charge> = (1..200).filter_map(|host| take(&address(host), 100)).collect();
-            let mut held: Vec<Charge> = (0..20).filter_map(|_| take(&evil, 100)).collect();
-            assert_eq!((anonymous.len(), held.len()), (12, 12));
-            let others: Vec<Charge> = (0..10)
-                .map(|user| {
-                    let charge = take(&User::Subject(user.to_string().into()), 100).unwrap();
-                    // A connection that is closed drops its request.
-                    held.retain(|charge| is_open(&charge.slot));
-                    charge
-                })
-                .collect();
-            assert_eq!(held.len(), 4);
-            drop((anonymous, held, others));
-            assert!(lock(&shares.0).totals.iter().all(|total| total.bytes == 0));
-        });
+        let (shares, evil) = (HttpShares::new(1000, 1600), User::Subject("evil".into()));
+        let take = |user: &User, bytes| connect(&shares, user).charge(user, bytes).ok();
+        let anonymous: Vec<Charge> = (1..200).filter_map(|host| take(&address(host), 100)).collect();
+        let mut held: Vec<Charge> = (0..20).filter_map(|_| take(&evil, 100)).collect();
+        assert_eq!((anonymous.len(), held.len()), (12, 12));
+        let others: Vec<Charge> = (0..10)
+            .map(|user| {
+                let charge = take(&User::Subject(user.to_string().into()), 100).unwrap();
+                // A connection that is closed drops its request.
+                held.retain(|charge| is_open(&charge.slot));
+                charge
+            })
+            .collect();
+        assert_eq!(held.len(), 4);
+        drop((anonymous, held, others));
+        assert!(lock(&shares.0).totals.iter().all(|total| total.bytes == 0));
     }
 }

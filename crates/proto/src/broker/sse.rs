@@ -29,7 +29,6 @@ use crate::broker::clients::{ClientView, Credentials, Phase};
 use crate::broker::interface::socket::{Received, SocketProtocol, SocketState};
 use crate::broker::interface::{Broker, Halted};
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use encoded::{EncodedMessages, LongBody};
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
@@ -153,10 +152,7 @@ impl Stream {
             _ if client.phase() == Phase::Ending => self.timer + config.ack_timeout,
             Step::Requesting(_) => self.timer + client.handshake_timeout().0,
             Step::Starting { .. } => self.timer + START_MAX,
-            Step::Streaming | Step::Ended if self.is_heartbeat_owed => {
-                self.timer
-                    + config.ack_timeout * if mutations::on(Mutation::UnreadStreamKept) { 1000 } else { 1 }
-            }
+            Step::Streaming | Step::Ended if self.is_heartbeat_owed => self.timer + config.ack_timeout,
             Step::Streaming | Step::Ended => self.timer,
         }
     }
@@ -272,7 +268,7 @@ impl Sse<'_> {
             return Ok(());
         }
         let authorization = self.stream(id).1.authorization();
-        if rules.needs_token && authorization.is_none() && !mutations::on(Mutation::StreamHostIgnored) {
+        if rules.needs_token && authorization.is_none() {
             return Err(StreamError::closed(
                 CloseCode::OriginRefused,
                 "without a token, the Host header must be localhost, a loopback address or a host in \

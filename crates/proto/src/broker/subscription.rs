@@ -40,7 +40,6 @@ use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use broadcasts::Broadcasts;
 use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, SubscriptionId};
@@ -218,7 +217,7 @@ impl Subscriptions<'_> {
         let awaits_answer = client.is_in_group
             || client.requests.has_answers()
             || client.cursors.iter().any(|(_, sub)| sub.is_waiting());
-        if awaits_answer || !id.has_socket() || mutations::on(Mutation::DismissedAtOnce) {
+        if awaits_answer || !id.has_socket() {
             return false;
         }
         self.clients.queue_dismissal(id, code);

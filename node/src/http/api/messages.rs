@@ -7,7 +7,6 @@ use super::super::problem::Problem;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_proto::CallMessage;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_wire::limits::{BODY_BYTES_MAX, DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{ErrorCode, Headers, TopicName, fill_template};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
@@ -184,9 +183,7 @@ fn check_keys(template: &str, keys: &[String]) -> Result<(), String> {
 }
 
 fn cut(topic: &str) -> &str {
-    let bytes_max =
-        if mutations::on(Mutation::TopicExpandedUnchecked) { usize::MAX } else { TOPIC_BYTES_MAX };
-    &topic[..topic.floor_char_boundary(bytes_max)]
+    &topic[..topic.floor_char_boundary(TOPIC_BYTES_MAX)]
 }
 
 /// Collects at most [`ITEMS_MAX`] items.
@@ -241,18 +238,15 @@ fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_testkit::detects;
     use serde_json::json;
 
     #[test]
     fn long_topic_is_not_repeated_for_each_key() {
-        detects(Mutation::TopicExpandedUnchecked, || {
-            let topic = "x".repeat(10_000) + ".*";
-            let request = json!({"messages": [{"topic": topic, "text": "", "keys": vec!["k"; KEYS_MAX]}]});
-            let Checked { topics, message } = batch(request.to_string().as_bytes()).unwrap().remove(0);
-            assert_eq!(message.unwrap_err().body.code.unwrap().name, "KEYS_INVALID");
-            assert!(topics.len() == KEYS_MAX && topics.iter().all(|topic| topic.len() == TOPIC_BYTES_MAX));
-        });
+        let topic = "x".repeat(10_000) + ".*";
+        let request = json!({"messages": [{"topic": topic, "text": "", "keys": vec!["k"; KEYS_MAX]}]});
+        let Checked { topics, message } = batch(request.to_string().as_bytes()).unwrap().remove(0);
+        assert_eq!(message.unwrap_err().body.code.unwrap().name, "KEYS_INVALID");
+        assert!(topics.len() == KEYS_MAX && topics.iter().all(|topic| topic.len() == TOPIC_BYTES_MAX));
     }
 
     #[test]

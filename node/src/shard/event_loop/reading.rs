@@ -267,7 +267,7 @@ impl<K: Kernel> Loop<K> {
     #[inline]
     fn charge_partial(&mut self, slot: u32, before: usize) {
         let after = self.partial.reserved();
-        if after != before && !mutations::on(Mutation::PartialFramesFree) {
+        if after != before {
             let (released, charged) = (before.saturating_sub(after), after.saturating_sub(before));
             self.shard.charge_buffers(self.connections.id(slot), released, charged);
         }

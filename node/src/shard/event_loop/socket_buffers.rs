@@ -6,7 +6,6 @@
 use super::Loop;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
-use multibeam_proto::mutations::{self, Mutation};
 use std::time::Duration;
 
 /// A connection is measured soon after it has moved this many bytes. A socket that holds as many is not left to the system when its
@@ -50,7 +49,7 @@ impl<K: Kernel> Loop<K> {
         let bytes = self.kernel.buffered_bytes(sock)
             + self.connections.tail(slot).len()
             + self.shard.held_bytes(slot);
-        let is_charged = bytes >= CHARGED_BYTES_MIN && !mutations::on(Mutation::SocketBuffersFree);
+        let is_charged = bytes >= CHARGED_BYTES_MIN;
         let charged_kib =
             if is_charged { u16::try_from(bytes.div_ceil(1024)).unwrap_or(u16::MAX) } else { 0 };
         let (id, after) = (self.connections.id(slot), Buffered { charged_kib, moved: 0 });
@@ -69,6 +68,5 @@ impl<K: Kernel> Loop<K> {
         };
         connection.buffered.charged() + usize::from(connection.buffered.moved) >= MANY_BYTES
             && self.kernel.buffered_bytes(sock) >= MANY_BYTES
-            && !mutations::on(Mutation::FullSocketAbandoned)
     }
 }

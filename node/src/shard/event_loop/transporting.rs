@@ -39,15 +39,12 @@ impl<K: Kernel> Loop<K> {
         let mut decoded = transport.decode(&mut self.scratch[input], &self.transports, &mut output);
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.extend_tail(answers);
-            if decoded.handshake.is_some()
-                || (!answers.is_empty() && mutations::on(Mutation::RetrySkipsQueue))
-            {
+            if decoded.handshake.is_some() {
                 connection.flags.clear(Flags::HANDSHAKING);
             }
         }
         if let Some(client) = decoded.forwarded_for
-            && (self.connections.flags(slot).has(Flags::FORWARDED)
-                || mutations::on(Mutation::ForwardedByAnybody))
+            && self.connections.flags(slot).has(Flags::FORWARDED)
         {
             self.shard.set_address(self.connections.id(slot), client.into());
         }
@@ -89,7 +86,7 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn close_if_ended(&mut self, slot: u32) {
         let id = self.connections.id(slot);
         if let Some(code) = self.connections.transport(slot).and_then(|transport| transport.end())
-            && (self.shard.stalled(id).is_none() || mutations::on(Mutation::CloseOvertakesFrames))
+            && self.shard.stalled(id).is_none()
         {
             self.shard.close(id, code);
         }

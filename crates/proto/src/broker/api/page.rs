@@ -7,7 +7,6 @@ use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::class::PartitionId;
 use crate::http::{Event, Message, put};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
 
@@ -45,7 +44,7 @@ impl JsonPage {
         let limits = Limits {
             since: if let HistoryRange::Since(time_ms) = request.range { time_ms } else { 0 },
             messages_max: request.limit as usize,
-            bytes_max: if mutations::on(Mutation::HistoryUnbounded) { usize::MAX } else { HISTORY_BYTES_MAX },
+            bytes_max: HISTORY_BYTES_MAX,
         };
         Ok(Self(Page::new(direction, limits, &sources)))
     }

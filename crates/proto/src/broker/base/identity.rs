@@ -1,6 +1,5 @@
 //! Identity of clients: their addresses, ids and subjects.
 
-use crate::mutations::{self, Mutation};
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use multibeam_random::mix;
 use multibeam_token::digest;
@@ -89,9 +88,6 @@ impl UserId {
 /// same producer. Only the secrecy of their 128 random bits separates them.
 #[must_use]
 pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerId {
-    if mutations::on(Mutation::ProducerNotBound) {
-        return presented;
-    }
     // No subject is empty.
     let subject = subject.unwrap_or("").as_bytes();
     owned(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()]))
@@ -107,7 +103,6 @@ pub(crate) fn producer_of_mqtt_client(client_id: &str) -> ProducerId {
 pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
     let address = address.0.get().to_be_bytes();
     match subject.map(str::as_bytes) {
-        _ if mutations::on(Mutation::KeyOfAnyUser) => ProducerId(digest(&[key])),
         Some(subject) => owned(digest(&[subject]), digest(&[subject, &[], key])),
         None => owned(digest(&[&[], &address]), digest(&[&[], &address, key])),
     }

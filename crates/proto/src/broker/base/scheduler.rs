@@ -6,7 +6,6 @@
 
 use super::ClientSlot;
 use super::fair_queue::{FairQueue, UserKey};
-use crate::mutations::{self, Mutation};
 use std::collections::VecDeque;
 
 /// Maximum number of users that wait, and of connections that are sorted by user in one round. Further connections stay in the order of
@@ -74,7 +73,7 @@ impl Scheduler {
     #[inline]
     pub fn next(&mut self, spent: u64, user_of: impl Fn(ClientSlot) -> UserKey) -> Option<ClientSlot> {
         if let Step::ByArrival { left, end } = &mut self.step {
-            if *left > 0 && (spent < *end || mutations::on(Mutation::SharesByConnection)) {
+            if *left > 0 && spent < *end {
                 *left -= 1;
                 self.len -= 1;
                 return self.arrived.pop_front();
@@ -87,9 +86,7 @@ impl Scheduler {
     /// Serves the rest of this round by user. A caller that ends a round early for lack of time calls this, since the cost of a share
     /// may never be reached.
     pub fn sort_by_user(&mut self, user_of: impl Fn(ClientSlot) -> UserKey) {
-        if let Step::ByArrival { left, .. } = self.step
-            && (left == 0 || !mutations::on(Mutation::SharesByConnection))
-        {
+        if let Step::ByArrival { left, .. } = self.step {
             let count = left.min(SORTED_MAX.saturating_sub(self.by_user.users()));
             self.arrived.drain(..count).for_each(|slot| self.by_user.push(user_of(slot), slot));
             self.step = Step::ByUser { left: self.by_user.users(), serving: None };

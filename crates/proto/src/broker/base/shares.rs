@@ -1,6 +1,5 @@
 //! Shares of a budget: how much each user has, and which user has most.
 
-use crate::mutations::{self, Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
@@ -10,8 +9,7 @@ const KEPT_PER_FREE: usize = 7;
 /// Whether a user may bring its own amount to `own`, and thereby such a budget to `total`. One user gets up to seven eighths of it,
 /// and as it fills, larger users are refused first.
 pub(crate) fn may_keep(own: usize, total: usize, max: usize) -> bool {
-    total <= max
-        && (own <= (max - total).saturating_mul(KEPT_PER_FREE) || mutations::on(Mutation::OneUserKeepsAll))
+    total <= max && own <= (max - total).saturating_mul(KEPT_PER_FREE)
 }
 
 /// The amounts that users have.

@@ -79,8 +79,7 @@ impl ClientsState {
 
     /// Fails unless the shard is known to have all revocations.
     pub(super) fn check_revocations_known(&self, now: Time) -> Result<(), TokenError> {
-        let is_known = now < self.checks.current_until || mutations::on(Mutation::OldRevocationsBelieved);
-        if is_known { Ok(()) } else { Err(TokenError::NotReady) }
+        if now < self.checks.current_until { Ok(()) } else { Err(TokenError::NotReady) }
     }
 
     pub(crate) const fn set_metadata_current_until(&mut self, until: Time) {
@@ -310,8 +309,6 @@ impl Clients<'_> {
         }
         // The last segment stands for the users, and is no part of the right.
         let text = text.strip_suffix(".*").filter(|_| text.starts_with(PRESENCE_PREFIX)).unwrap_or(text);
-        let is_wildcard_enough = mutations::on(Mutation::WildcardGrantsAll) && text.starts_with('$');
-        let text = if is_wildcard_enough { ">" } else { text };
         check(self.turn, own, Action::Subscribe, text).or_else(|code| {
             let token = self.state.subscription_tokens.get(id.slot, subscription).ok_or(code)?;
             // Many tokens may expire at once, and removing them takes several turns.

@@ -155,7 +155,6 @@ impl Admission {
     fn are_returning_from_few_addresses(&self) -> bool {
         self.returning.len() > 2 * self.returning.clients()
             && self.new.first().is_some_and(|(_, address)| !self.returning.has_client(address))
-            && !mutations::on(Mutation::ReturningBelieved)
     }
 
     /// Uses a token that is due, a borrowed one first.

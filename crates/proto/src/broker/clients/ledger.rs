@@ -25,7 +25,6 @@ use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::shares::Ranking;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::log::hash;
-use crate::mutations::{self, Mutation};
 use multibeam_random::mix;
 use multibeam_token::Authorization;
 use multibeam_wire::{CloseCode, ErrorCode};
@@ -148,8 +147,7 @@ const fn gives_way(largest: usize, own: usize, max: usize) -> bool {
 
 /// Whether a user that would have `own` may bring a budget to `total`.
 fn fits(own: usize, total: usize, largest: usize, max: usize) -> bool {
-    total <= max - max / RESERVE_PART
-        || (total <= max && (gives_way(largest, own, max) || mutations::on(Mutation::ReserveForAnyUser)))
+    total <= max - max / RESERVE_PART || (total <= max && gives_way(largest, own, max))
 }
 
 /// Whether smaller users have taken half of the reserve.
@@ -385,7 +383,7 @@ impl Ledger {
 
     /// Whether some user has so many connections that a smaller user could get the slot of one.
     pub(super) fn can_free_slot(&self) -> bool {
-        self.can_free_slot_for(1) && !mutations::on(Mutation::LargestUserStays)
+        self.can_free_slot_for(1)
     }
 
     fn can_free_slot_for(&self, own: u32) -> bool {
@@ -539,7 +537,7 @@ impl ClientsState {
             Exceeded::Groups => &self.ledger.by_group_bytes,
             Exceeded::Connections => &self.ledger.by_connections,
         };
-        let largest = ranking.largest().filter(|_| !mutations::on(Mutation::LargestUserStays))?;
+        let largest = ranking.largest()?;
         if limit == Exceeded::Bytes
             && !gives_way(self.ledger.account(largest).bytes, 0, config.users_bytes_max)
         {

@@ -9,7 +9,6 @@ use super::client::Gate;
 use crate::broker::base::ClientSlot;
 use crate::broker::base::identity::ClientAddress;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::CloseCode;
 use std::cmp::Reverse;
@@ -124,7 +123,7 @@ impl ClientsState {
             by_address.range((address, Time(0), 0)..).take(rank.count as usize).map(|(.., slot)| *slot)
         };
         let mut slots = ranks.iter().rev().flat_map(of_rank).take(SEARCHED_MAX);
-        slots.find(|slot| self[*slot].gate == Gate::New && !mutations::on(Mutation::PendingKept))
+        slots.find(|slot| self[*slot].gate == Gate::New)
     }
 
     /// Chooses a pending connection that has to be closed, with its close code. `new_address` is the address of a new connection that needs
@@ -139,7 +138,7 @@ impl ClientsState {
         let is_due = self[slot].close_code().is_some()
             || now >= accepted_at + if new_address.is_some() { GRACE } else { GRACE_WITHOUT_SOCKET }
             || (count > FEW && new_address != Some(self[slot].address));
-        if !is_due || mutations::on(Mutation::PendingKept) {
+        if !is_due {
             return None;
         }
         self.pending.remove(slot);

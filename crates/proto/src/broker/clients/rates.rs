@@ -8,7 +8,6 @@ use crate::broker::base::config::RATE_UNLIMITED;
 use crate::broker::base::identity::User;
 use crate::broker::base::stats::Stat;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::ErrorCode;
 use std::collections::BTreeMap;
@@ -80,7 +79,6 @@ impl Clients<'_> {
     /// Counts messages that a client has published.
     pub(crate) fn count_published(&mut self, id: ConnectionId, rate: u32, count: usize, now: Time) {
         let Some(account) = self.state.ledger.account_of(id.slot) else { return };
-        let count = if mutations::on(Mutation::KeysNotCounted) { 1 } else { count };
         self.state.rates.take(
             &self.state.ledger.account(account).user,
             rate,

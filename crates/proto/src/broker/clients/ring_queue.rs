@@ -25,7 +25,7 @@ pub(super) struct RingQueue {
 
 impl RingQueue {
     pub(super) fn push(&mut self, user: UserKey, id: ConnectionId) {
-        self.waiting.push(if mutations::on(Mutation::RingSlotsByConnection) { UserKey(0) } else { user }, id);
+        self.waiting.push(user, id);
     }
 
     pub(super) fn is_empty(&self) -> bool {

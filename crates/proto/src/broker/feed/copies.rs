@@ -124,7 +124,6 @@ impl Feeds<'_> {
     fn may_follow(&self, to: ShardId) -> bool {
         let replies = self.turn.config.ring_replies;
         self.state.follows[usize::from(to.0)] < replies - replies / 4
-            || mutations::on(Mutation::FollowsTakeAllSlots)
     }
 
     /// A home shard has answered a request to follow.

@@ -11,7 +11,6 @@ use crate::broker::base::LogSlot;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::shares::Shares;
 use crate::class::ClassId;
-use crate::mutations::{self, Mutation};
 use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,9 +30,6 @@ impl Owner {
     pub(super) const NOBODY: Self = Self(0);
 
     pub(super) fn of(user: UserId, secret: u64) -> Self {
-        if mutations::on(Mutation::TopicsNotByUser) {
-            return Self(1);
-        }
         Self((mix(mix(secret ^ user.bits()) ^ secret) as u32).max(1))
     }
 
@@ -48,7 +44,7 @@ impl Owner {
 /// This is reservoir sampling by size, with twice the usual probability so that the larger of two messages always wins. On average a user
 /// is charged at most twice what it has published, however many other users try to make it pay for their messages.
 pub(super) fn takes_over(bytes: usize, log_bytes: usize, random: u64) -> bool {
-    random % (log_bytes.max(1) as u64) < 2 * bytes as u64 && !mutations::on(Mutation::FirstPublisherPays)
+    random % (log_bytes.max(1) as u64) < 2 * bytes as u64
 }
 
 /// What is charged for one log.
@@ -146,8 +142,7 @@ impl Pools {
     /// class has topics without messages.
     pub(super) fn next_to_evict(&self, share: usize) -> Option<LogSlot> {
         let largest = self.largest_pool()?;
-        let has_share =
-            |pool: &&Pool| pool.owners.total() > share && !mutations::on(Mutation::TopicsNotByClass);
+        let has_share = |pool: &&Pool| pool.owners.total() > share;
         let pool = self.pools.get(&self.grown).filter(has_share).unwrap_or(largest);
         let empty = [pool, largest].into_iter().find_map(|pool| pool.first_of(Owner::NOBODY));
         empty.map(|(_, slot)| slot).or_else(|| pool.first_of_largest())

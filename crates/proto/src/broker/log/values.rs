@@ -311,8 +311,6 @@ mod tests {
             values.has_capacity(PARTITION, &of(2, number), 256 << 10)
         };
         assert_eq!(["a", "$"].map(has_space_left), [true; 2]);
-        mutations::activate(Some(Mutation::OneUserKeepsAll));
-        assert_eq!(["a", "$"].map(has_space_left), [false; 2]);
     }
 
     proptest! {

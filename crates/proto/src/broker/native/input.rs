@@ -26,7 +26,7 @@ fn check_header(client: ClientView<'_>, header: &Header) -> Result<u32, Rejectio
 
 /// The charge for cursors that wait for their SUBSCRIBE.
 fn charged_bytes(cursors: &Vec<Cursor>) -> usize {
-    if mutations::on(Mutation::CursorsFree) { 0 } else { cursors.capacity() * size_of::<Cursor>() }
+    cursors.capacity() * size_of::<Cursor>()
 }
 
 impl Native<'_> {

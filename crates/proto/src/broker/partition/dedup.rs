@@ -329,8 +329,7 @@ impl Producers {
     /// The oldest producer, or one of the user with more than its share. That is found as by the clock algorithm, which needs no list
     /// for each user: a new record takes the slot of the evicted one, and so is the last that the hand reaches again.
     fn next_evicted(&mut self) -> usize {
-        let largest =
-            self.large_owners.largest().filter(|_| !mutations::on(Mutation::ProducersOfOthersEvicted));
+        let largest = self.large_owners.largest();
         let oldest = &self.recent[self.oldest];
         let is_idle = self.now_s.saturating_sub(oldest.used_s) >= IDLE_S;
         let Some(owner) = largest.filter(|owner| !is_idle && *owner != owner_of(oldest.producer)) else {

@@ -37,7 +37,7 @@ use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
 use crate::broker::subscription::partitions_of;
-use crate::class::{ClassSet, PartitionId, is_internal, stable_hash};
+use crate::class::{ClassSet, PartitionId, is_internal};
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -250,11 +250,7 @@ fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
         return Err(ErrorCode::GroupInvalid);
     }
     // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
-    let hash = if mutations::on(Mutation::GroupHashWeak) {
-        stable_hash(text.as_bytes()).into()
-    } else {
-        digest(&[text.as_bytes()])
-    };
+    let hash = digest(&[text.as_bytes()]);
     Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}"))
 }
 

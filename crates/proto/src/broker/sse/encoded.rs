@@ -7,7 +7,6 @@ use crate::broker::base::{Turn, work};
 use crate::broker::log::topic_log::TopicLog;
 use crate::class::PartitionId;
 use crate::http::{BodyEncoding, Message};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::Position;
 use std::sync::Arc;
 
@@ -47,7 +46,7 @@ impl EncodedMessages {
     /// The message at an index of a log.
     pub(super) fn get(&mut self, log: &TopicLog, index: u64, turn: &mut Turn) -> &Encoded {
         let position = log.position(log.offset(index).expect("the message is in the log"));
-        let is_long = log.frame_len(index) > PIECE_BYTES && !mutations::on(Mutation::LongEventWhole);
+        let is_long = log.frame_len(index) > PIECE_BYTES;
         let spread = position.offset.0.wrapping_add(u64::from(log.partition.number()) * 17);
         self.slots.resize_with(SHORT_MAX + 1, Encoded::default);
         let slot = &mut self.slots[if is_long { SHORT_MAX } else { (spread % SHORT_MAX as u64) as usize }];

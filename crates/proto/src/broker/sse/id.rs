@@ -10,7 +10,6 @@ use crate::broker::base::{SubIndex, work};
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::class::stable_hash;
 use crate::http::put;
-use crate::mutations::{self, Mutation};
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor};
 
@@ -59,7 +58,7 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<
                 put(out, format_args!("{:012x}@", tag(&log.text)));
             }
             short = ShortCursor::default();
-        } else if is_full && !mutations::on(Mutation::EventIdUnlimited) {
+        } else if is_full {
             if later_topics == 0 {
                 break;
             }

@@ -14,7 +14,6 @@ use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Departure, Outgoing};
 use crate::http::{Event, put};
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{CloseCode, GoAwayReason, Position, SubscriptionId};
 
@@ -205,7 +204,6 @@ impl Writer<'_> {
                 problem.retry_ms = Some(RETRY_MS.saturating_add(departure.retry_after_ms));
                 return Err(problem);
             }
-            GoAwayReason::Drain if mutations::on(Mutation::StreamNotDrained) => {}
             // The node still delivers, so the stream stays until the time at which a native client would leave.
             GoAwayReason::Drain => self.stream.rare().leaves_at = Some(departure.at),
             // A stream can't choose its node, so it does not move for the sake of balance.

@@ -4,7 +4,6 @@
 //! a stream whose only event is `end`.
 
 use crate::http::{put, put_string, status_of_close, status_of_refusal};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::{CloseCode, ErrorCode};
 
 /// Why a stream ends, or does not begin.
@@ -46,7 +45,7 @@ impl StreamError {
     }
 
     pub(super) fn is_temporary(&self) -> bool {
-        matches!(self.status, 429 | 503) && !mutations::on(Mutation::TemporaryStatusSent)
+        matches!(self.status, 429 | 503)
     }
 
     /// Writes a whole response with the status of the problem.
