@@ -91,7 +91,7 @@ const INDEX: &str = "Multibeam node
 /cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
 /cluster/abandon    POST: discard the messages of offline partitions, like 'multibeam cluster abandon'
 /cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like 'multibeam cluster recover'
-/cluster/backup     POST: returns topic classes and revocations, like 'multibeam cluster backup'
+/cluster/backup     POST: returns topic classes and revocations, like 'multibeam backup --metadata-only'
 /cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
 /backup             POST: begins a backup with the messages on disk; use 'multibeam backup'
 /backup/page        one page of such a backup

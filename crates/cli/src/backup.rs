@@ -1,5 +1,7 @@
 //! `multibeam backup` and `restore`: save the messages on disk of a running node, and load them into a new one.
 
+mod metadata;
+
 use super::Failure;
 use super::admin_client::{AdminArgs, Question, ask_for_bytes, print_answer};
 use super::progress::Progress;
@@ -17,7 +19,8 @@ use std::path::{Path, PathBuf};
 
 const BACKUP_EXAMPLES: &str = "Examples:
   multibeam backup monday.backup
-  multibeam backup - --admin 127.0.0.1:7490";
+  multibeam backup - --admin 127.0.0.1:7490
+  multibeam backup --metadata-only cluster.json";
 
 const RESTORE_EXAMPLES: &str = "Examples:
   multibeam restore monday.backup
@@ -31,6 +34,12 @@ pub(super) const STANDARD: &str = "-";
 pub(super) struct BackupArgs {
     /// New file to write the backup to, or - for standard output. The backup contains no keys, and no messages of classes in memory.
     file: PathBuf,
+    /// Save only the topic classes and revocations, for 'multibeam cluster restore'. The file may be an earlier backup of this kind, which is then replaced.
+    #[arg(long)]
+    metadata_only: bool,
+    /// With --metadata-only, replace the file even if it holds a newer backup, or one of another cluster.
+    #[arg(long, requires = "metadata_only")]
+    force: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -56,6 +65,9 @@ pub(super) struct RestoreArgs {
 }
 
 pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
+    if args.metadata_only {
+        return metadata::backup(args);
+    }
     let file = args.file.display().to_string();
     let failed = |error| format!("can't back up to {file}: {error}");
     if file == STANDARD {
@@ -108,7 +120,7 @@ fn request<T: DeserializeOwned>(admin: &AdminArgs, question: &Question) -> io::R
 }
 
 /// Writes a file that appears only once it is complete. Only the owner may read it.
-pub(super) fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
+fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
     let mut options = OpenOptions::new();
     if path.metadata().is_ok_and(|present| !present.is_file()) {
         // A device or a pipe must not be replaced.

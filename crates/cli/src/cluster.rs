@@ -1,12 +1,12 @@
 //! `multibeam cluster`: commands for operators of a cluster.
 
 mod abandon;
-mod backup;
 mod bootstrap;
 mod drain;
 mod init_ca;
 mod recover;
 mod remove;
+mod restore;
 mod status;
 
 pub(super) use init_ca::issue_certificates;
@@ -35,10 +35,8 @@ enum ClusterCommand {
     Abandon(abandon::AbandonArgs),
     /// Rebuild the cluster from a surviving node after most voters have been lost permanently.
     Recover(recover::RecoverArgs),
-    /// Save the topic classes and token revocations of the cluster to a file.
-    Backup(backup::BackupArgs),
     /// Create a cluster from a backup, or load a backup into a running one.
-    Restore(backup::RestoreArgs),
+    Restore(restore::RestoreArgs),
     /// Create a test CA and certificates for TLS between nodes.
     InitCa(init_ca::InitCaArgs),
 }
@@ -51,8 +49,7 @@ pub(super) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Remove(args) => remove::remove(args),
         ClusterCommand::Abandon(args) => abandon::abandon(args),
         ClusterCommand::Recover(args) => recover::recover(args),
-        ClusterCommand::Backup(args) => backup::backup(args),
-        ClusterCommand::Restore(args) => backup::restore(args),
+        ClusterCommand::Restore(args) => restore::restore(args),
         ClusterCommand::InitCa(args) => init_ca::init_ca(args),
     }
 }

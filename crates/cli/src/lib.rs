@@ -92,7 +92,7 @@ enum Command {
     Classes(classes::ClassesArgs),
     /// List consumer groups with their members and lag, or delete one.
     Groups(groups::GroupsArgs),
-    /// Create, inspect, back up and repair a cluster, and remove nodes from it.
+    /// Create, inspect, repair and restore a cluster, and remove nodes from it.
     Cluster(cluster::ClusterArgs),
     /// Save the messages on disk of a running node, with the topic classes and revocations.
     Backup(backup::BackupArgs),

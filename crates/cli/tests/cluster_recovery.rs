@@ -15,6 +15,11 @@ use std::process::Command;
 
 const CLASS: &str = "[[class]]\npattern = 'many.*'\npartitions = 4\n";
 
+fn back_up_metadata(node: &NodeProcess, file: &str) -> Ended {
+    let admin = node.admin().to_string();
+    output(multibeam(&["backup", "--metadata-only", file, "--admin", &admin, "--timeout", "20"]))
+}
+
 /// Starts a node with the files of an earlier one. Its log goes to a file.
 fn start_logged(own: SocketAddr, voters: &[SocketAddr], data_dir: PathBuf) -> NodeProcess {
     let mut command = Command::new(PROGRAM);
@@ -49,7 +54,7 @@ fn revoke(node: &NodeProcess, subject: &str) {
 
 /// Classes and revocations.
 fn lasting(node: &NodeProcess) -> [Value; 2] {
-    let backup = cluster(node, &["backup", "-"]).good().json().remove(0);
+    let backup = back_up_metadata(node, "-").good().json().remove(0);
     [backup["classes"].clone(), backup["revocations"].clone()]
 }
 
@@ -154,11 +159,11 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let nodes = populated(&voters, &voters);
     let (kept, file) = (lasting(&nodes[0]), scratch("cluster-backup").join("cluster.json"));
     let name = file.to_str().unwrap();
-    cluster(&nodes[0], &["backup", name]).good();
+    back_up_metadata(&nodes[0], name).good();
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let sound = fs::read_to_string(&file).unwrap();
     fs::write(&file, "a secret").unwrap();
-    assert_refused(&cluster(&nodes[0], &["backup", name]), "is not a backup");
+    assert_refused(&back_up_metadata(&nodes[0], name), "is not a backup");
     // As if the clocks had been a year ahead.
     let mut backup: Backup = serde_json::from_str(&sound).unwrap();
     backup.epoch += 365 * 86_400_000;
@@ -181,7 +186,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     begin(&nodes);
     revoke(&nodes[0], "another");
     assert_refused(&cluster(&nodes[0], &["restore", name, "--yes"]), "empty data directories");
-    assert_refused(&cluster(&nodes[0], &["backup", name]), "a backup of another cluster");
+    assert_refused(&back_up_metadata(&nodes[0], name), "a backup of another cluster");
     let admin = nodes[0].admin().to_string();
     let unasked = output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes());
     assert!(

@@ -88,7 +88,7 @@ impl<P: Platform> Cluster<P> {
             warnings.push(format!(
                 "The cluster's epoch is {} s ahead of the voters' clocks. Epochs are taken from these clocks, so \
                  most of them are wrong now or were wrong earlier. Until the clocks have passed the epoch, do \
-                 not restore copies of data directories; use 'multibeam cluster backup' and 'multibeam \
+                 not restore copies of data directories; use 'multibeam backup --metadata-only' and 'multibeam \
                  cluster restore' instead.",
                 ahead_ms / 1000
             ));

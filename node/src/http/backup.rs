@@ -32,7 +32,7 @@ pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Prob
     let commit = |id, generation| Some((id, Position { generation, offset: store.commit(id, generation)? }));
     let partitions: Vec<_> = in_sync.filter_map(|(id, info)| commit(id, info.generation)).collect();
     if partitions.is_empty() {
-        let advice = "back up another node, or use 'multibeam cluster backup' if no class is on disk";
+        let advice = "back up another node, or use 'multibeam backup --metadata-only' if no class is on disk";
         return Err(Problem::unavailable(format!(
             "this node has no up-to-date partitions on disk; {advice}"
         )));

@@ -44,7 +44,10 @@ pub(super) async fn backup(State(admin): State<Admin>) -> Response {
 
 pub(super) async fn restore(State(admin): State<Admin>, body: Body) -> Response {
     let Some(backup) = read_json(body, BACKUP_BYTES_MAX).await else {
-        return failed(StatusCode::BAD_REQUEST, "expected a backup, as 'multibeam cluster backup' writes it");
+        return failed(
+            StatusCode::BAD_REQUEST,
+            "expected a backup, as 'multibeam backup --metadata-only' writes it",
+        );
     };
     respond(admin.cluster.ask(|reply| Request::Restore(backup, reply)).await, identity, |error| match error {
         RestoreError::Backup(_) => StatusCode::BAD_REQUEST,
