@@ -57,7 +57,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} measures a {{ $labels.kind }} time that is too long for the cluster settings"
-          description: "For round_trip, raise lease_ms and silent_after_ms. For disk, use a faster disk or raise consensus_timeout_ms."
+          description: "For round_trip, raise lease_ms. For disk, use a faster disk or raise consensus_timeout_ms."
           runbook: docs/operations/runbook.md#multibeamtooslowforsettings
       - alert: MultibeamNodeIsolated
         expr: multibeam_cluster_isolated == 1

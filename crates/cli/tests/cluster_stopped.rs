@@ -11,7 +11,7 @@ use multibeam_wire::FrameType;
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// Longer than the lease (400 ms), `silent_after_ms` (350 ms) and `isolated_after_ms` (2 s).
+/// Longer than the lease (400 ms), and the times after which a node is silent (350 ms) and isolated (2 s).
 const STANDSTILL: Duration = Duration::from_secs(3);
 
 /// Frames that a node without a lease may send to clients that wait for publishes.

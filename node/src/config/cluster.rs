@@ -297,18 +297,15 @@ cluster_settings! {
         /// Number of nodes that vote on changes to the cluster, which must be odd. The cluster works while a majority
         /// of them is running. If there are too few voters, other members are promoted automatically.
         voters: 1 to 7 => times.voters;
-        /// Interval in milliseconds between the heartbeats that voters and members exchange.
+        /// Interval in milliseconds between the heartbeats that voters and members exchange. A voter that has lost the
+        /// controller starts an election after 3 to 6 intervals. A node that has had no lease for 20 intervals considers
+        /// itself cut off from the cluster, and redirects its clients to other nodes.
         heartbeat_ms: 10 to 10_000 => times.heartbeat;
         /// Duration in milliseconds of the lease that a node needs in order to lead partitions. Each heartbeat renews
         /// it, and it must be at least three times `heartbeat_ms`. A longer lease tolerates a slower network, but
-        /// failover takes longer.
+        /// failover takes longer. A node that has sent no heartbeat for about this time is considered failed, and other
+        /// nodes take over its partitions.
         lease_ms: 30 to 60_000 => times.lease;
-        /// Time in milliseconds without a heartbeat after which a node is considered failed, and other nodes take over
-        /// its partitions. It must be at least three times `heartbeat_ms`.
-        silent_after_ms: 30 to 60_000 => times.silent_after;
-        /// Time in milliseconds without a lease after which a node considers itself cut off from the cluster. It then
-        /// redirects its clients to other nodes.
-        isolated_after_ms: 100 to 600_000 => times.isolated_after;
         /// Time in milliseconds after which a voter that does not respond is replaced by another member, if there is
         /// one.
         voter_patience_ms: 1_000 to 604_800_000 => times.voter_patience;
@@ -331,12 +328,6 @@ cluster_settings! {
         /// Time in milliseconds within which a majority of the voters must store a change to the cluster. If they do
         /// not, a new controller is elected. Raise it if the voters have slow disks.
         consensus_timeout_ms: 500 to 600_000 => times.consensus_timeout;
-        /// Minimum time in milliseconds that a voter waits before it starts an election, once a majority of the voters
-        /// has lost contact with the controller. Each voter picks a random time between this and `election_max_ms`.
-        election_min_ms: 30 to 59_999 => times.election_min;
-        /// Maximum time in milliseconds that a voter waits before it starts an election. It must be greater than
-        /// `election_min_ms`.
-        election_max_ms: 31 to 60_000 => times.election_max;
     }
 }
 
@@ -346,6 +337,7 @@ const _: () = assert!(WEIGHT_MAX == 8 && VOTERS_MAX == 7 && SEEDS_MAX == 32 && Z
 impl ClusterFile {
     pub(super) fn apply(self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
         self.apply_numbers(source, settings)?;
+        settings.times.derive_from_heartbeat_and_lease();
         let (initial_voters, join) = (self.initial_voters.unwrap_or_default(), self.join.unwrap_or_default());
         for (key, addresses) in [
             ("cluster.initial_voters", initial_voters.as_slice()),

@@ -164,8 +164,7 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "link",
             disk,
             format!(
-                "A round trip to {} takes {} ms, but the settings allow only {} ms. Raise lease_ms and \
-                 silent_after_ms on all nodes.",
+                "A round trip to {} takes {} ms, but the settings allow only {} ms. Raise lease_ms on all nodes.",
                 name(disk),
                 millis(time),
                 millis(config.round_trip_max())

@@ -23,7 +23,7 @@ pub struct LeaseStatus {
     pub remaining: Duration,
     /// Time since the last lease ended; zero with one.
     pub missing_for: Duration,
-    /// The node has been without a lease for `isolated_after_ms`.
+    /// The node has been without a lease for `ClusterConfig::isolated_after`.
     pub isolated: bool,
     /// The node could not exchange data with some members, and was excluded for that (R12).
     pub excluded: bool,

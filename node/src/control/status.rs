@@ -33,7 +33,7 @@ pub struct ClusterStatus {
     pub feature_level: u16,
     /// Milliseconds until the lease ends; 0 without one.
     pub lease_ms: u64,
-    /// The node has been without a lease for `isolated_after_ms`.
+    /// The node has been without a lease for `ClusterConfig::isolated_after`.
     pub isolated: bool,
     /// Role in the consensus: leader, follower, candidate, learner or stopped.
     pub role: String,

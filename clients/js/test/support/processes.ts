@@ -57,7 +57,7 @@ export async function configuredCluster(t: TestContext, ...options: string[]): P
   const base = await freeBasePort();
   const links = [1, 11, 21].map((port) => `127.0.0.1:${base + port}`);
   // With these times a busy machine does not make a node fail.
-  const common = ["lease_ms=2000", "silent_after_ms=1750", `initial_voters=${JSON.stringify(links)}`];
+  const common = ["lease_ms=2000", `initial_voters=${JSON.stringify(links)}`];
   const settings = (link: string) =>
     [...common, `listen=${link}`].flatMap((it) => ["--set", `cluster.${it}`]);
   const nodes = await Promise.all(links.map((link) => serve(t, ...settings(link), ...options)));

@@ -73,18 +73,21 @@ pub enum ClusterConfigError {
         "lease_ms = {lease_ms} is too short: it must be at least three times heartbeat_ms = {heartbeat_ms}"
     )]
     LeaseTooShort { lease_ms: u128, heartbeat_ms: u128 },
-    #[error(
-        "silent_after_ms = {silent_ms} is too short: it must be at least three times heartbeat_ms = {heartbeat_ms}"
-    )]
-    SilentTooSoon { silent_ms: u128, heartbeat_ms: u128 },
-    #[error("election_max_ms = {max_ms} is too short: it must exceed election_min_ms = {min_ms}")]
-    ElectionRange { min_ms: u128, max_ms: u128 },
     /// An even number tolerates no more failures than one fewer.
     #[error("voters = {0} is invalid: choose 1, 3, 5 or {VOTERS_MAX}")]
     Voters(usize),
 }
 
 impl ClusterConfig {
+    /// Sets the times that have no setting of their own.
+    pub fn derive_from_heartbeat_and_lease(&mut self) {
+        // Fencing begins shortly before the lease of a failed node ends, so that it adds little to a failover.
+        self.silent_after = self.lease.saturating_sub(self.heartbeat / 2).max(self.heartbeat * 3);
+        self.isolated_after = self.heartbeat * 20;
+        self.election_min = self.heartbeat * 3;
+        self.election_max = self.heartbeat * 6;
+    }
+
     /// Longest round trip between nodes that these settings can handle. The answer to a heartbeat has to arrive before the
     /// lease of the previous one ends and before the peer counts as silent, with half a heartbeat to spare.
     #[must_use]
@@ -107,18 +110,31 @@ impl ClusterConfig {
         if self.lease < self.heartbeat * 3 {
             return Err(ClusterConfigError::LeaseTooShort { lease_ms, heartbeat_ms });
         }
-        if self.silent_after < self.heartbeat * 3 {
-            let silent_ms = self.silent_after.as_millis();
-            return Err(ClusterConfigError::SilentTooSoon { silent_ms, heartbeat_ms });
-        }
-        if self.election_max <= self.election_min {
-            let min_ms = self.election_min.as_millis();
-            let max_ms = self.election_max.as_millis();
-            return Err(ClusterConfigError::ElectionRange { min_ms, max_ms });
-        }
         if self.voters.is_multiple_of(2) || self.voters > VOTERS_MAX {
             return Err(ClusterConfigError::Voters(self.voters));
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn default_times_follow_from_the_default_heartbeat_and_lease() {
+        let mut derived = ClusterConfig::default();
+        derived.derive_from_heartbeat_and_lease();
+        assert_eq!(derived, ClusterConfig::default());
+    }
+
+    #[test]
+    fn silence_follows_the_lease_and_lasts_at_least_three_heartbeats() {
+        for (lease_ms, silent_after_ms) in [(300, 300), (2000, 1950)] {
+            let mut config =
+                ClusterConfig { lease: Duration::from_millis(lease_ms), ..ClusterConfig::default() };
+            config.derive_from_heartbeat_and_lease();
+            assert_eq!(config.silent_after, Duration::from_millis(silent_after_ms));
+        }
     }
 }

@@ -70,7 +70,7 @@ pub const RULES: &[Rule] = &[
         condition: |now, _| now.too_slow > 0,
         pending_for: minutes(1),
         summary: "The network or a disk is slower than the settings allow for.",
-        remedy: "For a slow network, raise `lease_ms` and `silent_after_ms`. \
+        remedy: "For a slow network, raise `lease_ms`. \
                  For a slow disk, raise `consensus_timeout_ms`.",
     },
     Rule {
