@@ -161,7 +161,7 @@ bench-rings *flags:
 bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 
-# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `topics`, `failover`, `rolling`, `storm`, `growth`, `members`, `transports`, `replication` or `proxies`; also `--json`
+# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `failover`, `rolling`, `storm`, `replication`, `inboxes` or `store`; also `--json`
 bench-node *flags="all":
     cargo run --profile dist -p multibeam-bench -- {{flags}}
 

@@ -26,23 +26,6 @@ pub(crate) fn cpu_ns_of(processes: &[Accounts]) -> Result<u64, String> {
     processes.iter().map(Accounts::cpu_ns).sum()
 }
 
-/// [`cpu_ns_of`] as soon as the processes are idle.
-///
-/// # Errors
-/// One has ended.
-pub(crate) fn settled_cpu_ns_of(processes: &[Accounts]) -> Result<u64, String> {
-    let mut last = cpu_ns_of(processes)?;
-    for _ in 0..QUIET_TRIES {
-        std::thread::sleep(QUIET);
-        let now = cpu_ns_of(processes)?;
-        if now == last {
-            break;
-        }
-        last = now;
-    }
-    Ok(last)
-}
-
 impl Accounts {
     pub(crate) fn of(pid: u32) -> Self {
         Self { proc: PathBuf::from(format!("/proc/{pid}")) }
@@ -59,6 +42,23 @@ impl Accounts {
         // The time of a thread that ends meanwhile is lost; no thread of a node does.
         let times = tasks.filter_map(Result::ok).map(|task| thread_ns(&task.path()));
         times.sum::<Option<u64>>().map_or_else(|| self.ticks_ns().map_err(gone), Ok)
+    }
+
+    /// [`Accounts::cpu_ns`] as soon as the process is idle.
+    ///
+    /// # Errors
+    /// The process has ended.
+    pub(crate) fn settled_cpu_ns(&self) -> Result<u64, String> {
+        let mut last = self.cpu_ns()?;
+        for _ in 0..QUIET_TRIES {
+            std::thread::sleep(QUIET);
+            let now = self.cpu_ns()?;
+            if now == last {
+                break;
+            }
+            last = now;
+        }
+        Ok(last)
     }
 
     /// CPU time on a kernel without scheduler statistics, in steps of 10 ms.
@@ -105,14 +105,6 @@ impl Accounts {
 /// Memory of the objects of the kernel, such as sockets, of the whole machine.
 pub(crate) fn kernel_bytes() -> u64 {
     kibibytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default(), "Slab:")
-}
-
-/// TCP segments sent so far in this network namespace.
-pub(crate) fn tcp_segments() -> u64 {
-    let text = std::fs::read_to_string("/proc/net/snmp").unwrap_or_default();
-    let mut rows = text.lines().filter(|line| line.starts_with("Tcp:")).map(str::split_whitespace);
-    let column = rows.next().and_then(|mut names| names.position(|name| name == "OutSegs"));
-    column.and_then(|column| rows.next()?.nth(column)?.parse().ok()).unwrap_or(0)
 }
 
 /// CPU time of a thread; `None`: the kernel has no scheduler statistics.

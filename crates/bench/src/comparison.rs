@@ -4,7 +4,7 @@
 //! sleep. The order changes from turn to turn, so that changes of the machine's speed affect all alike.
 
 use crate::BODY_BYTES;
-use crate::accounting::{Accounts, settled_cpu_ns_of};
+use crate::accounting::Accounts;
 use crate::cores::Cores;
 use crate::processes::{Generator, Server};
 use crate::progress::Progress;
@@ -13,7 +13,6 @@ use crate::report::{Comparison, ContenderReport, Shared};
 use crate::statistics::Summary;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
 use multibeam_proto::ShardConfig;
-use std::net::SocketAddr;
 
 /// Before each turn, one eighth of its rounds is run without being measured.
 const WARM_UP_SHARE: usize = 8;
@@ -38,7 +37,7 @@ const SHARED: [&str; 4] = [
 /// A server and the clients that use it.
 pub(crate) struct Contender {
     pub(crate) name: String,
-    servers: Vec<Accounts>,
+    accounts: Accounts,
     pattern: Pattern,
     subscribers: usize,
     pub(crate) arrivals: Arrivals,
@@ -46,29 +45,16 @@ pub(crate) struct Contender {
     pub(crate) amount: Amount,
     generator: Generator,
     /// Ends after the generator, as fields are dropped in order.
-    server: Option<Server>,
+    server: Server,
 }
 
 /// Topic of the broadcast patterns, and of their class.
-pub(crate) const FANOUT_TOPIC: &str = "bench.fan";
+const FANOUT_TOPIC: &str = "bench.fan";
 
 impl Contender {
     pub(crate) fn new(
         name: &str,
         server: Server,
-        kind: ServerKind,
-        pattern: Pattern,
-        cores: &Cores,
-    ) -> Result<Self, String> {
-        let (addresses, servers) = (vec![server.address()], vec![server.accounts()]);
-        let contender = Self::of_servers(name, (addresses, servers), kind, pattern, cores)?;
-        Ok(Self { server: Some(server), ..contender })
-    }
-
-    /// Clients use these addresses in turn, publishers first; the processes are started and stopped by the caller.
-    pub(crate) fn of_servers(
-        name: &str,
-        (addresses, servers): (Vec<SocketAddr>, Vec<Accounts>),
         kind: ServerKind,
         pattern: Pattern,
         cores: &Cores,
@@ -80,7 +66,7 @@ impl Contender {
             Pattern::Idle => ("user.*.msg", 0),
         };
         let plan = Plan {
-            servers: addresses,
+            servers: vec![server.address()],
             pattern,
             topic: topic.to_owned(),
             publish_at: None,
@@ -92,19 +78,19 @@ impl Contender {
         let generator = Generator::start(cores, &Setup { plan, server: kind })?;
         Ok(Self {
             name: name.to_owned(),
-            servers,
+            accounts: server.accounts(),
             pattern,
             subscribers,
             arrivals: Arrivals::DEFAULT,
             amount: Amount::default(),
             generator,
-            server: None,
+            server,
         })
     }
 
-    /// The only process, a node or a baseline.
+    /// The process of the server.
     pub(crate) fn accounts(&self) -> &Accounts {
-        &self.servers[0]
+        &self.accounts
     }
 
     /// Gives the load generator an order. `progress` gets the number of connected clients.
@@ -133,15 +119,15 @@ impl Contender {
 
     /// The metrics [`SHARED`].
     fn shared(&self) -> Result<[u64; 4], String> {
-        self.server.as_ref().map_or(Ok([0; 4]), |server| server.metrics(SHARED))
+        self.server.metrics(SHARED)
     }
 
     /// Runs a few rounds to fill the caches, then those that count.
     fn turn(&mut self, rounds: usize, sample: &mut Sample) -> Result<(), String> {
         self.run(rounds.div_ceil(WARM_UP_SHARE))?;
-        let before_ns = settled_cpu_ns_of(&self.servers)?;
+        let before_ns = self.accounts.settled_cpu_ns()?;
         sample.turn.add(&self.run(rounds)?);
-        sample.cpu_ns += settled_cpu_ns_of(&self.servers)? - before_ns;
+        sample.cpu_ns += self.accounts.settled_cpu_ns()? - before_ns;
         sample.connections += if self.pattern == Pattern::Idle { rounds as u64 } else { 0 };
         Ok(())
     }

@@ -6,15 +6,18 @@ use crate::cores::Cores;
 use crate::processes::{Server, this_program};
 use crate::report::print;
 use crate::store::{evict_from_cache, summary};
-use crate::topics::publish;
 use clap::Args;
 use multibeam::load::{Stopwatch, machine_ns, reserve_descriptors};
-use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector};
+use multibeam_client::{Client, Config, Event, Publish, Start, Subscription, TcpConnector};
+use multibeam_wire::limits::KEYS_MAX;
 use serde::Serialize;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 const SHARDS: usize = 2;
+
+/// Publishes in flight, each to [`KEYS_MAX`] inboxes.
+const OUTSTANDING: usize = 16;
 
 /// Messages in each inbox.
 const ROUNDS: u32 = 10;
@@ -194,4 +197,19 @@ impl Live {
         }
         Ok(summary(latencies_ms))
     }
+}
+
+/// Publishes a message to the inbox of each user.
+async fn publish(client: &Client, users: Vec<u32>) -> Result<(), String> {
+    for round in users.chunks(OUTSTANDING * KEYS_MAX) {
+        let mut receipts = Vec::new();
+        for users in round.chunks(KEYS_MAX) {
+            let keys = users.iter().map(u32::to_string);
+            receipts.push(client.publish_with(Publish::to_each("user.*.msg", keys, [0; BODY_BYTES])));
+        }
+        for receipt in receipts {
+            receipt.await.map_err(|error| format!("a publish failed: {error}"))?;
+        }
+    }
+    Ok(())
 }

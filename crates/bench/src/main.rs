@@ -19,17 +19,14 @@ mod cores;
 mod during;
 mod failover;
 mod generator;
-mod growth;
 mod hosts;
 mod idle;
 mod inboxes;
-mod members;
 mod million;
 mod peer;
 mod processes;
 mod progress;
 mod protocol;
-mod proxies;
 mod replication;
 mod report;
 mod rolling;
@@ -37,8 +34,6 @@ mod sdk_load;
 mod statistics;
 mod store;
 mod storm;
-mod topics;
-mod transports;
 
 use cases::{Case, Setting};
 use clap::{Args, Parser, Subcommand};
@@ -77,23 +72,13 @@ enum Bench {
     Rolling(rolling::RollingArgs),
     /// Load on running nodes while a command restarts them: lost messages, and the peak of new connections.
     During(during::DuringArgs),
-    /// A cluster that grows from one node to three and five, and shrinks again, under load: balance and lost messages.
-    Growth(growth::GrowthArgs),
     /// Many clients that lose their node at once: time until they are back, refusals, and the latency of the others.
     Storm(storm::StormArgs),
-    /// Idle clusters of several sizes: CPU time, and time until the partitions of a killed node are led again.
-    Members(members::MembersArgs),
     /// Publishes to a cluster of three nodes, beside NATS with JetStream: CPU time and latency.
     Replication(replication::ReplicationArgs),
-    /// Messages that cross a cluster of three nodes, beside a single node: CPU time.
-    Proxies(proxies::ProxiesArgs),
-    /// TLS and WebSocket beside plain connections: CPU time of deliveries and handshakes, and memory.
-    Transports(transports::TransportsArgs),
     /// A cluster with a million clients: time to connect, memory, idle CPU time, a broadcast, unicast, and the loss of a node.
     /// With --one-node, one node with that many: the longest wait of a client during broadcasts and the commands of an operator.
     Million(million::MillionArgs),
-    /// One node with more and more topics: memory.
-    Topics(topics::TopicsArgs),
     /// A node with far more history on disk than in memory: its start after a kill, and live latency while others catch up.
     Inboxes(inboxes::InboxesArgs),
     /// The message store alone, filled with many gigabytes: the times of syncs, flushes, a start after a crash, and cold reads.
@@ -108,9 +93,6 @@ enum Child {
     /// The bare loop beside which nodes are measured.
     #[command(hide = true)]
     Baseline(baseline::BaselineArgs),
-    /// The bare loop beside which TLS handshakes are measured.
-    #[command(hide = true)]
-    BareTls(transports::BareTlsArgs),
     /// Load generator that takes orders on the standard input.
     #[command(hide = true)]
     Generate,
@@ -235,15 +217,9 @@ fn bench(bench: Bench) -> Result<(), String> {
         Bench::Inboxes(args) => inboxes::inboxes(&args),
         Bench::Store(args) => store::store(&args),
         Bench::Storm(args) => storm::storm(&args),
-        Bench::Growth(args) => growth::growth(&args),
         Bench::Million(args) => million::million(&args),
-        Bench::Topics(args) => topics::topics(&args),
-        Bench::Members(args) => members::members(&args),
         Bench::Replication(args) => replication::replication(&args),
-        Bench::Proxies(args) => proxies::proxies(&args),
         Bench::Child(Child::Baseline(args)) => baseline::baseline(&args),
-        Bench::Transports(args) => transports::transports(&args),
-        Bench::Child(Child::BareTls(args)) => transports::bare_tls(&args).map_err(|error| error.to_string()),
         Bench::Child(Child::Generate) => generator::generate(),
         Bench::Fanout(args) => run(&args.options, &args.fanout(), args.rounds, &[1]),
         Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),

@@ -141,13 +141,6 @@ impl Server {
         Ok(server)
     }
 
-    /// Starts the baseline for TLS handshakes.
-    pub(crate) fn bare_tls(cores: &Cores, certificate: &Path, key: &Path) -> Result<Self, String> {
-        let mut command = this_program()?;
-        command.arg("bare-tls").args([certificate, key]);
-        Self::start(cores, command, None)
-    }
-
     fn start(cores: &Cores, mut command: Command, data_dir: Option<PathBuf>) -> Result<Self, String> {
         let child = cores.spawn(Side::Server, &mut command);
         let mut child = child.map_err(|error| format!("can't start a server: {error}"))?;

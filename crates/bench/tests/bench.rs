@@ -150,17 +150,6 @@ fn million_at_one_node_serves_the_probe_in_each_phase() {
 }
 
 #[test]
-fn topics_measures_memory_at_each_number() {
-    let Output { status, stdout, stderr } = bench(&["topics", "--topics", "3000", "100", "--json"]);
-    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
-    let report: Value = serde_json::from_slice(&stdout).unwrap();
-    let [few, many] = &report["steps"].as_array().unwrap()[..] else { panic!("{report}") };
-    // The node has some topics of its own.
-    assert!(few["topics"].as_u64() < Some(200) && many["topics"].as_u64() >= Some(2000), "{report}");
-    assert!(many["bytes_per_topic"].as_u64() > Some(128), "{report}");
-}
-
-#[test]
 fn pingpong_measures_round_trips() {
     let case = case(&["pingpong", "--rounds", "20"]);
     all_counted(&case, TURNS * 20, TURNS * 20);
@@ -205,52 +194,6 @@ fn failover_measures_how_long_clients_wait() {
         let [p50, max] = ["p50_ms", "max_ms"].map(|key| case[times][key].as_f64().unwrap());
         assert!(0.0 < p50 && p50 <= max, "{times}: {report}");
     }
-}
-
-#[test]
-fn growth_counts_leaders_and_messages() {
-    let base = ports::free_base().to_string();
-    let Output { status, stdout, stderr } =
-        bench(&["growth", "--clients", "20", "--json", "--base-port", &base]);
-    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
-    let report: Value = serde_json::from_slice(&stdout).unwrap();
-    let steps = report["steps"].as_array().unwrap();
-    let sizes: Vec<usize> = steps.iter().map(|step| step["leaders"].as_array().unwrap().len()).collect();
-    assert_eq!(sizes, [3, 5, 3]);
-    assert!(steps.iter().all(|step| (1.0..=1.3).contains(&step["imbalance"].as_f64().unwrap())), "{report}");
-    assert!(report["acknowledged"].as_u64().unwrap() > 0, "{report}");
-    assert!(["lost", "repeated", "out_of_order"].iter().all(|key| report[key] == 0), "{report}");
-}
-
-#[test]
-fn members_measures_idle_nodes_and_a_takeover() {
-    let base = ports::free_base().to_string();
-    let Output { status, stdout, stderr } =
-        bench(&["members", "--nodes", "4", "--seconds", "1", "--runs", "1", "--json", "--base-port", &base]);
-    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
-    let report: Value = serde_json::from_slice(&stdout).unwrap();
-    let [cluster] = &report["clusters"].as_array().unwrap()[..] else { panic!("{report}") };
-    let [all, voters] = ["cpu_percent", "voters_cpu_percent"].map(|key| cluster[key].as_f64().unwrap());
-    assert!(cluster["nodes"] == 4 && 0.0 < voters && voters < all, "{report}");
-    assert!(
-        cluster["metadata_bytes"].as_u64() > Some(0)
-            && cluster["tcp_segments_per_second"].as_f64() > Some(0.0)
-    );
-    assert_eq!(cluster["takeovers_ms"].as_array().unwrap().len(), 1);
-}
-
-#[test]
-fn transports_measures_deliveries_handshakes_and_memory() {
-    let Output { status, stdout, stderr } =
-        bench(&["transports", "--subscribers", "3", "--pairs", "2", "--rounds", "1", "--json"]);
-    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
-    let report: Value = serde_json::from_slice(&stdout).unwrap();
-    let rates = report["rates"].as_array().unwrap();
-    assert_eq!((rates.len(), report["memory"].as_array().unwrap().len()), (7, 4));
-    assert!(
-        rates.iter().all(|rate| rate["ratio"]["count"] == 2 && rate["baseline_ns"].as_f64() > Some(0.0)),
-        "{report}"
-    );
 }
 
 #[test]
