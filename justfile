@@ -153,11 +153,11 @@ scripts count="20000":
 fuzz target seconds="60":
     RUSTC_BOOTSTRAP=1 cargo fuzz run -s none --features libfuzzer {{target}} -- -max_total_time={{seconds}}
 
-# Benchmark the rings against others; also `--json`
+# Benchmark the rings against others; takes a filter and the options of divan
 bench-rings *flags:
     cargo bench -p multibeam-rings --bench rings -- {{flags}}
 
-# Benchmark encoding and decoding of frames; also `--json`
+# Benchmark encoding and decoding of frames; takes a filter and the options of divan
 bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 

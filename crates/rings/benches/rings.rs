@@ -1,74 +1,136 @@
-//! Benchmarks of the MPSC ring against other crates, relative to the speed of the machine.
+//! Benchmarks of the MPSC ring beside the queues of two other crates. Run them with `just bench-rings`.
 //!
-//! `cargo bench -p multibeam-rings --bench rings`; `-- --quick` for a short run, `-- --json` for one JSON
-//! document, any other word selects the tables with that word in their title. Absolute figures need two idle
-//! processors. The rings of a table take turns, so ratios are valid on a busy machine too.
-//!
-//! ```text
-//!  machine     pins threads, reads clocks, measures the cores, calibrates work between publishes
-//!  contenders  the rings: ours and others
-//!  flow        producers on one core ──► consumer on the other, until the last message arrives
-//!  parallel    two producers on two cores, no consumer: cost of claims, conflicts
-//!  counters    two counters on one cache line or on two
-//!  report      samples, medians, ratios; text and JSON
-//! ```
-//!
-//! `crate::sync` of this program does not pad. The ring sources are included a second time with it, which
-//! gives the unpadded contender from the same code.
+//! Each producer has a thread of its own, and the benchmark's thread is the consumer. All of them spin while they wait, so
+//! the figures are only meaningful if each thread has an idle processor.
 
-#[path = "rings/cas.rs"]
-mod cas;
-#[path = "rings/contenders.rs"]
-mod contenders;
-#[path = "rings/counters.rs"]
-mod counters;
-#[path = "rings/flow.rs"]
-mod flow;
-#[path = "rings/machine.rs"]
-mod machine;
-#[path = "rings/parallel.rs"]
-mod parallel;
-#[path = "rings/report.rs"]
-mod report;
-#[path = "rings/sync.rs"]
-mod sync;
+use crossbeam_queue::ArrayQueue;
+use disruptor::{BusySpin, Producer as _};
+use divan::Bencher;
+use divan::counter::ItemsCount;
+use multibeam_rings::mpsc::{self, Lane, Quota};
+use std::hint::{black_box, spin_loop};
+use std::ops::Range;
+use std::thread;
 
-#[path = "../src/mpsc.rs"]
-#[allow(dead_code, unreachable_pub, reason = "only a part of the included source is used")]
-mod mpsc;
-#[path = "../src/slots.rs"]
-#[allow(unused_imports, reason = "the included source has tests, and no harness here")]
-mod slots;
-use machine::{Cores, Think};
-use report::Report;
+/// Slots of each queue.
+const CAPACITY: usize = 1024;
 
-#[derive(Debug, Clone, Copy)]
-struct Effort {
-    /// Wall time per table; at least one round is run.
-    table_ns: u64,
-    /// Messages per turn, few enough that most turns are not interrupted.
-    messages: u64,
+/// Messages that the consumer takes before it releases their slots.
+const DRAIN_MAX: usize = 256;
+
+/// Messages of one sample. They are so many that starting the threads hardly counts.
+const MESSAGES: u64 = 1 << 18;
+
+#[derive(Clone, Copy, Debug)]
+struct Load {
+    producers: usize,
+    /// Messages that a producer sends at once.
+    batch: u64,
 }
 
+const LOADS: [Load; 4] = [
+    Load { producers: 1, batch: 1 },
+    Load { producers: 1, batch: 16 },
+    Load { producers: 2, batch: 1 },
+    Load { producers: 2, batch: 16 },
+];
+
 fn main() {
-    let is_given = |flag: &str| std::env::args().any(|arg| arg == flag);
-    let table_ns = if is_given("--quick") { 500_000_000 } else { 6_000_000_000 };
-    let effort = Effort { table_ns, messages: 16_000 };
-    let Some(cores) = Cores::two() else {
-        eprintln!("benchmark needs two processors");
-        return;
+    divan::main();
+}
+
+#[divan::bench(args = LOADS, max_time = 5)]
+fn multibeam_ring(bencher: Bencher<'_, '_>, load: Load) {
+    let quota = Quota { commands: CAPACITY / load.producers, replies: 0 };
+    let (producers, mut consumer) = mpsc::ring::<u64>(&vec![quota; load.producers]);
+    let sender = |mut producer: mpsc::Producer<u64>| {
+        let mut batch = Vec::new();
+        move |messages: Range<u64>| {
+            while !producer.has_capacity(load.batch as usize) {
+                spin_loop();
+            }
+            if load.batch == 1 {
+                producer.push(Lane::Command, messages.start);
+            } else {
+                batch.extend(messages);
+                producer.push_all(Lane::Command, &mut batch);
+            }
+        }
     };
-    let filter = std::env::args().skip(1).find(|arg| !arg.starts_with("--")).unwrap_or_default();
-    let mut report = Report::new(filter);
-    let think = Think::calibrated(150);
-    report.ping_pong(machine::ping_pong(cores));
-    flow::tables(&mut report, cores, effort, think);
-    parallel::tables(&mut report, cores, effort, think);
-    counters::tables(&mut report, cores, effort);
-    report.ping_pong(machine::ping_pong(cores));
-    if is_given("--json") {
-        println!("{}", report.json());
-    } else {
-        println!("{}", report.text());
-    }
+    let drain = || {
+        let count = std::iter::from_fn(|| consumer.pop()).take(DRAIN_MAX).map(black_box).count();
+        consumer.release(|_| {});
+        count
+    };
+    measure(bencher, load, producers.into_iter().map(sender).collect(), drain);
+}
+
+#[divan::bench(args = LOADS, max_time = 5)]
+fn disruptor_ring(bencher: Bencher<'_, '_>, load: Load) {
+    let (mut poller, builder) =
+        disruptor::build_multi_producer(CAPACITY, || 0_u64, BusySpin).new_event_poller();
+    let producer = builder.build();
+    let sender = |_| {
+        let mut producer = producer.clone();
+        move |messages: Range<u64>| {
+            if load.batch == 1 {
+                producer.publish(|event| *event = messages.start);
+            } else {
+                producer.batch_publish(load.batch as usize, |events| {
+                    for (event, message) in events.zip(messages) {
+                        *event = message;
+                    }
+                });
+            }
+        }
+    };
+    let drain = || {
+        let Ok(mut events) = poller.take(DRAIN_MAX as u64) else { return 0 };
+        (&mut events).map(|event| black_box(*event)).count()
+    };
+    measure(bencher, load, (0..load.producers).map(sender).collect(), drain);
+}
+
+/// This queue has no batches, so its producers send each message by itself.
+#[divan::bench(args = LOADS, max_time = 5)]
+fn array_queue(bencher: Bencher<'_, '_>, load: Load) {
+    let queue = ArrayQueue::new(CAPACITY);
+    let send = |messages: Range<u64>| {
+        for message in messages {
+            while queue.push(message).is_err() {
+                spin_loop();
+            }
+        }
+    };
+    let drain = || std::iter::from_fn(|| queue.pop()).take(DRAIN_MAX).map(black_box).count();
+    measure(bencher, load, vec![send; load.producers], drain);
+}
+
+/// Measures the time until [`MESSAGES`] messages have arrived. Each sender sends one batch per call, and `drain` returns
+/// the number of messages that it has taken.
+fn measure(
+    bencher: Bencher<'_, '_>,
+    load: Load,
+    mut senders: Vec<impl FnMut(Range<u64>) + Send>,
+    mut drain: impl FnMut() -> usize,
+) {
+    let messages_per_sender = MESSAGES / load.producers as u64;
+    bencher.counter(ItemsCount::new(MESSAGES)).bench_local(|| {
+        thread::scope(|scope| {
+            for send in &mut senders {
+                scope.spawn(move || {
+                    for first in (0..messages_per_sender).step_by(load.batch as usize) {
+                        send(first..first + load.batch);
+                    }
+                });
+            }
+            let mut arrived = 0;
+            while arrived < MESSAGES {
+                match drain() {
+                    0 => spin_loop(),
+                    count => arrived += count as u64,
+                }
+            }
+        });
+    });
 }
