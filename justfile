@@ -4,9 +4,13 @@
 default:
     @just --list
 
-# Run the tests; the long runs of the simulator are `sweep`, `cases` and `mutations`
+# Run the tests; the long runs are `searches`, `agents`, `replicas`, `sweep`, `cases` and `mutations`
 test:
     cargo test --workspace
+
+# Run the long versions of the random tests and models: the ignored tests whose names begin with `search_`
+searches:
+    cargo test --workspace --no-fail-fast --lib --test all --test mutations -- --ignored search_
 
 # Run the tests of rings, protocol and node with optimised code, without debug assertions
 test-release:
@@ -127,13 +131,17 @@ mutations:
 agents histories="5000":
     AGENTS_SEEDS={{histories}} cargo test -p multibeam-testkit --test all agents:: -- --nocapture
 
+# Simulate the replicas of one partition on an unreliable network
+replicas histories="200000":
+    REPLICAS_SEEDS={{histories}} cargo test -p multibeam-testkit --test all replicas:: -- --nocapture
+
 # Model-check the rings with loom
 loom:
     cargo test -p multibeam-loom-tests --test models -- --nocapture
 
 # Check that loom detects each weakened memory order of the rings
 loom-mutations:
-    cargo test -p multibeam-loom-tests --test mutations -- --nocapture
+    cargo test -p multibeam-loom-tests --test mutations -- --include-ignored --nocapture
 
 # Both for the snapshot cell, which needs crossbeam built for loom
 loom-snapshot:

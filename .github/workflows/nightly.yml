@@ -15,7 +15,9 @@ jobs:
       - run: just sweep "0..20000"
       - run: just meta "0..50"
       - run: just mutations
+      - run: just searches
       - run: just agents 5000
+      - run: just replicas
       - run: just scripts 500000
       - run: cargo install cargo-fuzz --version 0.13.2 --locked
       - run: for target in $(basename -s .rs fuzz/targets/*.rs); do just fuzz "$target" 600; done

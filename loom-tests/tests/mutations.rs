@@ -50,7 +50,15 @@ const CAUGHT: &[Caught] = &[
 ];
 
 #[test]
-fn models_detect_all_mutations() {
+fn model_detects_the_first_mutation_and_passes_without_it() {
+    let Caught(site, ordering, model) = CAUGHT[0];
+    assert!(!passes(site, ordering, model));
+    assert!(passes("no such site", Relaxed, model));
+}
+
+#[test]
+#[ignore = "a long search; run it with `just searches`"]
+fn search_models_detect_all_mutations() {
     println!("{:<22}{:<14}{:<22}", "site", "weakened to", "caught by");
     let mut survivors = Vec::new();
     for Caught(site, ordering, model) in CAUGHT {
@@ -63,7 +71,8 @@ fn models_detect_all_mutations() {
 }
 
 #[test]
-fn models_pass_without_mutation() {
+#[ignore = "a long search; run it with `just searches`"]
+fn search_models_pass_without_mutation() {
     for model in CAUGHT.iter().map(|Caught(.., model)| model).collect::<BTreeSet<_>>() {
         assert!(passes("no such site", Relaxed, model), "{model} fails without a mutation");
     }

@@ -7,8 +7,8 @@ use multibeam_sim::run::{Options, run_plan, run_seed};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeSet;
 
-/// Two single nodes and four clusters. `.ci/run` has a longer sweep.
-const SEEDS: u64 = 6;
+/// A single node and two clusters. `.ci/run` has a longer sweep.
+const SEEDS: u64 = 3;
 
 #[test]
 fn short_sweep_passes() {

@@ -18,8 +18,11 @@ use multibeam_proto::mutations::{Mutation, activate};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::Reached;
 
-/// Histories without a mutation. The nightly run has more.
-const SEEDS: u64 = 100;
+/// Histories without a mutation. `just agents` and the nightly run have more.
+const SEEDS: u64 = 20;
+
+/// A run of at least this many histories has to reach every rare state.
+const SEEDS_FOR_RARE_STATES: u64 = 100;
 
 /// Histories tried for a mutation whose listed one does not detect it.
 const MUTATION_SEEDS: u64 = 20_000;
@@ -42,7 +45,7 @@ fn histories_have_one_leader_and_recover() {
     }
     for (name, times) in sum.all() {
         println!("{times:>10} {name}");
-        assert!(only.is_some() || times > 0, "{name} was never reached");
+        assert!(only.is_some() || count < SEEDS_FOR_RARE_STATES || times > 0, "{name} was never reached");
     }
 }
 

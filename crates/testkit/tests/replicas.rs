@@ -13,8 +13,11 @@ use multibeam_proto::mutations::{Mutation, activate};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::{Reached, World};
 
-/// Histories without a mutation. The nightly run has more.
-const SEEDS: u64 = 20_000;
+/// Histories without a mutation. `just replicas` and the nightly run have more.
+const SEEDS: u64 = 2000;
+
+/// A run of at least this many histories has to reach every rare state.
+const SEEDS_FOR_RARE_STATES: u64 = 20_000;
 
 /// Histories tried for a mutation whose listed one does not detect it.
 const MUTATION_SEEDS: u64 = 100_000;
@@ -50,7 +53,7 @@ fn histories_lose_no_committed_message() {
     }
     for (name, times) in sum.all() {
         println!("{times:>10} {name}");
-        assert!(only.is_some() || times > 0, "{name} was never reached");
+        assert!(only.is_some() || count < SEEDS_FOR_RARE_STATES || times > 0, "{name} was never reached");
     }
 }
 

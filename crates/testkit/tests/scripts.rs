@@ -28,7 +28,15 @@ const SIMULATOR_ONLY_STATS: [Stat; 6] = [
 ];
 
 #[test]
-fn random_scripts_keep_guarantees_and_reach_rare_states() {
+fn random_scripts_keep_guarantees() {
+    for seed in 0..50 {
+        assert_eq!(failure(&script::random(seed)), None, "script {seed}");
+    }
+}
+
+#[test]
+#[ignore = "a long search; run it with `just searches`"]
+fn search_random_scripts_keep_guarantees_and_reach_rare_states() {
     let mut sum = Outcome::default();
     for seed in 0..1500 {
         match script::run(&script::random(seed)) {
@@ -81,7 +89,16 @@ const DETECTED: &[Mutation] = &[
 ];
 
 #[test]
-fn one_percent_of_scripts_detect_each_mutation() {
+fn some_script_detects_a_mutation() {
+    activate(Some(Mutation::ShortWriteWhole));
+    let is_detected = (0..1000).any(|seed| failure(&script::random(1_000_000 + seed)).is_some());
+    activate(None);
+    assert!(is_detected);
+}
+
+#[test]
+#[ignore = "a long search; run it with `just searches`"]
+fn search_one_percent_of_scripts_detect_each_mutation() {
     let mut missed = Vec::new();
     for mutation in DETECTED {
         activate(Some(*mutation));

@@ -554,10 +554,18 @@ prop_compose! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4 * ProptestConfig::default().cases))]
-
     #[test]
     fn pages_from_memory_and_from_disk_give_a_subscriber_the_same(case in any_case()) {
+        case.run()?;
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(16 * ProptestConfig::default().cases))]
+
+    #[test]
+    #[ignore = "a long search; run it with `just searches`"]
+    fn search_pages_from_memory_and_from_disk_give_a_subscriber_the_same(case in any_case()) {
         case.run()?;
     }
 }

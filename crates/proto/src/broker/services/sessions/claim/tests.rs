@@ -351,8 +351,8 @@ fn explore(faults: u8) {
 }
 
 /// Follows random paths with up to three faults.
-fn sample() {
-    for seed in 0..10_000 {
+fn sample(paths: u64) {
+    for seed in 0..paths {
         let mut random = Random::new(seed);
         let mut world = World::new(SCENARIOS[seed as usize % SCENARIOS.len()], 1 + random.below(3) as u8);
         for _ in 0..200 {
@@ -376,13 +376,20 @@ fn sample() {
 }
 
 #[test]
-fn session_has_one_owner_and_its_will_is_sent_once_in_every_interleaving() {
+#[ignore = "a long search; run it with `just searches`"]
+fn search_session_has_one_owner_and_its_will_is_sent_once_in_every_interleaving() {
     explore(0);
 }
 
 #[test]
 fn session_has_one_owner_and_its_will_is_sent_once_on_random_paths_with_faults() {
-    sample();
+    sample(1000);
+}
+
+#[test]
+#[ignore = "a long search; run it with `just searches`"]
+fn search_session_has_one_owner_and_its_will_is_sent_once_on_many_random_paths() {
+    sample(10_000);
 }
 
 #[test]
