@@ -102,7 +102,8 @@ impl Baseline {
         io::stdout().flush()?;
         let heartbeat = frames::heartbeat();
         let scratch = vec![0; SCRATCH_BYTES];
-        let (sockets, peers) = (Vec::new(), Vec::new());
+        let sockets = Vec::new();
+        let peers = Vec::new();
         let relay = Relay::default();
         Ok(Self { kind, heartbeat_interval_ms, epoll, listener, sockets, peers, relay, heartbeat, scratch })
     }

@@ -91,13 +91,14 @@ impl Case {
 
     fn name(&self, amount: Amount) -> String {
         if self.pattern == Pattern::Idle {
-            let (outstanding, close) =
-                (self.arrivals.outstanding, if self.arrivals.resets { "RST" } else { "FIN" });
+            let outstanding = self.arrivals.outstanding;
+            let close = if self.arrivals.resets { "RST" } else { "FIN" };
             return format!(
                 "connect: clients subscribe, {outstanding} at a time, and later leave by {close}"
             );
         }
-        let (subscribers, outstanding) = (self.subscribers(), self.pattern.outstanding());
+        let subscribers = self.subscribers();
+        let outstanding = self.pattern.outstanding();
         let mut name = format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench());
         if amount.spread_bytes > 0 {
             name += &format!(", bodies up to {} B longer", amount.spread_bytes);
@@ -228,7 +229,9 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
 
 /// The node with this many shards, relative to each other server that ran.
 fn comparisons(case: &Case, samples: &Samples, shards: usize, peers: &[Program]) -> Vec<Comparison> {
-    let (of, one, is_ping_pong) = (node_name(shards), node_name(1), case.pattern == Pattern::PingPong);
+    let of = node_name(shards);
+    let one = node_name(1);
+    let is_ping_pong = case.pattern == Pattern::PingPong;
     let cpu = case.cpu();
     let for_one = |target: Option<f64>| target.filter(|_| shards == 1);
     let latency = is_ping_pong.then_some((Quantity::Latency, BASELINE, for_one(case.target)));
@@ -246,7 +249,8 @@ fn comparisons(case: &Case, samples: &Samples, shards: usize, peers: &[Program])
 }
 
 fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, String> {
-    let (cores, first) = (setting.cores, setting.shards[0]);
+    let cores = setting.cores;
+    let first = setting.shards[0];
     let mut servers = Vec::new();
     for &shards in setting.shards {
         servers.push((node_name(shards), Server::node(cores, shards, &[])?, ServerKind::Node));
@@ -281,7 +285,8 @@ fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, Stri
     }
     let contender = |(name, server, kind): (String, _, _)| {
         let mut contender = Contender::new(&name, server, kind, case.pattern, cores)?;
-        (contender.arrivals, contender.amount) = (case.arrivals, setting.amount);
+        contender.arrivals = case.arrivals;
+        contender.amount = setting.amount;
         Ok(contender)
     };
     servers.into_iter().map(contender).collect()

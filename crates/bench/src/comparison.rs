@@ -9,7 +9,7 @@ use crate::cores::Cores;
 use crate::processes::{Generator, Server};
 use crate::progress::Progress;
 use crate::protocol::{Arrivals, Order, Reply, ServerKind, Setup};
-use crate::report::{Comparison, ContenderReport, Shared};
+use crate::report::{Comparison, ContenderReport, Series, Shared};
 use crate::statistics::Summary;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
 use multibeam_proto::ShardConfig;
@@ -275,7 +275,12 @@ impl Samples {
         let samples = |name: &str| self.0.iter().find(|(it, _)| it == name).map(|(_, samples)| samples);
         let values =
             |name| samples(name)?.iter().map(|sample| quantity.of(sample)).collect::<Option<Vec<f64>>>();
-        Comparison::of_pairs(quantity.label(), (of, &values(of)?), (to, &values(to)?), target)
+        Comparison::of_pairs(
+            quantity.label(),
+            Series { name: of, values: &values(of)? },
+            Series { name: to, values: &values(to)? },
+            target,
+        )
     }
 }
 

@@ -200,7 +200,8 @@ mod tests {
 
     #[test]
     fn peak_of_accepts_is_for_one_second_and_spans_restarts() {
-        let (mut accepts, ms) = (Accepts::default(), Duration::from_millis);
+        let mut accepts = Accepts::default();
+        let ms = Duration::from_millis;
         for step in 0..=30 {
             accepts.record(ms(100 * step), 1, 5000 + 2 * step);
         }

@@ -124,13 +124,14 @@ pub(crate) fn failover(args: &FailoverArgs) -> Result<(), String> {
 
 /// For each fault, the times until a publish at a surviving server was acknowledged.
 fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>, String> {
-    let (progress, runs) = (Progress::new(), usize::from(args.runs));
+    let progress = Progress::new();
+    let runs = usize::from(args.runs);
     let folder = std::env::temp_dir().join(format!("multibeam-bench-nats-{}", std::process::id()));
     let measure = |(fault, signal): (Fault, Signal)| {
         progress.case(&format!("NATS, {}", fault.label()), 10.0 * runs as f64);
         let run = |run| {
             progress.run(run, runs);
-            let time = Jetstream::start(program, NATS_PORT, (&folder, false), &Cores::NONE)
+            let time = Jetstream::start(program, NATS_PORT, &folder, false, &Cores::NONE)
                 .and_then(|it| it.fail_leader(signal));
             let _ = std::fs::remove_dir_all(&folder);
             time
@@ -217,7 +218,8 @@ async fn choose(
         }
         if watch.elapsed() > STEP_TIMEOUT {
             layout.keep();
-            let (seconds, folder) = (STEP_TIMEOUT.as_secs(), layout.folder.display());
+            let seconds = STEP_TIMEOUT.as_secs();
+            let folder = layout.folder.display();
             let error = format!("the cluster did not recover within {seconds} s; {folder} has the logs");
             return Err(error.into());
         }

@@ -68,7 +68,8 @@ pub(crate) async fn settled(
         tokio::time::sleep(LOOK_EACH).await;
     }
     layout.keep();
-    let (seconds, folder) = (SETTLED_MAX.as_secs(), layout.folder.display());
+    let seconds = SETTLED_MAX.as_secs();
+    let folder = layout.folder.display();
     Err(format!("a cluster of {members} nodes did not settle within {seconds} s; {folder} has the logs")
         .into())
 }

@@ -10,7 +10,7 @@ use crate::cases::{BASELINE, Setting, node_name};
 use crate::comparison::Contender;
 use crate::processes::Server;
 use crate::protocol::{Order, Reply, ServerKind};
-use crate::report::{CaseReport, Comparison, Memory};
+use crate::report::{CaseReport, Comparison, Memory, Series};
 use crate::statistics::Summary;
 use multibeam::load::{Pattern, Stopwatch};
 use std::time::Duration;
@@ -69,14 +69,15 @@ pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, 
     for &shards in setting.shards {
         // Loading eBPF takes memory and descriptors some time after the start, and none for each connection.
         let start = || Server::node(setting.cores, shards, &[("trouble_after_ms", 0)]);
-        let run = |_| memory_of(case, (node_name(shards), start()?, ServerKind::Node), setting);
+        let run = |_| memory_of(case, node_name(shards), start()?, ServerKind::Node, setting);
         let runs = (0..MEMORY_RUNS).map(run).collect::<Result<Vec<_>, _>>()?;
         comparisons.extend(compare_memory(&node_name(shards), &runs));
         memory.extend(runs);
     }
     for program in setting.peers {
-        let (name, server) = (program.peer.name(), Server::peer(setting.cores, program)?);
-        let run = [memory_of(case, (name.to_owned(), server, ServerKind::Peer(program.peer)), setting)?];
+        let name = program.peer.name();
+        let server = Server::peer(setting.cores, program)?;
+        let run = [memory_of(case, name.to_owned(), server, ServerKind::Peer(program.peer), setting)?];
         let without_target = |comparison| Comparison { target: None, met: None, ..comparison };
         comparisons.extend(compare_memory(name, &run).into_iter().map(without_target));
         memory.extend(run);
@@ -100,7 +101,9 @@ pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, 
 /// Memory of one server as clients connect and disconnect.
 fn memory_of(
     case: &IdleCase,
-    (name, server, kind): (String, Server, ServerKind),
+    name: String,
+    server: Server,
+    kind: ServerKind,
     setting: &Setting<'_>,
 ) -> Result<Memory, String> {
     let mut node = Contender::new(&name, server, kind, Pattern::Idle, setting.cores)?;
@@ -114,8 +117,10 @@ fn memory_of(
         })?;
         settled_bytes(&node)
     };
-    let (few, many) = (case.few(), case.clients);
-    let (few_bytes, many_bytes) = (filled(few)?, filled(many)?);
+    let few = case.few();
+    let many = case.clients;
+    let few_bytes = filled(few)?;
+    let many_bytes = filled(many)?;
     node.order(Order::Disconnect, |_| {})?;
     // The node may still be closing connections.
     for _ in 0..CHECKS_MAX {
@@ -130,7 +135,8 @@ fn memory_of(
 }
 
 fn settled_bytes(node: &Contender) -> Result<u64, String> {
-    let (mut last, mut stable) = (node.accounts().resident_bytes()?, 0);
+    let mut last = node.accounts().resident_bytes()?;
+    let mut stable = 0;
     for _ in 0..CHECKS_MAX {
         std::thread::sleep(CHECK_EACH);
         let now = node.accounts().resident_bytes()?;
@@ -184,7 +190,8 @@ fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<O
     // After one interval, work that connecting caused is done.
     std::thread::sleep(Duration::from_millis(HEARTBEAT_INTERVAL_MS.into()));
     let interval = Duration::from_secs(case.seconds) / setting.pairs as u32;
-    let (mut node, mut baseline) = (Vec::new(), Vec::new());
+    let mut node = Vec::new();
+    let mut baseline = Vec::new();
     let mut last = count(&mut contenders)?;
     for pair in 0..setting.pairs {
         setting.progress.pair(pair, setting.pairs);
@@ -196,11 +203,17 @@ fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<O
         last = now;
     }
     let target = (shards == 1).then_some(HEARTBEATS_TARGET);
-    Ok(Comparison::of_pairs("CPU per heartbeat", (&node_name(shards), &node), (BASELINE, &baseline), target))
+    Ok(Comparison::of_pairs(
+        "CPU per heartbeat",
+        Series { name: &node_name(shards), values: &node },
+        Series { name: BASELINE, values: &baseline },
+        target,
+    ))
 }
 
 fn node_and_baseline(shards: usize, setting: &Setting<'_>) -> Result<[Contender; 2], String> {
-    let (cores, interval_ms) = (setting.cores, HEARTBEAT_INTERVAL_MS);
+    let cores = setting.cores;
+    let interval_ms = HEARTBEAT_INTERVAL_MS;
     let node = Server::node(cores, shards, &[("heartbeat_interval_ms", interval_ms.into())])?;
     let baseline =
         Server::baseline(cores, Kind::Heartbeat, &["--heartbeat-interval-ms", &interval_ms.to_string()])?;

@@ -56,7 +56,8 @@ struct InboxesReport {
 }
 
 pub(crate) fn inboxes(args: &InboxesArgs) -> Result<(), String> {
-    let (cores, runtime) = (Cores::choose(), crate::runtime()?);
+    let cores = Cores::choose();
+    let runtime = crate::runtime()?;
     reserve_descriptors(args.readers as usize + LIVE_USERS)?;
     let settings =
         format!("[limits]\nmessages_bytes_max = {}\n", (args.inboxes as usize * BODY_BYTES).max(32 << 20));
@@ -108,7 +109,9 @@ fn connect(server: &Server) -> Client {
 
 /// Fills the inboxes, and returns the messages per second.
 async fn fill(server: &Server, args: &InboxesArgs) -> Result<f64, String> {
-    let (client, watch, users) = (connect(server), Stopwatch::start(), (0..args.inboxes).collect::<Vec<_>>());
+    let client = connect(server);
+    let watch = Stopwatch::start();
+    let users = (0..args.inboxes).collect::<Vec<_>>();
     for round in 1..=ROUNDS {
         for part in users.chunks(args.inboxes.div_ceil(EXTRA_PER_ROUND) as usize) {
             publish(&client, part.to_vec()).await?;
@@ -140,8 +143,8 @@ async fn catch_up(
         }
         Ok::<_, String>(())
     };
-    let (watch, tasks) =
-        (Stopwatch::start(), clients.into_iter().enumerate().map(read).collect::<JoinSet<_>>());
+    let watch = Stopwatch::start();
+    let tasks = clients.into_iter().enumerate().map(read).collect::<JoinSet<_>>();
     tasks.join_all().await.into_iter().collect::<Result<(), _>>().map(|()| watch.elapsed().as_secs_f64())
 }
 
@@ -166,10 +169,12 @@ struct Live {
 
 impl Live {
     async fn connect(server: &Server) -> Result<Self, String> {
-        let (mut clients, mut tasks, (sender, latencies_ms)) =
-            (Vec::new(), JoinSet::new(), tokio::sync::mpsc::unbounded_channel());
+        let mut clients = Vec::new();
+        let mut tasks = JoinSet::new();
+        let (sender, latencies_ms) = tokio::sync::mpsc::unbounded_channel();
         for user in 0..LIVE_USERS {
-            let (client, sender) = (connect(server), sender.clone());
+            let client = connect(server);
+            let sender = sender.clone();
             let mut inbox = client
                 .subscribe(&format!("user.live{user}.msg"), Start::New)
                 .map_err(|error| error.to_string())?;
@@ -185,7 +190,8 @@ impl Live {
 
     /// Publishes at a steady rate without waiting for receipts, and returns the [`summary`] of the latencies.
     async fn measure(&mut self, is_over: impl Fn() -> bool) -> Result<[f64; 3], String> {
-        let (mut receipts, mut latencies_ms) = (Vec::new(), Vec::new());
+        let mut receipts = Vec::new();
+        let mut latencies_ms = Vec::new();
         while !is_over() {
             let topic = format!("user.live{}.msg", receipts.len() % LIVE_USERS);
             receipts.push(self.publisher.publish(&topic, machine_ns().to_le_bytes().to_vec()));

@@ -283,7 +283,8 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
     reserve_descriptors(jobs.iter().map(|job| job.clients(rounds)).max().unwrap_or(0))?;
     let given: Vec<usize> = options.shards.iter().copied().map(usize::from).collect();
     let shards = if given.is_empty() { shards } else { &given };
-    let (cores, progress) = (Cores::choose(), Progress::new());
+    let cores = Cores::choose();
+    let progress = Progress::new();
     if cores.server.is_none() {
         progress.say("servers and load share the only processor, so ratios are less reliable");
     }

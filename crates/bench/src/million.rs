@@ -167,7 +167,8 @@ impl<'a> Run<'a> {
         layout: &'a Layout,
         nodes: &mut Nodes<'_>,
     ) -> Result<Self, Failure> {
-        let (progress, size) = (Progress::new(), layout.places.len());
+        let progress = Progress::new();
+        let size = layout.places.len();
         let estimate = f64::from(args.connections) / 6000.0 + 2.0 * f64::from(args.seconds) + size as f64;
         progress.case(&format!("{} clients at {size} nodes", args.connections), estimate);
         begin(layout, nodes, STEP_MAX).await?;
@@ -197,12 +198,14 @@ impl<'a> Run<'a> {
     }
 
     async fn all(mut self, nodes: &mut Nodes<'_>, patience: u32) -> Result<MillionReport, Failure> {
-        let (size, connections) = (self.nodes.len(), u64::from(self.args.connections));
-        let (rest_bytes, kernel_before) = (self.resident_bytes()?, kernel_bytes());
+        let size = self.nodes.len();
+        let connections = u64::from(self.args.connections);
+        let rest_bytes = self.resident_bytes()?;
+        let kernel_before = kernel_bytes();
         let mut displaced = self.connect().await?;
         self.hold().await?;
-        let (node_bytes, kernel_bytes) =
-            (self.resident_bytes()?, kernel_bytes().saturating_sub(kernel_before));
+        let node_bytes = self.resident_bytes()?;
+        let kernel_bytes = kernel_bytes().saturating_sub(kernel_before);
         self.broadcast(&mut displaced).await?;
         self.unicast().await?;
 
@@ -213,7 +216,8 @@ impl<'a> Run<'a> {
         self.end("failover", begun, latencies.count(), &latencies).await?;
         // Any error of the other clients is the next reply of their generator.
         self.order(0..size - 1, Order::Count).await?;
-        let (heartbeat_interval_ms, phases) = (self.args.heartbeat_interval_ms, self.phases);
+        let heartbeat_interval_ms = self.args.heartbeat_interval_ms;
+        let phases = self.phases;
         let machine = Machine::here(Cores::NONE);
         Ok(MillionReport {
             machine,
@@ -229,7 +233,8 @@ impl<'a> Run<'a> {
     }
 
     async fn connect(&mut self) -> Result<Displaced, String> {
-        let (begun, count) = (self.begin("connecting").await?, self.generators.len());
+        let begun = self.begin("connecting").await?;
+        let count = self.generators.len();
         for first in (0..count).step_by(CONNECTING_MAX) {
             self.progress.connecting(
                 "the cluster",
@@ -258,7 +263,8 @@ impl<'a> Run<'a> {
     }
 
     async fn broadcast(&mut self, displaced: &mut Displaced) -> Result<(), String> {
-        let (begun, place) = (self.begin("one broadcast to all").await?, &self.layout.places[0]);
+        let begun = self.begin("one broadcast to all").await?;
+        let place = &self.layout.places[0];
         let notice = json!({ "topic": "sys.bench", "text": format!("{:0BODY_BYTES$}", machine_ns()) });
         let publish =
             async { self.layout.ask(place, &Question::Change("/publish", notice)).await?.good(place.admin) };
@@ -273,7 +279,8 @@ impl<'a> Run<'a> {
     }
 
     async fn unicast(&mut self) -> Result<(), String> {
-        let (begun, count) = (self.begin("unicast").await?, self.generators.len());
+        let begun = self.begin("unicast").await?;
+        let count = self.generators.len();
         let rate = f64::from(self.args.rate) / count as f64;
         let amount = Amount {
             messages: (rate * f64::from(self.args.seconds)).ceil() as u64,
@@ -298,7 +305,8 @@ impl<'a> Run<'a> {
     ) -> Result<Vec<Reply>, String> {
         let generators = &mut self.generators[generators];
         generators.iter_mut().try_for_each(|generator| generator.give(order))?;
-        let (mut replies, mut watch) = (Vec::new(), Stopwatch::start());
+        let mut replies = Vec::new();
+        let mut watch = Stopwatch::start();
         while let Some(generator) = generators.get(replies.len()) {
             match generator.reply(Duration::ZERO)? {
                 Some(Reply::Progress(_)) => watch = Stopwatch::start(),
@@ -336,7 +344,8 @@ impl<'a> Run<'a> {
         count: u64,
         latencies: &Latencies,
     ) -> Result<(), String> {
-        let (seconds, cpu_ns) = (begun.watch.elapsed().as_secs_f64(), self.cpu_ns()?);
+        let seconds = begun.watch.elapsed().as_secs_f64();
+        let cpu_ns = self.cpu_ns()?;
         let [nodes_cpu_ns, clients_cpu_ns] = [0, 1].map(|at| cpu_ns[at].saturating_sub(begun.cpu_ns[at]));
         let epochs = status(self.layout, 0).await?.epoch - begun.epoch;
         let phase = Phase {

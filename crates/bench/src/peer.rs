@@ -109,8 +109,8 @@ mod tests {
             (Peer::Redis, b"\r\n*3\r\n$7\r\nmessage\r\n$3\r\na.7\r\n$12\r\n", 12),
         ];
         for (peer, head, length) in heads {
-            let (body, message) =
-                (peer.forwarder().dialect.unwrap().body, [head, &vec![b'\n'; length]].concat());
+            let body = peer.forwarder().dialect.unwrap().body;
+            let message = [head, &vec![b'\n'; length]].concat();
             assert_eq!(body(&message), Some(head.len()..message.len()));
             assert!((0..message.len()).all(|cut| body(&message[..cut]).is_none()));
         }

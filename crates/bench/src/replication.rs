@@ -138,7 +138,7 @@ async fn measure(
     }];
     let jetstream = match &args.nats {
         Some(program) => {
-            Some(Jetstream::start(program, args.base_port + 1000, (&layout.folder, args.disk), &cores)?)
+            Some(Jetstream::start(program, args.base_port + 1000, &layout.folder, args.disk, &cores)?)
         }
         None => None,
     };

@@ -120,22 +120,24 @@ pub(crate) struct Comparison {
     pub(crate) met: Option<bool>,
 }
 
+/// The values that were measured for one server, one for each pair.
+#[derive(Clone, Copy)]
+pub(crate) struct Series<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) values: &'a [f64],
+}
+
 impl Comparison {
     /// Compares values in nanoseconds pair by pair. `None`: there are none.
-    pub(crate) fn of_pairs(
-        what: &str,
-        (of, of_values): (&str, &[f64]),
-        (to, to_values): (&str, &[f64]),
-        target: Option<f64>,
-    ) -> Option<Self> {
-        let result = Summary::of(of_values.iter().zip(to_values).map(|(of, to)| of / to))?;
+    pub(crate) fn of_pairs(what: &str, of: Series<'_>, to: Series<'_>, target: Option<f64>) -> Option<Self> {
+        let result = Summary::of(of.values.iter().zip(to.values).map(|(of, to)| of / to))?;
         Some(Self {
             what: what.to_owned(),
-            of: of.to_owned(),
-            to: Some(to.to_owned()),
+            of: of.name.to_owned(),
+            to: Some(to.name.to_owned()),
             unit: "ns".to_owned(),
-            of_value: Summary::of(of_values.iter().copied())?.median,
-            to_value: Some(Summary::of(to_values.iter().copied())?.median),
+            of_value: Summary::of(of.values.iter().copied())?.median,
+            to_value: Some(Summary::of(to.values.iter().copied())?.median),
             result,
             target,
             met: target.map(|target| result.median <= target),

@@ -112,7 +112,8 @@ async fn restart_all(
 async fn wait(layout: &Layout, watch: &Stopwatch, what: &str) -> Result<(), Failure> {
     if watch.elapsed() > STEP_MAX {
         layout.keep();
-        let (seconds, folder) = (STEP_MAX.as_secs(), layout.folder.display());
+        let seconds = STEP_MAX.as_secs();
+        let folder = layout.folder.display();
         return Err(format!("{what} after {seconds} s; {folder} has the logs").into());
     }
     tokio::time::sleep(LOOK_EACH).await;

@@ -285,7 +285,8 @@ impl Shared {
     }
 
     async fn publish(self: Rc<Self>, index: usize, count: usize, client: Client) {
-        let (topic, publish_each) = (self.topics.of(index), self.topics.publish_each());
+        let topic = self.topics.of(index);
+        let publish_each = self.topics.publish_each();
         // Spread over the interval.
         tokio::time::sleep(publish_each * index as u32 / count as u32).await;
         let mut interval = tokio::time::interval(publish_each);

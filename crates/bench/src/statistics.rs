@@ -24,7 +24,8 @@ impl Summary {
         let mut values: Vec<f64> = values.into_iter().collect();
         values.sort_by(f64::total_cmp);
         let count = values.len();
-        let (first, last) = (values.first().copied()?, values.last().copied()?);
+        let first = values.first().copied()?;
+        let last = values.last().copied()?;
         let cut = sign_test_cut(count);
         Some(Self {
             median: quantile(&values, 0.5)?,
@@ -42,7 +43,9 @@ impl Summary {
 /// at most `cut` values are below it, or at most `cut` above.
 fn sign_test_cut(count: usize) -> usize {
     let all = 2f64.powi(i32::try_from(count).unwrap_or(i32::MAX));
-    let (mut ways, mut below, mut cut) = (1.0, 1.0, 0);
+    let mut ways = 1.0;
+    let mut below = 1.0;
+    let mut cut = 0;
     // `below`: sequences in which at most `cut` values are below the median.
     while 2.0 * below / all <= 1.0 - CONFIDENCE {
         cut += 1;
@@ -55,7 +58,8 @@ fn sign_test_cut(count: usize) -> usize {
 /// Quantile of sorted values, interpolated between two of them.
 pub(crate) fn quantile(sorted: &[f64], share: f64) -> Option<f64> {
     let place = share * sorted.len().checked_sub(1)? as f64;
-    let (low, high) = (place.floor() as usize, place.ceil() as usize);
+    let low = place.floor() as usize;
+    let high = place.ceil() as usize;
     Some(sorted[low] + (sorted[high] - sorted[low]) * (place - place.floor()))
 }
 

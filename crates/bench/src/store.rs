@@ -76,7 +76,9 @@ pub(crate) fn store(args: &StoreArgs) -> Result<(), String> {
 }
 
 fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
-    let (directory, clock, mut random) = (DataDir::open(&args.data_dir)?, Monotonic::start(), Random::new(1));
+    let directory = DataDir::open(&args.data_dir)?;
+    let clock = Monotonic::start();
+    let mut random = Random::new(1);
     let open = || -> Result<MessageStore, Box<dyn Error>> {
         let file = |name| directory.open_disk(name).map(|file| Arc::new(file) as Arc<dyn Disk>);
         Ok(MessageStore::open(
@@ -93,15 +95,20 @@ fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
         Context { epoch: 1, origin: 1, classes: Arc::clone(&classes), clock }
     };
     let elapsed_ms = |began: Time| clock.now().since(began).as_secs_f64() * 1000.0;
-    let (store, bytes_max) = (open()?, (args.gigabytes * 1e9) as u64);
-    let (mut ends, mut syncs, mut flushes, mut messages) = (BTreeMap::new(), Vec::new(), Vec::new(), 0);
+    let store = open()?;
+    let bytes_max = (args.gigabytes * 1e9) as u64;
+    let mut ends = BTreeMap::new();
+    let mut syncs = Vec::new();
+    let mut flushes = Vec::new();
+    let mut messages = 0;
     let mut reported_gigabytes = 0;
     while let bytes = store.metrics().message_bytes
         && bytes < bytes_max
     {
         let context = context(clock.now());
-        let changes = next_batch(args, &context, &mut ends, (&mut random, messages));
-        let (began, is_recorded) = (clock.now(), bytes >= bytes_max / 10 * 9);
+        let changes = next_batch(args, &context, &mut ends, &mut random, messages);
+        let began = clock.now();
+        let is_recorded = bytes >= bytes_max / 10 * 9;
         store.write(vec![Write { context, changes, repairs: Vec::new() }])?;
         syncs.extend(is_recorded.then(|| elapsed_ms(began)));
         messages += BATCH_MESSAGES;
@@ -120,11 +127,13 @@ fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
     std::mem::forget(store);
     evict_from_cache(&args.data_dir)?;
     let began = clock.now();
-    let (store, cold_start_ms) = (open()?, elapsed_ms(began));
+    let store = open()?;
+    let cold_start_ms = elapsed_ms(began);
     evict_from_cache(&args.data_dir)?;
     let mut reads = Vec::new();
     for (&partition, &end) in ends.iter().cycle().take(READS) {
-        let (from, began) = (Offset(random.below(end.0)), clock.now());
+        let from = Offset(random.below(end.0));
+        let began = clock.now();
         let kind = ReadKind::Snapshot(from);
         store.read(&Read {
             context: context(began),
@@ -152,12 +161,14 @@ fn next_batch(
     args: &StoreArgs,
     context: &Context,
     ends: &mut BTreeMap<PartitionId, Offset>,
-    (random, first): (&mut Random, u64),
+    random: &mut Random,
+    first: u64,
 ) -> Vec<(PartitionId, Change)> {
     let mut entries: BTreeMap<PartitionId, Vec<Arc<Entry>>> = BTreeMap::new();
     for number in first..first + BATCH_MESSAGES {
         let topic = format!("user.{}.msg", random.below(args.topics));
-        let (producer, time_ms) = (ProducerId((number % PRODUCERS).into()), context.clock.wall_ms);
+        let producer = ProducerId((number % PRODUCERS).into());
+        let time_ms = context.clock.wall_ms;
         let entry = Entry {
             producer,
             number,

@@ -183,8 +183,10 @@ fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<
         let client = Client::connect(Config::new(server), TcpConnector);
         let mut subscription = client.subscribe(&topic, Start::New).map_err(|error| error.to_string())?;
         subscription.next().await;
-        let (watch, mut ticks) = (Stopwatch::start(), tokio::time::interval(PING_EACH));
-        let (mut sent, mut round_trips) = (0, Vec::new());
+        let watch = Stopwatch::start();
+        let mut ticks = tokio::time::interval(PING_EACH);
+        let mut sent = 0;
+        let mut round_trips = Vec::new();
         while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) || round_trips.len() < sent {
             tokio::select! {
                 biased;

@@ -45,7 +45,9 @@ fn comparisons(case: &Value) -> Vec<(&str, &str, &str)> {
     let text = |it: &'_ Value| it.as_str().unwrap_or_default().to_owned().leak() as &str;
     let rows = case["comparisons"].as_array().unwrap();
     for row in rows {
-        let (low, median, high) = (&row["result"]["low"], &row["result"]["median"], &row["result"]["high"]);
+        let low = &row["result"]["low"];
+        let median = &row["result"]["median"];
+        let high = &row["result"]["high"];
         let [low, median, high] = [low, median, high].map(|number| number.as_f64().unwrap());
         assert!(low <= median && median <= high, "{row}");
     }

@@ -140,7 +140,9 @@ fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::R
 
 pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let mut overrides = Overrides::default();
-    args.data_dir.iter().try_for_each(|path| overrides.set("--data-dir", "data_dir", path))?;
+    if let Some(path) = &args.data_dir {
+        overrides.set("--data-dir", "data_dir", path)?;
+    }
     let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))
         .map_err(|error| error.to_string())?;
     let backups = args

@@ -118,7 +118,9 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         seed,
     };
     let mut load = LoadGenerator::new(plan, None)?;
-    args.mqtt.and_then(Qos::from_number).into_iter().for_each(|qos| load.use_mqtt(qos));
+    if let Some(qos) = args.mqtt.and_then(Qos::from_number) {
+        load.use_mqtt(qos);
+    }
 
     let progress = Progress::new(true, Some(clients as u64));
     progress.above(&format!("{name}: connecting {clients} clients to {}", args.server.join(", ")));

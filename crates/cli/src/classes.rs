@@ -154,7 +154,8 @@ struct TopicLine<'a> {
 impl<'a> TopicLine<'a> {
     fn of(classes: &'a ClassSet, topic: &'a str) -> Self {
         let (class, key) = classes.class_of(topic);
-        let (class, partition) = (classes.class(class), classes.partition_of(topic));
+        let class = classes.class(class);
+        let partition = classes.partition_of(topic);
         Self {
             topic,
             class: class.pattern.as_str(),

@@ -75,7 +75,9 @@ pub(super) fn connections(args: &ConnectionsArgs) -> Result<(), Failure> {
         ];
         let mut rows = vec![head.map(str::to_owned)];
         rows.extend(items(&answer["connections"]).iter().map(row));
-        let (count, listed, tracking) = (&answer["count"], rows.len() - 1, text(&answer["tracking"]));
+        let count = &answer["count"];
+        let listed = rows.len() - 1;
+        let tracking = text(&answer["tracking"]);
         format!(
             "{}{listed} of {count} connections; tracking: {tracking}\n",
             if listed > 0 { table(&rows) } else { String::new() }

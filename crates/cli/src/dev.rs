@@ -106,7 +106,8 @@ fn announcement(layout: &Layout, nodes: &Nodes<'_>, cluster: &str) -> String {
         let [clients, links, admin] = addresses;
         [place.name.clone(), clients, links, admin, process]
     }));
-    let (count, folder) = (layout.places.len(), layout.folder.display());
+    let count = layout.places.len();
+    let folder = layout.folder.display();
     let noun = if count == 1 { "node" } else { "nodes" };
     let command = command_name();
     let first = layout.places[0].admin;

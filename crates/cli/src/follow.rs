@@ -73,7 +73,8 @@ pub(super) fn print(line: &str) -> Result<bool, Failure> {
 /// Reports lost connections and rejections; the client reconnects by itself.
 pub(super) async fn report_status(client: &Client) -> Infallible {
     let mut status = client.status();
-    let (mut was_connected, mut lost) = (false, false);
+    let mut was_connected = false;
+    let mut lost = false;
     loop {
         let why = status.last_error.as_ref().map(ToString::to_string).unwrap_or_default();
         match status.state {

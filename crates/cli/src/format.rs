@@ -20,7 +20,8 @@ pub(super) fn message(json: bool, message: &Message) -> String {
         headers: Headers::encode(message.headers.iter(), &mut headers),
         is_last_value: message.last_value,
     };
-    let (topic, partition) = (topic.as_str(), partition(message.partition));
+    let topic = topic.as_str();
+    let partition = partition(message.partition);
     json_line(http::Event::Message(http::Message { topic, partition, position: *position, metadata, body }))
 }
 
@@ -40,7 +41,8 @@ pub(super) struct Gap<'a> {
 impl Gap<'_> {
     pub(super) fn line(&self, json: bool) -> String {
         let Self { topic, from, to, .. } = *self;
-        let (reason, cause) = (self.reason.label(), cause(self.reason));
+        let reason = self.reason.label();
+        let cause = cause(self.reason);
         if json {
             return json_line(http::Event::Gap {
                 topic,

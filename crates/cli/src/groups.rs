@@ -77,7 +77,8 @@ fn describe(answer: &Value, lists_members: bool) -> String {
     let mut groups = vec![["group", "topic", "members", "lag"].map(str::to_owned)];
     let mut members = vec![["client", "sub", "address", "node", "partitions", "topic"].map(str::to_owned)];
     for group in items(&answer["groups"]) {
-        let (topic, own) = (text(&group["topic"]), items(&group["members"]));
+        let topic = text(&group["topic"]);
+        let own = items(&group["members"]);
         let lag = format!("{}{}", if group["lag_is_upper_bound"] == true { "<= " } else { "" }, group["lag"]);
         groups.push([text(&group["group"]), topic.clone(), own.len().to_string(), lag]);
         members.extend(own.iter().map(|member| {

@@ -134,12 +134,14 @@ impl Reader<'_> {
 
     /// Returns false once the reader has closed the output.
     fn print<'e>(&mut self, events: impl IntoIterator<Item = &'e Event>) -> Result<bool, Failure> {
-        let (name, json) = (&self.args.topic, self.args.client.json);
+        let name = &self.args.topic;
+        let json = self.args.client.json;
         let is_from_oldest = self.args.last.is_none() && self.args.since.is_none();
         for event in events {
             let mut lines = Vec::new();
             if let Event::Message(message) = event {
-                let (partition, position) = (message.partition, message.position);
+                let partition = message.partition;
+                let position = message.position;
                 // A start with the oldest message has no gap, but a predecessor shows that messages were evicted.
                 if self.begun.insert(partition) && is_from_oldest && message.prev > Offset(0) {
                     let [from, to] = [Offset(0), message.prev].map(|offset| Position { offset, ..position });

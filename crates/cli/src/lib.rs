@@ -221,7 +221,8 @@ fn usage(error: &clap::Error) -> ExitCode {
 /// Prints a mistake in the arguments, and points to the help of the subcommand that was called.
 fn usage_failure(sentence: &str) -> ExitCode {
     let root = command();
-    let (mut called, mut words) = (&root, vec![root.get_name()]);
+    let mut called = &root;
+    let mut words = vec![root.get_name()];
     for argument in std::env::args_os().skip(1) {
         let Some(subcommand) = called.find_subcommand(argument) else { break };
         called = subcommand;

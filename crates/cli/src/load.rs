@@ -185,7 +185,8 @@ impl LoadGenerator {
             has_notices: plan.has_notices,
             notices: Latencies::default(),
         };
-        let (scratch, events) = (vec![0; SCRATCH_BYTES], Vec::with_capacity(EVENTS_MAX));
+        let scratch = vec![0; SCRATCH_BYTES];
+        let events = Vec::with_capacity(EVENTS_MAX);
         Ok(Self { plan, epoll, clients: Vec::new(), context, scratch, events })
     }
 
@@ -215,7 +216,8 @@ impl LoadGenerator {
         self.context.traffic.grow(subscribers);
         let goal = self.plan.pattern.clients(subscribers);
         let sources = goal.div_ceil(CLIENTS_PER_SOURCE_MAX).max(SOURCES_MIN);
-        let (mut ready, mut stalled_ns) = (0, self.stalled_ns());
+        let mut ready = 0;
+        let mut stalled_ns = self.stalled_ns();
         loop {
             while self.clients.get(ready).is_some_and(|client| client.is_ready(&self.context)) {
                 ready += 1;
@@ -283,13 +285,16 @@ impl LoadGenerator {
         self.context.latencies = Latencies::default();
         self.context.traffic.begin(amount, watch.now_ns());
         let mut progress_ns = watch.now_ns() + PROGRESS_NS;
-        let (mut state, mut stalled_ns) = (None, 0);
+        let mut state = None;
+        let mut stalled_ns = 0;
         while !self.publish()? {
             let traffic = &self.context.traffic;
-            let (published, awaited) = (traffic.published(), traffic.awaited());
+            let published = traffic.published();
+            let awaited = traffic.awaited();
             let is_pending = awaited > 0 || !self.is_answered();
             if state != Some((published, awaited)) || !is_pending {
-                (state, stalled_ns) = (Some((published, awaited)), self.stalled_ns());
+                state = Some((published, awaited));
+                stalled_ns = self.stalled_ns();
             }
             let now_ns = watch.now_ns();
             if now_ns >= stalled_ns {
@@ -329,7 +334,8 @@ impl LoadGenerator {
 
     /// Stops the clock of the clients during `wait`, so that short runs cause as many acknowledgements as one long run.
     pub fn pause<T>(&mut self, wait: impl FnOnce() -> T) -> T {
-        let (pause, result) = (Stopwatch::start(), wait());
+        let pause = Stopwatch::start();
+        let result = wait();
         self.context.watch.0 += pause.elapsed();
         result
     }
@@ -343,7 +349,8 @@ impl LoadGenerator {
         let end_ns = self.context.watch.now_ns() + timeout.as_nanos() as u64;
         while self.context.notices.count() < subscribers {
             if self.context.watch.now_ns() >= end_ns {
-                let (count, seconds) = (self.context.notices.count(), timeout.as_secs());
+                let count = self.context.notices.count();
+                let seconds = timeout.as_secs();
                 return Err(format!("{count} of {subscribers} clients have the broadcast after {seconds} s"));
             }
             self.turn(Some(end_ns))?;
@@ -443,7 +450,8 @@ impl LoadGenerator {
         self.context.is_drained = self.events.len() < EVENTS_MAX;
         for at in 0..self.events.len() {
             // The struct is packed: copy, don't borrow.
-            let (flags, data) = (self.events[at].flags, self.events[at].data);
+            let flags = self.events[at].flags;
+            let data = self.events[at].data;
             let index = data.u64() as usize;
             self.event(index, flags).map_err(|error| self.failure(index, &error))?;
         }

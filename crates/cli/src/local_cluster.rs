@@ -44,7 +44,8 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
     let begun = begun.await;
     let late = || {
         layout.keep();
-        let (seconds, folder) = (timeout.as_secs_f64(), layout.folder.display());
+        let seconds = timeout.as_secs_f64();
+        let folder = layout.folder.display();
         Err(format!("the cluster was not ready after {seconds} s ({last}); see the logs in {folder}"))
     };
     Ok(begun.unwrap_or_else(|_| late())?)
@@ -59,7 +60,8 @@ struct Joined {
 
 /// Returns the id of the cluster if all nodes have joined it and are ready, or else what is missing.
 async fn attempt(layout: &Layout) -> Result<String, String> {
-    let (place, first) = (&layout.places[0], layout.places[0].admin);
+    let place = &layout.places[0];
+    let first = layout.places[0].admin;
     let begin = Question::Change("/cluster/bootstrap", json!({}));
     let cluster = layout.ask(place, &begin).await?.good(first)?;
     for place in layout.initial() {
@@ -71,7 +73,8 @@ async fn attempt(layout: &Layout) -> Result<String, String> {
     }
     let status = layout.ask(place, &Question::Look("/cluster")).await?;
     let status: Joined = status.json(first)?;
-    let (joined, all) = (status.members.len(), layout.initial().len());
+    let joined = status.members.len();
+    let all = layout.initial().len();
     if joined < all {
         return Err(format!("{joined} of {all} nodes have joined"));
     }

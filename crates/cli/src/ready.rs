@@ -35,7 +35,8 @@ pub(super) fn ready(args: &ReadyArgs) -> Result<(), Failure> {
 }
 
 async fn check(admin: &AdminArgs) -> Result<(), String> {
-    let (node, answer) = (admin.address(), admin.request(&Question::Look("/readyz")).await?);
+    let node = admin.address();
+    let answer = admin.request(&Question::Look("/readyz")).await?;
     match answer.word("why") {
         Some(why) if !answer.is_good() => Err(format!("{node} is not ready: {why}")),
         Some(_) | None => answer.good(node).map(drop),

@@ -69,7 +69,8 @@ pub(super) struct ServeArgs {
 }
 
 fn shards(text: &str) -> Result<usize, String> {
-    let (low, high) = (SHARDS.start(), SHARDS.end());
+    let low = SHARDS.start();
+    let high = SHARDS.end();
     text.parse()
         .ok()
         .filter(|shards| SHARDS.contains(shards))
@@ -166,7 +167,8 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let server = reachable(*listening);
     let server = if server == LISTEN_DEFAULT { String::new() } else { format!(" --server {server}") };
     let command = command_name();
-    let (admin, needs_token) = (reachable(*admin), config.auth.policy.anonymous.is_none());
+    let admin = reachable(*admin);
+    let needs_token = config.auth.policy.anonymous.is_none();
     let token = if needs_token {
         format!(
             "this node requires a token: set MULTIBEAM_TOKEN before you run these commands; see '{command} token --help'\n"

@@ -105,7 +105,9 @@ fn trace(answer: &Value) -> String {
             .iter()
             .map(|it| [millis(&it["after_us"]), text(&it["node"]), text(&it["description"])]),
     );
-    let (topic, age, wait) = (text(&answer["topic"]), ago(&answer["age_ms"]), &answer["longest_wait"]);
+    let topic = text(&answer["topic"]);
+    let age = ago(&answer["age_ms"]);
+    let wait = &answer["longest_wait"];
     let mut out = format!(
         "message on {topic}, accepted {age}; number of subscribers it was sent to: {}\n{}",
         answer["sent"],

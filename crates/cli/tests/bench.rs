@@ -64,7 +64,8 @@ fn load_stays_at_a_node_that_has_more_than_its_share() {
 /// Nodes that do not form a cluster do not forward messages, so subscribers of the second one get nothing.
 #[test]
 fn lost_deliveries_are_reported_and_fail_the_command() {
-    let (first, second) = (node(), node());
+    let first = node();
+    let second = node();
     let servers = format!("{},{}", first.clients(), second.clients());
     let ended = bench(&servers, &["fanout", "--subscribers", "4", "--messages", "5", "--json"]);
     let report = &ended.json()[0];

@@ -75,7 +75,8 @@ fn init_ca_certificates_link_nodes() {
     for (name, (mode, _)) in &first {
         assert!(!name.ends_with(".key") || *mode == 0o600, "{name} has mode {mode:o}");
     }
-    let (one, two) = (configured(&made.stdout, "node-1"), configured(&made.stdout, "node-2"));
+    let one = configured(&made.stdout, "node-1");
+    let two = configured(&made.stdout, "node-2");
     linked(&one, &two);
     linked(&two, &one);
 
@@ -111,7 +112,8 @@ fn init_ca_prints_json() {
             json!({ "ca": path("ca.pem"), "key": path("ca.key"), "made": made, "valid_until": until });
         assert_eq!(ca, expected);
         let until = line["valid_until"].clone();
-        let (certificate, key) = (path(&format!("{node}.pem")), path(&format!("{node}.key")));
+        let certificate = path(&format!("{node}.pem"));
+        let key = path(&format!("{node}.key"));
         let expected = json!({ "node": node, "hosts": [node, "10.0.0.1"], "ca": path("ca.pem"), "certificate": certificate, "key": key, "valid_until": until });
         assert_eq!(line, expected);
     }
@@ -134,7 +136,8 @@ fn init_ca_never_overwrites_files() {
 
 #[test]
 fn init_ca_refuses_mismatched_ca_and_key() {
-    let (out, other) = (scratch("init-ca-pair"), scratch("init-ca-other"));
+    let out = scratch("init-ca-pair");
+    let other = scratch("init-ca-other");
     init_ca(&other, &["--node", "node-1"]).good();
     let copy = |name: &str| std::fs::copy(other.join(name), out.join(name)).unwrap();
     let refused = |part: &str| {

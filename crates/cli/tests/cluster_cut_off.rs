@@ -66,7 +66,8 @@ fn certificates(folder: &Path) {
 
 fn node(network: &Network, index: usize, certificates: &Path) -> NodeProcess {
     let voters: Vec<SocketAddr> = (0..NODES.len()).map(|node| address(LINKS, node, LINKS_PORT)).collect();
-    let (name, folder) = (NODES[index], certificates.display());
+    let name = NODES[index];
+    let folder = certificates.display();
     let sections = format!(
         "advertise_clients = \"{}\"\n\
          [cluster.tls]\nca = \"{folder}/ca.pem\"\ncertificate = \"{folder}/{name}.pem\"\nkey = \"{folder}/{name}.key\"\n\

@@ -171,7 +171,9 @@ fn classes_are_changed_on_all_nodes_while_they_serve() {
     let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
     begin(&nodes);
     let user = |node: usize, topic: &str| User::start(&nodes[node].clients().to_string(), topic);
-    let (moved, reader, stays) = (user(0, "many.1"), user(1, "many.1"), user(2, "few.1"));
+    let moved = user(0, "many.1");
+    let reader = user(1, "many.1");
+    let stays = user(2, "few.1");
     for user in [&moved, &stays] {
         user.publish("before");
         assert_eq!(user.message(), b"before");
@@ -180,7 +182,8 @@ fn classes_are_changed_on_all_nodes_while_they_serve() {
 
     let file = nodes[0].data_dir().join("classes.toml");
     std::fs::write(&file, "[[class]]\npattern = 'many.*'\npartitions = 2\n").unwrap();
-    let (file, admin) = (file.to_str().unwrap(), nodes[2].admin().to_string());
+    let file = file.to_str().unwrap();
+    let admin = nodes[2].admin().to_string();
     let apply = ["classes", "apply", file, "--admin", &admin];
     let refused = output(multibeam(&apply));
     assert!(refused.stderr.contains("--yes"), "{refused:?}");

@@ -87,7 +87,9 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     let addresses = free_addresses(4);
     let voters = &addresses[..3];
     let mut nodes = populated(&addresses, voters);
-    let (messages, kept, before) = (history(&nodes[0]), lasting(&nodes[0]), status(&nodes[0]));
+    let messages = history(&nodes[0]);
+    let kept = lasting(&nodes[0]);
+    let before = status(&nodes[0]);
     assert_refused(&cluster(&nodes[0], &["recover", "--yes"]), "the quorum is not lost");
     let again = cluster(&nodes[0], &["bootstrap"]).good().stdout;
     assert!(again.contains("exists already") && !again.contains("created"), "{again}");
@@ -157,7 +159,8 @@ fn recovery_can_discard_messages_and_takes_in_nodes_that_were_wiped_before() {
 fn backup_creates_a_cluster_or_is_added_to_one() {
     let voters = free_addresses(3);
     let nodes = populated(&voters, &voters);
-    let (kept, file) = (lasting(&nodes[0]), scratch("cluster-backup").join("cluster.json"));
+    let kept = lasting(&nodes[0]);
+    let file = scratch("cluster-backup").join("cluster.json");
     let name = file.to_str().unwrap();
     back_up_metadata(&nodes[0], name).good();
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);

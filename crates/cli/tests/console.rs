@@ -92,7 +92,8 @@ fn endpoints_of_the_console_need_the_right_to_monitor() {
     let node = NodeProcess::start(Command::new(PROGRAM), &config);
     std::fs::remove_file(&key).unwrap();
     for path in ["/alerts", "/timeseries", "/topics", "/subscriptions?client=42"] {
-        let (mut socket, mut response) = (TcpStream::connect(node.admin()).unwrap(), String::new());
+        let mut socket = TcpStream::connect(node.admin()).unwrap();
+        let mut response = String::new();
         write!(socket, "GET {path} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", node.admin()).unwrap();
         socket.read_to_string(&mut response).unwrap();
         assert!(response.starts_with("HTTP/1.1 401"), "{path}: {response}");

@@ -119,9 +119,11 @@ fn cluster_keeps_every_message_when_all_nodes_are_killed() {
 
 #[test]
 fn classes_apply_discards_messages_on_disk_only_with_discard() {
-    let (node, folder) = (single_node(), scratch("disk-classes"));
+    let node = single_node();
+    let folder = scratch("disk-classes");
     publish(&node, &["order.1", "paid"]);
-    let (file, admin) = (folder.join("classes.toml"), node.admin().to_string());
+    let file = folder.join("classes.toml");
+    let admin = node.admin().to_string();
     fs::write(&file, ORDERS.replace("partitions = 4", "partitions = 8")).unwrap();
     let apply = ["classes", "apply", file.to_str().unwrap(), "--yes", "--json", "--admin", &admin];
 
@@ -137,7 +139,8 @@ fn classes_apply_discards_messages_on_disk_only_with_discard() {
 fn single_node_starts_with_classes_that_discard_messages_only_with_discard() {
     let node = single_node();
     publish(&node, &["order.1", "paid"]);
-    let (data_dir, changed) = (node.kill(), ORDERS.replace("partitions = 4", "partitions = 8"));
+    let data_dir = node.kill();
+    let changed = ORDERS.replace("partitions = 4", "partitions = 8");
     start_fails(&data_dir, &changed, &["order.*", "--discard"]);
 
     let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
@@ -154,7 +157,8 @@ fn single_node_starts_with_classes_that_discard_messages_only_with_discard() {
 fn store_of_another_cluster_stops_the_start() {
     let other = single_node();
     publish(&other, &["order.1", "paid"]);
-    let (other_dir, own_dir) = (other.kill(), single_node().kill());
+    let other_dir = other.kill();
+    let own_dir = single_node().kill();
     for file in ["journal", "messages"] {
         fs::copy(other_dir.join(file), own_dir.join(file)).unwrap();
     }
@@ -246,7 +250,8 @@ fn purged_messages_cannot_be_read_from_a_cursor_right_after_the_purge() {
 
 #[test]
 fn backup_of_a_running_node_is_restored_as_a_cluster() {
-    let (node, folder) = (single_node(), scratch("disk-backup"));
+    let node = single_node();
+    let folder = scratch("disk-backup");
     publish(&node, &["order.1", "paid", "--last-value"]);
     publish(&node, &["order.1", "note", "--count", "101"]);
     let work = |node: &NodeProcess| receive(node, 1, &["user.1.msg", "--group", "mail"]).bodies();
@@ -254,9 +259,10 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     assert_eq!(work(&node), ["first"]);
     await_no_lag(&node);
     publish(&node, &["user.1.msg", "second"]);
-    let (file, data_dir) = (folder.join("node.backup"), folder.join("data"));
-    let (file, before) =
-        (file.to_str().unwrap(), output(client("history", node.clients(), &["user.1.msg", "--json"])).good());
+    let file = folder.join("node.backup");
+    let data_dir = folder.join("data");
+    let file = file.to_str().unwrap();
+    let before = output(client("history", node.clients(), &["user.1.msg", "--json"])).good();
     assert_eq!(command(&node, &["backup", file, "--json"]).good().json()[0]["messages"], 102);
     assert!(command(&node, &["backup", file]).stderr.contains("exists"));
     let lost = publish(&node, &["user.1.msg", "lost", "--json"]).json()[0]["position"].take();

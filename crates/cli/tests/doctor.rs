@@ -6,9 +6,11 @@ use std::process::Command;
 
 #[test]
 fn doctor_reads_the_limit_of_open_files_and_finds_a_port_in_use() {
-    let (node, folder) = (node(), scratch("doctor"));
+    let node = node();
+    let folder = scratch("doctor");
     let doctor = |open_files: u32| {
-        let (listen, data) = (node.clients(), folder.join("data"));
+        let listen = node.clients();
+        let data = folder.join("data");
         let script = format!(
             "ulimit -n {open_files}; exec \"$0\" doctor --json --shards 2 --listen {listen} --data-dir \"$1\""
         );

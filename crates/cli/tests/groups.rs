@@ -34,7 +34,8 @@ type Printed = Arc<Mutex<Vec<Vec<u64>>>>;
 fn member(servers: &str, printed: &Printed) -> Member {
     let mut command = multibeam(&["sub", "device.*.telem", "--group", "archive", "--server", servers]);
     let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    let (lines, printed) = (BufReader::new(child.stdout.take().unwrap()).lines(), Arc::clone(printed));
+    let lines = BufReader::new(child.stdout.take().unwrap()).lines();
+    let printed = Arc::clone(printed);
     let own = {
         let mut printed = printed.lock().unwrap();
         printed.push(Vec::new());
@@ -90,7 +91,8 @@ fn each_message_is_handled_although_members_and_a_leader_are_killed() {
     });
     let handled = || printed.lock().unwrap().iter().flatten().copied().collect::<BTreeSet<u64>>();
     wait_until("all stored messages are handled", || stored.is_subset(&handled()));
-    let (distinct, printed) = (handled(), printed.lock().unwrap());
+    let distinct = handled();
+    let printed = printed.lock().unwrap();
     let repeated = printed.iter().map(Vec::len).sum::<usize>() - distinct.len();
     println!(
         "{} stored, {repeated} repeated; by member: {:?}",

@@ -99,7 +99,8 @@ fn now() -> Instant {
 #[tokio::test]
 async fn hostile_clients_get_close_codes_and_others_notice_nothing() {
     let node = NodeProcess::start(Command::new(env!("CARGO_BIN_EXE_multibeam")), CONFIG);
-    let (server, descriptors) = (node.clients(), node.descriptors());
+    let server = node.clients();
+    let descriptors = node.descriptors();
     let (stop, stopped) = oneshot::channel();
     // On a thread of its own, so that the hostile clients slow it down only through the node.
     let neighbour = std::thread::spawn(move || {
@@ -133,7 +134,9 @@ async fn close_code(server: SocketAddr, bytes: Vec<u8>) -> u16 {
     let exchange = async {
         let mut stream = TcpStream::connect(server).await.unwrap();
         stream.write_all(&bytes).await.unwrap();
-        let (mut inbound, mut buffer, mut code) = (Inbound::new(Direction::ToClient), [0; 4096], None);
+        let mut inbound = Inbound::new(Direction::ToClient);
+        let mut buffer = [0; 4096];
+        let mut code = None;
         loop {
             match stream.read(&mut buffer).await.unwrap() {
                 0 => return code.expect("the connection ended without BYE"),

@@ -145,7 +145,8 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
 fn sender_is_the_subject_of_the_token_unless_the_class_hides_it() {
     let (key, auth) = secret("api-sender");
     let settings = format!("{auth}anonymous = 'all'\n[[class]]\npattern = 'vote.*'\nhide_sender = true\n");
-    let (node, alice) = (NodeProcess::start(Command::new(PROGRAM), &settings), token(&key, &["alice"]));
+    let node = NodeProcess::start(Command::new(PROGRAM), &settings);
+    let alice = token(&key, &["alice"]);
     let mut events = Events::open(&node, "topic=chat", "", &[]);
     events.next("subscribed");
     publish(&node, "chat?header=sender:bob", &alice, "signed");
@@ -365,7 +366,8 @@ fn callers_behind_a_trusted_proxy_have_their_own_idempotency_keys() {
 #[test]
 fn each_refusal_has_a_number_and_a_line_in_the_log() {
     let (key, auth) = secret("api-refusals");
-    let (log, mut command) = (key.with_file_name("log"), Command::new(PROGRAM));
+    let log = key.with_file_name("log");
+    let mut command = Command::new(PROGRAM);
     command.stderr(File::create(&log).unwrap());
     let node = NodeProcess::start(command, &auth);
     let logged = |parts: &[&str]| {
@@ -522,7 +524,8 @@ fn node_without_current_metadata_accepts_tokens_only_for_repairs() {
 fn api_and_streams_work_over_tls() {
     let folder = scratch("api-tls");
     let settings = issue(&folder, 90);
-    let (node, trusted) = (NodeProcess::start(Command::new(PROGRAM), &settings), folder.join("tls.pem"));
+    let node = NodeProcess::start(Command::new(PROGRAM), &settings);
+    let trusted = folder.join("tls.pem");
     let tls = ["--cacert", trusted.to_str().unwrap()];
     let mut streams: Vec<Events> = (0..8).map(|_| Events::open(&node, "topic=a", "", &tls)).collect();
     streams.iter_mut().for_each(|events| drop(events.next("subscribed")));
@@ -546,7 +549,8 @@ fn api_and_streams_work_over_tls() {
 
 #[test]
 fn node_on_all_addresses_needs_rights_or_keys() {
-    let (args, folder) = (["--listen", "0.0.0.0:0", "--admin", "127.0.0.1:0"], scratch("api-open"));
+    let args = ["--listen", "0.0.0.0:0", "--admin", "127.0.0.1:0"];
+    let folder = scratch("api-open");
     fails(&args, 1, &["0.0.0.0:0", "--token-key", "anonymous = \"all\""]);
     let missing = folder.join("missing.pem");
     let with_key = ["--data-dir", folder.to_str().unwrap(), "--token-key", missing.to_str().unwrap()];

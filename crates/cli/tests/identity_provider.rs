@@ -48,7 +48,8 @@ impl Provider {
 
 /// A key set with one new key, and a token that is signed with it and claims all topics.
 pub(crate) fn new_key(kid: &str) -> (Value, String) {
-    let (pair, file) = (KeyPair::generate_for(&PKCS_ED25519).unwrap(), scratch(kid).join("key.pem"));
+    let pair = KeyPair::generate_for(&PKCS_ED25519).unwrap();
+    let file = scratch(kid).join("key.pem");
     std::fs::write(&file, pair.serialize_pem()).unwrap();
     let key = json!({"kty": "OKP", "crv": "Ed25519", "kid": kid, "x": URL_SAFE_NO_PAD.encode(pair.public_key_raw())});
     (json!({ "keys": [key] }), token(&file, &["ann@example.org", "--kid", kid, "--subscribe", ">"]))
@@ -94,7 +95,8 @@ fn rights_in_the_tokens_of_the_provider_count_only_if_the_settings_say_so() {
 fn node_does_not_start_without_usable_keys() {
     let secret = json!({"keys": [{"kty": "oct", "k": URL_SAFE_NO_PAD.encode([7; 32])}]});
     for (document, part) in [(Value::Null, "503"), (secret, "secret"), (json!("login"), "jwks_uri")] {
-        let (provider, folder) = (Provider::start(document), scratch("jwks-unusable"));
+        let provider = Provider::start(document);
+        let folder = scratch("jwks-unusable");
         let file = folder.join("node.toml");
         std::fs::write(&file, provider.settings()).unwrap();
         let args = ["serve", "--config", file.to_str().unwrap(), "--data-dir", folder.to_str().unwrap()];

@@ -72,7 +72,8 @@ impl Wire {
                     },
                 );
             if said == Ok(purpose) {
-                let (identity, dialler) = (identity(cluster), KnownPeer::default());
+                let identity = identity(cluster);
+                let dialler = KnownPeer::default();
                 wire.send(&LinkPayload::Welcome(LinkWelcome { identity, disk_writes: 0, dialler }));
                 return wire;
             }
@@ -278,7 +279,8 @@ fn peer_with_two_addresses_has_one_link() {
     };
     let dials = || nodes.iter().map(|node| node.metric("multibeam_cluster_dials_total", "")).sum::<u64>();
     wait_until("all links are up and dialling has stopped", || {
-        let (all, before) = (nodes.iter().all(linked), dials());
+        let all = nodes.iter().all(linked);
+        let before = dials();
         std::thread::sleep(Duration::from_millis(500));
         all && dials() == before && nodes.iter().all(linked)
     });
@@ -446,7 +448,8 @@ fn certificate_of_another_ca_is_refused_and_reported_until_its_files_are_replace
         let nodes: Vec<&str> = nodes.iter().map(String::as_str).collect();
         output(multibeam(&[&["cluster", "init-ca", "--out", &folder(ca)], &*nodes].concat())).good().stdout
     };
-    let (ours, others) = (init_ca("ours", 0..3), init_ca("others", 3..4));
+    let ours = init_ca("ours", 0..3);
+    let others = init_ca("others", 3..4);
     let mut links = free_addresses(hosts.len());
     links.iter_mut().zip(hosts).for_each(|(link, host)| link.set_ip(host.parse().unwrap()));
     let of = |at: usize| {

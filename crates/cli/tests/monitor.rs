@@ -173,7 +173,8 @@ fn topic_of_the_console_needs_its_secret_and_a_right() {
     std::fs::remove_file(&key).unwrap();
     let answer: Value = serde_json::from_str(&nodes[0].get("/console")).unwrap();
     let [allowed, refused] = nodes.map(|node| {
-        let (topic, server) = (answer["topic"].as_str().unwrap(), node.clients().to_string());
+        let topic = answer["topic"].as_str().unwrap();
+        let server = node.clients().to_string();
         output(multibeam(&["sub", topic, "--count", "1", "--timeout", "20", "--server", &server]))
     });
     assert!(allowed.stdout.contains("percentiles_us"), "{allowed:?}");

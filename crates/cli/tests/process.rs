@@ -95,7 +95,8 @@ fn health_checks_are_answered_while_clients_use_all_connections() {
     let mut command = Command::new("sh");
     command.args(["-c", "ulimit -n 168; exec \"$0\" \"$@\"", PROGRAM]);
     let node = NodeProcess::start(command, "shards = 2\n");
-    let (mut served, mut rejected) = (Vec::new(), 0);
+    let mut served = Vec::new();
+    let mut rejected = 0;
     for _ in 0..120 {
         let mut stream = greet(&node);
         match first_frame(&mut stream) {

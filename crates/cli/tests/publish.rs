@@ -52,7 +52,8 @@ fn long_input_is_stored_once_and_in_order() {
 
 #[test]
 fn pub_publishes_each_line_of_a_file() {
-    let (node, dir) = (node(), scratch("pub-file"));
+    let node = node();
+    let dir = scratch("pub-file");
     let file = dir.join("lines");
     std::fs::write(&file, "one\n\nthree without an end").unwrap();
     let published = publish(&node, &["a.b", "--file", file.to_str().unwrap()]);

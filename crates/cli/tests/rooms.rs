@@ -17,7 +17,8 @@ use std::time::Duration;
 
 /// Three nodes with these settings at the top of their files. Anybody may manage them.
 fn three(top: &str, auth: &str) -> Vec<NodeProcess> {
-    let (voters, sections) = (free_addresses(3), format!("{auth}anonymous = 'manage admin, publish >'\n"));
+    let voters = free_addresses(3);
+    let sections = format!("{auth}anonymous = 'manage admin, publish >'\n");
     let config = |own| format!("{top}\n{}", processes::config(own, &voters, &sections));
     let nodes: Vec<_> =
         voters.iter().map(|own| NodeProcess::start(Command::new(PROGRAM), &config(*own))).collect();
@@ -158,7 +159,8 @@ async fn presence_lists_each_user_once_until_the_last_tab_is_closed() {
     assert_eq!(next_change(&mut presence).await, "Ready");
     let first = tab(&nodes[1], &key, "Ann").await;
     assert_eq!(next_change(&mut presence).await, "+Ann");
-    let (second, bob) = (tab(&nodes[2], &key, "Ann").await, tab(&nodes[1], &key, "Bob").await);
+    let second = tab(&nodes[2], &key, "Ann").await;
+    let bob = tab(&nodes[1], &key, "Bob").await;
     assert_eq!(next_change(&mut presence).await, "+Bob");
     let listed = ask(&nodes[0], "/v1/presence?topic=room.7", "", &[]).1;
     assert_eq!((&listed["count"], listed["users"].as_array().unwrap().len()), (&json!(3), 2), "{listed}");

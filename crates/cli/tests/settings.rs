@@ -104,7 +104,9 @@ fn each_setting_that_can_change_is_changed_under_load() {
                 assert_eq!(user.message(), format!("{number}").as_bytes());
             }
         });
-        let (mut text, mut applied, _stop) = (String::new(), BTreeSet::new(), stop);
+        let mut text = String::new();
+        let mut applied = BTreeSet::new();
+        let _stop = stop;
         for key in &reloadable {
             let before = user.stats().messages;
             wait_until("messages flow", || user.stats().messages > before);
@@ -131,8 +133,8 @@ fn reload_ends_only_subscriptions_without_a_right_and_is_audited() {
     let mut command = multibeam(&["--log-level", "warn"]);
     command.stderr(std::fs::File::create(&log).unwrap());
     let node = NodeProcess::start(command, "");
-    let (user, mut other) =
-        (User::start(&node.clients().to_string(), "a"), Subscriber::start(node.clients(), &["b"], &[]));
+    let user = User::start(&node.clients().to_string(), "a");
+    let mut other = Subscriber::start(node.clients(), &["b"], &[]);
     write_config(&node, "shards = 0");
     fails(&["reload", "--admin", &node.admin().to_string()], 1, &["shards = 0"]);
     write_config(&node, "shards = 7\n[auth]\nanonymous = 'publish a, subscribe a'");

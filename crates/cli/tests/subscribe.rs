@@ -45,7 +45,8 @@ fn sub_prints_its_start_position() {
 
 #[test]
 fn cursor_file_resumes_the_last_run() {
-    let (node, dir) = (node(), scratch("cursor"));
+    let node = node();
+    let dir = scratch("cursor");
     let generation = node.generation();
     let file = dir.join("new/place.cursor");
     let file = file.to_str().unwrap();
@@ -136,7 +137,8 @@ fn sub_exits_when_its_output_is_closed() {
 
 #[test]
 fn sub_resumes_a_filter() {
-    let (node, dir) = (node(), scratch("filter"));
+    let node = node();
+    let dir = scratch("filter");
     let file = dir.join("alarms.cursor");
     let file = file.to_str().unwrap();
     let run = |count: &str| {
@@ -169,7 +171,8 @@ fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
     let serve = |payloads: &[Payload<'_>]| {
         let (mut stream, _) = listener.accept().unwrap();
         stream.peek(&mut [0]).unwrap();
-        let (mut bytes, mut seq) = (Vec::new(), Seq(0));
+        let mut bytes = Vec::new();
+        let mut seq = Seq(0);
         for payload in payloads {
             seq = seq.plus(payload.frame_type().sequenced().into());
             payload.encode(seq, Seq(0), 64, &mut bytes);
@@ -191,12 +194,14 @@ fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
         has_lease: true,
         addresses,
     });
-    let (channel, from) = (wire::ChannelId(5), wire::Position::new(1, 0));
+    let channel = wire::ChannelId(5);
+    let from = wire::Position::new(1, 0);
     let parts = [wire::Part { channel, partition: 3, from, head: from, count: 0, gap: false, waits: false }];
     let subscribed =
         wire::Subscribed { subscription: wire::SubscriptionId(1), parts: wire::Parts::new(&parts) };
     let message = |offset| {
-        let (position, prev) = (wire::Position::new(1, offset), wire::Offset(offset - 1));
+        let position = wire::Position::new(1, offset);
+        let prev = wire::Offset(offset - 1);
         Payload::Delivery(wire::Delivery {
             channel,
             position,

@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 
 /// Writes `tls.pem` and `tls.key`, and returns the section that names them.
 pub(crate) fn issue(folder: &Path, days: i64) -> String {
-    let (mut params, key) =
-        (CertificateParams::new(["127.0.0.1".to_owned()]).unwrap(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+    let key = KeyPair::generate().unwrap();
     params.not_after =
         time::OffsetDateTime::now_utc() + time::Duration::days(days) + time::Duration::hours(12);
     fs::write(folder.join("tls.key"), key.serialize_pem()).unwrap();
@@ -31,7 +31,9 @@ fn publish(node: &NodeProcess, trusted: &Path) -> String {
 #[test]
 fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     let folder = scratch("tls-reload");
-    let (certificate, first, log) = (folder.join("tls.pem"), folder.join("first.pem"), folder.join("log"));
+    let certificate = folder.join("tls.pem");
+    let first = folder.join("first.pem");
+    let log = folder.join("log");
     let mut command = Command::new(PROGRAM);
     command.stderr(File::create(&log).unwrap());
     let node = NodeProcess::start(command, &issue(&folder, 3));
@@ -100,7 +102,8 @@ fn openssl_resumes_its_session_at_another_node() {
         return println!("*** SKIPPED: openssl is not installed");
     }
     let folder = scratch("tls-resume");
-    let (nodes, session) = (three(&issue(&folder, 90)), folder.join("session.pem"));
+    let nodes = three(&issue(&folder, 90));
+    let session = folder.join("session.pem");
     let connect = |node: &NodeProcess, option: &str| {
         let mut openssl = Command::new("openssl");
         openssl.args(["s_client", "-ign_eof", "-connect", &node.clients().to_string(), option]).arg(&session);

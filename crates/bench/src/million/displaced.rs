@@ -23,7 +23,9 @@ impl Displaced {
     /// Connects them to the last of the servers. Each also knows one of the others.
     pub(super) async fn connect(users: Range<usize>, servers: &[String]) -> Result<Self, String> {
         let (last, others) = servers.split_last().ok_or("there is no node")?;
-        let (mut clients, mut notices, mut own) = (Vec::new(), Vec::new(), Vec::<Subscription>::new());
+        let mut clients = Vec::new();
+        let mut notices = Vec::new();
+        let mut own = Vec::<Subscription>::new();
         for batch in users.clone().collect::<Vec<_>>().chunks(OPENING_MAX) {
             for user in batch {
                 let servers = vec![last.clone(), others[user % others.len()].clone()];
@@ -56,7 +58,8 @@ impl Displaced {
 
     /// Publishes a message for each client at `server`. Returns how long after this call each one had it.
     pub(super) async fn await_service(&mut self, server: &str) -> Result<Latencies, String> {
-        let (watch, users) = (Stopwatch::start(), self.users.clone().collect::<Vec<_>>());
+        let watch = Stopwatch::start();
+        let users = self.users.clone().collect::<Vec<_>>();
         let publisher = Client::connect(Config::new(server), TcpConnector);
         let publish = async {
             let to = |users: &[usize]| {
@@ -90,7 +93,8 @@ async fn first_messages(
             }
         }
     };
-    let (count, tasks) = (subscriptions.len(), subscriptions.into_iter().map(first).collect::<JoinSet<_>>());
+    let count = subscriptions.len();
+    let tasks = subscriptions.into_iter().map(first).collect::<JoinSet<_>>();
     let late = |_| format!("not all of {count} clients have their message after {} s", STEP_MAX.as_secs());
     let mut latencies = Latencies::default();
     for result in tokio::time::timeout(STEP_MAX, tasks.join_all()).await.map_err(late)? {

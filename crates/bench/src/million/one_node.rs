@@ -74,16 +74,18 @@ pub(super) fn one_node(args: &MillionArgs) -> Result<(), String> {
     let probe = Probe::start(node.address())?;
     let crowd = Crowd::new(node.address())?;
     let mut run = Run { node, probe, crowd, progress: Progress::new(), phases: Vec::new() };
-    let (kernel_before, steady) = (kernel_bytes(), Duration::from_secs(args.seconds.into()));
+    let kernel_before = kernel_bytes();
+    let steady = Duration::from_secs(args.seconds.into());
     run.phase("connect", |run| run.crowd.connect(args.connections as usize, &run.progress))?;
     run.phase("idle", |run| run.crowd.serve_for(steady))?;
-    let (node_bytes, kernel_bytes) =
-        (run.node.accounts().resident_bytes()?, kernel_bytes().saturating_sub(kernel_before));
+    let node_bytes = run.node.accounts().resident_bytes()?;
+    let kernel_bytes = kernel_bytes().saturating_sub(kernel_before);
     run.queries()?;
     run.broadcasts(steady)?;
     run.departures()?;
     let MillionArgs { connections, heartbeat_interval_ms, .. } = *args;
-    let (machine, phases) = (Machine::here(cores), run.phases);
+    let machine = Machine::here(cores);
+    let phases = run.phases;
     let report = Report { machine, connections, heartbeat_interval_ms, node_bytes, kernel_bytes, phases };
     print(&report, args.json, &report.text())
 }
@@ -102,7 +104,8 @@ impl Run {
         name: &'static str,
         work: impl FnOnce(&mut Self) -> Result<(), String>,
     ) -> Result<(), String> {
-        let (watch, cpu_ns) = (Stopwatch::start(), self.node.accounts().cpu_ns()?);
+        let watch = Stopwatch::start();
+        let cpu_ns = self.node.accounts().cpu_ns()?;
         let deliveries = self.crowd.deliveries();
         work(self).map_err(|error| format!("{name}: {error}"))?;
         self.crowd.serve_for(SETTLE)?;
@@ -114,7 +117,8 @@ impl Run {
             deliveries: self.crowd.deliveries() - deliveries,
             clients: self.crowd.len(),
         };
-        let (seconds, wait_ms) = (phase.seconds, phase.wait.max_ns / 1_000_000);
+        let seconds = phase.seconds;
+        let wait_ms = phase.wait.max_ns / 1_000_000;
         self.progress.say(&format!("{name}: {seconds:.1} s, longest wait {wait_ms} ms"));
         self.phases.push(phase);
         Ok(())
@@ -141,9 +145,10 @@ impl Run {
             ("top", Question::Look("/top")),
             ("reload", Question::Change("/reload", json!({}))),
         ];
-        questions
-            .into_iter()
-            .try_for_each(|(name, question)| self.phase(name, |run| run.ask(question).map(drop)))
+        for (name, question) in questions {
+            self.phase(name, |run| run.ask(question).map(drop))?;
+        }
+        Ok(())
     }
 
     fn broadcasts(&mut self, steady: Duration) -> Result<(), String> {

@@ -32,7 +32,8 @@ impl Jetstream {
     pub(crate) fn start(
         program: &Path,
         port: u16,
-        (folder, is_on_disk): (&Path, bool),
+        folder: &Path,
+        is_on_disk: bool,
         cores: &Cores,
     ) -> Result<Self, String> {
         let settings = folder.join("nats.conf");
@@ -74,7 +75,8 @@ impl Jetstream {
         let leads = |index: &usize| info.contains(&format!("\"leader\":\"nats-{}\"", index + 1));
         let leader =
             (0..self.servers.len()).find(leads).ok_or(format!("the stream has no leader: {info}"))?;
-        let (other, watch) = (self.addresses[(leader + 1) % self.servers.len()], Stopwatch::start());
+        let other = self.addresses[(leader + 1) % self.servers.len()];
+        let watch = Stopwatch::start();
         kill_process(Pid::from_child(&self.servers[leader]), signal).map_err(|error| failed(error.into()))?;
         while !request(other, TOPIC, "x", PROBE_TIMEOUT).is_ok_and(|answer| !answer.contains("\"error\"")) {
             if watch.elapsed() > RETRY * ATTEMPTS {

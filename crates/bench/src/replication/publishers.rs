@@ -68,7 +68,8 @@ impl Publishers {
             let failed = |error| format!("can't connect to {address}: {error}");
             let stream = TcpStream::connect(address).map_err(failed)?;
             stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true)).map_err(failed)?;
-            let (mut protocol, mut unsent) = (protocol(index), Vec::new());
+            let mut protocol = protocol(index);
+            let mut unsent = Vec::new();
             protocol.open(&mut unsent);
             all.push(Publisher { stream, protocol, unsent, acknowledged: None, due_ns: [].into() });
         }
@@ -83,7 +84,8 @@ impl Publishers {
     /// Sends this many publishes, and waits until all are acknowledged.
     pub(super) fn run(&mut self, publishes: u64, load: Load) -> Result<Published, String> {
         let mut latencies = Latencies::default();
-        let (start_ns, mut sent) = (self.now_ns(), 0);
+        let start_ns = self.now_ns();
+        let mut sent = 0;
         loop {
             let due_ns = self.publish(&mut sent, publishes, load, start_ns);
             if sent == publishes && self.all.iter().all(|publisher| publisher.due_ns.is_empty()) {

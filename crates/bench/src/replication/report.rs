@@ -2,7 +2,7 @@
 
 use crate::BODY_BYTES;
 use crate::cores::Cores;
-use crate::report::{Comparison, Machine, comparison_rows, table};
+use crate::report::{Comparison, Machine, Series, comparison_rows, table};
 use crate::statistics::Summary;
 use multibeam::load::{Latencies, Percentiles};
 use serde::Serialize;
@@ -69,8 +69,8 @@ impl ReplicationReport {
                 let values = |samples: &[Sample]| samples.iter().map(value).collect::<Vec<f64>>();
                 comparisons.extend(Comparison::of_pairs(
                     what,
-                    (of, &values(own)),
-                    (to, &values(others)),
+                    Series { name: of, values: &values(own) },
+                    Series { name: to, values: &values(others) },
                     Some(target),
                 ));
             };

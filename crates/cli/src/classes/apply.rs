@@ -153,7 +153,8 @@ impl Difference {
 /// The settings that differ, as `name before -> after`.
 fn settings(before: &Class, after: &Class) -> String {
     let fields = |class: &Class| json!(ClassLine::from(class)).as_object().cloned().unwrap_or_default();
-    let (before, after) = (fields(before), fields(after));
+    let before = fields(before);
+    let after = fields(after);
     let changed = after.iter().filter(|(name, value)| before[*name] != **value);
     changed.map(|(name, value)| format!("{name} {} -> {value}", before[name])).collect::<Vec<_>>().join(", ")
 }
@@ -188,8 +189,10 @@ mod tests {
 
     #[test]
     fn difference_names_classes_on_disk_that_lose_their_messages() {
-        let (mut present, mut wanted) = (built_in(), built_in());
-        (present[0].storage, wanted[0].storage) = (Storage::Disk, Storage::Memory);
+        let mut present = built_in();
+        let mut wanted = built_in();
+        present[0].storage = Storage::Disk;
+        wanted[0].storage = Storage::Memory;
         let difference = Difference::between(present, &wanted).unwrap();
         assert_eq!(difference.changes, [r#"~ alarm.*: storage "disk" -> "memory""#]);
         assert_eq!(difference.discarded, ["alarm.*"]);

@@ -53,7 +53,10 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     let answer = args.admin.request(&ask).await?.good(admin)?;
     let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
     let node = answer["draining"].as_str().unwrap_or_default().to_owned();
-    let (mut last, mut is_asked, mut has_vote, mut polls_up) = (String::new(), false, false, 0);
+    let mut last = String::new();
+    let mut is_asked = false;
+    let mut has_vote = false;
+    let mut polls_up = 0;
     loop {
         let status: ClusterStatus = match args.admin.request(&Question::Look("/cluster")).await {
             Ok(answer) => answer.json(admin)?,

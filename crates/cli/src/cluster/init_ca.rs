@@ -148,7 +148,8 @@ fn make(args: &InitCaArgs) -> Result<Made, Failure> {
 
 /// The CA of the folder and its certificate, or a new one.
 fn authority(out: &Path) -> Result<(Authority, Option<String>), Failure> {
-    let (certificate, key) = (out.join("ca.pem"), out.join("ca.key"));
+    let certificate = out.join("ca.pem");
+    let key = out.join("ca.key");
     match (present(&certificate)?, present(&key)?) {
         (false, false) => {
             let authority = Authority::generate().map_err(|error| error.to_string())?;
@@ -159,7 +160,8 @@ fn authority(out: &Path) -> Result<(Authority, Option<String>), Failure> {
                 std::fs::read_to_string(path)
                     .map_err(|error| format!("can't read {}: {error}", path.display()))
             };
-            let (pem, secret) = (read(&certificate)?, read(&key)?);
+            let pem = read(&certificate)?;
+            let secret = read(&key)?;
             let authority =
                 Authority::from_key(&secret).map_err(|error| format!("{}: {error}", key.display()))?;
             Ok((authority, Some(pem)))
@@ -197,7 +199,9 @@ fn absent(path: &Path) -> Result<(), String> {
 
 /// Loads the certificate as its node will. Fails only with an existing CA.
 fn loads(out: &Path, ca: &str, issued: &Issued) -> Result<(), String> {
-    let (ca, certificate, key) = (ca.as_bytes(), issued.certificate.as_bytes(), issued.key.as_bytes());
+    let ca = ca.as_bytes();
+    let certificate = issued.certificate.as_bytes();
+    let key = issued.key.as_bytes();
     let loaded = LinkTls::from_pem(ca, certificate, key, Arc::new(DefaultTimeProvider));
     loaded.map(drop).map_err(|error: LinkTlsError| {
         format!(
@@ -271,7 +275,9 @@ impl Made {
             None => format!("used the CA in {}\n", out.display()),
         };
         for (hosts, _) in &self.nodes {
-            let (first, all, until) = (hosts.first(), hosts.0.join(", "), &self.until);
+            let first = hosts.first();
+            let all = hosts.0.join(", ");
+            let until = &self.until;
             text += &format!("made {first}.pem and {first}.key for {all}, valid until {until}\n");
         }
         for (hosts, _) in &self.nodes {

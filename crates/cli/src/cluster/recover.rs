@@ -79,7 +79,8 @@ fn confirm(explanation: &str) -> Result<(), String> {
 
 fn explanation(plan: &RecoveryReport) -> String {
     let RecoveryReport { cluster, node, partitions_kept, partitions_lost, classes, revocations, .. } = plan;
-    let (survivors, lost) = (plan.survivors.join(", "), plan.lost.join(", "));
+    let survivors = plan.survivors.join(", ");
+    let lost = plan.lost.join(", ");
     let stale = if *partitions_kept > 0 {
         "If the lost nodes kept serving clients after this node was cut off, use --discard-messages.\n\
          Without that option, subscribers could miss messages and receive no gap.\n"

@@ -47,7 +47,8 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     print_answer(&answer, args.json, |answer| {
         let cluster = answer["cluster"].as_str().unwrap_or_default();
         let verb = if answer["created"] == true { "created with" } else { "updated with" };
-        let (classes, revocations) = (&answer["classes"], &answer["revocations"]);
+        let classes = &answer["classes"];
+        let revocations = &answer["revocations"];
         format!(
             "cluster {cluster} {verb} the {classes} topic classes and {revocations} revocations of the backup\n"
         )

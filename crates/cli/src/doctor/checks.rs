@@ -128,7 +128,8 @@ fn backlog(machine: &Machine) -> Option<Verdict> {
 fn tcp_memory(machine: &Machine, connections: usize) -> Option<Verdict> {
     let pages = machine.tcp_pressure_pages?;
     // The three values keep the proportions of the kernel's defaults.
-    let (low, high) = (connections / 4 * 3, connections / 2 * 3);
+    let low = connections / 4 * 3;
+    let high = connections / 2 * 3;
     Some(Verdict::ok(format!("the kernel limits socket buffers beyond {pages} pages")).unless(
         pages < connections,
         Level::Warning,
@@ -170,7 +171,8 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
             };
         }
     };
-    let (allowed, is_member) = (config.cluster.times.write_time_max(), config.cluster.is_configured());
+    let allowed = config.cluster.times.write_time_max();
+    let is_member = config.cluster.is_configured();
     let faster =
         "put data_dir on a faster disk or one of its own, or raise consensus_timeout_ms in [cluster]";
     let fact = format!(
@@ -200,7 +202,8 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
 
 /// Whether the data directory suits classes on disk.
 fn message_store(disk: &Disk, config: &NodeConfig) -> Verdict {
-    let (free_mib, volume_mib) = (disk.free_bytes >> 20, disk.volume_bytes >> 20);
+    let free_mib = disk.free_bytes >> 20;
+    let volume_mib = disk.volume_bytes >> 20;
     // The measurement has two syncs, and a batch of the journal needs one.
     let sync = disk.sync_median / 2;
     let reserve_bytes = config.store.reserve_bytes.min(disk.volume_bytes / 10);
@@ -243,7 +246,8 @@ fn kernel(machine: &Machine) -> Option<Verdict> {
 }
 
 fn cpu(machine: &Machine, config: &NodeConfig) -> Verdict {
-    let (shards, cores) = (config.shards, machine.cores);
+    let shards = config.shards;
+    let cores = machine.cores;
     let Some(quota) = machine.cgroup.cpu_quota else {
         return Verdict::ok(format!("{cores} cores without a quota, for {shards} shards"));
     };

@@ -43,7 +43,8 @@ pub(super) fn limits(machine: &Machine, config: &NodeConfig) -> Vec<Limit> {
 }
 
 fn setting(config: &NodeConfig) -> Limit {
-    let (shards, each) = (config.shards, config.limits.connections_max);
+    let shards = config.shards;
+    let each = config.limits.connections_max;
     let (how, first) = if config.sources.contains_key("limits.connections_per_shard_max") {
         ("", "")
     } else {
@@ -84,7 +85,8 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
         }
         Some(_) | None => (installed, "machine", "add memory"),
     };
-    let (reserved, each) = (reserved_bytes(config, bytes), connection_bytes(config));
+    let reserved = reserved_bytes(config, bytes);
+    let each = connection_bytes(config);
     Some(Limit {
         name: "memory",
         connections: bytes.saturating_sub(reserved) / each,

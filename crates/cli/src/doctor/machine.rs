@@ -153,7 +153,8 @@ fn disk(data_dir: &Path) -> io::Result<Disk> {
     let path = folder.join(format!("doctor-{}.new", std::process::id()));
     let file = File::create_new(&path)?;
     std::fs::remove_file(&path)?;
-    let (watch, mut times) = (Stopwatch::start(), Vec::new());
+    let watch = Stopwatch::start();
+    let mut times = Vec::new();
     while times.is_empty() || (times.len() < SYNCS_MAX && watch.elapsed() < SYNCING_MAX) {
         let begun = watch.elapsed();
         // Sync the data and then the header, as the consensus store does.
@@ -164,7 +165,8 @@ fn disk(data_dir: &Path) -> io::Result<Disk> {
         times.push(watch.elapsed().saturating_sub(begun));
     }
     times.sort_unstable();
-    let (kind, volume) = (rustix::fs::fstatfs(&file)?.f_type, rustix::fs::fstatvfs(&file)?);
+    let kind = rustix::fs::fstatfs(&file)?.f_type;
+    let volume = rustix::fs::fstatvfs(&file)?;
     Ok(Disk {
         sync_median: times[times.len() / 2],
         sync_max: times[times.len() - 1],

@@ -119,7 +119,10 @@ fn default_sizes_use_the_memory_of_small_and_large_machines() {
         (GIB / 4, |it| it.cgroup.memory_bytes = Some(GIB / 4)),
         (GIB, |it| it.memory_bytes = Some(GIB)),
         (16 * GIB, |it| it.memory_bytes = Some(16 * GIB)),
-        (48 * GIB, |it| (it.memory_bytes, it.tcp_pressure_pages) = (Some(48 * GIB), Some(8_000_000))),
+        (48 * GIB, |it| {
+            it.memory_bytes = Some(48 * GIB);
+            it.tcp_pressure_pages = Some(8_000_000);
+        }),
     ];
     for (memory_bytes, change) in machines {
         let mut config = member();
@@ -138,7 +141,10 @@ fn each_defect_is_one_finding_with_its_remedy() {
         (|it| it.open_files_max = 1024, "open files", Warning, "LimitNOFILE="),
         (|it| it.open_files_max = 512, "open files", Error, "LimitNOFILE="),
         (
-            |it| (it.open_files_max, it.open_files_ceiling) = (4096, Some(4096)),
+            |it| {
+                it.open_files_max = 4096;
+                it.open_files_ceiling = Some(4096);
+            },
             "open files",
             Warning,
             "nr_open=8192",
@@ -147,7 +153,10 @@ fn each_defect_is_one_finding_with_its_remedy() {
         (|it| it.ports[0].error = Some(ErrorKind::AddrInUse), "client port", Warning, "change listen"),
         (|it| it.ports[0].error = Some(ErrorKind::AddrNotAvailable), "client port", Error, "set listen"),
         (
-            |it| (it.ephemeral_ports, it.reserved_ports) = (Some(1024..=65_535), port_ranges("2000-2010")),
+            |it| {
+                it.ephemeral_ports = Some(1024..=65_535);
+                it.reserved_ports = port_ranges("2000-2010");
+            },
             "ephemeral ports",
             Warning,
             "reserved_ports=2000-2010,7400",
@@ -177,7 +186,8 @@ fn each_defect_is_one_finding_with_its_remedy() {
 #[test]
 fn reserved_port_and_slow_disk_of_a_single_node_are_no_defects() {
     let report = judged(&in_memory(), |it| {
-        (it.ephemeral_ports, it.reserved_ports) = (Some(1024..=65_535), port_ranges("2000-2010,7400"));
+        it.ephemeral_ports = Some(1024..=65_535);
+        it.reserved_ports = port_ranges("2000-2010,7400");
         it.disk = Ok(disk(1000, 1000));
     });
     assert_eq!(complaints(&report), []);

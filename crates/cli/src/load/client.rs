@@ -413,12 +413,15 @@ impl Client {
     fn open_foreign(&mut self, context: &Context) {
         let chain =
             |topic| Chain::new(ChannelId(0), topic, Position::new(1, 0), context.traffic.number_next(topic));
-        (self.phase, self.chain) = (Phase::Open, self.topic.map(chain));
+        self.phase = Phase::Open;
+        self.chain = self.topic.map(chain);
     }
 
     /// Checks a message that has no position. A count is used instead.
     fn check_foreign(&mut self, body: &[u8], context: &mut Context) -> Result<(), String> {
-        let (channel, prev, metadata) = (ChannelId(0), Offset(self.received.0.into()), Metadata::default());
+        let channel = ChannelId(0);
+        let prev = Offset(self.received.0.into());
+        let metadata = Metadata::default();
         self.received = self.received.next();
         let position = Position::new(1, prev.0 + 1);
         self.check(

@@ -164,8 +164,12 @@ impl Traffic {
 
     pub(super) fn begin(&mut self, amount: Amount, now_ns: u64) {
         self.amount = amount;
-        (self.begun_ns, self.ended_ns, self.round_ns) = (now_ns, now_ns, now_ns);
-        (self.released, self.published, self.awaited) = (0, 0, 0);
+        self.begun_ns = now_ns;
+        self.ended_ns = now_ns;
+        self.round_ns = now_ns;
+        self.released = 0;
+        self.published = 0;
+        self.awaited = 0;
     }
 
     /// Allows more messages to be published if they are due. Returns true if the run is over. `is_answered` says whether
@@ -274,7 +278,8 @@ mod tests {
     use super::*;
 
     fn traffic(pattern: Pattern) -> Traffic {
-        let (servers, topic) = (Vec::new(), "user.*.msg".to_owned());
+        let servers = Vec::new();
+        let topic = "user.*.msg".to_owned();
         Traffic::new(&Plan {
             servers,
             pattern,
@@ -294,7 +299,8 @@ mod tests {
             let mut traffic = traffic(pattern);
             traffic.grow(users);
             traffic.begin(Amount { messages: 20_000, ..Amount::default() }, 0);
-            let (mut body, publishers) = (Vec::new(), pattern.publishers() as u64);
+            let mut body = Vec::new();
+            let publishers = pattern.publishers() as u64;
             for draw in 0..20_000 {
                 let topic = traffic.next_message(&mut body).topic;
                 assert_eq!(topic % publishers, draw % publishers);
@@ -305,8 +311,8 @@ mod tests {
 
     #[test]
     fn lengths_of_bodies_vary_within_the_spread() {
-        let (mut traffic, mut body) =
-            (traffic(Pattern::Fanout { subscribers: 1, outstanding: 1 }), Vec::new());
+        let mut traffic = traffic(Pattern::Fanout { subscribers: 1, outstanding: 1 });
+        let mut body = Vec::new();
         traffic.grow(1);
         traffic.begin(Amount { spread_bytes: 2, ..Amount::default() }, 0);
         assert_eq!(

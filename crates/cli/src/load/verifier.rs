@@ -103,7 +103,8 @@ impl Chain {
     /// Messages up to `gap.to` were reported as missing.
     pub(super) const fn gap(&mut self, gap: &Gap) {
         self.last = gap.to;
-        (self.is_linked, self.is_gap) = (false, true);
+        self.is_linked = false;
+        self.is_gap = true;
     }
 
     /// Messages before `number_next` that did not come, and whether a GAP reported them.
@@ -117,7 +118,8 @@ impl Chain {
     /// # Errors
     /// The first thing that is wrong.
     pub(super) fn check(&mut self, delivery: &Delivery<'_>, body: Option<Body>) -> Result<(), Fault> {
-        let (topic, expected) = (self.topic, self.number_next);
+        let topic = self.topic;
+        let expected = self.number_next;
         // A conflated delivery replaces those before it, as a GAP would report.
         let is_reported = self.is_gap || delivery.skipped;
         let found = match body {
@@ -136,7 +138,9 @@ impl Chain {
             if self.is_linked && !is_reported { prev == last.offset } else { prev <= last.offset };
         let follows = position > last && position.generation == last.generation;
         self.number_next = found + 1;
-        (self.last, self.is_linked, self.is_gap) = (position, true, false);
+        self.last = position;
+        self.is_linked = true;
+        self.is_gap = false;
         if body.is_none() {
             return Err(Fault::Body { topic, number: expected, bytes: delivery.body.len() });
         }
@@ -211,7 +215,8 @@ mod tests {
         let mut chain = chain();
         let [first, fourth] = [1, 4].map(|number| body_of(number, 5));
         check(&mut chain, &delivery(1, &first)).unwrap();
-        let (from, to) = (Position::new(1, 20), Position::new(1, 24));
+        let from = Position::new(1, 20);
+        let to = Position::new(1, 24);
         chain.gap(&Gap { channel: CHANNEL, from, to, reason: GapReason::Overflow });
         assert_eq!(chain.missing(4), (2, true));
         let fault = check(&mut chain, &delivery(4, &fourth));
@@ -237,7 +242,8 @@ mod tests {
 
     #[test]
     fn damaged_body_counts_as_the_message_that_was_next() {
-        let (mut chain, second) = (chain(), body_of(2, 5));
+        let mut chain = chain();
+        let second = body_of(2, 5);
         let fault = check(&mut chain, &delivery(1, b"something else"));
         assert_eq!(fault, Err(Fault::Body { topic: 5, number: 1, bytes: 14 }));
         assert_eq!(check(&mut chain, &delivery(2, &second)), Ok(()));
@@ -248,7 +254,8 @@ mod tests {
 
     #[test]
     fn positions_must_follow_each_other() {
-        let (first, second) = (body_of(1, 5), body_of(2, 5));
+        let first = body_of(1, 5);
+        let second = body_of(2, 5);
         for (position, prev, good) in [
             (Position::new(1, 22), 20, true),
             (Position::new(1, 30), 20, true),

@@ -164,7 +164,8 @@ impl Layout {
         network.plug(CLIENTS_HOST, CLIENTS_BRIDGE, &address(CLIENTS_NET, 100).to_string())?;
         let mut certificates = Vec::new();
         for (index, place) in (1..).zip(&mut self.places) {
-            let (links, clients) = (address(LINKS_NET, index), address(CLIENTS_NET, index));
+            let links = address(LINKS_NET, index);
+            let clients = address(CLIENTS_NET, index);
             network.host(&place.name)?;
             network.plug(&place.name, LINKS_BRIDGE, &links.to_string())?;
             network.plug(&place.name, CLIENTS_BRIDGE, &clients.to_string())?;
@@ -293,8 +294,9 @@ impl Layout {
             let path = self.folder.join("certificates").join(file);
             serde_json::Value::from(path.to_string_lossy())
         };
-        let (ca, certificate, key) =
-            (file("ca.pem"), file(&format!("{name}.pem")), file(&format!("{name}.key")));
+        let ca = file("ca.pem");
+        let certificate = file(&format!("{name}.pem"));
+        let key = file(&format!("{name}.key"));
         format!("\n[cluster.tls]\nca = {ca}\ncertificate = {certificate}\nkey = {key}\n")
     }
 

@@ -48,7 +48,8 @@ impl Network {
     /// # Errors
     /// The host or bridge is unknown, or has such a cable.
     pub fn plug(&self, host: &str, bridge: &str, address: &str) -> Result<(), String> {
-        let (switch, port) = (space(SWITCH), port(host, bridge));
+        let switch = space(SWITCH);
+        let port = port(host, bridge);
         ip(&format!("-n {switch} link add {port} type veth peer name {bridge} netns {}", space(host)))?;
         ip(&format!("-n {switch} link set {port} up"))?;
         self.join(host, bridge)?;

@@ -168,8 +168,10 @@ impl Node<'_> {
 
     fn ended(&mut self) -> Option<String> {
         let child = self.child.as_mut()?;
-        let (process, status) = (child.id(), child.try_wait().ok()??);
-        (self.child, self.polls_down) = (None, 0);
+        let process = child.id();
+        let status = child.try_wait().ok()??;
+        self.child = None;
+        self.polls_down = 0;
         Some(format!("{} (process {process}) ended, {}", self.place.name, why(self.place, status)))
     }
 

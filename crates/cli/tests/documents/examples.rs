@@ -15,7 +15,9 @@ fn code_blocks(languages: &[&str]) -> Vec<CodeBlock> {
 
 /// Splits a line of shell code at its unquoted operators, and drops its comment.
 fn simple_commands(line: &str) -> Vec<&str> {
-    let (mut commands, mut start, mut quote) = (Vec::new(), 0, None);
+    let mut commands = Vec::new();
+    let mut start = 0;
+    let mut quote = None;
     for (index, character) in line.char_indices() {
         match (quote, character) {
             (None, '\'' | '"') => quote = Some(character),

@@ -78,7 +78,8 @@ fn fields(schema: &Value, prefix: &str) -> Vec<[String; 3]> {
     let optional = entries(&schema["properties"]).map(|(name, _)| name.as_str());
     let mut rows = Vec::new();
     for name in required.iter().copied().chain(optional.filter(|name| !required.contains(name))) {
-        let (path, field) = (format!("{prefix}{name}"), &schema["properties"][name]);
+        let path = format!("{prefix}{name}");
+        let field = &schema["properties"][name];
         rows.push([field_name(&path, required.contains(&name)), kind(field), description(field)]);
         rows.extend(fields(&field["items"], &format!("{path}[].")));
     }

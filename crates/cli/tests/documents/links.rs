@@ -64,14 +64,17 @@ fn attributes<'a>(html: &'a str, names: &[&str]) -> Vec<&'a str> {
 }
 
 fn anchors(document: &Document) -> BTreeSet<String> {
-    let (mut anchors, mut explicit, mut heading) = (BTreeSet::new(), Vec::new(), String::new());
+    let mut anchors = BTreeSet::new();
+    let mut explicit = Vec::new();
+    let mut heading = String::new();
     for (event, _) in document.events() {
         match event {
             Event::Start(Tag::Heading { .. }) => heading.clear(),
             Event::Text(text) | Event::Code(text) => heading += &text,
             Event::End(TagEnd::Heading(_)) => {
                 let slug = slug(&heading);
-                let (mut anchor, mut repeats) = (slug.clone(), 0);
+                let mut anchor = slug.clone();
+                let mut repeats = 0;
                 while !anchors.insert(anchor) {
                     repeats += 1;
                     anchor = format!("{slug}-{repeats}");

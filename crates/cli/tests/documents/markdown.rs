@@ -23,7 +23,8 @@ pub(super) struct CodeBlock {
 impl Document {
     /// All Markdown files, except those of build output, dependencies and hidden directories.
     pub(super) fn all() -> Vec<Self> {
-        let (mut documents, mut directories) = (Vec::new(), vec![PathBuf::new()]);
+        let mut documents = Vec::new();
+        let mut directories = vec![PathBuf::new()];
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(root().join(&directory)).unwrap().map(Result::unwrap) {
                 let name = entry.file_name().into_string().unwrap();
@@ -48,14 +49,16 @@ impl Document {
     }
 
     pub(super) fn code_blocks(&self) -> Vec<CodeBlock> {
-        let (mut blocks, mut events) = (Vec::new(), self.events());
+        let mut blocks = Vec::new();
+        let mut events = self.events();
         while let Some((event, range)) = events.next() {
             let Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(language))) = event else { continue };
             let code = events.by_ref().map_while(|(event, _)| match event {
                 Event::Text(text) => Some(text.into_string()),
                 _ => None,
             });
-            let (location, language) = (self.location(range.start), language.into_string());
+            let location = self.location(range.start);
+            let language = language.into_string();
             blocks.push(CodeBlock { location, language, code: code.collect() });
         }
         blocks

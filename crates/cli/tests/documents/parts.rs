@@ -37,7 +37,8 @@ struct Part {
 }
 
 fn parts(document: &Document) -> Vec<Part> {
-    let (mut parts, mut events) = (Vec::new(), document.events());
+    let mut parts = Vec::new();
+    let mut events = document.events();
     while let Some((event, marker)) = events.next() {
         let Event::Html(html) = event else { continue };
         let argument = |kind: &str| html.trim().strip_prefix(kind)?.strip_suffix(" -->");
@@ -78,7 +79,8 @@ fn excerpt(file: &str, region: Option<&str>) -> Option<String> {
     if region.is_some() {
         lines.find(|line| region_name(line) == region)?;
     }
-    let (mut kept, mut depth) = (Vec::new(), 0);
+    let mut kept = Vec::new();
+    let mut depth = 0;
     for line in lines {
         if line.contains("endregion") {
             if depth == 0 {

@@ -43,7 +43,8 @@ impl NodeProcess {
         std::fs::create_dir_all(&data_dir).expect("the temporary directory can be written");
         let file = data_dir.join("node.toml");
         std::fs::write(&file, config).expect("the temporary directory can be written");
-        let (listen, admin) = (listen.to_string(), ANY_PORT.to_string());
+        let listen = listen.to_string();
+        let admin = ANY_PORT.to_string();
         command.args(["--listen", &listen, "--admin", &admin]);
         command.arg("--data-dir").arg(&data_dir).arg("--config").arg(&file);
         let mut child = command.stdout(Stdio::piped()).spawn().expect("the node starts");

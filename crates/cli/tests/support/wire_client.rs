@@ -34,7 +34,8 @@ pub(crate) struct BlockingClient {
 impl BlockingClient {
     /// Returns once it follows `topic`.
     pub(crate) fn start(server: SocketAddr, topic: &str) -> Self {
-        let (mut stream, mut raw) = (TcpStream::connect(server).unwrap(), RawClient::new(WINDOW));
+        let mut stream = TcpStream::connect(server).unwrap();
+        let mut raw = RawClient::new(WINDOW);
         raw.ack = Some(Seq(0));
         stream.write_all(&opening(&mut raw, std::process::id().into(), topic).concat()).unwrap();
         let mut client = Self { stream, raw, heard: Vec::new() };

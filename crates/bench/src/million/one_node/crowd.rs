@@ -68,7 +68,8 @@ impl Client {
         rustix::net::connect(&socket, &node)?;
         let inbound = Inbound::new(Direction::ToClient);
         let mut client = Self { stream: socket.into(), inbound, sent: Seq(0), received: Seq(0) };
-        let (features, producer) = (Features::NONE, ProducerId(client.stream.local_addr()?.port().into()));
+        let features = Features::NONE;
+        let producer = ProducerId(client.stream.local_addr()?.port().into());
         let hello = Hello { features, window_unit_log2: 10, producer, agent: "bench", system, token: "" };
         let subscribe = Subscribe { subscription: SUBSCRIPTION, topic, start: Start::New };
         client.send(&[Payload::Hello(hello), Payload::Subscribe(subscribe)])?;
@@ -89,7 +90,8 @@ impl Client {
 
     /// Reads once.
     pub(super) fn receive(&mut self) -> io::Result<Received> {
-        let (mut bytes, mut received) = ([0; 2048], Received::default());
+        let mut bytes = [0; 2048];
+        let mut received = Received::default();
         let length = self.stream.read(&mut bytes)?;
         received.end = (length == 0).then(|| "the node has closed a connection".to_owned());
         self.inbound.push(&bytes[..length]);
@@ -131,7 +133,8 @@ impl Crowd {
     pub(super) fn new(node: SocketAddr) -> Result<Self, String> {
         rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS).map_err(describe)?;
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(describe)?;
-        let (events, clients) = (Vec::with_capacity(512), Vec::new());
+        let events = Vec::with_capacity(512);
+        let clients = Vec::new();
         Ok(Self { node, epoll, events, clients, len: 0, deliveries: 0, expects_closes: false })
     }
 
@@ -176,7 +179,8 @@ impl Crowd {
                 .map_err(describe)?;
         while !publisher.receive().map_err(describe)?.is_subscribed {}
         for (number, client) in (1..).zip((0..4).flat_map(|_| stuck.clone())) {
-            let (topic, body) = (topic(client), [7; 60_000]);
+            let topic = topic(client);
+            let body = [7; 60_000];
             publisher.send(&[Payload::Publish(Publish::new(number, &topic, &body))]).map_err(describe)?;
             // The window has room for only one of them, so the next one waits for the acknowledgement.
             publisher.receive().map_err(describe)?.end.map_or(Ok(()), Err)?;
@@ -200,7 +204,8 @@ impl Crowd {
 
     /// Reads and acknowledges until a condition holds.
     pub(super) fn serve_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
-        let (mut watch, pause) = (None, Timespec { tv_sec: 0, tv_nsec: 2_000_000 });
+        let mut watch = None;
+        let pause = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
         while !is_done(self) {
             if watch.get_or_insert_with(Stopwatch::start).elapsed() > STEP_MAX {
                 return Err(format!("not complete after {} s", STEP_MAX.as_secs()));
@@ -222,7 +227,10 @@ impl Crowd {
         self.deliveries += received.deliveries;
         self.len += usize::from(received.is_subscribed);
         match received.end {
-            Some(_) if self.expects_closes => (self.clients[number], self.len) = (None, self.len - 1),
+            Some(_) if self.expects_closes => {
+                self.clients[number] = None;
+                self.len -= 1;
+            }
             Some(reason) => return Err(reason),
             None if received.needs_ack => client.send(&[Payload::Ack]).map_err(describe)?,
             None => {}

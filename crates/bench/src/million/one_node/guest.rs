@@ -63,8 +63,9 @@ fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>, Str
 fn init_script(args: &MillionArgs, folder: &Path) -> io::Result<String> {
     let quote = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
     let path = |path: &Path| quote(&path.to_string_lossy());
-    let (program, current, folder) =
-        (path(&std::env::current_exe()?), path(&std::env::current_dir()?), path(folder));
+    let program = path(&std::env::current_exe()?);
+    let current = path(&std::env::current_dir()?);
+    let folder = path(folder);
     let arguments: String = std::env::args().skip(1).map(|argument| quote(&argument) + " ").collect();
     let files = 2 * u64::from(args.connections) + 65_536;
     Ok(format!(

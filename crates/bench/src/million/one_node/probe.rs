@@ -26,7 +26,8 @@ pub(super) struct Probe {
 
 impl Probe {
     pub(super) fn start(node: SocketAddr) -> Result<Self, String> {
-        let ((requests, asked), (answers, results)) = (mpsc::channel(), mpsc::channel());
+        let (requests, asked) = mpsc::channel();
+        let (answers, results) = mpsc::channel();
         let thread = Some(std::thread::spawn(move || run(node, &asked, &answers)));
         let mut probe = Self { requests, results, thread };
         // The first round trip waits for the node to start.

@@ -18,21 +18,22 @@ fn mqtt_name(native: &str) -> String {
 impl Client {
     /// Sends CONNECT and SUBSCRIBE in one segment.
     pub(super) fn begin_mqtt(&mut self, qos: Qos, context: &Context) {
-        let (client_id, token) = (
-            format!("bench-{:016x}-{}", self.producer.0 as u64, self.index),
-            crate::token::from_environment(),
-        );
-        let (username, password) = (token.is_some().then_some("bench"), token.as_deref().map(str::as_bytes));
+        let client_id = format!("bench-{:016x}-{}", self.producer.0 as u64, self.index);
+        let token = crate::token::from_environment();
+        let username = token.is_some().then_some("bench");
+        let password = token.as_deref().map(str::as_bytes);
         let connect =
             Connect { is_clean: true, client_id: &client_id, username, password, ..Connect::default() };
         Packet::Connect(connect).encode(Version::V3, &mut self.unsent);
         if let Some(topic) = self.topic {
-            let (filter, mut buffer) = (mqtt_name(&context.traffic.topic_name(topic)), Vec::new());
+            let filter = mqtt_name(&context.traffic.topic_name(topic));
+            let mut buffer = Vec::new();
             let filters = Filters::encode(&[(&filter, Some(Options(qos as u8)))], &mut buffer);
             Packet::Subscribe { id: 1, properties: Properties::NONE, filters }
                 .encode(Version::V3, &mut self.unsent);
         }
-        (self.requests_max, self.window_bytes) = (IN_FLIGHT_MAX, u32::MAX);
+        self.requests_max = IN_FLIGHT_MAX;
+        self.window_bytes = u32::MAX;
     }
 
     pub(super) fn put_mqtt_message(&mut self, qos: Qos, topic: &str, payload: &[u8]) {
