@@ -9,35 +9,51 @@
 //! All tasks run on the node's runtime thread. After each input to the agent, the task calls `process_outputs`, which
 //! carries out the agent's outputs. No decisions are made here; durable state is in the consensus store.
 
+#[path = "control/operator/backup.rs"]
 mod backup;
 mod balance;
+#[path = "control/operator/bootstrap.rs"]
 mod bootstrap;
 pub mod certificates;
+#[path = "control/operator/classes.rs"]
 mod classes;
 mod clock;
 mod commands;
 mod drain;
+#[path = "control/membership.rs"]
 mod drive;
+#[path = "control/membership/events.rs"]
 mod events;
 mod fences;
+#[path = "control/membership/handlers.rs"]
 mod handlers;
+#[path = "control/report/health.rs"]
 mod health;
 mod identity;
+#[path = "control/reload/jwks.rs"]
 mod jwks;
+#[path = "control/membership/leadership.rs"]
 mod leadership;
 mod logins;
+#[path = "control/report/metrics.rs"]
 mod metrics;
+#[path = "control/monitoring/overview.rs"]
 mod overview;
 mod queries;
+#[path = "control/monitoring/recording.rs"]
 mod recording;
+#[path = "control/operator/recovery.rs"]
 mod recovery;
 mod reload;
+#[path = "control/operator/removal.rs"]
 mod removal;
 mod requests;
+#[path = "control/operator/revocations.rs"]
 mod revocations;
 mod routes;
 pub mod runtime;
 mod standing;
+#[path = "control/report/status.rs"]
 mod status;
 mod tickets;
 
