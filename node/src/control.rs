@@ -6,180 +6,115 @@
 //!  admin ───────────────┘ (process_outputs)     └─► Isolated ──────────► shards
 //! ```
 //!
-//! All tasks run on the node's runtime thread. After each input to the agent, the task calls `process_outputs`, which
-//! carries out the agent's outputs. No decisions are made here; durable state is in the consensus store.
+//! All tasks run on the node's runtime thread. No decisions are made here; durable state is in the consensus store.
+//!
+//! The state is divided among *owners*, one in each module. An owner keeps its state private, and holds the owners that it
+//! calls, which are always below it in the order of `docs/internals/architecture.md`. [`Cluster`] only creates the owners,
+//! starts their tasks, and passes calls on to them.
 
-#[path = "control/operator/backup.rs"]
-mod backup;
 mod balance;
-#[path = "control/operator/bootstrap.rs"]
-mod bootstrap;
+mod base;
 pub mod certificates;
-#[path = "control/operator/classes.rs"]
-mod classes;
 mod clock;
 mod commands;
 mod drain;
-#[path = "control/membership.rs"]
-mod drive;
-#[path = "control/membership/events.rs"]
-mod events;
 mod fences;
-#[path = "control/membership/handlers.rs"]
-mod handlers;
-#[path = "control/report/health.rs"]
-mod health;
 mod identity;
-#[path = "control/reload/jwks.rs"]
-mod jwks;
-#[path = "control/membership/leadership.rs"]
-mod leadership;
+mod lease;
 mod logins;
-#[path = "control/report/metrics.rs"]
-mod metrics;
-#[path = "control/monitoring/overview.rs"]
-mod overview;
+mod membership;
+mod monitoring;
+mod operator;
+mod proposals;
 mod queries;
-#[path = "control/monitoring/recording.rs"]
-mod recording;
-#[path = "control/operator/recovery.rs"]
-mod recovery;
 mod reload;
-#[path = "control/operator/removal.rs"]
-mod removal;
+mod report;
 mod requests;
-#[path = "control/operator/revocations.rs"]
-mod revocations;
 mod routes;
 pub mod runtime;
 mod standing;
-#[path = "control/report/status.rs"]
-mod status;
+mod tick;
 mod tickets;
 
-pub use backup::{RestoreError, RestoreReport};
-pub use bootstrap::{BootstrapError, Bootstrapped};
-pub use classes::ClassesError;
 pub(crate) use commands::CHANGE_MAX;
 pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
-pub use drain::DrainError;
-pub use health::AbsentStatus;
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
-pub use metrics::{ClusterMetric, ClusterMetrics, LeaseStatus};
-pub use overview::{Overview, Overviews};
+pub use monitoring::{Overview, Overviews, Recordings};
+pub use operator::{
+    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, Operator, RecoverError,
+    RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
+};
 pub use queries::ClusterAnswer;
-pub use recording::Recordings;
-pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
-pub use removal::{AbandonError, RemoveError};
-pub use revocations::RevokeError;
-pub use status::{ClusterStatus, LinkStatus, MemberStatus, PartitionCounts, PartitionStatus, VoterStatus};
+pub use report::{
+    AbsentStatus, ClusterMetric, ClusterMetrics, ClusterStatus, LeaseStatus, LinkStatus, MemberStatus,
+    VoterStatus,
+};
+pub use routes::{PartitionCounts, PartitionStatus};
 
 use crate::config::{ClusterSettings, CurrentPublisher};
-use crate::control::certificates::Certificates;
-use crate::control::runtime::{Control, FromShards};
 use crate::linux::monitor::Monitor;
 use crate::peer::hex;
 use crate::peer::link_thread::DataLinks;
-use crate::peer::links::outbox::MetadataToSend;
 use crate::peer::links::{self, Links};
 use crate::platform::Platform;
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::StorageWatch;
-use events::EventLog;
+use balance::Balancer;
+use base::{Base, Failure};
+use certificates::Certificates;
+use clock::WallClock;
+use commands::RequestServer;
+use drain::Drain;
 use fences::Fences;
-use leadership::LeaderWatch;
+use lease::Lease;
+use logins::Logins;
+use membership::{Membership, Parts};
+use monitoring::Monitoring;
 use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, TicketKey};
-use multibeam_proto::cluster::{Agent, Balance, FenceTarget, NodeIdentity};
-use multibeam_proto::monitoring::Recorder;
+use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_proto::cluster::{Agent, FenceTarget, NodeIdentity};
 use multibeam_proto::{Replica, Time};
 use multibeam_store::MessageStore;
 use multibeam_wire::link::{DiskId, StoreId};
-use routes::WaitingChanges;
-use std::cell::{Cell, RefCell};
+use proposals::Proposer;
+use queries::Queries;
+use reload::Reloader;
+use report::Reporter;
+use routes::RouteSender;
+use runtime::{Control, FromShards};
+use standing::OwnStanding;
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::io;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Mutex, Notify, mpsc};
+use tick::Ticker;
+use tickets::TicketKeys;
+use tokio::sync::{Notify, mpsc};
 
 /// RPCs of the consensus that wait for the link task: up to seven voters with a few each.
 const RPCS_MAX: usize = 64;
 
 /// A node in its cluster. Clones share their state.
+#[derive(Clone)]
 pub struct Cluster<P: Platform> {
-    inner: Rc<Inner<P>>,
-}
-
-impl<P: Platform> Clone for Cluster<P> {
-    fn clone(&self) -> Self {
-        Self { inner: Rc::clone(&self.inner) }
-    }
-}
-
-struct Inner<P: Platform> {
-    platform: P,
-    /// Id of this node for logs, 16 hexadecimal digits.
-    id: String,
-    settings: ClusterSettings,
-    current: RefCell<CurrentPublisher>,
-    certificates: RefCell<Certificates>,
-    /// Locked from the reading of files until their contents are in force.
-    reloading: Arc<Mutex<()>>,
-    /// Requests of the HTTP API whose tokens have named a key that this node does not have.
-    unknown_keys_over_http: Cell<u64>,
-    /// The keys of session tickets that were published last.
-    ticket_keys: RefCell<Vec<TicketKey>>,
-    agent: RefCell<Agent>,
-    consensus: Consensus,
-    store: Store,
-    messages: Weak<MessageStore>,
-    storage: StorageWatch,
-    fences: Fences,
-    lease: LeaseCell,
-    /// When the lease last held; the start of the node before the first lease.
-    lease_ended: Cell<Time>,
-    /// Leads to the shards.
-    control: Control,
-    /// Epoch, number of voters and version of the assignment from which the routes of the shards were last computed.
-    routed: Cell<(u64, usize, u64)>,
-    /// Number of partitions whose messages this node still copies after its start; `None` before it is a member.
-    catching_up: Cell<Option<usize>>,
-    waiting_changes: RefCell<WaitingChanges>,
-    /// The deadline for moving this node's clients to other nodes; `None` unless the node drains.
-    draining: Cell<Option<Time>>,
-    /// Numbers of clients, for the controller.
-    balance: RefCell<Balance>,
-    permits: queries::Permits,
-    metrics: Arc<[Arc<ShardMetrics>]>,
-    monitor: Option<Monitor>,
-    recorder: RefCell<Recorder>,
-    leadership: RefCell<LeaderWatch>,
-    links: Links<P>,
-    /// The newest metadata that was sent to a peer, encoded.
-    state: RefCell<Option<MetadataToSend>>,
-    /// Why the node has to stop.
-    failure: RefCell<Option<String>>,
-    failed: Notify,
-    /// Notified when the lease, the metadata, the consensus or a link has changed.
-    progress: Notify,
-    counters: Counters,
-    events: RefCell<EventLog>,
-    wrong_clock: clock::WrongClock,
-    standing: standing::StandingState,
-}
-
-/// Counters since the start.
-#[derive(Debug, Default)]
-struct Counters {
-    proposals: Cell<u64>,
-    leases_lost: Cell<u64>,
-    times_isolated: Cell<u64>,
-}
-
-fn count(counter: &Cell<u64>) {
-    counter.set(counter.get() + 1);
+    base: Rc<Base<P>>,
+    reloader: Rc<Reloader<P>>,
+    clock: Rc<WallClock<P>>,
+    proposer: Rc<Proposer<P>>,
+    tickets: Rc<TicketKeys<P>>,
+    routes: Rc<RouteSender<P>>,
+    lease: Rc<Lease<P>>,
+    drain: Rc<Drain<P>>,
+    balancer: Rc<Balancer<P>>,
+    standing: Rc<OwnStanding<P>>,
+    queries: Rc<Queries<P>>,
+    monitoring: Rc<Monitoring<P>>,
+    membership: Rc<Membership<P>>,
+    reporter: Rc<Reporter<P>>,
+    operator: Rc<Operator<P>>,
 }
 
 /// Why a node could not start its cluster part.
@@ -246,60 +181,94 @@ impl<P: Platform> Cluster<P> {
             ClusterError::Consensus(format!("{error}: start with an empty data directory"))
         })?;
         agent.await_witnesses(platform.now());
-        let standing = standing::StandingState::load(&store, &mut agent)?;
-        let stored_fences = agent.fences();
-        identity::store_fences(&store, fences, &stored_fences)?;
-        let lease_ended = Cell::new(platform.now());
-        let id = hex(identity.node.0);
-        let events = RefCell::new(EventLog::new(id.clone(), classes));
         let links = Links {
             platform: platform.clone(),
-            node: id.clone(),
+            node: hex(identity.node.0),
             settings: settings.clone(),
             tls: RefCell::new(certificates.links().cloned()),
             data_links: threads.data_links,
             table: RefCell::default(),
             counters: RefCell::default(),
         };
-        let inner = Inner {
+        let base = Rc::new(Base {
             platform,
-            id,
             settings,
-            current: RefCell::new(threads.current),
-            certificates: RefCell::new(certificates),
-            reloading: Arc::default(),
-            unknown_keys_over_http: Cell::default(),
-            ticket_keys: RefCell::default(),
             agent: RefCell::new(agent),
             consensus,
             store,
-            messages: threads.store,
-            storage: threads.storage,
-            fences: Fences::new(stored_fences),
-            lease: threads.lease,
-            lease_ended,
             control: threads.control,
-            routed: Cell::default(),
-            catching_up: Cell::default(),
-            waiting_changes: RefCell::default(),
-            draining: Cell::default(),
-            balance: RefCell::default(),
-            permits: queries::Permits::new(),
             metrics: threads.metrics,
-            monitor: threads.monitor,
-            recorder: RefCell::default(),
-            leadership: RefCell::default(),
             links,
-            state: RefCell::default(),
-            failure: RefCell::default(),
-            failed: Notify::new(),
+            failure: Failure::default(),
             progress: Notify::new(),
-            counters: Counters::default(),
-            wrong_clock: clock::WrongClock::default(),
-            standing,
-            events,
+        });
+
+        let reloader = Rc::new(Reloader::new(&base, threads.current, certificates));
+        let clock = Rc::new(WallClock::new(&base));
+        let proposer = Rc::new(Proposer::new(&base));
+        let tickets = Rc::new(TicketKeys::new(&base, &reloader, &proposer));
+        let routes = Rc::new(RouteSender::new(&base, Weak::clone(&threads.store)));
+        let lease = Rc::new(Lease::new(&base, threads.lease));
+        let drain = Rc::new(Drain::new(&base, &proposer));
+        let balancer = Rc::new(Balancer::new(&base, &drain));
+        let standing = Rc::new(OwnStanding::load(&base, &lease)?);
+        let fences = Rc::new(Fences::open(&base, fences)?);
+        let queries = Rc::new(Queries::new(&base));
+        let monitoring = Rc::new(Monitoring::new(&base, &queries, threads.monitor.clone()));
+        let parts = Parts {
+            lease: Rc::clone(&lease),
+            routes: Rc::clone(&routes),
+            drain: Rc::clone(&drain),
+            tickets: Rc::clone(&tickets),
+            proposer: Rc::clone(&proposer),
+            fences,
+            standing: Rc::clone(&standing),
+            balancer: Rc::clone(&balancer),
+            queries: Rc::clone(&queries),
+            monitoring: Rc::clone(&monitoring),
         };
-        Ok((Self { inner: Rc::new(inner) }, rpcs_receiver))
+        let membership = Rc::new(Membership::new(&base, parts, classes));
+        let reporter = Rc::new(Reporter {
+            base: Rc::clone(&base),
+            reloader: Rc::clone(&reloader),
+            clock: Rc::clone(&clock),
+            routes: Rc::clone(&routes),
+            lease: Rc::clone(&lease),
+            drain: Rc::clone(&drain),
+            standing: Rc::clone(&standing),
+            membership: Rc::clone(&membership),
+            storage: threads.storage,
+            monitor: threads.monitor,
+        });
+        let operator = Rc::new(Operator {
+            base: Rc::clone(&base),
+            reloader: Rc::clone(&reloader),
+            proposer: Rc::clone(&proposer),
+            lease: Rc::clone(&lease),
+            drain: Rc::clone(&drain),
+            standing: Rc::clone(&standing),
+            queries: Rc::clone(&queries),
+            membership: Rc::clone(&membership),
+            messages: threads.store,
+        });
+        let cluster = Self {
+            base,
+            reloader,
+            clock,
+            proposer,
+            tickets,
+            routes,
+            lease,
+            drain,
+            balancer,
+            standing,
+            queries,
+            monitoring,
+            membership,
+            reporter,
+            operator,
+        };
+        Ok((cluster, rpcs_receiver))
     }
 
     /// Starts all tasks. `listener` accepts links of other nodes.
@@ -312,100 +281,166 @@ impl<P: Platform> Cluster<P> {
         FromShards { proposals, logins }: FromShards,
         listener: Option<P::LinkListener>,
     ) -> Result<(), ClusterError> {
-        self.read_wall_clock();
-        bootstrap::resume(self).await.map_err(|error| ClusterError::Consensus(error.to_string()))?;
-        drive::spawn(self, rpcs_receiver);
-        self.inner.platform.spawn(self.clone().watch_files());
-        self.inner.platform.spawn(self.clone().refresh_jwks());
-        self.inner.platform.spawn(self.clone().serve_logins(logins));
-        self.inner.platform.spawn(self.clone().pass_on_proposals(proposals));
-        if let Some(listener) = listener {
-            links::accept::spawn(self, listener);
+        let platform = &self.base.platform;
+        self.clock.read();
+        let resumed = operator::resume_bootstrap(&self.operator).await;
+        resumed.map_err(|error| ClusterError::Consensus(error.to_string()))?;
+        let ticker = Ticker {
+            base: Rc::clone(&self.base),
+            clock: Rc::clone(&self.clock),
+            tickets: Rc::clone(&self.tickets),
+            monitoring: Rc::clone(&self.monitoring),
+            membership: Rc::clone(&self.membership),
+            reporter: Rc::clone(&self.reporter),
+        };
+        self.spawn_periodic(ticker.run());
+        if self.base.settings.is_configured() {
+            self.spawn_periodic(Rc::clone(&self.balancer).run());
+            self.spawn_periodic(Rc::clone(&self.reporter).log_risks());
+            platform.spawn(Rc::clone(&self.membership).probe_disk());
+            platform.spawn(Rc::clone(&self.standing).store_witness());
         }
-        links::dial::update_targets(self);
+        self.membership.connect_consensus(rpcs_receiver);
+        platform.spawn(Rc::clone(&self.reloader).watch_files());
+        platform.spawn(Rc::clone(&self.reloader).refresh_jwks());
+        platform.spawn(Rc::new(Logins::new(&self.base, &self.reloader)).serve(logins));
+        platform.spawn(Rc::clone(&self.proposer).pass_on_proposals(proposals));
+        if let Some(listener) = listener {
+            links::accept::spawn(&self.membership, listener);
+        }
+        links::dial::update_targets(&self.membership);
         Ok(())
+    }
+
+    /// Starts a task that ends only if its timer fails. The node stops then.
+    fn spawn_periodic(&self, task: impl Future<Output = io::Result<Infallible>> + 'static) {
+        let base = Rc::clone(&self.base);
+        self.base.platform.spawn(async move {
+            let Err(error) = task.await;
+            base.fail(format!("a timer of the node failed: {error}; restart the node"));
+        });
+    }
+
+    /// Starts a task that answers requests until every clone of the returned handle is dropped.
+    #[must_use]
+    pub fn serve_requests(&self) -> ClusterControl {
+        let server = RequestServer {
+            platform: self.base.platform.clone(),
+            reloader: Rc::clone(&self.reloader),
+            queries: Rc::clone(&self.queries),
+            monitoring: Rc::clone(&self.monitoring),
+            reporter: Rc::clone(&self.reporter),
+            operator: Rc::clone(&self.operator),
+        };
+        server.spawn()
+    }
+
+    /// The commands that change the cluster.
+    #[must_use]
+    pub fn operator(&self) -> &Operator<P> {
+        &self.operator
+    }
+
+    #[must_use]
+    pub fn status(&self) -> ClusterStatus {
+        self.reporter.status()
+    }
+
+    #[must_use]
+    pub fn lease_status(&self) -> LeaseStatus {
+        self.reporter.lease_status()
+    }
+
+    /// Counts partitions by their state.
+    #[must_use]
+    pub fn partition_counts(&self) -> PartitionCounts {
+        self.routes.partition_counts()
     }
 
     /// The newest metadata that this node has.
     #[must_use]
     pub fn metadata(&self) -> Arc<ClusterMetadata> {
-        Arc::clone(self.inner.agent.borrow().metadata())
+        self.base.metadata()
     }
 
     #[must_use]
     pub fn own(&self) -> NodeIdentity {
-        self.inner.agent.borrow().node_identity().clone()
+        self.base.own()
     }
 
     /// When the lease ends, by this node's clock; 0 without a lease.
     #[must_use]
     pub fn lease_until(&self) -> Time {
-        self.inner.lease.until()
+        self.lease.until()
     }
 
     /// The lease cell that all shards read.
     #[must_use]
     pub fn lease(&self) -> LeaseCell {
-        self.inner.lease.clone()
+        self.lease.cell()
+    }
+
+    /// Waits up to `patience` for a lease. Returns whether the node has one.
+    pub async fn wait_for_lease(&self, patience: Duration) -> bool {
+        self.lease.wait(patience).await
     }
 
     #[must_use]
     pub fn is_isolated(&self) -> bool {
-        self.inner.agent.borrow().is_isolated()
+        self.base.is_isolated()
     }
 
     /// The newest voters that this node knows.
     #[must_use]
     pub fn voters(&self) -> multibeam_wire::link::Voters {
-        self.inner.agent.borrow().voters()
+        self.base.agent.borrow().voters()
     }
 
     /// Nodes that this voter has fenced and the metadata has not decided about yet.
     #[must_use]
     pub fn pending_fences(&self) -> Vec<FenceTarget> {
-        self.inner.agent.borrow().pending_fences()
+        self.base.agent.borrow().pending_fences()
+    }
+
+    /// Why the node waits for an operator, if its cluster was recovered without it.
+    #[must_use]
+    pub fn superseded(&self) -> Option<String> {
+        self.standing.superseded()
     }
 
     /// Returns, with the reason, once the node can't continue.
     pub async fn failure(&self) -> String {
-        loop {
-            let failed = self.inner.failed.notified();
-            if let Some(failure) = self.inner.failure.borrow().clone() {
-                return failure;
-            }
-            failed.await;
-        }
+        self.base.failure.wait().await
     }
 
-    fn fail(&self, reason: String) {
-        self.inner.failure.borrow_mut().get_or_insert_with(|| {
-            tracing::error!(node = %self.id(), error = %reason, "cluster failed; the node is stopping");
-            reason
-        });
-        self.inner.failed.notify_one();
+    /// Whether the node has to start again once [`Cluster::failure`] has returned.
+    #[must_use]
+    pub fn wants_restart(&self) -> bool {
+        self.standing.wants_restart()
     }
 
-    /// Waits up to `patience` for a lease. Returns whether the node has one.
-    pub async fn wait_for_lease(&self, patience: Duration) -> bool {
-        let give_up = self.inner.platform.now() + patience;
-        loop {
-            let now = self.inner.platform.now();
-            if self.inner.lease.until() > now {
-                return true;
-            }
-            if now >= give_up {
-                return false;
-            }
-            self.inner.platform.timeout(give_up.since(now), self.inner.progress.notified()).await;
-        }
+    /// Returns once an operator wants this node to drain and stop.
+    pub async fn drain_requested(&self) {
+        self.drain.requested().await;
     }
 
-    fn id(&self) -> &str {
-        &self.inner.id
+    /// Gives this node's partitions and clients to other nodes before a stop, as far as that is possible in time.
+    pub async fn drain(&self) {
+        self.drain.drain().await;
     }
 
-    fn now(&self) -> Time {
-        self.inner.platform.now()
+    /// As [`Cluster::drain`], but it never returns while the node has its vote (R11).
+    pub async fn drain_for_good(&self) {
+        self.drain.drain_for_good().await;
+    }
+
+    /// Tells the voters that this node is stopping. The shards have stopped before.
+    pub async fn sign_off(&self) {
+        self.membership.sign_off().await;
+    }
+
+    pub async fn shutdown(&self) {
+        self.base.consensus.shutdown().await;
     }
 }
 
@@ -459,7 +494,7 @@ impl Opened {
     ) -> Result<(), IdentityError> {
         Ok(identity::store_beginning(
             &self.store,
-            bootstrap::new_id(platform),
+            identity::new_cluster_id(platform),
             Some(&[self.disk()]),
             metadata,
         )?)

@@ -394,6 +394,7 @@ async fn join<P: Platform>(
     if single_node {
         let classes = settings.cluster_config(&config.shard).classes;
         cluster
+            .operator()
             .apply_classes(classes, settings.discards)
             .await
             .map_err(|error| RunError::Cluster(error.to_string()))?;

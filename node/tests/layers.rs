@@ -387,6 +387,82 @@ fn modules_of_the_node_import_in_one_direction() {
     }
 }
 
+/// The modules of `node/src/control`. Each one imports only itself and those that are listed before it.
+const CONTROL_MODULES: [&str; 23] = [
+    "identity",
+    "certificates",
+    "requests",
+    "runtime",
+    "base",
+    "reload",
+    "logins",
+    "clock",
+    "proposals",
+    "tickets",
+    "routes",
+    "lease",
+    "drain",
+    "balance",
+    "standing",
+    "fences",
+    "queries",
+    "monitoring",
+    "membership",
+    "report",
+    "operator",
+    "tick",
+    "commands",
+];
+
+#[test]
+fn owners_of_the_control_plane_import_in_one_direction() {
+    let rank = |path: &str| {
+        let module = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+        CONTROL_MODULES.iter().position(|name| module == Some(name))
+    };
+    for path in sources("node/src/control") {
+        let name = path.strip_prefix(root().join("node/src/control")).unwrap().display().to_string();
+        let own = rank(&name).unwrap_or_else(|| panic!("{name} belongs to no listed module"));
+        let code = code(&path);
+        let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        assert!(
+            !code.contains(&"super::".repeat(name.split('/').count())),
+            "{name} leaves its folder by super"
+        );
+        // An import that names no module is refused too, because `control.rs` has `Cluster` and exports items of all owners.
+        for import in code.split("crate::control::").skip(1) {
+            let line = import.lines().next().unwrap_or_default();
+            assert!(rank(import).is_some_and(|other| other <= own), "{name} imports crate::control::{line}");
+        }
+    }
+}
+
+#[test]
+fn cluster_has_no_state_beside_its_owners() {
+    let code = code(&root().join("node/src/control.rs"));
+    let declaration = code.split("pub struct Cluster<P: Platform> {").nth(1).unwrap();
+    for field in declaration.split('}').next().unwrap().split(',').map(str::trim) {
+        assert!(
+            field.is_empty() || field.ends_with("<P>>"),
+            "Cluster has the field {field}; give new state to an owner"
+        );
+    }
+}
+
+/// The type `Command` can hold a command for any kind of thread, so all other code has to use the enum of the receiver.
+#[test]
+fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
+    for path in sources("node/src") {
+        let name = path.strip_prefix(root().join("node/src")).unwrap().display().to_string();
+        let code = code(&path);
+        let code = code.split("#[cfg(test)]").next().unwrap();
+        let is_mailbox = ["shard/kernel.rs", "linux/os/mailbox.rs"].contains(&name.as_str());
+        for call in ["mailbox.push(", "mailbox.pop("] {
+            assert!(is_mailbox || !code.contains(call), "{name} calls {call}); use send_to_shard or receive");
+        }
+    }
+}
+
 /// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it, except those after its
 /// name.
 const OWNERS: [(&str, &[&str]); 19] = [

@@ -208,7 +208,7 @@ impl Node {
     pub(crate) fn revoke(&self, subject: &str) {
         let subject = subject.to_owned();
         // It may fail because of other faults.
-        self.command(async move |cluster| drop(cluster.revoke(&subject, None, None).await));
+        self.command(async move |cluster| drop(cluster.operator().revoke(&subject, None, None).await));
     }
 
     /// The process is about to exit by itself, and restarts `for_ms` after that.
@@ -240,7 +240,7 @@ async fn change_classes(cluster: Cluster<SimPlatform>, topic: String, change: Rc
             classes.insert(0, Class { pattern, ..current });
         }
         // It may fail because of other faults.
-        let _ = cluster.apply_classes(classes, true).await;
+        let _ = cluster.operator().apply_classes(classes, true).await;
     }
 }
 
@@ -418,7 +418,7 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
         if bootstraps {
             let cluster = cluster.clone();
             tokio::task::spawn_local(async move {
-                while cluster.bootstrap().await.is_err() && cluster.own().cluster.0 == 0 {
+                while cluster.operator().bootstrap().await.is_err() && cluster.own().cluster.0 == 0 {
                     tokio::time::sleep(BOOTSTRAP_INTERVAL).await;
                 }
                 bootstrapped.set(true);

@@ -1,37 +1,53 @@
 //! Reports the load of this node to the controller. The answer says how many clients exceed this node's share, and
 //! which other nodes have capacity for the clients that it can't admit.
 
-use super::Cluster;
-use super::requests::{self, LoadAnswer};
+use crate::control::base::Base;
+use crate::control::drain::Drain;
+use crate::control::requests::{self, LoadAnswer};
 use crate::platform::Platform;
-use multibeam_proto::cluster::{REPORT_INTERVAL, Surplus};
+use multibeam_proto::cluster::{Balance, REPORT_INTERVAL, Surplus};
 use multibeam_proto::{NodeId, SpareCapacity, Stat};
+use std::cell::RefCell;
 use std::convert::Infallible;
 use std::io;
+use std::rc::Rc;
 
-impl<P: Platform> Cluster<P> {
+/// Balances the clients between the nodes.
+pub(super) struct Balancer<P: Platform> {
+    base: Rc<Base<P>>,
+    drain: Rc<Drain<P>>,
+    /// The numbers of clients that the nodes have reported. Only the controller uses them.
+    balance: RefCell<Balance>,
+}
+
+impl<P: Platform> Balancer<P> {
+    pub(super) fn new(base: &Rc<Base<P>>, drain: &Rc<Drain<P>>) -> Self {
+        Self { base: Rc::clone(base), drain: Rc::clone(drain), balance: RefCell::default() }
+    }
+
     /// Runs as long as the node.
-    pub(super) async fn balance_clients(&self) -> io::Result<Infallible> {
-        let mut wait_until = self.inner.platform.timer()?;
-        let heartbeat = self.inner.settings.times.heartbeat.min(REPORT_INTERVAL);
+    pub(super) async fn run(self: Rc<Self>) -> io::Result<Infallible> {
+        let mut wait_until = self.base.platform.timer()?;
+        let heartbeat = self.base.settings.times.heartbeat.min(REPORT_INTERVAL);
         let mut counted = (0, 0);
         loop {
             // A report is sent together with a heartbeat. Nodes report at different times, because each answer depends
             // on the earlier ones.
-            wait_until((self.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat)).await?;
+            wait_until((self.base.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat))
+                .await?;
             let room = self.room(&mut counted);
-            let is_alone = self.metadata().members().len() < 2;
-            let is_quiet = is_alone || self.is_isolated() || self.inner.draining.get().is_some();
+            let is_alone = self.base.metadata().members().len() < 2;
+            let is_quiet = is_alone || self.base.is_isolated() || self.drain.is_draining();
             let answer = if is_quiet { None } else { self.report_clients(room).await };
             let (mut surplus, mut room) = answer.unwrap_or_default();
-            if !self.inner.settings.announce_nodes {
+            if !self.base.settings.announce_nodes {
                 (surplus.to_nodes, room) = Default::default();
             }
-            self.inner.control.set_room(room);
+            self.base.control.set_room(room);
             if surplus.clients > 0 {
-                let (node, clients) = (self.id(), surplus.clients);
+                let (node, clients) = (self.base.id(), surplus.clients);
                 tracing::debug!(%node, clients, "redirecting clients to less loaded nodes");
-                self.inner.control.balance(surplus);
+                self.base.control.balance(surplus);
             }
         }
     }
@@ -39,7 +55,7 @@ impl<P: Platform> Cluster<P> {
     /// How many more clients per second this node could admit. `counted` holds the numbers of admitted and delayed
     /// clients at the last call.
     fn room(&self, counted: &mut (u64, u64)) -> u32 {
-        let sum = |stat| self.inner.metrics.iter().map(|shard| shard.load(stat)).sum::<u64>();
+        let sum = |stat| self.base.total(stat);
         let before = std::mem::replace(counted, (sum(Stat::Admitted), sum(Stat::AdmissionsDelayed)));
         let by_rate = sum(Stat::AdmissionsMax).saturating_sub(counted.0 - before.0);
         let by_limit = sum(Stat::ConnectionsMax).saturating_sub(sum(Stat::Connections));
@@ -50,23 +66,22 @@ impl<P: Platform> Cluster<P> {
 
     /// `None` if the controller is unknown.
     async fn report_clients(&self, room: u32) -> Option<(Surplus, SpareCapacity)> {
-        let (node, clients) = (self.own().node, self.clients());
-        let is_controller = self.inner.agent.borrow().raft_state().is_controller;
-        if is_controller {
+        let (node, clients) = (self.base.own().node, self.base.clients());
+        if self.base.is_controller() {
             return Some(self.assign_clients(node, clients, room));
         }
         let bytes = requests::encode(&(clients, room));
         // Only the controller's answer has content.
         let (clients, to_nodes, room): LoadAnswer =
-            self.ask_controller(requests::LOAD, &bytes, requests::decode).await?;
+            self.base.ask_controller(requests::LOAD, &bytes, requests::decode).await?;
         Some((Surplus { clients, to_nodes }, room))
     }
 
     /// Runs on the controller. Decides how many clients of `node` should leave, and returns the other nodes that have
     /// capacity.
     pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, SpareCapacity) {
-        let (rate, metadata, now) = (self.inner.settings.redirect_rate, self.metadata(), self.now());
-        let mut balance = self.inner.balance.borrow_mut();
+        let (rate, metadata, now) = (self.base.settings.redirect_rate, self.base.metadata(), self.base.now());
+        let mut balance = self.balance.borrow_mut();
         let surplus = balance.report(&metadata, node, clients, rate, now);
         (surplus, balance.report_capacity(&metadata, node, room, now))
     }

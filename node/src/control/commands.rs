@@ -1,19 +1,22 @@
 //! Requests of other threads to the cluster, which runs on the node's runtime thread.
 //!
 //! ```text
-//!  admin server ─► ClusterControl ─► serve ─► Cluster
+//!  admin server ─► ClusterControl ─► serve ─► owners
 //!        ▲                             │
 //!        └────────── answers ──────────┘
 //! ```
 //!
 //! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run concurrently.
 
-use super::{
-    AbandonError, BootstrapError, Bootstrapped, ClassesError, Cluster, ClusterAnswer, ClusterMetrics,
-    ClusterStatus, DrainError, LeaseStatus, Overviews, Recordings, RecoverError, RecoverOptions,
-    RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
-};
 use crate::config::Change;
+use crate::control::monitoring::{Monitoring, Overviews, Recordings};
+use crate::control::operator::{
+    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, Operator, RecoverError,
+    RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
+};
+use crate::control::queries::{ClusterAnswer, Queries};
+use crate::control::reload::Reloader;
+use crate::control::report::{ClusterMetrics, ClusterStatus, LeaseStatus, Reporter};
 use crate::platform::Platform;
 use multibeam_proto::Query;
 use multibeam_proto::cluster::metadata::Backup;
@@ -56,7 +59,7 @@ pub type ChangeResult<T, E> = Result<Result<T, E>, ControlError>;
 
 type Reply<T> = oneshot::Sender<T>;
 
-/// A request with the channel for its reply. The method of [`Cluster`] with the same name describes it.
+/// A request with the channel for its reply. The method with the same name that `serve` calls describes it.
 #[derive(Debug)]
 pub enum Request {
     LeaseStatus(Reply<LeaseStatus>),
@@ -100,64 +103,84 @@ impl ClusterControl {
     }
 }
 
-impl<P: Platform> Cluster<P> {
+/// Passes each request to the owner that answers it.
+pub(super) struct RequestServer<P: Platform> {
+    pub(super) platform: P,
+    pub(super) reloader: Rc<Reloader<P>>,
+    pub(super) queries: Rc<Queries<P>>,
+    pub(super) monitoring: Rc<Monitoring<P>>,
+    pub(super) reporter: Rc<Reporter<P>>,
+    pub(super) operator: Rc<Operator<P>>,
+}
+
+impl<P: Platform> RequestServer<P> {
     /// Starts a task that answers requests until every clone of the returned handle is dropped.
-    #[must_use]
-    pub fn serve_requests(&self) -> ClusterControl {
+    pub(super) fn spawn(self) -> ClusterControl {
         let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
-        self.inner.platform.spawn(serve(self.clone(), receiver));
+        let server = Rc::new(self);
+        server.platform.spawn(serve(Rc::clone(&server), receiver));
         ClusterControl { requests }
     }
 }
 
-async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Request>) {
-    let changes = Changes { cluster: cluster.clone(), busy: Rc::default() };
+async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Receiver<Request>) {
+    let changes = Changes { platform: server.platform.clone(), busy: Rc::default() };
     while let Some(request) = requests.recv().await {
-        let own = cluster.clone();
+        let own = Rc::clone(&server);
         // A reply fails if the requester has given up.
         match request {
-            Request::LeaseStatus(reply) => drop(reply.send(cluster.lease_status())),
-            Request::Status(reply) => drop(reply.send(cluster.status())),
-            Request::Metrics(reply) => drop(reply.send(cluster.metrics())),
-            Request::Backup(reply) => drop(reply.send(cluster.backup())),
+            Request::LeaseStatus(reply) => drop(reply.send(server.reporter.lease_status())),
+            Request::Status(reply) => drop(reply.send(server.reporter.status())),
+            Request::Metrics(reply) => drop(reply.send(server.reporter.metrics())),
+            Request::Backup(reply) => drop(reply.send(server.operator.backup())),
             Request::Query(query, reply) => {
-                answer_later(&cluster, async move { own.query(&query).await }, reply)
+                answer_later(&server.platform, async move { own.queries.query(&query).await }, reply)
             }
-            Request::Overviews(reply) => answer_later(&cluster, async move { own.overviews().await }, reply),
+            Request::Overviews(reply) => {
+                answer_later(&server.platform, async move { own.monitoring.overviews().await }, reply)
+            }
             Request::Recordings(span, reply) => {
-                answer_later(&cluster, async move { own.recordings(span).await }, reply)
+                answer_later(&server.platform, async move { own.monitoring.recordings(span).await }, reply)
             }
             Request::Revoke(subject, topic, issued_up_to_s, reply) => answer_later(
-                &cluster,
-                async move { own.revoke(&subject, topic, issued_up_to_s).await },
+                &server.platform,
+                async move { own.operator.revoke(&subject, topic, issued_up_to_s).await },
                 reply,
             ),
             Request::AwaitEnforcement(reply) => {
-                answer_later(&cluster, async move { own.await_enforcement().await }, reply)
+                answer_later(&server.platform, async move { own.operator.await_enforcement().await }, reply)
             }
             Request::UnknownKey(reply) => {
-                cluster.inner.unknown_keys_over_http.update(|count| count + 1);
+                server.reloader.count_unknown_key();
                 let _ = reply.send(());
             }
-            Request::LastKnownRevocations(reply) => {
-                answer_later(&cluster, async move { own.last_known_revocations().await }, reply)
+            Request::LastKnownRevocations(reply) => answer_later(
+                &server.platform,
+                async move { own.operator.last_known_revocations().await },
+                reply,
+            ),
+            Request::Reload(reply) => {
+                answer_later(&server.platform, async move { own.reloader.reload().await }, reply)
             }
-            Request::Reload(reply) => answer_later(&cluster, async move { own.reload().await }, reply),
-            Request::Bootstrap(reply) => changes.start(async move { own.bootstrap().await }, reply),
-            Request::Remove(node, reply) => changes.start(async move { own.remove(&node).await }, reply),
+            Request::Bootstrap(reply) => changes.start(async move { own.operator.bootstrap().await }, reply),
+            Request::Remove(node, reply) => {
+                changes.start(async move { own.operator.remove(&node).await }, reply)
+            }
             Request::DrainMember(node, reply) => {
-                changes.start(async move { own.drain_member(&node).await }, reply)
+                changes.start(async move { own.operator.drain_member(&node).await }, reply)
             }
             Request::AbandonOffline(reply) => {
-                changes.start(async move { own.abandon_offline().await }, reply)
+                changes.start(async move { own.operator.abandon_offline().await }, reply)
             }
             Request::ApplyClasses(classes, discard, reply) => {
-                changes.start(async move { own.apply_classes(classes, discard).await }, reply)
+                changes.start(async move { own.operator.apply_classes(classes, discard).await }, reply)
             }
             Request::Recover(options, reply) => {
-                changes.start(async move { own.recover(options).await }, reply)
+                changes.start(async move { own.operator.recover(options).await }, reply)
             }
-            Request::Restore(backup, reply) => changes.start(async move { own.restore(backup).await }, reply),
+            Request::Restore(backup, reply) => {
+                changes.start(async move { own.operator.restore(backup).await }, reply)
+            }
         }
     }
 }
@@ -165,11 +188,11 @@ async fn serve<P: Platform>(cluster: Cluster<P>, mut requests: mpsc::Receiver<Re
 /// Answers in a task of its own. The task ends when the requester gives up, so that there are no more tasks than
 /// requests.
 fn answer_later<P: Platform, T: 'static>(
-    cluster: &Cluster<P>,
+    platform: &P,
     work: impl Future<Output = T> + 'static,
     mut reply: Reply<T>,
 ) {
-    cluster.inner.platform.spawn(async move {
+    platform.spawn(async move {
         tokio::select! {
             biased;
             answer = work => drop(reply.send(answer)),
@@ -180,7 +203,7 @@ fn answer_later<P: Platform, T: 'static>(
 
 /// Runs changes, one at a time.
 struct Changes<P: Platform> {
-    cluster: Cluster<P>,
+    platform: P,
     busy: Rc<Cell<bool>>,
 }
 
@@ -196,8 +219,8 @@ impl<P: Platform> Changes<P> {
             let _ = reply.send(Err(ControlError::Busy));
             return;
         }
-        let (platform, busy) = (self.cluster.inner.platform.clone(), Rc::clone(&self.busy));
-        self.cluster.inner.platform.spawn(async move {
+        let (platform, busy) = (self.platform.clone(), Rc::clone(&self.busy));
+        self.platform.spawn(async move {
             let mut change = pin!(change);
             tokio::select! {
                 biased;

@@ -9,12 +9,14 @@
 //! The leaders of the cluster do the work: no replicas are assigned to a draining member. So nothing is lost if the node
 //! dies meanwhile.
 
-use super::Cluster;
-use super::removal::find_node;
+use crate::control::base::Base;
+use crate::control::proposals::Proposer;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{MemberState, Op};
 use multibeam_proto::cluster::{Contact, Isolation};
 use multibeam_proto::{NodeId, Redirect, Time};
+use std::cell::Cell;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// Interval at which a draining node checks what it still has.
@@ -39,72 +41,41 @@ enum Drained {
     NoSuccessor,
 }
 
-/// Why a node does not drain.
-#[derive(Debug, thiserror::Error)]
-pub enum DrainError {
-    #[error(
-        "no member has the id or address {0}: check 'multibeam cluster status'; a node that is no longer a \
-         member needs no draining, so stop it and run 'multibeam cluster remove'"
-    )]
-    Unknown(String),
-    #[error(
-        "no other node can take over its partitions: start another node first, or stop this one without \
-         draining"
-    )]
-    Last,
-    #[error(
-        "the cluster did not confirm the drain in time: check 'multibeam cluster status', and repeat the \
-         command"
-    )]
-    NotAgreed,
+/// Drains this node, and tells the shards when to redirect their clients.
+pub(super) struct Drain<P: Platform> {
+    base: Rc<Base<P>>,
+    proposer: Rc<Proposer<P>>,
+    /// The deadline for moving this node's clients to other nodes; `None` unless the node drains.
+    deadline: Cell<Option<Time>>,
 }
 
-impl<P: Platform> Cluster<P> {
-    /// Lets a member leave for good: it gives up its partitions, clients and vote, and stops. Works at each node. Returns its id.
-    ///
-    /// # Errors
-    /// See [`DrainError`].
-    pub async fn drain_member(&self, name: &str) -> Result<NodeId, DrainError> {
-        let metadata = self.metadata();
-        let found = find_node(&metadata, name).and_then(|node| metadata.members().get_key_value(&node));
-        let (node, member) = found.ok_or_else(|| DrainError::Unknown(name.to_owned()))?;
-        if !self.has_live_successor(*node) {
-            return Err(DrainError::Last);
-        }
-        let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
-        let agreed = self.propose_until(self.now() + self.agreed_max(), |metadata| {
-            let present = metadata.members().get(node);
-            if present
-                .is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
-            {
-                return Ok(Vec::new());
-            }
-            metadata.has_successor(*node).then(|| vec![drain.clone()]).ok_or(DrainError::Last)
-        });
-        agreed.await?.then_some(*node).ok_or(DrainError::NotAgreed)
+impl<P: Platform> Drain<P> {
+    pub(super) fn new(base: &Rc<Base<P>>, proposer: &Rc<Proposer<P>>) -> Self {
+        Self { base: Rc::clone(base), proposer: Rc::clone(proposer), deadline: Cell::default() }
     }
 
     /// Returns once an operator wants this node to drain and stop.
-    pub async fn drain_requested(&self) {
+    pub(super) async fn requested(&self) {
         while !self.is_leaving() {
-            self.inner.progress.notified().await;
+            self.base.progress.notified().await;
         }
     }
 
     /// Whether the cluster knows that this node is about to stop, for good or not.
-    pub(super) fn is_leaving(&self) -> bool {
-        let agent = self.inner.agent.borrow();
+    fn is_leaving(&self) -> bool {
+        let agent = self.base.agent.borrow();
         let own = agent.node_identity();
         let member = agent.metadata().members().get(&own.node);
         member.is_some_and(|it| it.incarnation == own.incarnation && it.state != MemberState::Up)
     }
 
     /// Whether another member is alive that does not drain.
-    fn has_live_successor(&self, node: NodeId) -> bool {
-        let agent = self.inner.agent.borrow();
+    pub(super) fn has_live_successor(&self, node: NodeId) -> bool {
+        let agent = self.base.agent.borrow();
         let own = agent.node_identity().node;
-        let is_alive =
-            |disk| agent.peers(self.now()).any(|peer| peer.disk == disk && peer.contact != Contact::Silent);
+        let is_alive = |disk| {
+            agent.peers(self.base.now()).any(|peer| peer.disk == disk && peer.contact != Contact::Silent)
+        };
         agent.metadata().members().iter().any(|(other, member)| {
             *other != node && member.state == MemberState::Up && (*other == own || is_alive(member.disk))
         })
@@ -112,7 +83,7 @@ impl<P: Platform> Cluster<P> {
 
     /// Before a stop: gives this node's partitions and clients to other nodes, and its vote if the majority depends on it.
     /// Returns once it has none left, no other node can take them, or `drain_max` has passed.
-    pub async fn drain(&self) {
+    pub(super) async fn drain(&self) {
         if !self.can_drain() {
             return;
         }
@@ -121,43 +92,43 @@ impl<P: Platform> Cluster<P> {
             Drained::Yes => {}
             Drained::VoteNeeded => {
                 tracing::warn!(
-                    node = %self.id(),
+                    node = %self.base.id(),
                     "stopping although the cluster still needs this node's vote; it may have no majority \
                      until this node is started again"
                 )
             }
             Drained::NoSuccessor => {
                 tracing::warn!(
-                    node = %self.id(),
+                    node = %self.base.id(),
                     "no other node can take over; stopping without handing over partitions and clients"
                 )
             }
         }
     }
 
-    /// As [`Cluster::drain`], for a node whose disk may be deleted next. It never returns while the node has its vote (R11).
+    /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has its vote (R11).
     /// While no other node can take over, this one serves.
-    pub async fn drain_for_good(&self) {
+    pub(super) async fn drain_for_good(&self) {
         loop {
             match self.hand_over(true).await {
                 Drained::Yes => return,
                 Drained::VoteNeeded => {
                     tracing::warn!(
-                        node = %self.id(),
+                        node = %self.base.id(),
                         "still draining, because no other node has taken over this node's vote; check \
                          'multibeam cluster status'"
                     )
                 }
                 Drained::NoSuccessor => {
                     tracing::warn!(
-                        node = %self.id(),
+                        node = %self.base.id(),
                         "no other node can take over, so this node keeps serving; start another node to \
                          let the drain finish"
                     );
-                    self.inner.draining.set(None);
+                    self.deadline.set(None);
                     self.update_redirect();
                     while !self.can_drain() {
-                        self.inner.platform.sleep(CHECK_INTERVAL).await;
+                        self.base.platform.sleep(CHECK_INTERVAL).await;
                     }
                 }
             }
@@ -167,13 +138,13 @@ impl<P: Platform> Cluster<P> {
     /// Whether another node can take over. A change of voters may interrupt the lease for a moment, so this checks for
     /// isolation and not for the lease.
     fn can_drain(&self) -> bool {
-        self.has_live_successor(self.own().node) && !self.is_isolated()
+        self.has_live_successor(self.base.own().node) && !self.base.is_isolated()
     }
 
     async fn hand_over(&self, for_good: bool) -> Drained {
-        let (own, began) = (self.own(), self.now());
-        let until = began + self.inner.settings.drain_max;
-        let (node, left) = (self.id(), self.left());
+        let (own, began) = (self.base.own(), self.base.now());
+        let until = began + self.base.settings.drain_max;
+        let (node, left) = (self.base.id(), self.left());
         tracing::info!(
             %node,
             clients = left.clients,
@@ -181,20 +152,20 @@ impl<P: Platform> Cluster<P> {
             replicas = left.replicas,
             "draining"
         );
-        self.inner.draining.set(Some(until));
+        self.deadline.set(Some(until));
         self.update_redirect();
         while self.can_drain() {
             if !self.is_leaving() {
                 let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good };
-                self.propose_changes(vec![drain]).await;
+                self.proposer.propose_changes(vec![drain]).await;
             }
             let left @ Left { clients, leads, replicas } = self.left();
-            let may_stop = self.inner.agent.borrow().may_stop(self.now());
+            let may_stop = self.base.agent.borrow().may_stop(self.base.now());
             if may_stop && left == Left::default() {
                 tracing::info!(%node, "drained");
                 return Drained::Yes;
             }
-            if may_stop && self.now() >= until {
+            if may_stop && self.base.now() >= until {
                 if until > began {
                     tracing::warn!(
                         %node,
@@ -206,19 +177,19 @@ impl<P: Platform> Cluster<P> {
                 }
                 return Drained::Yes;
             }
-            if self.now() >= until.max(began + VOTE_MOVED_MAX) {
+            if self.base.now() >= until.max(began + VOTE_MOVED_MAX) {
                 return Drained::VoteNeeded;
             }
-            self.inner.platform.sleep(CHECK_INTERVAL).await;
+            self.base.platform.sleep(CHECK_INTERVAL).await;
         }
         Drained::NoSuccessor
     }
 
     fn left(&self) -> Left {
-        let (own, metadata) = (self.own().node, self.metadata());
+        let (own, metadata) = (self.base.own().node, self.base.metadata());
         let records = || metadata.records().values();
         Left {
-            clients: self.clients(),
+            clients: self.base.clients(),
             leads: records().filter(|record| record.leader == Some(own)).count(),
             replicas: records().filter(|it| it.in_sync.iter().any(|replica| replica.node == own)).count(),
         }
@@ -226,25 +197,23 @@ impl<P: Platform> Cluster<P> {
 
     /// Tells the shards whether to redirect their clients.
     pub(super) fn update_redirect(&self) {
-        let redirect = match (self.inner.draining.get(), self.inner.agent.borrow().isolation()) {
+        let redirect = match (self.deadline.get(), self.base.agent.borrow().isolation()) {
             (Some(until), _) => Redirect::Drain { until, within: self.redirect_within(until) },
             (None, Isolation::None) => Redirect::None,
             (None, Isolation::NoLease | Isolation::Excluded) => Redirect::Isolated,
             (None, Isolation::Closed) => Redirect::Closed,
         };
-        self.inner.control.set_redirect(redirect);
+        self.base.control.set_redirect(redirect);
     }
 
     /// Period over which the redirects of clients are spread. It ends early enough for the last client to connect
     /// elsewhere.
     fn redirect_within(&self, until: Time) -> Duration {
-        let rate = f64::from(self.inner.settings.redirect_rate.max(1));
-        Duration::from_secs_f64(self.clients() as f64 / rate).min(until.since(self.now()) / 2)
+        let rate = f64::from(self.base.settings.redirect_rate.max(1));
+        Duration::from_secs_f64(self.base.clients() as f64 / rate).min(until.since(self.base.now()) / 2)
     }
 
-    /// Number of connected clients.
-    pub(super) fn clients(&self) -> u64 {
-        let shards = self.inner.metrics.iter();
-        shards.map(|shard| shard.load(multibeam_proto::Stat::Connections)).sum()
+    pub(super) fn is_draining(&self) -> bool {
+        self.deadline.get().is_some()
     }
 }

@@ -256,6 +256,12 @@ fn hash_of(name: &str) -> u64 {
     stable_hash(name.as_bytes()).max(1)
 }
 
+pub(super) fn new_cluster_id(platform: &impl Platform) -> ClusterId {
+    let mut bytes = [0; 16];
+    platform.entropy(&mut bytes);
+    ClusterId::new(u128::from_be_bytes(bytes))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

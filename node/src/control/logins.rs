@@ -1,8 +1,9 @@
 //! Asks the application's back end about the credentials that clients present in place of a token, and caches its positive answers.
 
-use super::Cluster;
-use super::runtime::ShardLogin;
 use crate::config::Backend;
+use crate::control::base::Base;
+use crate::control::reload::Reloader;
+use crate::control::runtime::ShardLogin;
 use crate::platform::Platform;
 use multibeam_proto::{Login, LoginResult, Time};
 use multibeam_token::digest;
@@ -61,45 +62,56 @@ impl Cache {
     }
 }
 
-impl<P: Platform> Cluster<P> {
+/// Answers the logins of the shards.
+pub(super) struct Logins<P: Platform> {
+    base: Rc<Base<P>>,
+    reloader: Rc<Reloader<P>>,
+}
+
+impl<P: Platform> Logins<P> {
+    pub(super) fn new(base: &Rc<Base<P>>, reloader: &Rc<Reloader<P>>) -> Self {
+        Self { base: Rc::clone(base), reloader: Rc::clone(reloader) }
+    }
+
     /// Runs as long as the node.
-    pub(super) async fn serve_logins(self, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
+    pub(super) async fn serve(self: Rc<Self>, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
         let (mut checker, calls) = (None, Rc::new(Semaphore::new(CALLS_MAX)));
         while let Some((shard, login)) = logins.recv().await {
-            let (cluster, checker, calls) =
-                (self.clone(), self.update_checker(&mut checker).await, Rc::clone(&calls));
-            self.inner.platform.spawn(async move {
+            let checker = self.update_checker(&mut checker).await;
+            let owner = Rc::clone(&self);
+            let calls = Rc::clone(&calls);
+            self.base.platform.spawn(async move {
                 let result = match checker {
-                    Ok(checker) => cluster.check_login(&checker, &calls, &login.1).await,
+                    Ok(checker) => owner.check_login(&checker, &calls, &login.1).await,
                     Err(error) => LoginResult::Failed(error),
                 };
-                cluster.inner.control.end_login(shard, login.0, result);
+                owner.base.control.end_login(shard, login.0, result);
             });
         }
     }
 
     /// Returns the checker for the present settings.
     async fn update_checker(&self, known: &mut Option<Rc<Checker<P>>>) -> Result<Rc<Checker<P>>, String> {
-        let backend = self.current().config.auth.backend.clone().ok_or("the setting was removed")?;
+        let backend = self.reloader.current().config.auth.backend.clone().ok_or("the setting was removed")?;
         if let Some(checker) = known.as_ref().filter(|checker| checker.backend == backend) {
             return Ok(Rc::clone(checker));
         }
-        let client = self.inner.platform.backend_client(&backend).await?;
+        let client = self.base.platform.backend_client(&backend).await?;
         Ok(Rc::clone(known.insert(Rc::new(Checker { backend, client, cache: RefCell::default() }))))
     }
 
     async fn check_login(&self, checker: &Checker<P>, calls: &Semaphore, login: &Login) -> LoginResult {
         let request = Backend::request(login);
         let key = digest(&[request.as_bytes()]);
-        if let Some(result) = checker.cache.borrow_mut().get(key, self.now()) {
+        if let Some(result) = checker.cache.borrow_mut().get(key, self.base.now()) {
             return result;
         }
         let _call = calls.acquire().await;
-        let issued_s = self.inner.platform.wall_ms() / 1000;
-        let response = self.inner.platform.post_to_backend(&checker.client, request).await;
+        let issued_s = self.base.platform.wall_ms() / 1000;
+        let response = self.base.platform.post_to_backend(&checker.client, request).await;
         let result = Backend::result(response, issued_s);
         if checker.backend.may_cache(&result) {
-            checker.cache.borrow_mut().insert(key, &result, self.now() + checker.backend.cache);
+            checker.cache.borrow_mut().insert(key, &result, self.base.now() + checker.backend.cache);
         }
         result
     }

@@ -1,9 +1,11 @@
 //! Sends a query about clients to all members of the cluster, and merges their results.
 
-use super::{Cluster, requests};
+use crate::control::base::Base;
+use crate::control::requests;
 use crate::platform::Platform;
 use multibeam_proto::{NodeId, Query, QueryResult};
 use serde::de::DeserializeOwned;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 
@@ -17,13 +19,13 @@ const REQUESTS_MAX: usize = 4;
 /// Limits the requests to all members. While a member hangs, each request takes [`ANSWER_MAX`]. Monitoring has its own
 /// limit, so that open consoles do not delay presence lists and revocations then.
 #[derive(Debug)]
-pub(super) struct Permits {
+struct Permits {
     queries: Semaphore,
     monitoring: Semaphore,
 }
 
 impl Permits {
-    pub(super) const fn new() -> Self {
+    const fn new() -> Self {
         Self { queries: Semaphore::const_new(REQUESTS_MAX), monitoring: Semaphore::const_new(REQUESTS_MAX) }
     }
 
@@ -40,8 +42,18 @@ pub struct ClusterAnswer {
     pub silent: Vec<NodeId>,
 }
 
-impl<P: Platform> Cluster<P> {
-    pub async fn query(&self, query: &Query) -> ClusterAnswer {
+/// Asks the shards of this node and the other members.
+pub(super) struct Queries<P: Platform> {
+    base: Rc<Base<P>>,
+    permits: Permits,
+}
+
+impl<P: Platform> Queries<P> {
+    pub(super) fn new(base: &Rc<Base<P>>) -> Self {
+        Self { base: Rc::clone(base), permits: Permits::new() }
+    }
+
+    pub(super) async fn query(&self, query: &Query) -> ClusterAnswer {
         let own = self.ask_shards(query.clone());
         let mut merged_answer = ClusterAnswer::default();
         for (node, result) in self.ask_members(requests::QUERY, requests::encode(query), own).await {
@@ -61,13 +73,16 @@ impl<P: Platform> Cluster<P> {
         request: Vec<u8>,
         own_answer: impl Future<Output = Option<T>>,
     ) -> Vec<(NodeId, Option<T>)> {
-        let _permit = self.inner.permits.of(kind).acquire().await;
-        let (metadata, own) = (self.metadata(), self.own().node);
+        let _permit = self.permits.of(kind).acquire().await;
+        let (metadata, own) = (self.base.metadata(), self.base.own().node);
         let (answer, mut answers) = mpsc::channel(metadata.members().len() + 1);
         for (&node, member) in metadata.members().iter().filter(|(node, _)| **node != own) {
-            let (cluster, answer, disk, bytes) = (self.clone(), answer.clone(), member.disk, request.clone());
-            self.inner.platform.spawn(async move {
-                let bytes = cluster.request(disk, kind, bytes, ANSWER_MAX).await;
+            let base = Rc::clone(&self.base);
+            let answer = answer.clone();
+            let disk = member.disk;
+            let bytes = request.clone();
+            self.base.platform.spawn(async move {
+                let bytes = base.request(disk, kind, bytes, ANSWER_MAX).await;
                 let _ = answer.try_send((node, bytes));
             });
         }
@@ -80,7 +95,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     pub(super) async fn ask_shards(&self, query: Query) -> Option<QueryResult> {
-        self.inner.platform.timeout(ANSWER_MAX, self.inner.control.ask(query)).await?
+        self.base.platform.timeout(ANSWER_MAX, self.base.control.ask(query)).await?
     }
 }
 

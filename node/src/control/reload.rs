@@ -3,15 +3,19 @@
 //! Tools such as cert-manager replace files one after the other and send no signal. So the files of keys and certificates are
 //! also read periodically. All files are read on a thread of their own, so that a slow file system delays nothing else.
 
-use super::Cluster;
-use super::certificates::Certificates;
-use crate::config::{Change, Current, NodeConfig};
+mod jwks;
+
+use crate::config::{Change, Current, CurrentPublisher, NodeConfig};
+use crate::control::base::Base;
+use crate::control::certificates::Certificates;
 use crate::platform::Platform;
 use multibeam_proto::Access;
 use multibeam_token::Policy;
+use std::cell::{Cell, Ref, RefCell};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Interval at which the files of keys and certificates are read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -20,9 +24,30 @@ const CLOCK_STEP_MS: u64 = 50;
 /// Pause before another attempt to publish, while a reader that was preempted keeps too many old versions alive.
 const PUBLISH_RETRY: Duration = Duration::from_millis(10);
 
-impl<P: Platform> Cluster<P> {
+/// Owns the settings, keys and certificates that can change while the node runs.
+pub(super) struct Reloader<P: Platform> {
+    base: Rc<Base<P>>,
+    current: RefCell<CurrentPublisher>,
+    certificates: RefCell<Certificates>,
+    /// Locked from the reading of files until their contents are in force.
+    reloading: Arc<Mutex<()>>,
+    /// Requests of the HTTP API whose tokens have named a key that this node does not have.
+    unknown_keys_over_http: Cell<u64>,
+}
+
+impl<P: Platform> Reloader<P> {
+    pub(super) fn new(base: &Rc<Base<P>>, current: CurrentPublisher, certificates: Certificates) -> Self {
+        Self {
+            base: Rc::clone(base),
+            current: RefCell::new(current),
+            certificates: RefCell::new(certificates),
+            reloading: Arc::default(),
+            unknown_keys_over_http: Cell::default(),
+        }
+    }
+
     pub(super) fn current(&self) -> Arc<Current> {
-        Arc::clone(self.inner.current.borrow().current())
+        Arc::clone(self.current.borrow().current())
     }
 
     /// Publishes a changed copy of the settings, and wakes the shards.
@@ -32,10 +57,10 @@ impl<P: Platform> Cluster<P> {
             change(&mut next);
             Arc::new(next)
         };
-        while self.inner.current.borrow_mut().update(next).is_err() {
-            self.inner.platform.sleep(PUBLISH_RETRY).await;
+        while self.current.borrow_mut().update(next).is_err() {
+            self.base.platform.sleep(PUBLISH_RETRY).await;
         }
-        self.inner.control.settings_changed();
+        self.base.control.settings_changed();
     }
 
     /// Reads all settings again, and applies those that need no restart. An error changes nothing.
@@ -57,11 +82,11 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Reads the files of keys and certificates periodically. Runs as long as the node.
-    pub(super) async fn watch_files(self) {
+    pub(super) async fn watch_files(self: Rc<Self>) {
         let (mut key_error, mut expiries) = (None, Vec::new());
         loop {
-            expiries = self.inner.certificates.borrow().log_expiries(&expiries);
-            self.inner.platform.sleep(RELOAD_INTERVAL).await;
+            expiries = self.certificates.borrow().log_expiries(&expiries);
+            self.base.platform.sleep(RELOAD_INTERVAL).await;
             let config = &self.current().config;
             if !config.auth.has_keys() && config.tls.is_none() && config.cluster.tls.is_none() {
                 continue;
@@ -90,20 +115,20 @@ impl<P: Platform> Cluster<P> {
         &self,
         read: impl FnOnce(&NodeConfig, &Certificates) -> T + Send + 'static,
     ) -> Result<(T, OwnedMutexGuard<()>), String> {
-        let guard = Arc::clone(&self.inner.reloading).lock_owned().await;
-        let (current, certificates) = (self.current(), self.inner.certificates.borrow().clone());
+        let guard = Arc::clone(&self.reloading).lock_owned().await;
+        let (current, certificates) = (self.current(), self.certificates.borrow().clone());
         let read =
-            self.inner.platform.run_blocking("reload", move || (read(&current.config, &certificates), guard));
+            self.base.platform.run_blocking("reload", move || (read(&current.config, &certificates), guard));
         read.await.map_err(|error| format!("can't start a thread to read the files: {error}"))
     }
 
     /// Puts what was read in force. The shards are woken only if something has changed for them.
     async fn install(&self, config: Option<NodeConfig>, policy: Arc<Policy>, certificates: Certificates) {
-        let access = Access::new(policy, self.inner.platform.wall_ms(), self.now());
+        let access = Access::new(policy, self.base.platform.wall_ms(), self.base.now());
         let before = self.current().config.shard.access.clone();
         let has_new_policy = access.policy != before.policy;
         let is_clock_set = access.wall_offset_ms.abs_diff(before.wall_offset_ms) > CLOCK_STEP_MS;
-        let old_certificate = self.inner.certificates.borrow().clients().map(Arc::as_ptr);
+        let old_certificate = self.certificates.borrow().clients().map(Arc::as_ptr);
         let new_certificate = certificates.clients().filter(|new| Some(Arc::as_ptr(new)) != old_certificate);
         if config.is_some() || has_new_policy || is_clock_set || new_certificate.is_some() {
             let change = |next: &mut Current| {
@@ -124,7 +149,17 @@ impl<P: Platform> Cluster<P> {
         if has_new_policy {
             tracing::info!(keys = ?access.policy.keys, "keys for tokens loaded");
         }
-        self.inner.links.tls.replace(certificates.links().cloned());
-        certificates.log_changes(&self.inner.certificates.replace(certificates.clone()));
+        self.base.links.tls.replace(certificates.links().cloned());
+        certificates.log_changes(&self.certificates.replace(certificates.clone()));
+    }
+
+    /// The certificates that are in force.
+    pub(super) fn certificates(&self) -> Ref<'_, Certificates> {
+        self.certificates.borrow()
+    }
+
+    /// Notes that a token in a request of the HTTP API has named a key that this node does not have.
+    pub(super) fn count_unknown_key(&self) {
+        self.unknown_keys_over_http.update(|count| count + 1);
     }
 }

@@ -27,7 +27,7 @@ pub(super) const LOAD: u16 = OWN_KINDS + 3;
 /// [`multibeam_proto::QueryResult`], or empty.
 pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
-/// A node asks another one for its [`super::Overview`], with no bytes. The answer is that, or nothing.
+/// A node asks another one for its `Overview`, with no bytes. The answer is that, or nothing.
 pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;
 
 /// A node asks another one for what it has recorded during the last `Duration`. The answer is a

@@ -1,79 +1,59 @@
-//! Gives the shards what the cluster metadata says about partitions, and proposes the changes that leaders need.
+//! [`RouteSender`]: gives the shards what the cluster metadata says about partitions.
 
-use super::{Cluster, requests, runtime::Proposals};
+mod states;
+
+pub use states::{PartitionCounts, PartitionStatus};
+
+use crate::control::base::Base;
 use crate::platform::Platform;
 use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Member, MemberState, Op};
-use multibeam_proto::replication::{PartitionInfo, Proposal};
-use multibeam_proto::{PartitionId, Replica, Routes, Time};
-use multibeam_wire::link::{DiskId, NodeId};
+use multibeam_proto::cluster::metadata::{Member, MemberState};
+use multibeam_proto::replication::PartitionInfo;
+use multibeam_proto::{PartitionId, Replica, Routes};
+use multibeam_store::MessageStore;
+use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
-
-/// Changes that reach the controller within this time become one epoch. After the loss of a node, all leaders propose one
-/// for each partition.
-const MERGED_WITHIN: Duration = Duration::from_millis(50);
+use std::rc::Rc;
+use std::sync::{Arc, Weak};
 
 /// Shards are told when the agreed time has moved by more than this against the monotonic clock.
 const AGREED_STEP_MS: u64 = 1000;
 
-/// Operations in one request, and in one batch.
-const OPS_MAX: usize = 256;
-
-/// Changes that wait at the controller. More are dropped, and proposed again by the leaders.
-const CHANGES_MAX: usize = 16 * 1024;
-
-/// Time for new classes or revocations to be agreed on and to reach this node.
-pub(super) const APPLIED_MAX: Duration = Duration::from_secs(5);
-/// Time for the controller to answer.
-const ANSWER_MAX: Duration = Duration::from_millis(500);
-
-/// Changes of partition records and topic classes that wait for the next epoch.
-#[derive(Debug, Default)]
-pub(super) struct WaitingChanges {
-    ops: Vec<Op>,
-    /// Whether a task that proposes the operations is running.
-    is_proposed: bool,
+/// Derives the routes from the metadata, and sends them to the shards when they change.
+pub(super) struct RouteSender<P: Platform> {
+    base: Rc<Base<P>>,
+    messages: Weak<MessageStore>,
+    /// Epoch, number of voters and version of the assignment from which the routes were last computed.
+    routed: Cell<(u64, usize, u64)>,
+    /// Number of partitions whose messages this node still copies after its start; `None` before it is a member.
+    catching_up: Cell<Option<usize>>,
 }
 
-impl WaitingChanges {
-    /// Queues operations, and returns whether a task has to be started to propose them.
-    fn add(&mut self, ops: Vec<Op>) -> bool {
-        if self.ops.len() + ops.len() <= CHANGES_MAX {
-            self.ops.extend(ops);
-        }
-        !std::mem::replace(&mut self.is_proposed, true)
+impl<P: Platform> RouteSender<P> {
+    pub(super) fn new(base: &Rc<Base<P>>, messages: Weak<MessageStore>) -> Self {
+        Self { base: Rc::clone(base), messages, routed: Cell::default(), catching_up: Cell::default() }
     }
 
-    /// The next batch. After `None` the task ends.
-    fn next_batch(&mut self) -> Option<Vec<Op>> {
-        self.is_proposed = !self.ops.is_empty();
-        let count = self.ops.len().min(OPS_MAX);
-        self.is_proposed.then(|| self.ops.drain(..count).collect())
-    }
-}
-
-impl<P: Platform> Cluster<P> {
     /// Gives the shards the present metadata, unless they have it.
-    pub(super) fn update_routes(&self) {
-        let agent = self.inner.agent.borrow();
+    pub(super) fn update(&self) {
+        let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
         let (voters, assignment) = (agent.voters().present.disks().len(), agent.assignment());
-        let (version, now) = ((metadata.epoch(), voters, assignment.version()), self.now());
-        let before = self.inner.control.routes();
+        let (version, now) = ((metadata.epoch(), voters, assignment.version()), self.base.now());
+        let before = self.base.control.routes();
         if before.origin != metadata.origin() && self.has_foreign_messages(metadata.origin()) {
-            return self.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster; move them away, and start the node again"));
+            return self.base.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster; move them away, and start the node again"));
         }
         let own =
             Replica { node: agent.node_identity().node, incarnation: agent.node_identity().incarnation };
         let agreed_offset_ms =
-            self.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
+            self.base.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
         let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
             before.agreed_offset_ms.is_none_or(|before_ms| before_ms.abs_diff(offset_ms) > AGREED_STEP_MS)
         });
-        if self.inner.routed.replace(version) == version && !has_time_moved {
+        if self.routed.replace(version) == version && !has_time_moved {
             return;
         }
         let facts = |(id, record): (&PartitionId, &multibeam_proto::cluster::metadata::PartitionRecord)| {
@@ -105,12 +85,12 @@ impl<P: Platform> Cluster<P> {
 
         let partitions: BTreeMap<PartitionId, PartitionInfo> = metadata.records().iter().map(facts).collect();
         // Once the node has caught up it stays ready, because a replica that lags later is no reason to reject clients.
-        if metadata.is_current(&own) && self.inner.catching_up.get() != Some(0) {
+        if metadata.is_current(&own) && self.catching_up.get() != Some(0) {
             let is_copying = |facts: &&PartitionInfo| {
                 let has_other_leader = facts.leader.is_some_and(|leader| leader != own.node);
                 has_other_leader && facts.placed.contains(&own) && !facts.in_sync.contains(&own)
             };
-            self.inner.catching_up.set(Some(partitions.values().filter(is_copying).count()));
+            self.catching_up.set(Some(partitions.values().filter(is_copying).count()));
         }
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
@@ -123,118 +103,28 @@ impl<P: Platform> Cluster<P> {
         routes.agreed_offset_ms = agreed_offset_ms.or(before.agreed_offset_ms);
         routes.removed = metadata.removed().collect();
         let others =
-            client_addresses(metadata.members(), own.node).filter(|_| self.inner.settings.announce_nodes);
-        self.inner.control.set_routes(Arc::new(routes.with_others(others)));
+            client_addresses(metadata.members(), own.node).filter(|_| self.base.settings.announce_nodes);
+        self.base.control.set_routes(Arc::new(routes.with_others(others)));
     }
 
     /// Whether the store has messages that are not from the cluster with this origin. Using it would discard them (D13).
     fn has_foreign_messages(&self, origin: u64) -> bool {
         origin != 0
-            && self.inner.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)
+            && self.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)
     }
 
-    /// Passes proposals of this node's leaders on to the controller, until the shards have ended.
-    pub(super) async fn pass_on_proposals(self, mut proposals: Proposals) {
-        while let Some(first) = proposals.recv().await {
-            let mut changes = first.into_vec();
-            while let Ok(more) = proposals.try_recv() {
-                changes.extend(more);
-            }
-            let proposer = self.own().node;
-            let op = |(partition, change): &(PartitionId, Proposal)| Op::Change {
-                partition: *partition,
-                if_epoch: change.if_epoch,
-                proposer,
-                leader: change.leader,
-                in_sync: change.in_sync.clone(),
-            };
-            for changes in changes.chunks(OPS_MAX) {
-                self.propose_changes(changes.iter().map(op).collect()).await;
-            }
-        }
+    /// Number of partitions whose messages this node still copies after its start.
+    pub(super) fn catching_up(&self) -> usize {
+        self.catching_up.get().unwrap_or(0)
     }
 
-    /// Asks the controller to propose operations. Only the metadata shows whether that succeeded.
-    pub(super) async fn propose_changes(&self, ops: Vec<Op>) {
-        if self.inner.agent.borrow().raft_state().is_controller {
-            return self.merge_changes(ops);
-        }
-        let bytes = requests::encode(&ops);
-        self.ask_controller(requests::CHANGES, &bytes, |answer| (answer == [1]).then_some(())).await;
+    pub(super) fn partition_counts(&self) -> PartitionCounts {
+        PartitionCounts::of(&self.base.control.routes())
     }
 
-    /// Proposes the operations that `missing` returns, once per heartbeat, until it returns none. Returns false if that has not
-    /// happened by `deadline`.
-    pub(super) async fn propose_until<E>(
-        &self,
-        deadline: Time,
-        missing: impl Fn(&ClusterMetadata) -> Result<Vec<Op>, E>,
-    ) -> Result<bool, E> {
-        loop {
-            let ops = missing(&self.metadata())?;
-            if ops.is_empty() || self.now() >= deadline {
-                return Ok(ops.is_empty());
-            }
-            self.propose_changes(ops).await;
-            self.inner.platform.sleep(self.inner.settings.times.heartbeat).await;
-        }
+    pub(super) fn partitions(&self) -> Vec<PartitionStatus> {
+        self.base.control.routes().iter().map(|(id, facts)| PartitionStatus::new(id, facts)).collect()
     }
-
-    /// Time for the cluster to agree on the command of an operator, which may have to wait for an election.
-    pub(super) fn agreed_max(&self) -> Duration {
-        self.inner.settings.times.consensus_timeout * 3 / 2
-    }
-
-    /// Sends a request to one voter after the other, until `of_controller` accepts an answer.
-    pub(super) async fn ask_controller<T>(
-        &self,
-        kind: u16,
-        bytes: &[u8],
-        of_controller: impl Fn(&[u8]) -> Option<T>,
-    ) -> Option<T> {
-        for voter in self.possible_controllers() {
-            let answer = self.request(voter, kind, bytes.to_vec(), ANSWER_MAX).await;
-            if let Some(answer) = answer.and_then(|answer| of_controller(&answer)) {
-                return Some(answer);
-            }
-        }
-        None
-    }
-
-    /// Voters that may be the controller, the most likely first.
-    fn possible_controllers(&self) -> Vec<DiskId> {
-        let agent = self.inner.agent.borrow();
-        ordered(agent.leader(self.now()), agent.voters().all())
-    }
-
-    /// Runs on the controller. Proposes the first change at once, and merges those that arrive soon after it into one
-    /// batch.
-    pub(super) fn merge_changes(&self, ops: Vec<Op>) {
-        if !self.inner.waiting_changes.borrow_mut().add(ops) {
-            return;
-        }
-        let cluster = self.clone();
-        self.inner.platform.spawn(async move {
-            let next = || cluster.inner.waiting_changes.borrow_mut().next_batch();
-            while let Some(mut ops) = next() {
-                let is_full = ops.len() == OPS_MAX;
-                // With slow disks, leaders repeat a change before it is applied. Each repetition would be another slow entry.
-                let metadata = cluster.metadata();
-                ops.retain(|op| !metadata.is_obsolete(op));
-                if ops.is_empty() {
-                    continue;
-                }
-                let _ = cluster.propose(Batch { if_epoch: None, ops }).await;
-                if !is_full {
-                    cluster.inner.platform.sleep(MERGED_WITHIN).await;
-                }
-            }
-        });
-    }
-}
-
-fn ordered(leader: Option<DiskId>, voters: impl Iterator<Item = DiskId>) -> Vec<DiskId> {
-    leader.into_iter().chain(voters.filter(|voter| Some(*voter) != leader)).collect()
 }
 
 /// Client addresses of the members other than `own` that do not drain. Each node starts at a different index of the
@@ -250,27 +140,6 @@ mod tests {
     use super::*;
     use multibeam_proto::cluster::metadata::MemberState;
     use multibeam_wire::link::{DiskId, Incarnation};
-
-    #[test]
-    fn other_voters_are_asked_after_the_known_leader() {
-        let voters = || [1, 2, 3].map(DiskId).into_iter();
-        assert_eq!(ordered(Some(DiskId(2)), voters()), [2, 1, 3].map(DiskId));
-        assert_eq!(ordered(Some(DiskId(9)), voters()), [9, 1, 2, 3].map(DiskId), "it has lost its vote");
-        assert_eq!(ordered(None, voters()), [1, 2, 3].map(DiskId));
-    }
-
-    #[test]
-    fn changes_that_come_together_become_one_batch() {
-        let op = |node| Op::DeclareLost { node: NodeId(node), incarnation: Default::default() };
-        let mut waiting = WaitingChanges::default();
-        assert!(waiting.add(vec![op(1)]));
-        assert_eq!(waiting.next_batch(), Some(vec![op(1)]));
-        assert!(!waiting.add(vec![op(2)]) && !waiting.add(vec![op(3)]));
-        assert_eq!(waiting.next_batch(), Some(vec![op(2), op(3)]));
-        assert_eq!(waiting.next_batch(), None);
-        assert!(waiting.add((0..2 * CHANGES_MAX as u64).map(op).collect()), "a new task");
-        assert_eq!(waiting.next_batch(), None, "more than may wait");
-    }
 
     #[test]
     fn clients_of_each_node_try_another_one_first() {

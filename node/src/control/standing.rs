@@ -3,14 +3,17 @@
 //! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its store and
 //! starts again.
 
-use super::identity::IdentityError;
-use super::{Cluster, identity, requests};
+use crate::control::base::Base;
+use crate::control::identity::{self, IdentityError};
+use crate::control::lease::Lease;
+use crate::control::requests;
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Store, StoreError};
-use multibeam_proto::cluster::{Agent, OwnState, Standing, Witness};
+use multibeam_proto::cluster::{OwnState, Standing, Witness};
 use multibeam_wire::link::{ClusterId, LinkWelcome};
 use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 /// Interval in which a voter stores what others have reported, so that it also knows it after a restart.
@@ -23,67 +26,78 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 
 /// Why a node takes no part in its cluster any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Withdrawal {
+enum Withdrawal {
     Restart,
     /// The cluster was recovered as this one.
     Superseded(ClusterId),
 }
 
-#[derive(Debug)]
-pub(super) struct StandingState {
-    pub(super) witness: RefCell<Witness>,
-    pub(super) withdrawal: Cell<Option<Withdrawal>>,
+/// Whether this node may still take part in its cluster, and what it knows about the disks of the others.
+pub(super) struct OwnStanding<P: Platform> {
+    base: Rc<Base<P>>,
+    lease: Rc<Lease<P>>,
+    witness: RefCell<Witness>,
+    withdrawal: Cell<Option<Withdrawal>>,
 }
 
-impl StandingState {
-    /// Signs `agent` off if an earlier process has learned that the cluster was recovered without this node.
-    pub(super) fn load(store: &Store, agent: &mut Agent) -> Result<Self, IdentityError> {
-        let stored = store.property(identity::WITNESS)?;
+impl<P: Platform> OwnStanding<P> {
+    /// Signs the agent off if an earlier process has learned that the cluster was recovered without this node.
+    pub(super) fn load(base: &Rc<Base<P>>, lease: &Rc<Lease<P>>) -> Result<Self, IdentityError> {
+        let stored = base.store.property(identity::WITNESS)?;
         let witness = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
-        let successor = identity::superseded_by(store)?;
+        let successor = identity::superseded_by(&base.store)?;
         if let Some(cluster) = successor {
-            agent.sign_off();
-            tracing::error!(node = %hex(agent.node_identity().node.0), "{}", superseded(cluster));
+            base.agent.borrow_mut().sign_off();
+            tracing::error!(node = %base.id(), "{}", superseded(cluster));
         }
         Ok(Self {
+            base: Rc::clone(base),
+            lease: Rc::clone(lease),
             witness: RefCell::new(witness),
             withdrawal: Cell::new(successor.map(Withdrawal::Superseded)),
         })
     }
-}
 
-impl<P: Platform> Cluster<P> {
     /// Runs as long as the node.
-    pub(super) async fn store_witness(self) {
-        let mut stored = self.inner.standing.witness.borrow().clone();
+    pub(super) async fn store_witness(self: Rc<Self>) {
+        let mut stored = self.witness.borrow().clone();
         loop {
-            self.inner.platform.sleep(self.now().next_multiple(STORE_INTERVAL).since(self.now())).await;
-            if !self.is_voter() || *self.inner.standing.witness.borrow() == stored {
+            self.base
+                .platform
+                .sleep(self.base.now().next_multiple(STORE_INTERVAL).since(self.base.now()))
+                .await;
+            if !self.is_voter() || *self.witness.borrow() == stored {
                 continue;
             }
-            stored.clone_from(&self.inner.standing.witness.borrow());
+            stored.clone_from(&self.witness.borrow());
             let bytes = requests::encode(&stored);
             let put = move |store: &Store| store.put_hint(identity::WITNESS, &bytes);
-            let began = self.now();
-            if let Err(error) = self.inner.store.in_background(put).await {
-                return self.fail(error.to_string());
+            let began = self.base.now();
+            if let Err(error) = self.base.store.in_background(put).await {
+                return self.base.fail(error.to_string());
             }
-            self.inner.platform.sleep((self.now().since(began) * PAUSE_PER_WRITE).min(PAUSE_MAX)).await;
+            self.base.platform.sleep((self.base.now().since(began) * PAUSE_PER_WRITE).min(PAUSE_MAX)).await;
         }
     }
 
     /// Whether this node is a voter according to its own log.
-    pub(super) fn is_voter(&self) -> bool {
-        let agent = self.inner.agent.borrow();
+    fn is_voter(&self) -> bool {
+        let agent = self.base.agent.borrow();
         agent.raft_state().voters.contains(agent.node_identity().disk)
     }
 
-    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on.
-    pub(super) fn update_standing(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError> {
-        if self.inner.standing.withdrawal.get().is_some() {
+    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on. If the node withdraws,
+    /// this calls `process_outputs`, so that it gives up its lease before it writes to its store.
+    pub(super) fn handle_welcome(
+        &self,
+        welcome: &LinkWelcome,
+        address: &str,
+        process_outputs: impl FnOnce(),
+    ) -> Result<bool, StoreError> {
+        if self.is_withdrawn() {
             return Ok(false);
         }
-        let (store, node, peer) = (&self.inner.store, self.id(), hex(welcome.identity.node.0));
+        let (store, node, peer) = (&self.base.store, self.base.id(), hex(welcome.identity.node.0));
         match self.standing(welcome, address) {
             Standing::Unchanged => return Ok(true),
             Standing::RolledBack => {
@@ -96,7 +110,7 @@ impl<P: Platform> Cluster<P> {
                      disk snapshot, so its votes can't be trusted; this node clears it, restarts and \
                      rejoins by itself"
                 );
-                self.restart(|| identity::give_up_disk(store, welcome.identity.cluster))?;
+                self.restart(process_outputs, || identity::give_up_disk(store, welcome.identity.cluster))?;
             }
             Standing::IncarnationTooLow(highest) => {
                 tracing::warn!(
@@ -107,11 +121,11 @@ impl<P: Platform> Cluster<P> {
                      machine's clock is or was wrong; this node restarts with a higher incarnation number; \
                      check the clock"
                 );
-                self.restart(|| identity::skip_incarnations(store, highest))?;
+                self.restart(process_outputs, || identity::skip_incarnations(store, highest))?;
             }
             Standing::Survivor(cluster) => {
                 identity::store_recovered(store, cluster)?;
-                self.joined(cluster);
+                self.base.joined(cluster);
                 tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", cluster.0), "joined the recovered cluster");
             }
             Standing::LeftOut(cluster) => {
@@ -120,10 +134,10 @@ impl<P: Platform> Cluster<P> {
                     %peer,
                     "the cluster was recovered from a lost quorum; this node restarts to join it"
                 );
-                self.restart(|| identity::give_up_disk(store, cluster))?;
+                self.restart(process_outputs, || identity::give_up_disk(store, cluster))?;
             }
             Standing::Superseded(cluster) => {
-                self.withdraw(Withdrawal::Superseded(cluster));
+                self.withdraw(Withdrawal::Superseded(cluster), process_outputs);
                 identity::store_superseded(store, cluster)?;
                 tracing::error!(%node, %peer, "{}", superseded(cluster));
             }
@@ -132,55 +146,66 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn standing(&self, welcome: &LinkWelcome, address: &str) -> Standing {
-        let agent = self.inner.agent.borrow();
+        let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
         // Without TLS, any process can have itself dialled.
-        let is_trusted = self.inner.links.tls().is_some()
-            || self.inner.settings.names(address)
+        let is_trusted = self.base.links.tls().is_some()
+            || self.base.settings.names(address)
             || metadata.members().values().any(|member| member.address == address);
         let own = OwnState {
             identity: &agent.handshake_identity(),
             metadata,
-            disk_writes: self.inner.store.writes(),
+            disk_writes: self.base.store.writes(),
             is_voter: self.is_voter(),
-            has_lease: self.lease_until() > self.now(),
+            has_lease: self.lease.until() > self.base.now(),
         };
         if is_trusted { Standing::of(&own, welcome) } else { Standing::Unchanged }
     }
 
     /// Ends this process after `prepare` has noted in the store how the next one differs.
-    fn restart(&self, prepare: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
-        self.withdraw(Withdrawal::Restart);
+    fn restart(
+        &self,
+        process_outputs: impl FnOnce(),
+        prepare: impl FnOnce() -> Result<(), StoreError>,
+    ) -> Result<(), StoreError> {
+        self.withdraw(Withdrawal::Restart, process_outputs);
         if let Err(error) = prepare() {
-            self.inner.standing.withdrawal.set(None);
-            self.fail(error.to_string());
+            self.withdrawal.set(None);
+            self.base.fail(error.to_string());
             return Err(error);
         }
-        self.inner.failure.borrow_mut().get_or_insert_with(String::new);
-        self.inner.failed.notify_one();
+        self.base.failure.set_with(String::new);
         Ok(())
     }
 
-    fn withdraw(&self, withdrawal: Withdrawal) {
-        self.inner.standing.withdrawal.set(Some(withdrawal));
-        self.inner.agent.borrow_mut().sign_off();
-        self.inner.links.table.borrow().close_all();
-        self.process_outputs();
+    fn withdraw(&self, withdrawal: Withdrawal, process_outputs: impl FnOnce()) {
+        self.withdrawal.set(Some(withdrawal));
+        self.base.agent.borrow_mut().sign_off();
+        self.base.links.table.borrow().close_all();
+        process_outputs();
     }
 
-    /// Whether the node has to start again once [`Cluster::failure`] has returned.
-    #[must_use]
-    pub fn wants_restart(&self) -> bool {
-        self.inner.standing.withdrawal.get() == Some(Withdrawal::Restart)
+    /// Whether the node has to start again once it has stopped.
+    pub(super) fn wants_restart(&self) -> bool {
+        self.withdrawal.get() == Some(Withdrawal::Restart)
     }
 
     /// Why the node waits for an operator, if its cluster was recovered without it.
-    #[must_use]
-    pub fn superseded(&self) -> Option<String> {
-        match self.inner.standing.withdrawal.get()? {
+    pub(super) fn superseded(&self) -> Option<String> {
+        match self.withdrawal.get()? {
             Withdrawal::Superseded(cluster) => Some(superseded(cluster)),
             Withdrawal::Restart => None,
         }
+    }
+
+    /// Whether this node has given up its lease and accepts no more links.
+    pub(super) fn is_withdrawn(&self) -> bool {
+        self.withdrawal.get().is_some()
+    }
+
+    /// The numbers of durable writes that other nodes have reported. The links keep them current.
+    pub(super) const fn witness(&self) -> &RefCell<Witness> {
+        &self.witness
     }
 }
 

@@ -112,7 +112,7 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
     world.nodes[node].recovery.notified().await;
     let before = loop {
         let before = cluster.metadata();
-        match cluster.recover(RecoverOptions::default()).await {
+        match cluster.operator().recover(RecoverOptions::default()).await {
             Ok(_) => break before,
             Err(RecoverError::NotRecoverable(NotRecoverable::QuorumReachable)) => {
                 tokio::time::sleep(RETRY).await

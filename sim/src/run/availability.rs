@@ -219,8 +219,10 @@ impl Availability {
             let shared = Rc::clone(&world);
             world.nodes[asked].command(async move |cluster| {
                 let error = match stops {
-                    true => cluster.drain_member(&address).await.err().map(|error| error.to_string()),
-                    false => cluster.remove(&address).await.err().map(|error| error.to_string()),
+                    true => {
+                        cluster.operator().drain_member(&address).await.err().map(|error| error.to_string())
+                    }
+                    false => cluster.operator().remove(&address).await.err().map(|error| error.to_string()),
                 };
                 if let Some(error) = error {
                     shared.fail("P12", format!("{kind:?} {address}: {error}"));

@@ -340,9 +340,12 @@ impl Run {
             lock(&self.accounts)[user].access = Access::Denied;
             let issued_up_to_s = wall_ms() / 1000;
             self.stage.world.nodes[self.node()].command(async move |cluster| {
-                let is_stored =
-                    cluster.revoke(&subject(user), Some("room.*".into()), Some(issued_up_to_s)).await.is_ok();
-                let _ = reply.send(is_stored && cluster.await_enforcement().await);
+                let is_stored = cluster
+                    .operator()
+                    .revoke(&subject(user), Some("room.*".into()), Some(issued_up_to_s))
+                    .await
+                    .is_ok();
+                let _ = reply.send(is_stored && cluster.operator().await_enforcement().await);
             });
             if timeout(Duration::from_secs(3), confirmed).await == Ok(Ok(true)) && !self.is_over() {
                 lock(&self.accounts)[user].removed_ms = Some(wall_ms());

@@ -1,7 +1,8 @@
 //! Connects the links to the control plane, and handles the requests that other nodes send on them.
 
-use super::requests::{self, SignOff};
-use super::{Cluster, identity};
+use super::Membership;
+use crate::control::identity;
+use crate::control::requests::{self, SignOff};
 use crate::peer::hex;
 use crate::peer::links::{ControlPlane, Links, Reply};
 use crate::platform::Platform;
@@ -11,58 +12,61 @@ use multibeam_proto::cluster::metadata::Op;
 use multibeam_proto::cluster::{Agent, Surplus, Witness};
 use multibeam_wire::link::{ClusterId, Identity, LinkWelcome, NodeId};
 use std::cell::RefCell;
+use std::rc::Rc;
 use tokio::sync::Notify;
 
-impl<P: Platform> ControlPlane for Cluster<P> {
+impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     type Platform = P;
 
     fn links(&self) -> &Links<P> {
-        &self.inner.links
+        &self.base.links
     }
 
     fn agent(&self) -> &RefCell<Agent> {
-        &self.inner.agent
+        &self.base.agent
     }
 
     fn process_outputs(&self) {
-        Self::process_outputs(self);
+        Membership::process_outputs(self);
     }
 
     fn progress(&self) -> &Notify {
-        &self.inner.progress
+        &self.base.progress
     }
 
     fn is_withdrawn(&self) -> bool {
-        self.inner.standing.withdrawal.get().is_some()
+        self.parts.standing.is_withdrawn()
     }
 
     fn disk_writes(&self) -> u64 {
-        self.inner.store.writes()
+        self.base.store.writes()
     }
 
     fn witness(&self) -> &RefCell<Witness> {
-        &self.inner.standing.witness
+        self.parts.standing.witness()
     }
 
     fn handle_welcome(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError> {
-        self.update_standing(welcome, address)
+        self.parts.standing.handle_welcome(welcome, address, || Membership::process_outputs(self))
     }
 
     fn join(&self, cluster: ClusterId) -> Result<(), StoreError> {
-        identity::store_cluster(&self.inner.store, cluster, None)?;
-        self.joined(cluster);
+        identity::store_cluster(&self.base.store, cluster, None)?;
+        self.base.joined(cluster);
         Ok(())
     }
 
     async fn handle_request(&self, peer: &Identity, kind: u16, bytes: &[u8]) -> Reply {
         // A node without a cluster does not vote.
-        if self.inner.agent.borrow().node_identity().cluster == ClusterId::default() {
+        if self.base.agent.borrow().node_identity().cluster == ClusterId::default() {
             return Reply::None;
         }
         match kind {
             requests::FENCES => match requests::decode::<Vec<_>>(bytes) {
                 Some(requests) => self
-                    .handle_fence_requests(&requests)
+                    .parts
+                    .fences
+                    .handle_requests(&requests)
                     .await
                     .map_or(Reply::None, |votes| Reply::Bytes(requests::encode(&votes))),
                 None => Reply::Close,
@@ -72,11 +76,11 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                     if (node, incarnation) == (peer.node, peer.incarnation) =>
                 {
                     tracing::info!(
-                        node = %self.id(),
+                        node = %self.base.id(),
                         peer = %hex(node.0),
                         "peer announced that it is stopping"
                     );
-                    self.inner.agent.borrow_mut().handle_peer_sign_off(node, incarnation, self.now());
+                    self.base.agent.borrow_mut().handle_peer_sign_off(node, incarnation, self.base.now());
                     self.process_outputs();
                     Reply::Bytes(Vec::new())
                 }
@@ -84,17 +88,18 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             },
             requests::CHANGES => match requests::decode::<Vec<Op>>(bytes) {
                 Some(ops) if ops.iter().all(|op| may_propose(op, peer.node)) => {
-                    let is_controller = self.inner.agent.borrow().raft_state().is_controller;
+                    let is_controller = self.base.is_controller();
                     if is_controller {
-                        self.merge_changes(ops);
+                        self.parts.proposer.merge_changes(ops);
                     }
                     Reply::Bytes(vec![u8::from(is_controller)])
                 }
                 Some(_) | None => Reply::Close,
             },
             requests::LOAD => match requests::decode(bytes) {
-                Some((clients, room)) if self.inner.agent.borrow().raft_state().is_controller => {
-                    let (Surplus { clients, to_nodes }, room) = self.assign_clients(peer.node, clients, room);
+                Some((clients, room)) if self.base.is_controller() => {
+                    let (Surplus { clients, to_nodes }, room) =
+                        self.parts.balancer.assign_clients(peer.node, clients, room);
                     Reply::Bytes(requests::encode(&(clients, to_nodes, room)))
                 }
                 // The node asks another voter then.
@@ -104,17 +109,17 @@ impl<P: Platform> ControlPlane for Cluster<P> {
             requests::LINK_REPORT => match requests::decode(bytes) {
                 Some(report) => {
                     let from = Replica { node: peer.node, incarnation: peer.incarnation };
-                    self.inner.agent.borrow_mut().handle_link_report(from, report, self.now());
+                    self.base.agent.borrow_mut().handle_link_report(from, report, self.base.now());
                     Reply::Bytes(Vec::new())
                 }
                 None => Reply::Close,
             },
             requests::ABANDON => Reply::Bytes(requests::encode(&self.abandon_as_controller())),
-            requests::OVERVIEW => {
-                Reply::Bytes(self.overview().await.map(|it| requests::encode(&it)).unwrap_or_default())
-            }
+            requests::OVERVIEW => Reply::Bytes(
+                self.parts.monitoring.overview().await.map(|it| requests::encode(&it)).unwrap_or_default(),
+            ),
             requests::RECORDING => match requests::decode(bytes) {
-                Some(span) => Reply::Bytes(requests::encode(&self.recording(span))),
+                Some(span) => Reply::Bytes(requests::encode(&self.parts.monitoring.recording(span))),
                 None => Reply::Close,
             },
             requests::QUERY => {
@@ -122,11 +127,16 @@ impl<P: Platform> ControlPlane for Cluster<P> {
                     // It may be a query of a later build.
                     None => Reply::Bytes(Vec::new()),
                     Some(query) => Reply::Bytes(
-                        self.ask_shards(query).await.map(|it| requests::encode(&it)).unwrap_or_default(),
+                        self.parts
+                            .queries
+                            .ask_shards(query)
+                            .await
+                            .map(|it| requests::encode(&it))
+                            .unwrap_or_default(),
                     ),
                 }
             }
-            _ => match self.inner.consensus.handle_rpc(kind, bytes).await {
+            _ => match self.base.consensus.handle_rpc(kind, bytes).await {
                 Ok(bytes) => Reply::Bytes(bytes),
                 Err(RpcError::Malformed(_)) => Reply::Close,
                 Err(RpcError::UnknownKind(_) | RpcError::Stopped) => Reply::None,

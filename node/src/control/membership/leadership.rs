@@ -1,6 +1,6 @@
 //! Converts the status of the consensus into the state that the agent needs, above all whether this node is the leader.
 
-use super::status::millis;
+use crate::control::base::millis;
 use multibeam_consensus::{Role, Status};
 use multibeam_proto::Time;
 use multibeam_proto::cluster::RaftState;

@@ -1,6 +1,7 @@
 //! Overview of a node for the console: counters, latencies, clients in trouble and warnings.
 
-use super::{Cluster, requests};
+use super::Monitoring;
+use crate::control::requests;
 use crate::linux::monitor::{Troubled, warnings};
 use crate::platform::Platform;
 use multibeam_proto::latency::{Histogram, Stage, Timed};
@@ -29,24 +30,23 @@ pub struct Overview {
     pub warnings: Vec<String>,
 }
 
-impl<P: Platform> Cluster<P> {
-    pub async fn overviews(&self) -> Overviews {
-        self.ask_members(requests::OVERVIEW, Vec::new(), self.overview()).await.into_iter().collect()
+impl<P: Platform> Monitoring<P> {
+    pub(crate) async fn overviews(&self) -> Overviews {
+        self.queries.ask_members(requests::OVERVIEW, Vec::new(), self.overview()).await.into_iter().collect()
     }
 
-    pub(super) async fn overview(&self) -> Option<Overview> {
-        let QueryResult::Load { latencies: report, bytes_sent } = self.ask_shards(Query::Load).await? else {
+    pub(crate) async fn overview(&self) -> Option<Overview> {
+        let QueryResult::Load { latencies: report, bytes_sent } =
+            self.queries.ask_shards(Query::Load).await?
+        else {
             return None;
         };
-        let sum = |stat: &Stat| {
-            (stat.metric().to_owned(), self.inner.metrics.iter().map(|it| it.load(*stat)).sum())
-        };
+        let sum = |stat: &Stat| (stat.metric().to_owned(), self.base.total(*stat));
         let slowest =
             |stage| report.slowest.iter().filter(|it| it.stage == stage).max_by_key(|it| it.us).cloned();
-        let tracked =
-            self.inner.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
+        let tracked = self.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
         Some(Overview {
-            now: self.now(),
+            now: self.base.now(),
             stats: Stat::ALL.iter().map(sum).collect(),
             latencies: report.of_all_classes(),
             slowest: Stage::ALL.into_iter().filter_map(slowest).collect(),

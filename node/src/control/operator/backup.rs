@@ -1,7 +1,7 @@
 //! Backups of the metadata: topic classes, revocations and the epoch.
 
-use super::routes::APPLIED_MAX;
-use super::{BootstrapError, ClassesError, Cluster, RevokeError};
+use super::{BootstrapError, ClassesError, Operator, RevokeError};
+use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
 use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata};
@@ -40,11 +40,11 @@ pub enum RestoreError {
     EpochAhead,
 }
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Operator<P> {
     /// The metadata that this node has, also without a quorum. `None` before it has any.
     #[must_use]
     pub fn backup(&self) -> Option<Backup> {
-        self.metadata().backup(self.own().cluster)
+        self.base.metadata().backup(self.base.own().cluster)
     }
 
     /// Creates a cluster from a backup, as a bootstrap does. If this node has a cluster, that gets the classes of the
@@ -55,22 +55,27 @@ impl<P: Platform> Cluster<P> {
     pub async fn restore(&self, backup: Backup) -> Result<RestoreReport, RestoreError> {
         let metadata = ClusterMetadata::restored(&backup)?;
         let (classes, revocations) = (backup.classes.len(), backup.revocations.len());
-        let created = self.own().cluster == ClusterId::default();
+        let created = self.base.own().cluster == ClusterId::default();
         if created {
             self.bootstrap_from(&metadata).await?;
-        } else if self.has_lost_quorum() {
-            return Err(BootstrapError::QuorumLost(self.own().cluster).into());
+        } else if self.base.has_lost_quorum() {
+            return Err(BootstrapError::QuorumLost(self.base.own().cluster).into());
         } else {
-            let latest = self.agreed_ms().unwrap_or(u64::MAX).saturating_add(CLOCK_DIFFERENCE_MAX_MS);
-            if backup.epoch > latest.max(self.metadata().epoch()) {
+            let latest = self.base.agreed_ms().unwrap_or(u64::MAX).saturating_add(CLOCK_DIFFERENCE_MAX_MS);
+            if backup.epoch > latest.max(self.base.metadata().epoch()) {
                 return Err(RestoreError::EpochAhead);
             }
             for some in backup.revocations.iter().collect::<Vec<_>>().chunks(REVOCATIONS_AT_ONCE) {
-                self.add_revocations(some, self.now() + APPLIED_MAX).await?;
+                self.add_revocations(some, self.base.now() + APPLIED_MAX).await?;
             }
             self.apply_classes(backup.classes, false).await?;
         }
-        tracing::info!(node = %self.id(), of = ?backup.cluster, classes, revocations, "backup restored");
-        Ok(RestoreReport { cluster: format!("{:032x}", self.own().cluster.0), created, classes, revocations })
+        tracing::info!(node = %self.base.id(), of = ?backup.cluster, classes, revocations, "backup restored");
+        Ok(RestoreReport {
+            cluster: format!("{:032x}", self.base.own().cluster.0),
+            created,
+            classes,
+            revocations,
+        })
     }
 }

@@ -5,8 +5,9 @@
 //! with all of them, stores the new cluster id and the first voters, and initializes the consensus. All other
 //! nodes join.
 
-use super::{Cluster, identity};
+use super::Operator;
 use crate::config::can_vote;
+use crate::control::identity;
 use crate::peer::links::LinkTable;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::ClusterMetadata;
@@ -66,22 +67,22 @@ pub struct Bootstrapped {
 }
 
 /// Completes a bootstrap, restore or recovery that was interrupted by a restart; bootstraps a node without `[cluster]`.
-pub(super) async fn resume<P: Platform>(cluster: &Cluster<P>) -> Result<(), BootstrapError> {
-    let own = cluster.own();
-    let first = identity::first_voters(&cluster.inner.store).map_err(failed)?;
-    if let Some(metadata) = identity::first_metadata(&cluster.inner.store).map_err(failed)? {
+pub(in crate::control) async fn resume<P: Platform>(operator: &Operator<P>) -> Result<(), BootstrapError> {
+    let own = operator.base.own();
+    let first = identity::first_voters(&operator.base.store).map_err(failed)?;
+    if let Some(metadata) = identity::first_metadata(&operator.base.store).map_err(failed)? {
         let voters = first.unwrap_or_else(|| vec![own.disk]);
-        cluster.inner.consensus.replace(&voters, &metadata).await.map_err(failed)?;
-        identity::remove_first_metadata(&cluster.inner.store).map_err(failed)?;
-        cluster.update_consensus();
+        operator.base.consensus.replace(&voters, &metadata).await.map_err(failed)?;
+        identity::remove_first_metadata(&operator.base.store).map_err(failed)?;
+        operator.membership.update_consensus();
         return Ok(());
     }
     match first {
         // The voters may have changed since.
-        Some(_) if cluster.inner.consensus.is_initialized().await => Ok(()),
-        Some(voters) => initialize(cluster, &voters).await,
-        None if own.cluster == ClusterId::default() && !cluster.inner.settings.is_configured() => {
-            create(cluster, &[own.disk]).await
+        Some(_) if operator.base.consensus.is_initialized().await => Ok(()),
+        Some(voters) => initialize(operator, &voters).await,
+        None if own.cluster == ClusterId::default() && !operator.base.settings.is_configured() => {
+            create(operator, &[own.disk]).await
         }
         None => Ok(()),
     }
@@ -91,48 +92,35 @@ fn failed(error: impl ToString) -> BootstrapError {
     BootstrapError::Failed(error.to_string())
 }
 
-pub(super) fn new_id(platform: &impl Platform) -> ClusterId {
-    let mut bytes = [0; 16];
-    platform.entropy(&mut bytes);
-    ClusterId::new(u128::from_be_bytes(bytes))
+async fn create<P: Platform>(operator: &Operator<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
+    let id = identity::new_cluster_id(&operator.base.platform);
+    identity::store_cluster(&operator.base.store, id, Some(voters)).map_err(failed)?;
+    operator.base.joined(id);
+    tracing::info!(node = %operator.base.id(), cluster = %format_args!("{:032x}", id.0), voters = voters.len(), "cluster bootstrapped");
+    initialize(operator, voters).await
 }
 
-async fn create<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
-    let id = new_id(&cluster.inner.platform);
-    identity::store_cluster(&cluster.inner.store, id, Some(voters)).map_err(failed)?;
-    cluster.joined(id);
-    tracing::info!(node = %cluster.id(), cluster = %format_args!("{:032x}", id.0), voters = voters.len(), "cluster bootstrapped");
-    initialize(cluster, voters).await
-}
-
-async fn initialize<P: Platform>(cluster: &Cluster<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
-    let initialized = cluster.inner.consensus.initialize(voters).await;
+async fn initialize<P: Platform>(operator: &Operator<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
+    let initialized = operator.base.consensus.initialize(voters).await;
     initialized.map_err(failed)?;
-    cluster.update_consensus();
+    operator.membership.update_consensus();
     Ok(())
 }
 
-impl<P: Platform> Cluster<P> {
-    /// Records that the node belongs to cluster `id`, which is durable already. Closes all links: their
-    /// handshakes named no cluster, or the one before a recovery.
-    pub(super) fn joined(&self, id: ClusterId) {
-        self.inner.agent.borrow_mut().set_cluster(id);
-        self.inner.links.table.borrow().close_all();
-    }
-
+impl<P: Platform> Operator<P> {
     /// Creates the cluster of the configured initial voters and returns its id. Has no effect if this node
     /// has done so before.
     ///
     /// # Errors
     /// See [`BootstrapError`]. Nothing was changed, except with [`BootstrapError::Failed`].
     pub async fn bootstrap(&self) -> Result<Bootstrapped, BootstrapError> {
-        let own = self.own();
-        if self.has_lost_quorum() {
+        let own = self.base.own();
+        if self.base.has_lost_quorum() {
             return Err(BootstrapError::QuorumLost(own.cluster));
         }
         self.check_initial_voter()?;
         if own.cluster != ClusterId::default() {
-            let is_creator = identity::first_voters(&self.inner.store);
+            let is_creator = identity::first_voters(&self.base.store);
             let is_creator = is_creator.map_err(failed)?.is_some();
             if !is_creator {
                 return Err(BootstrapError::AlreadyJoined(own.cluster));
@@ -142,14 +130,14 @@ impl<P: Platform> Cluster<P> {
         }
         let voters = self.first_voters()?;
         create(self, &voters).await?;
-        Ok(Bootstrapped { cluster: self.own().cluster, is_new: true })
+        Ok(Bootstrapped { cluster: self.base.own().cluster, is_new: true })
     }
 
-    /// As [`Cluster::bootstrap`] on a node without a cluster, but the cluster begins with `metadata`.
+    /// As [`Operator::bootstrap`] on a node without a cluster, but the cluster begins with `metadata`.
     pub(super) async fn bootstrap_from(&self, metadata: &ClusterMetadata) -> Result<(), BootstrapError> {
         self.check_initial_voter()?;
         let voters = self.first_voters()?;
-        self.begin_with(new_id(&self.inner.platform), Some(&voters), metadata).await
+        self.begin_with(identity::new_cluster_id(&self.base.platform), Some(&voters), metadata).await
     }
 
     /// Takes the cluster id `id`, and replaces the log by `metadata`. Without `first_voters`, this node is the only voter.
@@ -162,28 +150,28 @@ impl<P: Platform> Cluster<P> {
         first_voters: Option<&[DiskId]>,
         metadata: &ClusterMetadata,
     ) -> Result<(), BootstrapError> {
-        identity::store_beginning(&self.inner.store, id, first_voters, metadata).map_err(failed)?;
-        self.joined(id);
+        identity::store_beginning(&self.base.store, id, first_voters, metadata).map_err(failed)?;
+        self.base.joined(id);
         resume(self).await
     }
 
     fn check_initial_voter(&self) -> Result<(), BootstrapError> {
-        let voters = &self.inner.settings.initial_voters;
+        let voters = &self.base.settings.initial_voters;
         if voters.is_empty() {
             return Err(BootstrapError::NoVoters);
         }
         if !voters.iter().any(|address| self.is_own(address)) {
-            return Err(BootstrapError::NotInitialVoter(self.own().address.to_string()));
+            return Err(BootstrapError::NotInitialVoter(self.base.own().address.to_string()));
         }
         Ok(())
     }
 
     /// The disks of the configured initial voters, none of which belongs to a cluster.
     fn first_voters(&self) -> Result<Vec<DiskId>, BootstrapError> {
-        let own = self.own();
-        let links = self.inner.links.table.borrow();
+        let own = self.base.own();
+        let links = self.base.links.table.borrow();
         let mut voters: BTreeMap<DiskId, &String> = BTreeMap::new();
-        for address in &self.inner.settings.initial_voters {
+        for address in &self.base.settings.initial_voters {
             let store =
                 if self.is_own(address) { own.disk } else { self.clusterless_disk_at(address, &links)? };
             if let Some(one) = voters.insert(store, address) {
@@ -211,8 +199,8 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn is_own(&self, address: &str) -> bool {
-        self.inner.agent.borrow().node_identity().address == address
-            || self.inner.links.table.borrow().is_own(address)
+        self.base.agent.borrow().node_identity().address == address
+            || self.base.links.table.borrow().is_own(address)
     }
 }
 
@@ -220,7 +208,7 @@ impl<P: Platform> Cluster<P> {
 mod tests {
     use super::*;
     use crate::config::{ClusterSettings, Current, NodeConfig};
-    use crate::control::{Addresses, Certificates, OtherThreads, open};
+    use crate::control::{Addresses, Certificates, Cluster, OtherThreads, open};
     use crate::linux::os::OsPlatform;
     use crate::peer::link_thread::data_links;
     use crate::shard::lease::LeaseCell;
@@ -230,7 +218,7 @@ mod tests {
     use tokio::task::LocalSet;
 
     /// Runs `test` with a node that is the only initial voter and has no cluster yet.
-    fn with_node(name: &str, test: impl AsyncFnOnce(&Cluster<OsPlatform>)) {
+    fn with_node(name: &str, test: impl AsyncFnOnce(&Operator<OsPlatform>)) {
         let dir = std::env::temp_dir().join(format!("multibeam-{name}-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&dir);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -262,7 +250,7 @@ mod tests {
             };
             let started = Cluster::start(platform, opened, certificates, threads, addresses).await;
             let (cluster, _rpcs) = started.unwrap();
-            test(&cluster).await;
+            test(cluster.operator()).await;
             cluster.shutdown().await;
         });
         std::fs::remove_dir_all(&dir).unwrap();
@@ -270,26 +258,26 @@ mod tests {
 
     #[test]
     fn interrupted_bootstrap_is_completed_by_repeating_it() {
-        with_node("bootstrap", async |cluster| {
+        with_node("bootstrap", async |operator| {
             let id = ClusterId(9);
-            identity::store_cluster(&cluster.inner.store, id, Some(&[cluster.own().disk])).unwrap();
-            cluster.joined(id);
-            assert!(!cluster.inner.consensus.is_initialized().await);
+            identity::store_cluster(&operator.base.store, id, Some(&[operator.base.own().disk])).unwrap();
+            operator.base.joined(id);
+            assert!(!operator.base.consensus.is_initialized().await);
             for _ in 0..2 {
-                assert_eq!(cluster.bootstrap().await.unwrap().cluster, id);
-                assert!(cluster.inner.consensus.is_initialized().await);
+                assert_eq!(operator.bootstrap().await.unwrap().cluster, id);
+                assert!(operator.base.consensus.is_initialized().await);
             }
         });
     }
 
     #[test]
     fn interrupted_recovery_is_completed_at_the_next_start() {
-        with_node("recovery", async |cluster| {
-            let (store, mut metadata) = (&cluster.inner.store, ClusterMetadata::default());
+        with_node("recovery", async |operator| {
+            let (store, mut metadata) = (&operator.base.store, ClusterMetadata::default());
             metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes: built_in() }] });
             identity::store_beginning(store, ClusterId(9), None, &metadata).unwrap();
-            resume(cluster).await.unwrap();
-            let logged = cluster.inner.consensus.metadata_of_whole_log().await.unwrap();
+            resume(operator).await.unwrap();
+            let logged = operator.base.consensus.metadata_of_whole_log().await.unwrap();
             assert!(logged.classes().is_some());
             assert_eq!(
                 identity::first_metadata(store).unwrap(),

@@ -1,10 +1,9 @@
 //! Changes the topic classes of the cluster.
 
-use super::Cluster;
-use super::routes::APPLIED_MAX;
+use super::Operator;
+use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::Op;
-
 use multibeam_proto::{Class, ClassError, ClassSet};
 
 /// Why the topic classes were not changed.
@@ -29,18 +28,18 @@ pub enum ClassesError {
     Discards(Vec<String>),
 }
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Operator<P> {
     /// Replaces the topic classes on all nodes. Works at each of them. A change that loses messages on disk needs `discard`.
     ///
     /// # Errors
     /// See [`ClassesError`]. With [`ClassesError::NotAgreed`] the change may still follow.
     pub async fn apply_classes(&self, classes: Vec<Class>, discard: bool) -> Result<(), ClassesError> {
-        let present = self.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
+        let present = self.base.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
         let next = present.replaced_by(classes.clone())?;
         // Only a node without a cluster knows whether a class has messages.
         let is_empty = |id| {
-            !self.inner.settings.is_configured()
-                && self.inner.messages.upgrade().is_some_and(|store| !store.has_messages(id))
+            !self.base.settings.is_configured()
+                && self.messages.upgrade().is_some_and(|store| !store.has_messages(id))
         };
         let discarded = present.discarded_by(&next).filter(|(id, _)| !is_empty(*id));
         let discarded: Vec<String> = discarded.map(|(_, class)| class.pattern.to_string()).collect();
@@ -48,11 +47,12 @@ impl<P: Platform> Cluster<P> {
             return Err(ClassesError::Discards(discarded));
         }
         let is_applied = |set: &ClassSet| set.iter().map(|(_, class)| class).eq(&classes);
-        let agreed = self.propose_until(self.now() + APPLIED_MAX, |metadata| match metadata.classes() {
-            Some(set) if is_applied(set) => Ok(Vec::new()),
-            Some(set) if *set != present => Err(ClassesError::ChangedMeanwhile),
-            Some(_) | None => Ok(vec![Op::SetClasses { classes: classes.clone() }]),
-        });
+        let agreed =
+            self.proposer.propose_until(self.base.now() + APPLIED_MAX, |metadata| match metadata.classes() {
+                Some(set) if is_applied(set) => Ok(Vec::new()),
+                Some(set) if *set != present => Err(ClassesError::ChangedMeanwhile),
+                Some(_) | None => Ok(vec![Op::SetClasses { classes: classes.clone() }]),
+            });
         agreed.await?.then_some(()).ok_or(ClassesError::NotAgreed)
     }
 }

@@ -3,7 +3,7 @@
 //! The new id keeps the former majority out. Other survivors take it when they dial this node (`standing.rs`), and the
 //! controller adds voters as usual.
 
-use super::Cluster;
+use super::Operator;
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::cluster::NotRecoverable;
@@ -65,25 +65,25 @@ pub enum RecoverError {
     Failed(String),
 }
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Operator<P> {
     /// Makes this node the only voter, with all that it knows. Its messages stay, as do those of the nodes that it is
     /// linked with.
     ///
     /// # Errors
     /// See [`RecoverError`]. Nothing was changed, except with [`RecoverError::Failed`].
     pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, RecoverError> {
-        let logged = self.inner.consensus.metadata_of_whole_log().await.map_err(failed)?;
-        let before = ClusterMetadata::later_of(&logged, &self.metadata());
-        if let Some(reason) = self.superseded() {
+        let logged = self.base.consensus.metadata_of_whole_log().await.map_err(failed)?;
+        let before = ClusterMetadata::later_of(&logged, &self.base.metadata());
+        if let Some(reason) = self.standing.superseded() {
             return Err(RecoverError::Superseded(reason));
         }
-        let own = self.own();
-        let others = self.inner.agent.borrow().survivors(&before, options.trust_clock, self.now())?;
+        let own = self.base.own();
+        let others = self.base.agent.borrow().survivors(&before, options.trust_clock, self.base.now())?;
         let recovery = Recovery {
-            cluster: own.cluster.recovered(self.inner.platform.random()),
+            cluster: own.cluster.recovered(self.base.platform.random()),
             survivors: others.into_iter().chain([own.disk]).collect(),
             discards_messages: options.discard_messages,
-            time_ms: self.agreed_ms().unwrap_or_else(|| self.inner.platform.wall_ms()),
+            time_ms: self.base.agreed_ms().unwrap_or_else(|| self.base.platform.wall_ms()),
         };
         let mut after = before.clone();
         after.recover(&recovery);
@@ -97,13 +97,13 @@ impl<P: Platform> Cluster<P> {
         self.begin_with(recovery.cluster, None, &after).await.map_err(failed)?;
         let cluster = format!("{:032x}", recovery.cluster.0);
         tracing::warn!(
-            node = %self.id(),
+            node = %self.base.id(),
             %cluster,
             lost = %report.lost.join(", "),
             partitions_lost = report.partitions_lost,
             "cluster recovered from a lost quorum; this node is the only voter until others join"
         );
-        self.wait_for_lease(ELECTED_MAX).await;
+        self.lease.wait(ELECTED_MAX).await;
         Ok(RecoveryReport { recovered: true, cluster, ..report })
     }
 
@@ -113,7 +113,7 @@ impl<P: Platform> Cluster<P> {
         after: &ClusterMetadata,
         recovery: &Recovery,
     ) -> RecoveryReport {
-        let agent = self.inner.agent.borrow();
+        let agent = self.base.agent.borrow();
         let own = agent.node_identity();
         let address = |disk: DiskId| match before.address_of(disk) {
             Some(address) => address.to_owned(),
@@ -126,7 +126,7 @@ impl<P: Platform> Cluster<P> {
         let disks = before.members().values().map(|member| member.disk).chain(agent.clocks().voters().all());
         // After a restart without a majority, the metadata still names the earlier process of a survivor.
         let linked: Vec<_> =
-            agent.peers(self.now()).map(|status| (status.peer.node, status.peer.incarnation)).collect();
+            agent.peers(self.base.now()).map(|status| (status.peer.node, status.peer.incarnation)).collect();
         let is_kept = |(id, record): &(&PartitionId, &PartitionRecord)| {
             let processes = || linked.iter().copied().chain([(own.node, own.incarnation)]);
             let is_held_by = |replica: &Replica, (node, incarnation)| {
@@ -147,19 +147,6 @@ impl<P: Platform> Cluster<P> {
             classes: after.classes().map_or(0, |classes| classes.iter().count()),
             revocations: after.revoked().len(),
         }
-    }
-
-    /// Whether this node has metadata, and no majority of the voters in reach.
-    pub(super) fn has_lost_quorum(&self) -> bool {
-        let agent = self.inner.agent.borrow();
-        agent.metadata().epoch() > 0 && agent.has_lost_quorum(self.now())
-    }
-
-    /// What an operator has to do if this node is cut off from its cluster for good.
-    pub(super) fn recovery_warning(&self) -> Option<String> {
-        let lost = "Run 'multibeam cluster recover' on this node only if the disks of the missing voters are \
-             permanently lost.";
-        self.has_lost_quorum().then(|| lost.to_owned())
     }
 }
 

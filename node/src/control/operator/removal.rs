@@ -1,10 +1,11 @@
-//! The commands `cluster remove`, which gives up a node, and `cluster abandon`, which gives up the messages of offline
-//! partitions. Both work at every node.
+//! The commands `cluster drain`, which lets a node leave, `cluster remove`, which gives up a node, and `cluster abandon`,
+//! which gives up the messages of offline partitions. All work at every node.
 
-use super::{Cluster, requests};
+use super::Operator;
+use crate::control::requests;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Op};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, MemberState, Op};
 use multibeam_wire::link::NodeId;
 use std::time::Duration;
 
@@ -28,6 +29,26 @@ pub enum RemoveError {
     NotAgreed,
 }
 
+/// Why a node does not drain.
+#[derive(Debug, thiserror::Error)]
+pub enum DrainError {
+    #[error(
+        "no member has the id or address {0}: check 'multibeam cluster status'; a node that is no longer a \
+         member needs no draining, so stop it and run 'multibeam cluster remove'"
+    )]
+    Unknown(String),
+    #[error(
+        "no other node can take over its partitions: start another node first, or stop this one without \
+         draining"
+    )]
+    Last,
+    #[error(
+        "the cluster did not confirm the drain in time: check 'multibeam cluster status', and repeat the \
+         command"
+    )]
+    NotAgreed,
+}
+
 /// Why partitions were not given up.
 #[derive(Debug, thiserror::Error)]
 pub enum AbandonError {
@@ -39,7 +60,7 @@ pub enum AbandonError {
 }
 
 /// The member, or else the most recent former member, with that id of 16 digits or that address for links.
-pub(super) fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId> {
+fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId> {
     let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16).map(NodeId);
     let members = metadata.members().iter().map(|(node, member)| (*node, &member.address, u64::MAX));
     let departed = metadata.departed().iter().map(|(node, gone)| (*node, &gone.address, gone.at));
@@ -48,24 +69,50 @@ pub(super) fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId
     matching.max_by_key(|(_, _, removed_at)| *removed_at).map(|(node, ..)| node)
 }
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Operator<P> {
+    /// Lets a member leave for good: it gives up its partitions, clients and vote, and stops. Works at each node. Returns its id.
+    ///
+    /// # Errors
+    /// See [`DrainError`].
+    pub async fn drain_member(&self, name: &str) -> Result<NodeId, DrainError> {
+        let metadata = self.base.metadata();
+        let found = find_node(&metadata, name).and_then(|node| metadata.members().get_key_value(&node));
+        let (node, member) = found.ok_or_else(|| DrainError::Unknown(name.to_owned()))?;
+        if !self.drain.has_live_successor(*node) {
+            return Err(DrainError::Last);
+        }
+        let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
+        let agreed = self.proposer.propose_until(self.base.now() + self.proposer.agreed_max(), |metadata| {
+            let present = metadata.members().get(node);
+            if present
+                .is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
+            {
+                return Ok(Vec::new());
+            }
+            metadata.has_successor(*node).then(|| vec![drain.clone()]).ok_or(DrainError::Last)
+        });
+        agreed.await?.then_some(*node).ok_or(DrainError::NotAgreed)
+    }
+
     /// Declares a node lost for good. Other members take over its vote and its replicas at once.
     ///
     /// # Errors
     /// See [`RemoveError`]. With [`RemoveError::NotAgreed`] the removal may still follow.
     pub async fn remove(&self, name: &str) -> Result<(), RemoveError> {
-        let node = find_node(&self.metadata(), name).ok_or_else(|| RemoveError::Unknown(name.to_owned()))?;
-        let is_member = || self.metadata().members().contains_key(&node);
-        let deadline = self.now() + REMOVED_MAX;
-        while (is_member() || self.hears(node)) && self.now() < deadline && node != self.own().node {
-            self.inner.platform.sleep(RETRY).await;
+        let node =
+            find_node(&self.base.metadata(), name).ok_or_else(|| RemoveError::Unknown(name.to_owned()))?;
+        let is_member = || self.base.metadata().members().contains_key(&node);
+        let deadline = self.base.now() + REMOVED_MAX;
+        while (is_member() || self.hears(node)) && self.base.now() < deadline && node != self.base.own().node
+        {
+            self.base.platform.sleep(RETRY).await;
         }
         if self.hears(node) {
             return Err(RemoveError::Alive(hex(node.0)));
         }
-        let departed = self.metadata().departed().get(&node).map(|gone| gone.incarnation);
+        let departed = self.base.metadata().departed().get(&node).map(|gone| gone.incarnation);
         let incarnation = departed.filter(|_| !is_member()).ok_or(RemoveError::NotAgreed)?;
-        let agreed = self.propose_until(self.now() + self.agreed_max(), |metadata| {
+        let agreed = self.proposer.propose_until(self.base.now() + self.proposer.agreed_max(), |metadata| {
             match metadata.departed().get(&node).filter(|gone| gone.incarnation == incarnation) {
                 Some(gone) if gone.reason == Departure::Lost => Ok(Vec::new()),
                 Some(_) => Ok(vec![Op::DeclareLost { node, incarnation }]),
@@ -77,8 +124,8 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn hears(&self, node: NodeId) -> bool {
-        let agent = self.inner.agent.borrow();
-        let mut peers = agent.peers(self.now()).filter(|status| status.peer.node == node);
+        let agent = self.base.agent.borrow();
+        let mut peers = agent.peers(self.base.now()).filter(|status| status.peer.node == node);
         // A node that has signed off may close its links a moment later.
         node == agent.node_identity().node || peers.any(|status| status.is_alive() && !status.peer.leaving)
     }
@@ -89,29 +136,21 @@ impl<P: Platform> Cluster<P> {
     /// # Errors
     /// See [`AbandonError`].
     pub async fn abandon_offline(&self) -> Result<usize, AbandonError> {
-        let deadline = self.now() + self.agreed_max();
+        let deadline = self.base.now() + self.proposer.agreed_max();
         let mut total = 0;
-        while self.now() < deadline {
-            let offline = match self.abandon_as_controller() {
-                None => self.ask_controller(requests::ABANDON, &[], |answer| requests::decode(answer)?).await,
+        while self.base.now() < deadline {
+            let offline = match self.membership.abandon_as_controller() {
+                None => {
+                    self.base.ask_controller(requests::ABANDON, &[], |answer| requests::decode(answer)?).await
+                }
                 own => own,
             };
             if offline == Some(0) {
                 return Ok(total);
             }
             total = total.max(offline.unwrap_or(0));
-            self.inner.platform.sleep(RETRY).await;
+            self.base.platform.sleep(RETRY).await;
         }
         Err(AbandonError::NotAgreed)
-    }
-
-    /// Returns the number of partitions that are offline; `None` if this node is not the controller.
-    pub(super) fn abandon_as_controller(&self) -> Option<usize> {
-        if !self.inner.agent.borrow().raft_state().is_controller {
-            return None;
-        }
-        let offline = self.inner.agent.borrow_mut().abandon_offline(self.now());
-        self.process_outputs();
-        Some(offline)
     }
 }

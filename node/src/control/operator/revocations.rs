@@ -1,12 +1,13 @@
 //! Revokes tokens on all nodes of the cluster.
 
-use super::Cluster;
-use super::routes::APPLIED_MAX;
+use super::Operator;
+use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Refusal};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Query, QueryResult, Time};
 use multibeam_token::{Revocation, Revocations};
+use multibeam_wire::link::ClusterId;
 use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub enum RevokeError {
     TooFarAhead(u64),
 }
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Operator<P> {
     /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that time. By default
     /// these are all that a node would accept now. With `topic`, a valid topic or filter, they are revoked only for that. Works at
     /// each node.
@@ -52,16 +53,16 @@ impl<P: Platform> Cluster<P> {
         topic: Option<SmolStr>,
         issued_up_to_s: Option<u64>,
     ) -> Result<u64, RevokeError> {
-        let deadline = self.now() + APPLIED_MAX;
+        let deadline = self.base.now() + APPLIED_MAX;
         let now_ms = loop {
-            let agreed_ms = self.inner.agent.borrow().clocks().revocation_ms(self.now());
+            let agreed_ms = self.base.agent.borrow().clocks().revocation_ms(self.base.now());
             match agreed_ms {
                 Some(agreed_ms) => break agreed_ms,
-                None if self.now() >= deadline => return Err(RevokeError::NoTime),
-                None => self.inner.platform.sleep(self.inner.settings.times.heartbeat).await,
+                None if self.base.now() >= deadline => return Err(RevokeError::NoTime),
+                None => self.base.platform.sleep(self.base.settings.times.heartbeat).await,
             }
         };
-        let policy = Arc::clone(self.current().policy());
+        let policy = Arc::clone(self.reloader.current().policy());
         let default_s = if mutations::on(Mutation::SkewNotRevoked) {
             now_ms / 1000
         } else {
@@ -76,7 +77,7 @@ impl<P: Platform> Cluster<P> {
         let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max);
         self.add_revocations(&[revocation.for_topic(topic.clone())], deadline).await?;
         tracing::info!(
-            node = %self.id(),
+            node = %self.base.id(),
             ?subject,
             topic = topic.as_deref(),
             issued_up_to_s,
@@ -88,32 +89,32 @@ impl<P: Platform> Cluster<P> {
     /// Waits until all members have applied the revocations that this node has to all their clients. Returns false if one has not
     /// confirmed that in time.
     pub async fn await_enforcement(&self) -> bool {
-        let query = Query::Enforced { epoch: self.metadata().epoch() };
+        let query = Query::Enforced { epoch: self.base.metadata().epoch() };
         let confirmed = async {
             loop {
-                let answer = self.query(&query).await;
+                let answer = self.queries.query(&query).await;
                 if answer.silent.is_empty() && answer.result == Some(QueryResult::Enforced(true)) {
                     return;
                 }
-                self.inner.platform.sleep(ENFORCED_PAUSE).await;
+                self.base.platform.sleep(ENFORCED_PAUSE).await;
             }
         };
-        self.inner.platform.timeout(ENFORCED_MAX, confirmed).await.is_some()
+        self.base.platform.timeout(ENFORCED_MAX, confirmed).await.is_some()
     }
 
     /// The revocations that this node knows, if it has no way to get the current ones. `None` while it may still get them, as during its
     /// start.
-    pub(super) async fn last_known_revocations(&self) -> Option<Arc<Revocations>> {
-        let status = self.lease_status();
-        if status.in_cluster && !status.isolated {
+    pub(crate) async fn last_known_revocations(&self) -> Option<Arc<Revocations>> {
+        let is_in_cluster = self.base.own().cluster != ClusterId::default();
+        if is_in_cluster && !self.base.is_isolated() {
             return None;
         }
-        if !status.in_cluster || self.inner.lease.metadata_current_until() > Time::default() {
-            return Some(Arc::clone(self.metadata().revoked()));
+        if !is_in_cluster || self.lease.has_ever_held() {
+            return Some(Arc::clone(self.base.metadata().revoked()));
         }
         // After a restart without a quorum, a voter does not know that the last entries of its log were committed.
-        let logged = self.inner.consensus.metadata_of_whole_log().await.ok()?;
-        Some(Arc::clone(ClusterMetadata::later_of(&logged, &self.metadata()).revoked()))
+        let logged = self.base.consensus.metadata_of_whole_log().await.ok()?;
+        Some(Arc::clone(ClusterMetadata::later_of(&logged, &self.base.metadata()).revoked()))
     }
 
     pub(super) async fn add_revocations(
@@ -121,7 +122,7 @@ impl<P: Platform> Cluster<P> {
         revocations: &[Revocation],
         deadline: Time,
     ) -> Result<(), RevokeError> {
-        let agreed = self.propose_until(deadline, |metadata| {
+        let agreed = self.proposer.propose_until(deadline, |metadata| {
             let mut missing = revocations.iter().filter(|it| !metadata.revoked().has(it)).peekable();
             missing.peek().map_or(Ok(()), |first| metadata.check_revocation(first))?;
             Ok::<_, Refusal>(missing.cloned().map(Op::Revoke).collect())

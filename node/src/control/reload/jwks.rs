@@ -1,8 +1,9 @@
 //! Keeps the cached keys of the identity provider current. The periodic reload then reads them from their file.
 
-use super::Cluster;
+use super::Reloader;
 use crate::platform::Platform;
 use multibeam_proto::Stat;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// A key that the provider has withdrawn is accepted for at most this long, while the provider can be reached.
@@ -13,20 +14,20 @@ const PAUSE_MIN: Duration = Duration::from_secs(3);
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Reloader<P> {
     /// Runs as long as the node.
-    pub(super) async fn refresh_jwks(self) {
-        let (mut due_at, mut unknown_before, mut has_failed) = (self.now(), 0, false);
+    pub(crate) async fn refresh_jwks(self: Rc<Self>) {
+        let (mut due_at, mut unknown_before, mut has_failed) = (self.base.now(), 0, false);
         loop {
             // A token with an unknown key is the usual sign that the provider has a new one.
-            let of_shards: u64 = self.inner.metrics.iter().map(|shard| shard.load(Stat::UnknownKeys)).sum();
-            let unknown = of_shards + self.inner.unknown_keys_over_http.get();
+            let of_shards = self.base.total(Stat::UnknownKeys);
+            let unknown = of_shards + self.unknown_keys_over_http.get();
             let jwks = self.current().config.auth.jwks.clone();
-            let Some(jwks) = jwks.filter(|_| unknown > unknown_before || self.now() >= due_at) else {
-                self.inner.platform.sleep(CHECK_INTERVAL).await;
+            let Some(jwks) = jwks.filter(|_| unknown > unknown_before || self.base.now() >= due_at) else {
+                self.base.platform.sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            let fetched = self.inner.platform.run_blocking("jwks", move || jwks.refresh()).await;
+            let fetched = self.base.platform.run_blocking("jwks", move || jwks.refresh()).await;
             match fetched.map_err(|error| error.to_string()).flatten() {
                 Ok(_) if std::mem::take(&mut has_failed) => {
                     tracing::info!("the identity provider is reachable again")
@@ -40,8 +41,8 @@ impl<P: Platform> Cluster<P> {
                 }
                 Ok(_) | Err(_) => {}
             }
-            (due_at, unknown_before) = (self.now() + REFRESH_INTERVAL, unknown);
-            self.inner.platform.sleep(PAUSE_MIN).await;
+            (due_at, unknown_before) = (self.base.now() + REFRESH_INTERVAL, unknown);
+            self.base.platform.sleep(PAUSE_MIN).await;
         }
     }
 }

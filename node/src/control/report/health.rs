@@ -1,7 +1,7 @@
 //! Warnings about the health of the cluster: absent nodes, missing voters, and what the next failure would do.
 
-use super::Cluster;
-use super::status::millis;
+use super::Reporter;
+use crate::control::base::millis;
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::Time;
@@ -11,6 +11,7 @@ use multibeam_wire::link::DiskId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// A risk is logged if it is found twice in a row at this interval, so that a restart causes no warning.
@@ -187,18 +188,20 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
     risks
 }
 
-impl<P: Platform> Cluster<P> {
+impl<P: Platform> Reporter<P> {
     /// Logs each risk that lasts, once. Runs as long as the node.
-    pub(super) async fn log_risks(&self) -> std::io::Result<Infallible> {
+    pub(crate) async fn log_risks(self: Rc<Self>) -> std::io::Result<Infallible> {
         // How many checks in a row have found each risk.
         let mut found: BTreeMap<_, u32> = BTreeMap::new();
         loop {
-            self.inner.platform.sleep(LOG_INTERVAL).await;
+            self.base.platform.sleep(LOG_INTERVAL).await;
             let before = std::mem::take(&mut found);
-            for (key, sentence) in risks(&self.inner.agent.borrow(), &self.inner.settings.times, self.now()) {
+            for (key, sentence) in
+                risks(&self.base.agent.borrow(), &self.base.settings.times, self.base.now())
+            {
                 let times = before.get(&key).map_or(1, |times| times.saturating_add(1));
                 if times == 2 {
-                    tracing::warn!(node = %self.id(), "{sentence}");
+                    tracing::warn!(node = %self.base.id(), "{sentence}");
                 }
                 found.insert(key, times);
             }

@@ -1,8 +1,9 @@
 //! Metrics of the cluster for `/metrics`, and the lease status for `/readyz`.
 
-use super::Cluster;
-use super::certificates::Certificates;
-use super::status::{PartitionCounts, role};
+use super::Reporter;
+use super::status::role;
+use crate::control::certificates::Certificates;
+use crate::control::routes::PartitionCounts;
 use crate::peer::hex;
 use crate::peer::link_thread::LinkTraffic;
 use crate::peer::links::DialCounters;
@@ -368,27 +369,24 @@ impl ClusterMetric {
     }
 }
 
-impl<P: Platform> Cluster<P> {
-    #[must_use]
-    pub fn lease_status(&self) -> LeaseStatus {
-        let (now, agent) = (self.now(), self.inner.agent.borrow());
-        let until = self.inner.lease.until();
-        let remaining = until.since(now);
-        let last = until.max(self.inner.lease_ended.get());
-        let missing_for = if remaining.is_zero() { now.since(last) } else { Duration::ZERO };
+impl<P: Platform> Reporter<P> {
+    pub(crate) fn lease_status(&self) -> LeaseStatus {
+        let (now, agent) = (self.base.now(), self.base.agent.borrow());
+        let remaining = self.lease.until().since(now);
+        let missing_for = if remaining.is_zero() { now.since(self.lease.last_end()) } else { Duration::ZERO };
         LeaseStatus {
             in_cluster: agent.node_identity().cluster.0 != 0,
             remaining,
             missing_for,
             isolated: agent.is_isolated(),
             excluded: agent.isolation() >= Isolation::Excluded,
-            catching_up: self.inner.catching_up.get().unwrap_or(0),
-            draining: self.inner.draining.get().is_some(),
+            catching_up: self.routes.catching_up(),
+            draining: self.drain.is_draining(),
         }
     }
 
     fn count_links(&self) -> [(&'static str, u64); 4] {
-        let links = self.inner.links.table.borrow();
+        let links = self.base.links.table.borrow();
         let count = |purpose, dialled| links.count(purpose, dialled) as u64;
         [
             ("control_dialled", count(LinkPurpose::Control, true)),
@@ -399,16 +397,16 @@ impl<P: Platform> Cluster<P> {
     }
 
     /// Samples all metrics.
-    #[must_use]
-    pub fn metrics(&self) -> ClusterMetrics {
-        let (now, status, counters) = (self.now(), self.inner.consensus.status(), &self.inner.counters);
-        let agent = self.inner.agent.borrow();
+    pub(crate) fn metrics(&self) -> ClusterMetrics {
+        let (now, status, counters) =
+            (self.base.now(), self.base.consensus.status(), self.membership.counters());
+        let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
         let peers = agent.peers(now);
         let peers =
             peers.filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node));
         ClusterMetrics {
-            certificates: Some(self.inner.certificates.borrow().clone()),
+            certificates: Some(self.reloader.certificates().clone()),
             is_controller: agent.raft_state().is_controller,
             epoch: metadata.epoch(),
             members: metadata.members().len(),
@@ -419,8 +417,8 @@ impl<P: Platform> Cluster<P> {
             lease_status: self.lease_status(),
             requests: agent.lease_requests(),
             fences: agent.pending_fences().len(),
-            leases_lost: counters.leases_lost.get(),
-            times_isolated: counters.times_isolated.get(),
+            leases_lost: self.lease.times_lost(),
+            times_isolated: counters.times_isolated,
             peers: peers
                 .map(|peer| PeerMetrics {
                     node: hex(peer.peer.node.0),
@@ -429,17 +427,17 @@ impl<P: Platform> Cluster<P> {
                 })
                 .collect(),
             links: self.count_links(),
-            traffic: self.inner.links.data_links.traffic(),
-            dials: *self.inner.links.counters.borrow(),
-            proposals: counters.proposals.get(),
-            partitions: self.partition_counts(),
-            slow_replicas: self.inner.control.slow_replicas(now).len(),
-            slow_replicas_found: self.inner.events.borrow().slow_replicas_found(),
+            traffic: self.base.links.data_links.traffic(),
+            dials: *self.base.links.counters.borrow(),
+            proposals: counters.proposals,
+            partitions: self.routes.partition_counts(),
+            slow_replicas: self.base.control.slow_replicas(now).len(),
+            slow_replicas_found: counters.slow_replicas_found,
             role: status.role,
-            write_us: u64::try_from(self.inner.store.write_time().as_micros()).unwrap_or(u64::MAX),
+            write_us: u64::try_from(self.base.store.write_time().as_micros()).unwrap_or(u64::MAX),
             term: status.term,
             lag: super::status::lag(&status),
-            clock_error_ms: self.clock_error_ms().unsigned_abs(),
+            clock_error_ms: self.clock.error_ms().unsigned_abs(),
         }
     }
 }

@@ -1,17 +1,17 @@
 //! Status of the cluster as one node sees it, for `multibeam cluster status`.
 
-use super::Cluster;
+use super::Reporter;
 use super::health::{self, AbsentStatus};
+use crate::control::base::millis;
+use crate::control::routes::{PartitionCounts, PartitionStatus};
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Role, Status};
+use multibeam_proto::Replica;
 use multibeam_proto::cluster::Contact;
 use multibeam_proto::cluster::metadata::MemberState;
-use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::{PartitionId, Replica};
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
 
 /// The cluster as one node sees it. Ids are 16 hexadecimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,86 +108,6 @@ pub struct MemberStatus {
     pub contact: String,
 }
 
-/// Partition counts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartitionCounts {
-    /// Partitions with a record.
-    pub total: usize,
-    /// Partitions with a leader.
-    pub with_leader: usize,
-    /// Partitions without a leader and without a live in-sync replica (R3).
-    pub offline: usize,
-    /// Partitions that accept no publishes, since fewer than `min_in_sync` replicas are in sync.
-    pub below_min_in_sync: usize,
-    /// Partitions whose replicas are not those that they should have: messages are being copied, or will be.
-    pub moving: usize,
-}
-
-/// A partition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartitionStatus {
-    /// Class id and index.
-    pub partition: String,
-    /// served, moving, below_min_in_sync, offline, or electing: it gets another leader.
-    pub state: String,
-    /// Node id; empty without a leader.
-    pub leader: String,
-    /// Nodes with an in-sync replica.
-    pub in_sync: Vec<String>,
-    /// Nodes that should have one, first the one that should lead.
-    pub placed: Vec<String>,
-    pub min_in_sync: usize,
-}
-
-impl PartitionStatus {
-    fn new(id: PartitionId, facts: &PartitionInfo) -> Self {
-        let names = |replicas: &[Replica]| replicas.iter().map(|replica| hex(replica.node.0)).collect();
-        Self {
-            partition: format!("{}/{}", id.class.0, id.index),
-            state: PartitionState::of(facts).label().to_owned(),
-            leader: facts.leader.map_or_else(String::new, |leader| hex(leader.0)),
-            in_sync: names(&facts.in_sync),
-            placed: names(&facts.placed),
-            min_in_sync: facts.min_in_sync,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PartitionState {
-    Served,
-    Moving,
-    BelowMinInSync,
-    Offline,
-    Electing,
-}
-
-impl PartitionState {
-    fn of(facts: &PartitionInfo) -> Self {
-        let present = facts.in_sync.len() - facts.absent.len();
-        if facts.leader.is_none() {
-            return if present == 0 { Self::Offline } else { Self::Electing };
-        }
-        let is_complete = facts.in_sync.len() == facts.placed.len()
-            && facts.placed.iter().all(|replica| facts.in_sync.contains(replica));
-        match is_complete {
-            _ if present < facts.min_in_sync => Self::BelowMinInSync,
-            true => Self::Served,
-            false => Self::Moving,
-        }
-    }
-
-    const fn label(self) -> &'static str {
-        match self {
-            Self::Served => "served",
-            Self::Moving => "moving",
-            Self::BelowMinInSync => "below_min_in_sync",
-            Self::Offline => "offline",
-            Self::Electing => "electing",
-        }
-    }
-}
-
 /// A peer that is linked or a member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkStatus {
@@ -210,10 +130,6 @@ pub struct LinkStatus {
     pub epoch: u64,
 }
 
-pub(super) fn millis(span: Duration) -> u64 {
-    u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub(super) const fn role(role: Role) -> &'static str {
     match role {
         Role::Leader => "leader",
@@ -229,11 +145,10 @@ pub(super) fn lag(status: &Status) -> u64 {
     status.last_log.map_or(0, |last| last.saturating_sub(status.applied.unwrap_or(0)))
 }
 
-impl<P: Platform> Cluster<P> {
-    #[must_use]
-    pub fn status(&self) -> ClusterStatus {
-        let (now, status) = (self.now(), self.inner.consensus.status());
-        let agent = self.inner.agent.borrow();
+impl<P: Platform> Reporter<P> {
+    pub(crate) fn status(&self) -> ClusterStatus {
+        let (now, status) = (self.base.now(), self.base.consensus.status());
+        let agent = self.base.agent.borrow();
         let (own, metadata) = (agent.node_identity(), agent.metadata());
         let node_of = |disk: DiskId| {
             let member = metadata.members().iter().find(|(_, member)| member.disk == disk);
@@ -252,7 +167,7 @@ impl<P: Platform> Cluster<P> {
             metadata: hex(metadata.digest()),
             metadata_bytes: metadata.encode().len(),
             feature_level: metadata.feature_level(),
-            lease_ms: millis(self.inner.lease.until().since(now)),
+            lease_ms: millis(self.lease.until().since(now)),
             isolated: agent.is_isolated(),
             role: role(status.role).to_owned(),
             term: status.term,
@@ -273,11 +188,8 @@ impl<P: Platform> Cluster<P> {
             failures_tolerated: health.failures_tolerated,
             members: self.members(&agent),
             absent: health::absent(&agent, now),
-            partitions: self.partition_counts(),
-            records: {
-                let routes = self.inner.control.routes();
-                routes.iter().map(|(id, facts)| PartitionStatus::new(id, facts)).collect()
-            },
+            partitions: self.routes.partition_counts(),
+            records: self.routes.partitions(),
             links: agent
                 .peers(now)
                 .filter(|peer| peer.peer.is_linked() || metadata.member_with(peer.disk).is_some())
@@ -297,7 +209,7 @@ impl<P: Platform> Cluster<P> {
                 })
                 .collect(),
             link_errors: {
-                let links = self.inner.links.table.borrow();
+                let links = self.base.links.table.borrow();
                 let dialled =
                     links.connection_errors().filter_map(|(address, error)| Some((address.clone(), error?)));
                 // The configuration may still name a node that has left for good.
@@ -319,23 +231,27 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn warnings(&self) -> Vec<String> {
-        if let Some(superseded) = self.superseded() {
+        if let Some(superseded) = self.standing.superseded() {
             return vec![superseded];
         }
         let mut warnings =
-            health::warnings(&self.inner.agent.borrow(), &self.inner.settings.times, self.now());
-        warnings.extend(self.inner.certificates.borrow().warnings());
-        warnings.extend(self.inner.links.table.borrow().names.warning());
+            health::warnings(&self.base.agent.borrow(), &self.base.settings.times, self.base.now());
+        warnings.extend(self.reloader.certificates().warnings());
+        warnings.extend(self.base.links.table.borrow().names.warning());
         warnings.extend(
-            self.inner.control.slow_replicas(self.now()).iter().filter_map(|slow| self.slow_warning(slow)),
+            self.base
+                .control
+                .slow_replicas(self.base.now())
+                .iter()
+                .filter_map(|slow| self.slow_warning(slow)),
         );
         warnings.extend(self.recovery_warning());
-        warnings.extend(self.clock_warnings());
+        warnings.extend(self.clock.warnings());
         warnings
     }
 
     fn slow_warning(&self, replica: &Replica) -> Option<String> {
-        let metadata = self.metadata();
+        let metadata = self.base.metadata();
         let member = metadata.members().get(&replica.node).filter(|_| metadata.is_current(replica))?;
         Some(format!(
             "Node {} ({}) keeps delaying publishes, so partitions that have enough other in-sync replicas \
@@ -346,7 +262,7 @@ impl<P: Platform> Cluster<P> {
     }
 
     fn members(&self, agent: &multibeam_proto::cluster::Agent) -> Vec<MemberStatus> {
-        let (metadata, now) = (agent.metadata(), self.now());
+        let (metadata, now) = (agent.metadata(), self.base.now());
         let contact = |node: NodeId, disk: DiskId| {
             if node == agent.node_identity().node {
                 return Contact::Alive;
@@ -381,20 +297,10 @@ impl<P: Platform> Cluster<P> {
         members.collect()
     }
 
-    /// Counts partitions by their state.
-    #[must_use]
-    pub fn partition_counts(&self) -> PartitionCounts {
-        let mut counts = PartitionCounts::default();
-        for (_, facts) in self.inner.control.routes().iter() {
-            counts.total += 1;
-            counts.with_leader += usize::from(facts.leader.is_some());
-            match PartitionState::of(facts) {
-                PartitionState::Offline => counts.offline += 1,
-                PartitionState::BelowMinInSync => counts.below_min_in_sync += 1,
-                PartitionState::Moving => counts.moving += 1,
-                PartitionState::Served | PartitionState::Electing => {}
-            }
-        }
-        counts
+    /// What an operator has to do if this node is cut off from its cluster for good.
+    fn recovery_warning(&self) -> Option<String> {
+        let lost = "Run 'multibeam cluster recover' on this node only if the disks of the missing voters are \
+             permanently lost.";
+        self.base.has_lost_quorum().then(|| lost.to_owned())
     }
 }

@@ -1,0 +1,42 @@
+//! [`Operator`]: the commands with which an operator changes the cluster, from its bootstrap to its recovery.
+
+mod backup;
+mod bootstrap;
+mod classes;
+mod recovery;
+mod removal;
+mod revocations;
+
+pub use backup::{RestoreError, RestoreReport};
+pub(super) use bootstrap::resume as resume_bootstrap;
+pub use bootstrap::{BootstrapError, Bootstrapped};
+pub use classes::ClassesError;
+pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
+pub use removal::{AbandonError, DrainError, RemoveError};
+pub use revocations::RevokeError;
+
+use crate::control::base::Base;
+use crate::control::drain::Drain;
+use crate::control::lease::Lease;
+use crate::control::membership::Membership;
+use crate::control::proposals::Proposer;
+use crate::control::queries::Queries;
+use crate::control::reload::Reloader;
+use crate::control::standing::OwnStanding;
+use crate::platform::Platform;
+use multibeam_store::MessageStore;
+use std::rc::Rc;
+use std::sync::Weak;
+
+/// Carries out the commands of operators. It has no state of its own, because their results are in the metadata and the store.
+pub struct Operator<P: Platform> {
+    pub(super) base: Rc<Base<P>>,
+    pub(super) reloader: Rc<Reloader<P>>,
+    pub(super) proposer: Rc<Proposer<P>>,
+    pub(super) lease: Rc<Lease<P>>,
+    pub(super) drain: Rc<Drain<P>>,
+    pub(super) standing: Rc<OwnStanding<P>>,
+    pub(super) queries: Rc<Queries<P>>,
+    pub(super) membership: Rc<Membership<P>>,
+    pub(super) messages: Weak<MessageStore>,
+}

@@ -1,0 +1,54 @@
+//! Reads the counters and gauges that the node records for the console and for its alerts.
+
+use super::Reporter;
+use crate::linux::monitor::Trouble;
+use crate::platform::Platform;
+use multibeam_proto::Stat;
+use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading};
+use multibeam_proto::store::Space;
+
+impl<P: Platform> Reporter<P> {
+    /// Reads everything but the latencies.
+    pub(crate) fn reading(&self, time_ms: u64) -> Reading {
+        let usage = self.base.platform.usage();
+        let tracked = self.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
+        let sum = |stat| self.base.total(stat);
+        let troubled = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
+        let (store, syncs) = (self.storage.metrics(), self.storage.sync_times());
+        let has_class_on_disk =
+            self.base.metadata().classes().is_some_and(|set| set.iter().any(|(id, _)| set.is_on_disk(id)));
+        let disk = DiskGauges {
+            message_bytes: store.message_bytes,
+            free_bytes: store.usage.map_or(0, |usage| usage.free_bytes),
+            volume_bytes: store.usage.map_or(0, |usage| usage.volume_bytes),
+            is_full: store.space > Space::Enough,
+            damaged_blocks: store.damaged_blocks,
+            repaired_blocks: store.repaired_blocks,
+        };
+        let counters = Counters {
+            published: sum(Stat::Published),
+            delivered: sum(Stat::Delivered),
+            refused: sum(Stat::Refused) + sum(Stat::DeadlinePassed),
+            gaps: sum(Stat::Gaps),
+            rejected: sum(Stat::Rejected),
+            evicted_by_budget: sum(Stat::EvictedByBudget),
+            leases_lost: self.lease.times_lost(),
+            syncs: syncs.count(),
+            sync_us: syncs.sum_us,
+            blocks_repaired: store.repaired_blocks,
+            blocks_lost: store.lost_blocks,
+            cpu_us: usage.cpu_time.as_micros() as u64,
+            latencies: Latencies::default(),
+        };
+        let gauges = Gauges {
+            connections: sum(Stat::Connections),
+            connections_max: sum(Stat::ConnectionsMax),
+            memory_bytes: usage.resident_bytes as u64,
+            unanswered_connections: troubled(Trouble::Unanswered),
+            leaked_descriptors: troubled(Trouble::Leaked),
+            disk: has_class_on_disk.then_some(disk),
+            ..self.metrics().gauges()
+        };
+        Reading { time_ms, counters, gauges }
+    }
+}

@@ -1,0 +1,54 @@
+//! [`Ticker`]: the task that calls the agent when it is due. Other periodic work shares its wake-ups (decision 22).
+
+use crate::control::base::Base;
+use crate::control::clock::WallClock;
+use crate::control::membership::Membership;
+use crate::control::monitoring::Monitoring;
+use crate::control::report::Reporter;
+use crate::control::tickets::TicketKeys;
+use crate::platform::Platform;
+use multibeam_proto::{Stat, Time};
+use std::convert::Infallible;
+use std::io;
+use std::rc::Rc;
+
+/// The owners that have work at every heartbeat.
+pub(super) struct Ticker<P: Platform> {
+    pub(super) base: Rc<Base<P>>,
+    pub(super) clock: Rc<WallClock<P>>,
+    pub(super) tickets: Rc<TicketKeys<P>>,
+    pub(super) monitoring: Rc<Monitoring<P>>,
+    pub(super) membership: Rc<Membership<P>>,
+    pub(super) reporter: Rc<Reporter<P>>,
+}
+
+impl<P: Platform> Ticker<P> {
+    /// Runs as long as the node, unless its timer fails.
+    pub(super) async fn run(self) -> io::Result<Infallible> {
+        let base = &self.base;
+        let mut wait_until = base.platform.timer()?;
+        let mut heartbeat_at = Time::default();
+        let mut turns = 0;
+        loop {
+            let next = base.agent.borrow_mut().next_tick(base.now());
+            wait_until(next).await?;
+            let now = base.now();
+            if heartbeat_at <= now {
+                heartbeat_at = now.next_multiple(base.settings.times.heartbeat);
+                self.clock.read();
+                // The age of the last quorum acknowledgement changes without a notification.
+                self.membership.update_consensus();
+                self.tickets.rotate();
+                self.monitoring.record_if_due(|time_ms| self.reporter.reading(time_ms));
+                self.membership.log_slow_replicas(now);
+                let present = base.total(Stat::Turns);
+                if std::mem::replace(&mut turns, present) != present {
+                    base.agent.borrow_mut().mark_active();
+                }
+            }
+            base.agent.borrow_mut().tick(now);
+            self.membership.process_outputs();
+            self.membership.close_silent(now);
+        }
+    }
+}
