@@ -216,7 +216,8 @@ impl NodeConfig {
 
     /// Checks what depends on several settings.
     fn check(&self) -> Result<(), ConfigError> {
-        let (shards, bytes) = (self.shards, self.messages_bytes_max);
+        let shards = self.shards;
+        let bytes = self.messages_bytes_max;
         if bytes / shards < MESSAGES_BYTES_PER_SHARD_MIN {
             return Err(ConfigError::MessagesTooFew { shards, bytes });
         }

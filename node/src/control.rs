@@ -145,8 +145,8 @@ impl<P: Platform> Cluster<P> {
     ) -> Result<(Self, mpsc::Receiver<Rpc>), ClusterError> {
         let Opened { store, identity } = opened;
         let node_config = &threads.current.current().config;
-        let (settings, config) =
-            (node_config.cluster.clone(), node_config.cluster.cluster_config(&node_config.shard));
+        let settings = node_config.cluster.clone();
+        let config = node_config.cluster.cluster_config(&node_config.shard);
         let mut seed = [0; 8];
         platform.entropy(&mut seed);
         let (rpcs, rpcs_receiver) = mpsc::channel(RPCS_MAX);

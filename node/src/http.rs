@@ -53,6 +53,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
 use axum::serve::Listener;
 use axum::{Extension, Router};
+use caller::Restricted;
 use multibeam_proto::{Class, NodeId, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
 use problem::Problem;
@@ -225,10 +226,11 @@ impl Admin {
     }
 }
 
-/// Serves until `stop` is sent or dropped, then finishes the responses in progress. The second listener serves only the
+/// Serves until `stop` is sent or dropped, then finishes the responses in progress. `api_listener` serves only the
 /// HTTP API and the health checks.
 pub async fn serve<L: Listener<Addr = SocketAddr>>(
-    listeners: (L, Option<L>),
+    listener: L,
+    api_listener: Option<L>,
     admin: Admin,
     stop: oneshot::Receiver<()>,
 ) {
@@ -253,7 +255,10 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/groups", get(groups::list))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
-        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Monitor), caller::require));
+        .route_layer(middleware::from_fn_with_state(
+            Restricted::new(&admin, Manage::Monitor),
+            caller::require,
+        ));
     let commands = Router::new()
         .route("/cluster/bootstrap", post(change::bootstrap))
         .route("/cluster/remove", post(change::remove))
@@ -268,11 +273,11 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/publish", post(notice::publish))
         .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))
-        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), audit::record));
+        .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record));
     // Only the beginning of a backup is audited.
     let backup_pages = Router::new()
         .route("/backup/page", get(backup::page))
-        .route_layer(middleware::from_fn_with_state((admin.clone(), Manage::Admin), caller::require));
+        .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), caller::require));
     let limits = server::Limits {
         connections: settings.load().config.http_connections_max,
         bytes: crate::config::capacity::api_bytes(&settings.load().config),
@@ -289,7 +294,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .layer(middleware::from_fn(hide_admin_endpoints))
         .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
         .with_state(admin);
-    server::serve(listeners, router, settings, limits, stop).await;
+    server::serve(listener, api_listener, router, settings, limits, stop).await;
 }
 
 async fn not_found(uri: axum::http::Uri) -> Response {
@@ -494,7 +499,8 @@ mod tests {
         };
         let lease = |millis| {
             let lease = Duration::from_millis(millis);
-            let (remaining, missing_for) = (lease, Duration::ZERO);
+            let remaining = lease;
+            let missing_for = Duration::ZERO;
             LeaseStatus {
                 excluded: false,
                 in_cluster: true,

@@ -118,7 +118,8 @@ fn load<P: Platform, R: Read>(
         values_at: Offset(0),
     };
     // The progress of groups is loaded last, when the ends of their partitions are known.
-    let (mut group_pages, mut counts) = (Vec::new(), Counts::new(&newest.classes, sources.len()));
+    let mut group_pages = Vec::new();
+    let mut counts = Counts::new(&newest.classes, sources.len());
     for (file, BackupFile { name, manifest, mut pages }) in backups.into_iter().enumerate() {
         for (partition, Position { generation, .. }) in manifest.partitions {
             let mut has_more = true;

@@ -10,8 +10,8 @@
 
 use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
-use crate::control::runtime::{self, Control, FromShards};
-use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
+use crate::control::runtime::{self, Control};
+use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, OtherThreads};
 use crate::http::{self, Admin, Calls, Console, Exposition, WatchdogTask};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
@@ -132,7 +132,7 @@ pub async fn run<P: Platform>(
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended } =
-        start(&platform, &config, (opened.replica(), restored), &metrics, &lease, settings.clone()).await?;
+        start(&platform, &config, opened.replica(), restored, &metrics, &lease, settings.clone()).await?;
     let (stop_store, mut store_ended) = spawn_store(&platform, &config, storage.clone(), store_mailbox)?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
@@ -157,8 +157,12 @@ pub async fn run<P: Platform>(
         store_id: storage.store.id(),
         storage: storage.clone().into_watch(),
     };
-    let cluster =
-        join(&platform, &config, opened, (links, certificates, from_shards), threads, listening).await?;
+    let addresses = advertised_addresses(&config, links.as_ref(), listening)?;
+    let (cluster, rpcs) = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await?;
+    cluster.spawn(rpcs, from_shards, links).await?;
+    if !config.cluster.is_configured() {
+        start_single_node(&config, &cluster).await?;
+    }
     let (calls, call_task) = Calls::new(config.shards);
     let admin_state = Admin {
         control: control.clone(),
@@ -186,13 +190,14 @@ pub async fn run<P: Platform>(
         monotonic_clock: platform.monotonic_clock(),
         refusals: Arc::default(),
     };
-    let ((stop_admin, admin_stopped), (end_admin, admin_ended)) = (oneshot::channel(), oneshot::channel());
+    let (stop_admin, admin_stopped) = oneshot::channel();
+    let (end_admin, admin_ended) = oneshot::channel();
     let watchdog =
         WatchdogTask::new(config.shards, config.watchdog, platform.random(), platform.supervisor());
     let serve_admin = async move |listener, mailbox| {
         tokio::task::spawn_local(call_task.serve(mailbox));
         tokio::task::spawn_local(watchdog.run(admin_state.clone()));
-        http::serve((listener, api_listener), admin_state, admin_stopped).await;
+        http::serve(listener, api_listener, admin_state, admin_stopped).await;
         let _ = end_admin.send(());
     };
     platform.spawn_admin(admin_listener, admin_mailbox, serve_admin).map_err(RunError::Admin)?;
@@ -268,7 +273,8 @@ fn shard_count(config: &NodeConfig) -> u16 {
 async fn start<P: Platform>(
     platform: &P,
     config: &NodeConfig,
-    (own, restored): (Replica, Restored),
+    own: Replica,
+    restored: Restored,
     metrics: &Arc<[Arc<ShardMetrics>]>,
     lease: &LeaseCell,
     settings: CurrentReaders,
@@ -283,7 +289,8 @@ async fn start<P: Platform>(
         ring_commands: config.ring_commands,
         ring_replies: config.shard.ring_replies,
     };
-    let (metrics, lease) = (Arc::clone(metrics), lease.clone());
+    let metrics = Arc::clone(metrics);
+    let lease = lease.clone();
     let routes = Arc::new(Routes::new(own, 0, None, BTreeMap::new()));
     let restored = Arc::new(Mutex::new(restored));
     let make = move |index: usize, kernel: P::Kernel| {
@@ -334,9 +341,11 @@ fn spawn_store<P: Platform>(
     storage: Storage,
     mailbox: P::RuntimeMailbox,
 ) -> Result<(oneshot::Sender<()>, StoreEnded), RunError> {
-    let ((stop, stopped), (end, ended), shards) = (oneshot::channel(), oneshot::channel(), config.shards);
+    let (stop, stopped) = oneshot::channel();
+    let (end, ended) = oneshot::channel();
+    let shards = config.shards;
     let serve = async move |thread, mailbox| {
-        drop(end.send(storage::serve(thread, mailbox, (storage, shards), stopped).await))
+        drop(end.send(storage::serve(thread, mailbox, storage, shards, stopped).await))
     };
     platform.spawn_thread("store", mailbox, serve).map_err(|error| RunError::Storage(error.to_string()))?;
     Ok((stop, ended))
@@ -356,34 +365,30 @@ fn storage_error(config: &NodeConfig, error: &StorageError) -> RunError {
     })
 }
 
-/// Starts the cluster tasks. A single-node cluster also waits for its first lease.
-async fn join<P: Platform>(
-    platform: &P,
+/// The addresses under which other nodes and clients reach this node.
+fn advertised_addresses(
     config: &NodeConfig,
-    opened: Opened,
-    (links, certificates, from_shards): (Option<P::LinkListener>, Certificates, FromShards),
-    threads: OtherThreads<P::LinkStream>,
+    links: Option<&impl Listener<Addr = SocketAddr>>,
     listening: SocketAddr,
-) -> Result<Cluster<P>, RunError> {
+) -> Result<Addresses, RunError> {
     let settings = &config.cluster;
-    let at = match &links {
+    let at = match links {
         Some(links) => Some(links.local_addr().map_err(RunError::Links)?.to_string()),
         None => None,
     };
-    let addresses = Addresses {
+    Ok(Addresses {
         links: settings.advertise.clone().or(at).unwrap_or_else(|| NO_LINKS.to_owned()),
         clients: settings.advertise_clients.clone().unwrap_or_else(|| listening.to_string()),
+    })
+}
+
+/// Waits for the first lease of a single-node cluster, and applies the topic classes of its configuration.
+async fn start_single_node<P: Platform>(config: &NodeConfig, cluster: &Cluster<P>) -> Result<(), RunError> {
+    let has_started = tokio::select! {
+        biased;
+        has_lease = cluster.wait_for_lease(SINGLE_NODE_START_MAX) => has_lease,
+        failure = cluster.failure() => return Err(failure_error(cluster, failure)),
     };
-    let single_node = !settings.is_configured();
-    let started = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await;
-    let (cluster, asked) = started?;
-    cluster.spawn(asked, from_shards, links).await?;
-    let has_started = !single_node
-        || tokio::select! {
-            biased;
-            has_lease = cluster.wait_for_lease(SINGLE_NODE_START_MAX) => has_lease,
-            failure = cluster.failure() => return Err(failure_error(&cluster, failure)),
-        };
     if !has_started {
         let seconds = SINGLE_NODE_START_MAX.as_secs();
         return Err(RunError::Cluster(format!(
@@ -391,15 +396,9 @@ async fn join<P: Platform>(
              of the data directory is slow"
         )));
     }
-    if single_node {
-        let classes = settings.cluster_config(&config.shard).classes;
-        cluster
-            .operator()
-            .apply_classes(classes, settings.discards)
-            .await
-            .map_err(|error| RunError::Cluster(error.to_string()))?;
-    }
-    Ok(cluster)
+    let classes = config.cluster.cluster_config(&config.shard).classes;
+    let applied = cluster.operator().apply_classes(classes, config.cluster.discards).await;
+    applied.map_err(|error| RunError::Cluster(error.to_string()))
 }
 
 fn failure_error<P: Platform>(cluster: &Cluster<P>, failure: String) -> RunError {

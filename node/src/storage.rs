@@ -117,7 +117,8 @@ struct StoreTask<M> {
 pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     thread: T,
     mailbox: M,
-    (storage, shards): (Storage, usize),
+    storage: Storage,
+    shards: usize,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), StorageError> {
     // The reply slots of the shards bound the number of jobs.
@@ -199,7 +200,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         &self,
         work: impl FnOnce(&MessageStore) -> Result<Done, StorageError> + Send + 'static,
     ) -> DiskJob {
-        let (store, done) = (Arc::clone(&self.storage.store), self.done.clone());
+        let store = Arc::clone(&self.storage.store);
+        let done = self.done.clone();
         Box::new(move || {
             let result = work(&store);
             drop(store);
@@ -210,7 +212,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
 
     /// Sends the status to the shards that lack it. Returns false if that has to be tried again at once.
     fn tell_status(&mut self, now: Time) -> bool {
-        let (mut status, mut is_done) = (self.storage.store.status(), true);
+        let mut status = self.storage.store.status();
+        let mut is_done = true;
         if self.stalls_at().is_some_and(|at| at <= now) {
             Arc::make_mut(&mut status).is_stalled = true;
         }

@@ -76,7 +76,8 @@ fn row(nodes: u64, count: u32) -> String {
 
 /// A cluster with nodes of weight 1 and heavier ones: how many partitions each leads, relative to its weight.
 fn row_by_weight(nodes: u64, heavy: u64, weight: u8, count: u32) -> String {
-    let (mut shares, mut worst) = ([0.0; 2], [1.0_f64; 2]);
+    let mut shares = [0.0; 2];
+    let mut worst = [1.0_f64; 2];
     for cluster in 0..CLUSTERS {
         let weight_of = |n: u64| if n < heavy { weight } else { 1 };
         let members: Vec<_> = (0..nodes).map(|n| (id(cluster * 1000 + n), weight_of(n))).collect();

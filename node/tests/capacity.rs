@@ -18,7 +18,8 @@ fn rounded(bytes: usize) -> usize {
 }
 
 fn idle_connection() -> Vec<Term> {
-    let (shard, event_loop) = (footprint(), event_loop::footprint());
+    let shard = footprint();
+    let event_loop = event_loop::footprint();
     vec![
         (
             "connection: flags, two pointers, generation of its slot",
@@ -47,14 +48,16 @@ fn idle_connection() -> Vec<Term> {
 
 /// Greatest unused capacity per connection of vectors and tables that have just grown.
 fn reserve() -> usize {
-    let (shard, event_loop) = (footprint(), event_loop::footprint());
+    let shard = footprint();
+    let event_loop = event_loop::footprint();
     // A table of names is between 7/16 and 7/8 full.
     let names = shard.name_slot * 16 / 7 - shard.name_slot + 1;
     4 + event_loop.lists + shard.subscriber + names
 }
 
 fn others() -> Vec<Term> {
-    let (shard, event_loop) = (footprint(), event_loop::footprint());
+    let shard = footprint();
+    let event_loop = event_loop::footprint();
     vec![
         ("message: entry in its topic log", shard.entry, "retention of its class"),
         (
@@ -130,7 +133,8 @@ fn default_sizes_match_the_document() {
     let row = |(mib, cores): (usize, usize)| {
         let mut config = NodeConfig { shards: cores, ..NodeConfig::with_data_dir("x".into()) };
         choose_sizes(&mut config, mib << 20);
-        let (shards, messages_mib) = (config.shards, config.messages_bytes_max >> 20);
+        let shards = config.shards;
+        let messages_mib = config.messages_bytes_max >> 20;
         let [connections, topics] =
             [config.limits.connections_max * shards, config.topics_bytes_max / footprint().idle_topic]
                 .map(|count| count / 1000);
@@ -213,7 +217,8 @@ fn measured_memory_of_connections_matches_the_sum() {
         assert_eq!(node.stat(Stat::Sessions) as usize, connections);
         node.live_bytes
     };
-    let (few, many) = (1 << 11, 10 << 10);
+    let few = 1 << 11;
+    let many = 10 << 10;
     let each = ((live(many) - live(few)) / (many - few) as i64) as usize;
     let sum: usize = idle_connection().iter().map(|(_, bytes, _)| bytes).sum();
     println!("{each} bytes per connection; expected {sum} and up to {} unused", reserve());
@@ -227,12 +232,14 @@ fn measured_memory_of_subscriptions_is_charged() {
     for tail in [String::new(), ".a".repeat(12) + ".*", format!(".{}.*", "a".repeat(200))] {
         let mut node = Node::new(2, &ShardConfig::default());
         let mut clients: Vec<_> = (0..32).map(|_| node.client(0, Features::COMPACT, 1 << 12)).collect();
-        let (live, charged) = (node.live_bytes, node.stat(Stat::UsersBytes));
+        let live = node.live_bytes;
+        let charged = node.stat(Stat::UsersBytes);
         let count = if tail.is_empty() { 512 } else { 32 };
         for (number, client) in clients.iter_mut().enumerate() {
             (1..=count).for_each(|id| client.subscribe(&mut node, id, &format!("news.{number}-{id}{tail}")));
         }
-        let (live, charged) = ((node.live_bytes - live) as u64, node.stat(Stat::UsersBytes) - charged);
+        let live = (node.live_bytes - live) as u64;
+        let charged = node.stat(Stat::UsersBytes) - charged;
         assert!((live..3 * live).contains(&charged), "{live} bytes are charged as {charged} for {tail:?}");
     }
 }

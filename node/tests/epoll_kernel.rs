@@ -124,7 +124,8 @@ impl Fixture {
 
 #[test]
 fn wait_ends_at_its_time_without_an_event() {
-    let (mut fixture, clock) = (Fixture::new(), Clock::start());
+    let mut fixture = Fixture::new();
+    let clock = Clock::start();
     // The first one is later than all others, and does not delay them.
     for wait in [10_000, 20, 5, 10, 1] {
         let until = clock.now() + Duration::from_millis(wait);
@@ -187,7 +188,8 @@ fn buffers_of_a_send_arrive_in_order() {
     let (sock, mut client) = fixture.pair(Token::new(1, 0));
     // Short ones are copied into one buffer.
     for length in [3, 256, 257, 2000] {
-        let (first, rest) = (vec![b'a'; length], vec![b'b'; length]);
+        let first = vec![b'a'; length];
+        let rest = vec![b'b'; length];
         assert_eq!(fixture.send(&sock, &first, &rest), Ok(2 * length));
         let mut received = vec![0; 2 * length];
         client.read_exact(&mut received).unwrap();
@@ -229,7 +231,8 @@ fn closed_peer_causes_reset_then_broken_pipe() {
 fn full_socket_reports_when_it_is_writable_again() {
     let mut fixture = Fixture::new();
     let (sock, mut client) = fixture.pair(SENDER);
-    let (megabyte, mut sent) = (vec![1; 1 << 20], 0);
+    let megabyte = vec![1; 1 << 20];
+    let mut sent = 0;
     loop {
         match fixture.send(&sock, &megabyte, &megabyte) {
             Ok(count) => sent += count,

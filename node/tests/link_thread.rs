@@ -127,7 +127,8 @@ fn connect(a: &Node, b: &Node) -> [JoinHandle<LinkEnd>; 2] {
 }
 
 async fn linked() -> (Node, Node, u64) {
-    let (mut a, mut b) = (Node::start(1), Node::start(2));
+    let mut a = Node::start(1);
+    let mut b = Node::start(2);
     let _ = connect(&a, &b);
     let link = a.next_link().await.unwrap();
     b.next_link().await.unwrap();
@@ -190,7 +191,8 @@ fn slow_shard_holds_back_its_peer_and_no_other() {
 #[test]
 fn newer_connection_replaces_the_earlier_one() {
     run(async {
-        let (mut a, mut b) = (Node::start(1), Node::start(2));
+        let mut a = Node::start(1);
+        let mut b = Node::start(2);
         let earlier = connect(&a, &b);
         let first = a.next_link().await.unwrap();
         b.next_link().await.unwrap();
@@ -258,7 +260,9 @@ fn quiet_connection_notices_a_silent_peer_by_the_next_message() {
     run(async {
         let mut a = Node::start(1);
         let peers = [8, 9].map(|id| Replica { node: NodeId(id), incarnation: Incarnation(1) });
-        let (mut ends, mut streams, mut links) = (Vec::new(), Vec::new(), Vec::new());
+        let mut ends = Vec::new();
+        let mut streams = Vec::new();
+        let mut links = Vec::new();
         for peer in peers {
             let (other_end, stream) = duplex(1 << 10);
             ends.push(a.link(peer, stream));

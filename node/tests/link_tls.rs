@@ -67,7 +67,8 @@ async fn talk(dialled: &mut Stream, accepted: &mut Stream) {
 #[tokio::test]
 async fn nodes_of_one_cluster_authenticate_each_other() {
     let cluster = Cluster::new();
-    let (a, b) = (cluster.node(&["node-a"]), cluster.node(&["node-b", "10.0.0.1", "fd00::1"]));
+    let a = cluster.node(&["node-a"]);
+    let b = cluster.node(&["node-b", "10.0.0.1", "fd00::1"]);
     for room in [ROOM, ROOM_LEAST] {
         for host in ["node-b", "NODE-B", "10.0.0.1", "fd00::1", "[fd00::1]"] {
             let (near, far) = duplex(room);
@@ -97,12 +98,14 @@ async fn nodes_of_one_cluster_authenticate_each_other() {
 #[tokio::test]
 async fn later_links_resume_the_tls_session() {
     let cluster = Cluster::new();
-    let (a, b) = (cluster.node(&["node-a"]), cluster.node(&["node-b"]));
+    let a = cluster.node(&["node-a"]);
+    let b = cluster.node(&["node-b"]);
     for expected in [HandshakeKind::Full, HandshakeKind::Resumed, HandshakeKind::Resumed] {
         // A clone shares the session cache; a peer has two links.
         for dialler in [&a.tls.clone(), &a.tls] {
             let (dialled, accepted) = handshake(dialler, "node-b", &b.tls).await;
-            let (mut dialled, mut accepted) = (dialled.unwrap(), accepted.unwrap());
+            let mut dialled = dialled.unwrap();
+            let mut accepted = accepted.unwrap();
             talk(&mut dialled, &mut accepted).await;
             let first = expected == HandshakeKind::Full && std::ptr::eq(dialler, &raw const a.tls);
             let expected = if first { HandshakeKind::Resumed } else { expected };
@@ -122,10 +125,12 @@ async fn later_links_resume_the_tls_session() {
 #[tokio::test]
 async fn restarted_peer_gets_a_full_handshake() {
     let cluster = Cluster::new();
-    let (a, mut b) = (cluster.node(&["node-a"]), cluster.node(&["node-b"]));
+    let a = cluster.node(&["node-a"]);
+    let mut b = cluster.node(&["node-b"]);
     for _ in 0..2 {
         let (dialled, accepted) = handshake(&a.tls, "node-b", &b.tls).await;
-        let (mut dialled, mut accepted) = (dialled.unwrap(), accepted.unwrap());
+        let mut dialled = dialled.unwrap();
+        let mut accepted = accepted.unwrap();
         talk(&mut dialled, &mut accepted).await;
         assert_eq!(dialled.get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
         b = b.again(&cluster);
@@ -134,8 +139,10 @@ async fn restarted_peer_gets_a_full_handshake() {
 
 #[tokio::test]
 async fn nodes_of_another_ca_are_rejected_in_both_directions() {
-    let (ours, theirs) = (Cluster::new(), Cluster::new());
-    let (a, b) = (ours.node(&["node-a"]), theirs.node(&["node-b"]));
+    let ours = Cluster::new();
+    let theirs = Cluster::new();
+    let a = ours.node(&["node-a"]);
+    let b = theirs.node(&["node-b"]);
     let (dialled, accepted) = handshake(&a.tls, "node-b", &b.tls).await;
     assert_failure!(dialled, HandshakeFailure::OtherCa);
     assert_failure!(accepted, HandshakeFailure::RefusedOtherCa);
@@ -221,7 +228,8 @@ async fn tls_peers_without_the_link_protocol_are_rejected() {
 #[tokio::test]
 async fn certificate_for_another_host_is_rejected() {
     let cluster = Cluster::new();
-    let (a, b) = (cluster.node(&["node-a"]), cluster.node(&["node-b", "10.0.0.1"]));
+    let a = cluster.node(&["node-a"]);
+    let b = cluster.node(&["node-b", "10.0.0.1"]);
     for host in ["node-c", "10.0.0.2", "localhost"] {
         let (dialled, accepted) = handshake(&a.tls, host, &b.tls).await;
         let error = dialled.unwrap_err();
@@ -241,7 +249,8 @@ async fn certificate_for_another_host_is_rejected() {
 #[tokio::test]
 async fn certificate_dates_are_checked_with_the_given_clock() {
     let cluster = Cluster::new();
-    let (a, b) = (cluster.node(&["node-a"]), cluster.node(&["node-b"]));
+    let a = cluster.node(&["node-a"]);
+    let b = cluster.node(&["node-b"]);
     for (now, text) in [(NOW + 2 * YEAR, "expired on 2024-11-13"), (0, "is not valid before 2023-11-14")] {
         // Only the dialler's clock is wrong.
         a.clock.set(now);
@@ -266,7 +275,8 @@ async fn certificate_dates_are_checked_with_the_given_clock() {
 async fn session_is_not_resumed_after_the_certificate_expired() {
     let cluster = Cluster::new();
     for late_end in ["dialler", "acceptor"] {
-        let (a, b) = (cluster.node(&["node-a"]), cluster.node(&["node-b"]));
+        let a = cluster.node(&["node-a"]);
+        let b = cluster.node(&["node-b"]);
         // Tickets are valid for hours, the certificates only for another minute.
         for clock in [&a.clock, &b.clock] {
             clock.set(NOW + YEAR - 60);
@@ -324,7 +334,8 @@ async fn peers_without_tls_are_reported() {
     let garbage: Vec<u8> = (0..4096_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let http = b"GET / HTTP/1.1\r\nHost: node-b\r\n\r\n";
     // A handshake record with invalid content, and a record that exceeds the maximum length.
-    let (inside, oversized) = ([22, 3, 3, 0, 4, 99, 0, 0, 0], [22, 3, 3, 0xff, 0xff, 1]);
+    let inside = [22, 3, 3, 0, 4, 99, 0, 0, 0];
+    let oversized = [22, 3, 3, 0xff, 0xff, 1];
     for bytes in [&garbage[..], http, &inside, &oversized, &[0; 512], &[255; 512]] {
         for dials in [true, false] {
             let (near, mut far) = duplex(ROOM);
@@ -368,12 +379,15 @@ async fn length_of_a_handshake_does_not_depend_on_keys() {
     let mut seen = std::collections::BTreeSet::new();
     for _ in 0..32 {
         let cluster = Cluster::new();
-        let (a, b) = (cluster.node(&["node-a"]), cluster.node(&["node-b"]));
+        let a = cluster.node(&["node-a"]);
+        let b = cluster.node(&["node-b"]);
         for _ in 0..2 {
-            let ((near, mut mid), (mut other, far)) = (duplex(ROOM), duplex(ROOM));
+            let (near, mut mid) = duplex(ROOM);
+            let (mut other, far) = duplex(ROOM);
             let ends = async {
                 let (dialled, accepted) = tokio::join!(a.tls.dial(near, "node-b"), b.tls.accept(far));
-                let (mut dialled, mut accepted) = (dialled.unwrap(), accepted.unwrap());
+                let mut dialled = dialled.unwrap();
+                let mut accepted = accepted.unwrap();
                 talk(&mut dialled, &mut accepted).await;
                 dialled.get_ref().1.handshake_kind().unwrap()
             };
@@ -386,10 +400,14 @@ async fn length_of_a_handshake_does_not_depend_on_keys() {
 
 #[test]
 fn unusable_certificate_files_are_rejected_when_loaded() {
-    let (ours, theirs) = (Cluster::new(), Cluster::new());
-    let (a, other) = (ours.node(&["node-a"]), theirs.node(&["node-a"]));
+    let ours = Cluster::new();
+    let theirs = Cluster::new();
+    let a = ours.node(&["node-a"]);
+    let other = theirs.node(&["node-a"]);
     let twin = ours.node(&["node-a"]);
-    let (ca, certificate, key) = (ours.ca.as_bytes(), a.certificate.as_bytes(), a.key.as_bytes());
+    let ca = ours.ca.as_bytes();
+    let certificate = a.certificate.as_bytes();
+    let key = a.key.as_bytes();
     let damaged = a.certificate.replace("-----END", "!-----END");
     let no_certificate = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n".as_bytes();
     for (file, ca, certificate, key, now, part) in [
@@ -426,7 +444,8 @@ fn unusable_certificate_files_are_rejected_when_loaded() {
 fn certificate_needs_key_usages_for_both_directions() {
     use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, PKCS_ED25519};
     let new_key = || KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    let (ca_key, key) = (new_key(), new_key());
+    let ca_key = new_key();
+    let key = new_key();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca = params.self_signed(&ca_key).unwrap().pem();
@@ -435,7 +454,9 @@ fn certificate_needs_key_usages_for_both_directions() {
         let mut params = CertificateParams::new(["node-a".to_owned()]).unwrap();
         params.extended_key_usages = uses.to_vec();
         let certificate = params.signed_by(&key, &issuer).unwrap().pem();
-        let (ca, certificate, key) = (ca.as_bytes(), certificate.as_bytes(), key.serialize_pem());
+        let ca = ca.as_bytes();
+        let certificate = certificate.as_bytes();
+        let key = key.serialize_pem();
         LinkTls::from_pem(ca, certificate, key.as_bytes(), ManualClock::at(NOW))
     };
     let both = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -451,7 +472,8 @@ fn errors_name_the_file() {
     let dir = std::env::temp_dir().join(format!("multibeam-link-tls-{}", std::process::id()));
     let _ = std::fs::remove_dir_all(&dir);
     std::fs::create_dir_all(&dir).unwrap();
-    let (cluster, clock) = (Cluster::new(), ManualClock::at(NOW));
+    let cluster = Cluster::new();
+    let clock = ManualClock::at(NOW);
     let node = cluster.node(&["node-a"]);
     let path = |name: &str| dir.join(name);
     let files = LinkTlsFiles { ca: path("ca.pem"), certificate: path("a.pem"), key: path("a.key") };

@@ -322,7 +322,8 @@ fn reload_reaches_sleeping_shards_and_the_admin_server() {
     let dir = scratch("reload-rights");
     let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir(dir.clone()) };
     // Neither a heartbeat nor a query of the tracker wakes a shard during the test.
-    (config.shard.heartbeat_interval, config.monitor.trouble_after) = (Duration::from_secs(600), None);
+    config.shard.heartbeat_interval = Duration::from_secs(600);
+    config.monitor.trouble_after = None;
     config.shard.hello_timeout = Duration::from_secs(600);
     let node = reloading_node(config, |config| config.auth.policy.anonymous = None);
     block_on(async {
@@ -347,7 +348,8 @@ fn reload_reaches_sleeping_shards_and_the_admin_server() {
 fn reload_reaches_the_tracker_and_the_sampler() {
     let dir = scratch("reload-monitor");
     let node = reloading_node(NodeConfig::with_data_dir(dir.clone()), |config| {
-        (config.monitor.trouble_after, config.monitor.sample_interval) = (None, None)
+        config.monitor.trouble_after = None;
+        config.monitor.sample_interval = None;
     });
     let wait_until_off = |is_off: bool| {
         block_on(async {
@@ -368,7 +370,8 @@ fn reload_reaches_the_tracker_and_the_sampler() {
 
 #[test]
 fn node_answers_while_a_reload_waits_for_the_file_system() {
-    let (dir, barrier) = (scratch("reload-slow"), Arc::new(Barrier::new(2)));
+    let dir = scratch("reload-slow");
+    let barrier = Arc::new(Barrier::new(2));
     let reading = Arc::clone(&barrier);
     let node = reloading_node(NodeConfig::with_data_dir(dir.clone()), move |_| {
         reading.wait();

@@ -26,7 +26,9 @@ impl<S: tracing::Subscriber> Layer<S> for Planter {
     fn on_event(&self, _: &tracing::Event<'_>, _: Context<'_, S>) {
         if std::thread::current().name().is_some_and(multibeam_node::linux::os::is_shard) {
             let planted = PLANTED.lock().expect("no thread panics").take();
-            planted.into_iter().for_each(|fault| fault());
+            if let Some(fault) = planted {
+                fault();
+            }
         }
     }
 }

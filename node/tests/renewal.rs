@@ -76,7 +76,8 @@ impl Node {
 #[tokio::test]
 async fn renewed_certificate_is_used_once_it_is_valid() {
     let cluster = Cluster::new();
-    let (mut node, peer) = (Node::new("renewed", &cluster, 1), cluster.node(&["node-b"]));
+    let mut node = Node::new("renewed", &cluster, 1);
+    let peer = cluster.node(&["node-b"]);
     peer.clock.set(NOW + 2 * DAY);
     assert_eq!(node.links_with(&peer.tls).await, [false; 2]);
     issue(&cluster, &node.files, NOW + 60, NOW + YEAR);
@@ -89,7 +90,8 @@ async fn renewed_certificate_is_used_once_it_is_valid() {
 #[tokio::test]
 async fn unusable_files_are_reported_and_the_last_ones_stay() {
     let cluster = Cluster::new();
-    let (mut node, peer) = (Node::new("unusable", &cluster, 90), cluster.node(&["node-b"]));
+    let mut node = Node::new("unusable", &cluster, 90);
+    let peer = cluster.node(&["node-b"]);
     let LinkTlsFiles { ca, certificate, key } = &node.files.clone();
     let other = Cluster::new();
     for (path, content, reason) in [
@@ -112,9 +114,11 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
 
 #[tokio::test]
 async fn ca_is_added_and_removed_without_a_restart() {
-    let (old, new) = (Cluster::new(), Cluster::new());
+    let old = Cluster::new();
+    let new = Cluster::new();
     let both = Cluster::trusting(&[&old, &new]);
-    let (mut node, peer) = (Node::new("ca", &old, 90), new.node_of("node-b", &both));
+    let mut node = Node::new("ca", &old, 90);
+    let peer = new.node_of("node-b", &both);
     for (ca, works) in [(&old.ca, false), (&both, true), (&old.ca, false)] {
         fs::write(&node.files.ca, ca).unwrap();
         node.reload().unwrap();
@@ -136,7 +140,8 @@ fn warnings_begin_30_days_or_a_quarter_of_the_validity_before_the_end() {
 
 #[test]
 fn only_the_ca_that_has_issued_the_certificate_counts() {
-    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let cluster = Cluster::new();
+    let other = Cluster::new();
     let mut node = Node::new("issuer", &cluster, 90);
     let [ending, lasting] =
         [1, 900].map(|days| other.authority.certificate(validity(NOW, NOW + days * DAY)).unwrap());

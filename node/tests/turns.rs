@@ -20,7 +20,8 @@ fn hello_is_answered_in_the_turn_that_accepts_its_connection() {
 
 #[test]
 fn other_shards_get_a_broadcast_before_its_home_shard_sends() {
-    let (config, topic) = (ShardConfig::default(), "chat.room");
+    let config = ShardConfig::default();
+    let topic = "chat.room";
     let home = usize::from(config.classes.partition_of(topic).home(2).0);
     let mut node = Node::new(2, &config);
     let mut clients = [0, 1].map(|shard| node.client(shard, Features::COMPACT, SOCKET_BYTES));
@@ -39,7 +40,8 @@ fn other_shards_get_a_broadcast_before_its_home_shard_sends() {
 
 #[test]
 fn commands_that_a_full_turn_has_left_are_handled_before_the_shard_sleeps() {
-    let (config, topic) = (ShardConfig { turn_work_max: 40, ..ShardConfig::default() }, "chat.room");
+    let config = ShardConfig { turn_work_max: 40, ..ShardConfig::default() };
+    let topic = "chat.room";
     let home = usize::from(config.classes.partition_of(topic).home(2).0);
     let mut node = Node::new(2, &config);
     let mut publisher = node.client(1 - home, Features::COMPACT, SOCKET_BYTES);

@@ -164,7 +164,9 @@ impl AuthFile {
         policy.authenticated = self.authenticated;
         policy.asks_backend = config.auth.backend.is_some();
         policy.accepts_certificates = config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
-        (policy.anonymous, policy.issuer, policy.audience) = (self.anonymous, self.issuer, self.audience);
+        policy.anonymous = self.anonymous;
+        policy.issuer = self.issuer;
+        policy.audience = self.audience;
         policy.lifetime_max = self.lifetime_max_ms.map_or(policy.lifetime_max, Duration::from_millis);
         policy.clock_skew_max = self.clock_skew_max_ms.map_or(policy.clock_skew_max, Duration::from_millis);
         Ok(())
@@ -213,7 +215,8 @@ mod tests {
 
     #[test]
     fn only_loopback_addresses_are_open_without_a_setting() {
-        let (all, admin) = ("listen = '0.0.0.0:1'\n[auth]\n", "admin = '[::]:1'\n[auth]\n");
+        let all = "listen = '0.0.0.0:1'\n[auth]\n";
+        let admin = "admin = '[::]:1'\n[auth]\n";
         assert_eq!(open(""), Ok((true, true)));
         assert!(open(all).unwrap_err().contains("anonymous = \"all\""));
         assert_eq!(open(&format!("{all}anonymous = 'all'")), Ok((true, true)));

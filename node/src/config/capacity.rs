@@ -124,7 +124,8 @@ pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
     if !config.sources.contains_key("shards") {
         config.shards = config.shards.min((memory_bytes / MEMORY_PER_SHARD_MIN).max(2));
     }
-    let ([messages, values, dedup, connections, topics, users, http], shards) = (SIZED_KEYS, config.shards);
+    let [messages, values, dedup, connections, topics, users, http] = SIZED_KEYS;
+    let shards = config.shards;
     let share = |part: usize| memory_bytes / part / shards;
     set_default(
         config,
@@ -170,7 +171,8 @@ mod tests {
         for (cores, mebibytes, shards) in
             [(2, 128, 2), (64, 512, 2), (64, 2048, 8), (8, 32 << 10, 8), (192, 1536 << 10, 192)]
         {
-            let (memory, config) = (mebibytes << 20, sized(cores, mebibytes << 20, |_| {}));
+            let memory = mebibytes << 20;
+            let config = sized(cores, mebibytes << 20, |_| {});
             let connections = config.shards * config.limits.connections_max * connection_bytes(&config);
             assert!(reserved_bytes(&config, memory) + connections <= memory, "{mebibytes} MiB");
             assert!(connections >= memory / 5 * 2 || mebibytes < 512, "{mebibytes} MiB");

@@ -146,7 +146,9 @@ impl ClassTable {
         if RETAIN_SECONDS.contains(seconds.get_ref()) {
             return Ok(Some(Duration::from_secs(*seconds.get_ref())));
         }
-        let (pattern, low, high) = (self.pattern.get_ref(), RETAIN_SECONDS.start(), RETAIN_SECONDS.end());
+        let pattern = self.pattern.get_ref();
+        let low = RETAIN_SECONDS.start();
+        let high = RETAIN_SECONDS.end();
         let detail = format!(
             "{pattern}: retain_seconds must be from {low} to {high}; remove it to keep messages of any age"
         );
@@ -207,7 +209,8 @@ pub fn class_settings() -> Vec<KeyHelp> {
         |key, default: &str, values: String, help| KeyHelp { key, default: default.to_owned(), values, help };
     let range = |max: u64| format!("1 to {max}");
     let retained = |memory: u32, disk: u32| format!("1 to {memory}, or to {disk} on disk");
-    let (low, high) = (RETAIN_SECONDS.start(), RETAIN_SECONDS.end());
+    let low = RETAIN_SECONDS.start();
+    let high = RETAIN_SECONDS.end();
     vec![
         setting(
             "pattern",

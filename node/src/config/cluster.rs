@@ -338,7 +338,8 @@ impl ClusterFile {
     pub(super) fn apply(self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
         self.apply_numbers(source, settings)?;
         settings.times.derive_from_heartbeat_and_lease();
-        let (initial_voters, join) = (self.initial_voters.unwrap_or_default(), self.join.unwrap_or_default());
+        let initial_voters = self.initial_voters.unwrap_or_default();
+        let join = self.join.unwrap_or_default();
         for (key, addresses) in [
             ("cluster.initial_voters", initial_voters.as_slice()),
             ("cluster.join", join.as_slice()),
@@ -426,7 +427,8 @@ mod tests {
         for setting in cluster_settings() {
             let Some((low, high)) = setting.values.split_once(" to ") else { continue };
             let parsed = |value: u64| parse(&format!("[cluster]\n{} = {value}\n", setting.key));
-            let (low, high): (u64, u64) = (low.parse().unwrap(), high.parse().unwrap());
+            let low: u64 = low.parse().unwrap();
+            let high: u64 = high.parse().unwrap();
             let inside: u64 = setting.default.parse().unwrap();
             assert!((low..=high).contains(&inside), "{setting:?}");
             assert_eq!(format!("{:?}", parsed(inside).unwrap().cluster), format!("{default:?}"));

@@ -104,7 +104,7 @@ pub(crate) fn http_agent(
     ca: Option<(&str, &Path)>,
     timeout: Duration,
 ) -> Result<ureq::Agent, String> {
-    let roots = ca.map_or(Ok(RootCerts::WebPki), read_roots)?;
+    let roots = ca.map_or(Ok(RootCerts::WebPki), |(key, path)| read_roots(key, path))?;
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         // A redirect must not lead to a connection without TLS.
@@ -113,7 +113,7 @@ pub(crate) fn http_agent(
     Ok(config.build().new_agent())
 }
 
-fn read_roots((key, path): (&str, &Path)) -> Result<RootCerts, String> {
+fn read_roots(key: &str, path: &Path) -> Result<RootCerts, String> {
     let pem = read_pem(path).map_err(|error| format!("can't read {} ({key}): {error}", path.display()))?;
     let certificates: Vec<_> = parse_pem(&pem)
         .filter_map(|item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None })

@@ -142,7 +142,8 @@ impl Layers {
     pub(super) fn origins(&self, table: &DeTable<'_>) -> BTreeMap<String, Origin> {
         let mut origins = BTreeMap::new();
         for (key, value) in table {
-            let (key, at) = (key.get_ref(), value.span().start);
+            let key = key.get_ref();
+            let at = value.span().start;
             let inner = value.get_ref().as_table().map(|section| self.origins(section)).unwrap_or_default();
             origins.extend(inner.into_iter().map(|(name, origin)| (format!("{key}.{name}"), origin)));
             origins.insert(key.to_string(), self.at(at).origin(at));

@@ -53,7 +53,8 @@ impl NodeConfig {
         }
         new.auth.check_api_address(self.api).map_err(|error| error.to_string())?;
         let change = |key: super::Key| {
-            let (from, to) = (key.value(self), key.value(new));
+            let from = key.value(self);
+            let to = key.value(new);
             (from != to).then_some(Change { key: key.name, from, to, restart: key.restart })
         };
         let changes: Vec<Change> = keys().into_iter().filter_map(change).collect();

@@ -23,7 +23,8 @@ const RENEWED_WITHIN: Duration = Duration::days(30);
 /// # Errors
 /// Names the folder that can't be written.
 pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, String> {
-    let (certificate, key) = (folder.join("tls.pem"), folder.join("tls.key"));
+    let certificate = folder.join("tls.pem");
+    let key = folder.join("tls.key");
     let source = CertificateSource::Files { certificate: certificate.clone(), key: key.clone() };
     let now = OffsetDateTime::now_utc();
     let lasts = |found: Certificate| found.validity().until > (now + RENEWED_WITHIN).unix_timestamp();
@@ -40,7 +41,8 @@ pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, 
         params.distinguished_name = DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, "localhost");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        (params.not_before, params.not_after) = (now - Duration::DAY, now + VALIDITY);
+        params.not_before = now - Duration::DAY;
+        params.not_after = now + VALIDITY;
         // ECDSA, since browsers do not accept Ed25519.
         let pair = KeyPair::generate()?;
         fs::create_dir_all(folder)?;

@@ -12,6 +12,13 @@ use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
 
+/// Numbers of clients since the start.
+#[derive(Clone, Copy, Debug, Default)]
+struct Admissions {
+    admitted: u64,
+    delayed: u64,
+}
+
 /// Balances the clients between the nodes.
 pub(super) struct Balancer<P: Platform> {
     base: Rc<Base<P>>,
@@ -29,7 +36,7 @@ impl<P: Platform> Balancer<P> {
     pub(super) async fn run(self: Rc<Self>) -> io::Result<Infallible> {
         let mut wait_until = self.base.platform.timer()?;
         let heartbeat = self.base.settings.times.heartbeat.min(REPORT_INTERVAL);
-        let mut counted = (0, 0);
+        let mut counted = Admissions::default();
         loop {
             // A report is sent together with a heartbeat. Nodes report at different times, because each answer depends
             // on the earlier ones.
@@ -41,11 +48,13 @@ impl<P: Platform> Balancer<P> {
             let answer = if is_quiet { None } else { self.report_clients(room).await };
             let (mut surplus, mut room) = answer.unwrap_or_default();
             if !self.base.settings.announce_nodes {
-                (surplus.to_nodes, room) = Default::default();
+                surplus.to_nodes = Default::default();
+                room = SpareCapacity::default();
             }
             self.base.control.set_room(room);
             if surplus.clients > 0 {
-                let (node, clients) = (self.base.id(), surplus.clients);
+                let node = self.base.id();
+                let clients = surplus.clients;
                 tracing::debug!(%node, clients, "redirecting clients to less loaded nodes");
                 self.base.control.balance(surplus);
             }
@@ -54,19 +63,21 @@ impl<P: Platform> Balancer<P> {
 
     /// How many more clients per second this node could admit. `counted` holds the numbers of admitted and delayed
     /// clients at the last call.
-    fn room(&self, counted: &mut (u64, u64)) -> u32 {
+    fn room(&self, counted: &mut Admissions) -> u32 {
         let sum = |stat| self.base.total(stat);
-        let before = std::mem::replace(counted, (sum(Stat::Admitted), sum(Stat::AdmissionsDelayed)));
-        let by_rate = sum(Stat::AdmissionsMax).saturating_sub(counted.0 - before.0);
+        let present = Admissions { admitted: sum(Stat::Admitted), delayed: sum(Stat::AdmissionsDelayed) };
+        let before = std::mem::replace(counted, present);
+        let by_rate = sum(Stat::AdmissionsMax).saturating_sub(present.admitted - before.admitted);
         let by_limit = sum(Stat::ConnectionsMax).saturating_sub(sum(Stat::Connections));
-        let room = if counted.1 == before.1 { by_rate.min(by_limit) } else { 0 };
+        let room = if present.delayed == before.delayed { by_rate.min(by_limit) } else { 0 };
         // A power of two changes seldom, and each change wakes the shards of all nodes.
         room.checked_ilog2().map_or(0, |bits| 1 << bits.min(u32::BITS - 1))
     }
 
     /// `None` if the controller is unknown.
     async fn report_clients(&self, room: u32) -> Option<(Surplus, SpareCapacity)> {
-        let (node, clients) = (self.base.own().node, self.base.clients());
+        let node = self.base.own().node;
+        let clients = self.base.clients();
         if self.base.is_controller() {
             return Some(self.assign_clients(node, clients, room));
         }
@@ -80,7 +91,9 @@ impl<P: Platform> Balancer<P> {
     /// Runs on the controller. Decides how many clients of `node` should leave, and returns the other nodes that have
     /// capacity.
     pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, SpareCapacity) {
-        let (rate, metadata, now) = (self.base.settings.redirect_rate, self.base.metadata(), self.base.now());
+        let rate = self.base.settings.redirect_rate;
+        let metadata = self.base.metadata();
+        let now = self.base.now();
         let mut balance = self.balance.borrow_mut();
         let surplus = balance.report(&metadata, node, clients, rate, now);
         (surplus, balance.report_capacity(&metadata, node, room, now))

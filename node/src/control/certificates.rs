@@ -161,8 +161,16 @@ impl Certificates {
     }
 
     pub(super) fn log_changes(&self, before: &Self) {
-        self.clients.iter().zip(&before.clients).for_each(|(new, old)| new.log_change(old, Purpose::Clients));
-        self.links.iter().zip(&before.links).for_each(|(new, old)| new.log_change(old, Purpose::Links));
+        if let Some(new) = &self.clients
+            && let Some(old) = &before.clients
+        {
+            new.log_change(old, Purpose::Clients);
+        }
+        if let Some(new) = &self.links
+            && let Some(old) = &before.links
+        {
+            new.log_change(old, Purpose::Links);
+        }
     }
 
     pub(super) fn clients(&self) -> Option<&Arc<Certificate>> {
@@ -182,7 +190,8 @@ impl Certificates {
             server_config(Arc::clone(certificate), resumption, Arc::clone(&self.clock))
         });
         let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
-        let (origins, trusted_proxies) = (config.origins.clone(), config.limits.trusted_proxies.clone());
+        let origins = config.origins.clone();
+        let trusted_proxies = config.limits.trusted_proxies.clone();
         let is_local = config.listen.ip().is_loopback();
         multibeam_transport::Settings { tls, requires_tls, origins, trusted_proxies, is_local }
     }

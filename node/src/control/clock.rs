@@ -26,7 +26,8 @@ impl<P: Platform> WallClock<P> {
     /// Tells the agent the wall clock, and logs when that begins or ceases to differ from those of the voters.
     pub(super) fn read(&self) {
         self.base.agent.borrow_mut().set_wall_clock(self.base.platform.wall_ms(), self.base.now());
-        let (error_ms, count) = (self.error_ms(), &self.wrong_heartbeats);
+        let error_ms = self.error_ms();
+        let count = &self.wrong_heartbeats;
         if error_ms.unsigned_abs() <= CLOCK_DIFFERENCE_MAX_MS {
             if count.replace(0) > WRONG_HEARTBEATS {
                 tracing::info!(node = %self.base.id(), "the wall clock agrees with the voters' clocks again");
@@ -49,8 +50,10 @@ impl<P: Platform> WallClock<P> {
 
     /// A sentence for each wrong clock of this node or a voter, and one if the epoch is in the future.
     pub(super) fn warnings(&self) -> Vec<String> {
-        let (agent, now) = (self.base.agent.borrow(), self.base.now());
-        let (clocks, metadata) = (agent.clocks(), agent.metadata());
+        let agent = self.base.agent.borrow();
+        let now = self.base.now();
+        let clocks = agent.clocks();
+        let metadata = agent.metadata();
         let mut warnings = Vec::new();
         for (node, member) in metadata.members() {
             let is_read = member.disk == agent.node_identity().disk || clocks.voters().contains(member.disk);

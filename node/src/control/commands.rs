@@ -219,7 +219,8 @@ impl<P: Platform> Changes<P> {
             let _ = reply.send(Err(ControlError::Busy));
             return;
         }
-        let (platform, busy) = (self.platform.clone(), Rc::clone(&self.busy));
+        let platform = self.platform.clone();
+        let busy = Rc::clone(&self.busy);
         self.platform.spawn(async move {
             let mut change = pin!(change);
             tokio::select! {

@@ -142,9 +142,11 @@ impl<P: Platform> Drain<P> {
     }
 
     async fn hand_over(&self, for_good: bool) -> Drained {
-        let (own, began) = (self.base.own(), self.base.now());
+        let own = self.base.own();
+        let began = self.base.now();
         let until = began + self.base.settings.drain_max;
-        let (node, left) = (self.base.id(), self.left());
+        let node = self.base.id();
+        let left = self.left();
         tracing::info!(
             %node,
             clients = left.clients,
@@ -186,7 +188,8 @@ impl<P: Platform> Drain<P> {
     }
 
     fn left(&self) -> Left {
-        let (own, metadata) = (self.base.own().node, self.base.metadata());
+        let own = self.base.own().node;
+        let metadata = self.base.metadata();
         let records = || metadata.records().values();
         Left {
             clients: self.base.clients(),

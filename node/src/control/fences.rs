@@ -43,7 +43,8 @@ impl<P: Platform> Fences<P> {
         let votes = if voter == self.base.own().disk {
             self.handle_requests(&requests).await
         } else {
-            let (bytes, timeout) = (requests::encode(&requests), self.base.settings.times.consensus_timeout);
+            let bytes = requests::encode(&requests);
+            let timeout = self.base.settings.times.consensus_timeout;
             self.base
                 .request(voter, requests::FENCES, bytes, timeout)
                 .await
@@ -75,7 +76,9 @@ impl<P: Platform> Fences<P> {
             *stored = fences;
         }
         for target in pending.iter().filter(|target| !fenced_before.contains(target)) {
-            let (node, peer, incarnation) = (self.base.id(), hex(target.node.0), target.incarnation.0);
+            let node = self.base.id();
+            let peer = hex(target.node.0);
+            let incarnation = target.incarnation.0;
             tracing::info!(
                 %node,
                 %peer,

@@ -105,7 +105,8 @@ fn identify<P: Platform>(
     store: &Store,
 ) -> Result<StoredIdentity, IdentityError> {
     let name = settings.name.as_deref().filter(|_| settings.is_configured());
-    let (name_hash, configured) = (read_u64(store, NAME_HASH)?, name.map(hash_of));
+    let name_hash = read_u64(store, NAME_HASH)?;
+    let configured = name.map(hash_of);
     if let (Some(stored), Some(configured), Some(name)) = (name_hash, configured, name)
         && stored != configured
     {

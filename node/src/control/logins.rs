@@ -75,7 +75,8 @@ impl<P: Platform> Logins<P> {
 
     /// Runs as long as the node.
     pub(super) async fn serve(self: Rc<Self>, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
-        let (mut checker, calls) = (None, Rc::new(Semaphore::new(CALLS_MAX)));
+        let mut checker = None;
+        let calls = Rc::new(Semaphore::new(CALLS_MAX));
         while let Some((shard, login)) = logins.recv().await {
             let checker = self.update_checker(&mut checker).await;
             let owner = Rc::clone(&self);

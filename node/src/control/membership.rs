@@ -135,7 +135,8 @@ impl<P: Platform> Membership<P> {
     pub(super) fn update_consensus(self: &Rc<Self>) {
         let now = self.base.now();
         let metadata = self.base.consensus.metadata();
-        let (status, write_time) = (self.base.consensus.status(), self.base.store.write_time());
+        let status = self.base.consensus.status();
+        let write_time = self.base.store.write_time();
         let timeout = self.base.settings.times.consensus_timeout;
         let raft = self.leadership.borrow_mut().raft_state(status, write_time, timeout, now);
         self.events.borrow_mut().consensus(&raft);
@@ -243,7 +244,8 @@ impl<P: Platform> Membership<P> {
         if mutations::on(Mutation::SilenceNeverNoticed) {
             return;
         }
-        let (agent, links) = (self.base.agent.borrow(), self.base.links.table.borrow());
+        let agent = self.base.agent.borrow();
+        let links = self.base.links.table.borrow();
         for (disk, dialled) in agent.watched().iter().flat_map(|disk| [(*disk, false), (*disk, true)]) {
             if let Some(outbox) = links.outbox(disk, dialled)
                 && agent.is_silent(disk, dialled, outbox.heard.get(), now)
@@ -318,7 +320,8 @@ impl<P: Platform> Membership<P> {
     pub(super) async fn sign_off(self: &Rc<Self>) {
         self.base.agent.borrow_mut().sign_off();
         self.process_outputs();
-        let (own, voters) = (self.base.own(), self.base.agent.borrow().voters());
+        let own = self.base.own();
+        let voters = self.base.agent.borrow().voters();
         let bytes = requests::encode(&SignOff { node: own.node, incarnation: own.incarnation });
         let send = |voter| {
             let (response, receiver) = oneshot::channel();

@@ -74,7 +74,8 @@ impl<P: Platform> Queries<P> {
         own_answer: impl Future<Output = Option<T>>,
     ) -> Vec<(NodeId, Option<T>)> {
         let _permit = self.permits.of(kind).acquire().await;
-        let (metadata, own) = (self.base.metadata(), self.base.own().node);
+        let metadata = self.base.metadata();
+        let own = self.base.own().node;
         let (answer, mut answers) = mpsc::channel(metadata.members().len() + 1);
         for (&node, member) in metadata.members().iter().filter(|(node, _)| **node != own) {
             let base = Rc::clone(&self.base);

@@ -71,7 +71,8 @@ impl<P: Platform> Reloader<P> {
                      that it can read again",
             )?;
             let (config, changes) = present.reloaded(&(source.load)()?)?;
-            let (policy, certificates) = (config.auth.load()?, certificates.reloaded(&config));
+            let policy = config.auth.load()?;
+            let certificates = certificates.reloaded(&config);
             let error = certificates.errors().find_map(|(_, error)| error.cloned());
             error.map_or(Ok((config, changes, policy, certificates)), Err)
         });
@@ -83,7 +84,8 @@ impl<P: Platform> Reloader<P> {
 
     /// Reads the files of keys and certificates periodically. Runs as long as the node.
     pub(super) async fn watch_files(self: Rc<Self>) {
-        let (mut key_error, mut expiries) = (None, Vec::new());
+        let mut key_error = None;
+        let mut expiries = Vec::new();
         loop {
             expiries = self.certificates.borrow().log_expiries(&expiries);
             self.base.platform.sleep(RELOAD_INTERVAL).await;
@@ -116,7 +118,8 @@ impl<P: Platform> Reloader<P> {
         read: impl FnOnce(&NodeConfig, &Certificates) -> T + Send + 'static,
     ) -> Result<(T, OwnedMutexGuard<()>), String> {
         let guard = Arc::clone(&self.reloading).lock_owned().await;
-        let (current, certificates) = (self.current(), self.certificates.borrow().clone());
+        let current = self.current();
+        let certificates = self.certificates.borrow().clone();
         let read =
             self.base.platform.run_blocking("reload", move || (read(&current.config, &certificates), guard));
         read.await.map_err(|error| format!("can't start a thread to read the files: {error}"))
@@ -133,7 +136,8 @@ impl<P: Platform> Reloader<P> {
         if config.is_some() || has_new_policy || is_clock_set || new_certificate.is_some() {
             let change = |next: &mut Current| {
                 if let Some(config) = &config {
-                    (next.config, next.transports.origins) = (config.clone(), config.origins.clone());
+                    next.config = config.clone();
+                    next.transports.origins = config.origins.clone();
                 }
                 next.config.shard.access = access.clone();
                 if let Some((tls, certificate)) = next.transports.tls.as_mut().zip(new_certificate) {

@@ -40,8 +40,10 @@ impl<P: Platform> RouteSender<P> {
     pub(super) fn update(&self) {
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
-        let (voters, assignment) = (agent.voters().present.disks().len(), agent.assignment());
-        let (version, now) = ((metadata.epoch(), voters, assignment.version()), self.base.now());
+        let voters = agent.voters().present.disks().len();
+        let assignment = agent.assignment();
+        let version = (metadata.epoch(), voters, assignment.version());
+        let now = self.base.now();
         let before = self.base.control.routes();
         if before.origin != metadata.origin() && self.has_foreign_messages(metadata.origin()) {
             return self.base.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster; move them away, and start the node again"));
@@ -130,7 +132,8 @@ impl<P: Platform> RouteSender<P> {
 /// Client addresses of the members other than `own` that do not drain. Each node starts at a different index of the
 /// list, so that its clients spread over the members when they have to leave it.
 fn client_addresses(members: &BTreeMap<NodeId, Member>, own: NodeId) -> impl Iterator<Item = SmolStr> {
-    let (before, after) = (members.range(..own), members.range(own..).filter(move |(node, _)| **node != own));
+    let before = members.range(..own);
+    let after = members.range(own..).filter(move |(node, _)| **node != own);
     let others = after.chain(before).filter(|(_, member)| member.state == MemberState::Up);
     others.map(|(_, member)| member.clients.clone()).filter(|address| !address.is_empty())
 }

@@ -121,7 +121,8 @@ pub fn control() -> (Control, Requests, FromShards) {
     let (requests, requests_out) = mpsc::channel(REQUESTS_MAX);
     let (stop, stop_out) = mpsc::channel(1);
     let (proposals, proposals_out) = mpsc::channel(PROPOSALS_MAX);
-    let (served, slow) = (watch::Sender::new(0), watch::Sender::default());
+    let served = watch::Sender::new(0);
+    let slow = watch::Sender::default();
     let control = Control {
         requests,
         redirect: watch::Sender::new(Redirect::None),
@@ -227,7 +228,8 @@ pub async fn serve_mailbox<P: Platform>(
     mut inbox: Requests,
 ) {
     let mut task = MailboxTask::new(mailbox, shards, inbox.served, inbox.proposals);
-    (task.slow, task.logins) = (inbox.slow, inbox.logins);
+    task.slow = inbox.slow;
+    task.logins = inbox.logins;
     let mut timeout = None;
     loop {
         if !task.settle() {
@@ -609,7 +611,8 @@ mod tests {
         task.mailbox.full = vec![false; 2];
         task.settle();
         let sent = |to, redirect| (to, ShardCommand::Redirect(redirect));
-        let (isolated, none) = (Redirect::Isolated, Redirect::None);
+        let isolated = Redirect::Isolated;
+        let none = Redirect::None;
         assert_eq!(task.mailbox.sent, [sent(0, isolated), sent(0, none), sent(1, none)]);
     }
 

@@ -97,7 +97,9 @@ impl<P: Platform> OwnStanding<P> {
         if self.is_withdrawn() {
             return Ok(false);
         }
-        let (store, node, peer) = (&self.base.store, self.base.id(), hex(welcome.identity.node.0));
+        let store = &self.base.store;
+        let node = self.base.id();
+        let peer = hex(welcome.identity.node.0);
         match self.standing(welcome, address) {
             Standing::Unchanged => return Ok(true),
             Standing::RolledBack => {

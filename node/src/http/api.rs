@@ -18,7 +18,7 @@ mod revoke;
 pub use calls::Calls;
 pub(super) use calls::NotConfirmed;
 
-use super::caller::Caller;
+use super::caller::{Caller, Restricted};
 use super::problem::Problem;
 use super::server::{LIMITS, Peer};
 use super::shares::{Charge, WAIT_MAX};
@@ -45,7 +45,7 @@ const _: () = assert!(
 pub(super) fn routes(admin: &Admin) -> Router<Admin> {
     let document = || async { ([(header::CONTENT_TYPE, JSON)], include_str!("api/openapi.json")) };
     let audited =
-        |right: Manage| middleware::from_fn_with_state((admin.clone(), right), super::audit::record);
+        |right: Manage| middleware::from_fn_with_state(Restricted::new(admin, right), super::audit::record);
     Router::new()
         .route("/v1/openapi.json", get(document))
         .route("/v1/publish", post(publish::many))

@@ -2,16 +2,15 @@
 //!
 //! A caller without the right is logged as a refusal instead, at a limited rate.
 
-use super::caller::Caller;
+use super::caller::{Caller, Restricted};
 use super::change::CLASSES_BYTES_MAX;
 use super::problem::Problem;
+use super::receive_in_time;
 use super::server::Peer;
-use super::{Admin, receive_in_time};
 use axum::body::to_bytes;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use multibeam_token::Manage;
 use std::sync::Arc;
 
 /// Target of these lines in the log.
@@ -37,7 +36,7 @@ impl Drop for Line {
 
 /// Middleware for routes that change something: requires a right, and logs the request.
 pub(super) async fn record(
-    State((admin, right)): State<(Admin, Manage)>,
+    State(Restricted { admin, right }): State<Restricted>,
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {

@@ -54,7 +54,8 @@ pub(super) async fn page(
     parameters: Result<Query<PageQuery>, QueryRejection>,
 ) -> Result<Vec<u8>, Problem> {
     let PageQuery { partition, generation, is_in_messages, after } = query(parameters)?;
-    let (partition, generation) = (PartitionId::from_number(partition), Generation(generation));
+    let partition = PartitionId::from_number(partition);
+    let generation = Generation(generation);
     let store = admin.exposition.storage.store().ok_or_else(is_stopping)?;
     let export = move || {
         store.commit(partition, generation).filter(|commit| after <= commit.0).ok_or(ExportError::Gone)?;

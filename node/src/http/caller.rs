@@ -52,7 +52,8 @@ impl FromRequestParts<Admin> for Caller {
         let subject = token.as_ref().map(|(_, authorization)| authorization.subject.clone());
         let user = subject.map_or(User::Address(peer.address.into()), User::Subject);
         peer.slot.assign(&user);
-        let (policy, slot) = (Arc::clone(peer.current.policy()), peer.slot.clone());
+        let policy = Arc::clone(peer.current.policy());
+        let slot = peer.slot.clone();
         Ok(Self { address: peer.address, token, policy, user, slot })
     }
 }
@@ -168,9 +169,22 @@ impl Caller {
     }
 }
 
+/// The state of a middleware that lets only callers with a right pass.
+#[derive(Clone)]
+pub(super) struct Restricted {
+    pub(super) admin: Admin,
+    pub(super) right: Manage,
+}
+
+impl Restricted {
+    pub(super) fn new(admin: &Admin, right: Manage) -> Self {
+        Self { admin: admin.clone(), right }
+    }
+}
+
 /// Middleware for routes that need a right.
 pub(super) async fn require(
-    State((admin, right)): State<(Admin, Manage)>,
+    State(Restricted { admin, right }): State<Restricted>,
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
@@ -185,7 +199,8 @@ impl Admin {
         if let Some(Code { number: code, name: reason }) = problem.body.code
             && let Some(omitted) = lock(&self.refusals).count(Time(self.wall_ms() * 1000))
         {
-            let (client, detail) = (ClientAddress::from(address), &problem.body.error);
+            let client = ClientAddress::from(address);
+            let detail = &problem.body.error;
             tracing::warn!(%client, code, reason, detail, omitted, "HTTP client refused");
         }
         problem

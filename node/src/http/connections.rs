@@ -66,9 +66,10 @@ pub(super) async fn list(
         return Err(Problem::malformed(format!("state must be one of {}", states.join(", "))));
     }
     let tracker = Arc::clone(&admin.monitor()?.tracker);
-    let (name, topic) =
-        (options.client.as_deref().map(ClientName::new), options.topic.as_deref().map(Into::into));
-    let (tracked, listening) = (tracker.tracked(), tracker.listening);
+    let name = options.client.as_deref().map(ClientName::new);
+    let topic = options.topic.as_deref().map(Into::into);
+    let tracked = tracker.tracked();
+    let listening = tracker.listening;
     let snapshot = Arc::clone(&tracked);
     let read = move || {
         let mut sockets = Vec::new();

@@ -60,9 +60,13 @@ impl Exposition {
         if let Some((report, classes)) = &latencies {
             write_latencies(&mut out, report, classes);
         }
-        groups.iter().for_each(|groups| write_groups(&mut out, groups));
+        if let Some(groups) = &groups {
+            write_groups(&mut out, groups);
+        }
         if let Some(metrics) = &cluster {
-            metrics.certificates.iter().for_each(|certificates| write_certificates(&mut out, certificates));
+            if let Some(certificates) = &metrics.certificates {
+                write_certificates(&mut out, certificates);
+            }
             write_cluster(&mut out, metrics);
         }
         out.text + "# EOF\n"
@@ -284,11 +288,17 @@ fn write_tcp(out: &mut Writer, tracker: &Tracker) {
         COUNTER,
         "TCP state changes of client connections, by new state. Available only with eBPF.",
     );
-    counts.iter().for_each(|counts| out.by("state", counts.states()));
+    if let Some(counts) = &counts {
+        out.by("state", counts.states());
+    }
     out.family("tcp_retransmits", COUNTER, "TCP retransmissions to clients. Available only with eBPF.");
-    counts.iter().for_each(|counts| out.one(counts.retransmits()));
+    if let Some(counts) = &counts {
+        out.one(counts.retransmits());
+    }
     out.family("tcp_untracked", COUNTER, "TCP events that were not tracked because an eBPF map was full.");
-    counts.iter().for_each(|counts| out.one(counts.untracked()));
+    if let Some(counts) = &counts {
+        out.one(counts.untracked());
+    }
     out.family(
         "tcp_lifetime_seconds",
         HISTOGRAM,

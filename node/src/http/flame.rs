@@ -29,7 +29,8 @@ pub(super) async fn flame(
     options: Result<Query<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let Options { all, seconds, off_cpu_seconds } = query(options)?;
-    let (profile, seconds_max) = (Arc::clone(&admin.monitor()?.profile), WINDOW.as_secs());
+    let profile = Arc::clone(&admin.monitor()?.profile);
+    let seconds_max = WINDOW.as_secs();
     if seconds.max(off_cpu_seconds) > Some(seconds_max) {
         return Err(Problem::malformed(format!(
             "a node keeps the samples of {seconds_max} s; ask for at most that"
@@ -43,7 +44,8 @@ pub(super) async fn flame(
         return Err(Problem::unavailable(note.unwrap_or_default()));
     }
     let body = admin.in_background(move || {
-        let (folded, heading) = (flame::fold(&window), flame::Heading::of(&window, seconds, !all));
+        let folded = flame::fold(&window);
+        let heading = flame::Heading::of(&window, seconds, !all);
         json!({
             "title": heading.title,
             "warning": heading.warning,

@@ -86,11 +86,12 @@ pub(super) async fn list(
         })
     };
     let group = |((name, topic), row): (&(SmolStr, SmolStr), &GroupRow)| {
-        let (members, lag) = (row.members.iter().map(member).collect::<Value>(), list.lag(row));
+        let members = row.members.iter().map(member).collect::<Value>();
+        let lag = list.lag(row);
         json!({ "group": name, "topic": topic, "members": members, "lag": lag.messages, "lag_is_upper_bound": lag.is_upper_bound })
     };
-    let (groups, silent): (Value, Value) =
-        (list.groups.iter().map(group).collect(), silent.into_iter().map(hex).collect());
+    let groups: Value = list.groups.iter().map(group).collect();
+    let silent: Value = silent.into_iter().map(hex).collect();
     Ok(json(
         StatusCode::OK,
         &json!({ "groups": groups, "truncated": list.is_truncated, "silent_nodes": silent }),

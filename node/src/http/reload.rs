@@ -32,7 +32,8 @@ pub(super) async fn on_signal(admin: Admin, requested: Arc<Notify>) {
     loop {
         requested.notified().await;
         let status = reload(State(admin.clone())).await.into_response().status();
-        let (from, action) = ("SIGHUP".to_owned(), "/reload".to_owned());
+        let from = "SIGHUP".to_owned();
+        let action = "/reload".to_owned();
         drop(Line { subject: None, from, action, arguments: String::new(), status: Some(status.as_u16()) });
     }
 }

@@ -103,14 +103,17 @@ impl Activity {
 /// Serves until `stop` is sent or dropped, then finishes the responses in progress. The second listener is that of
 /// the address `api`. Needs a `LocalSet`.
 pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
-    (mut listener, mut api): (L, Option<L>),
+    mut listener: L,
+    mut api: Option<L>,
     router: Router,
     settings: CurrentReader,
     limits: Limits,
     mut stop: oneshot::Receiver<()>,
 ) {
-    let ((stopping, stopped), settings) = (watch::channel(()), Rc::new(settings));
-    let (shares, mut connections) = (HttpShares::new(limits.connections, limits.bytes), JoinSet::new());
+    let (stopping, stopped) = watch::channel(());
+    let settings = Rc::new(settings);
+    let shares = HttpShares::new(limits.connections, limits.bytes);
+    let mut connections = JoinSet::new();
     let mut was_full = false;
     loop {
         let ((io, from), is_api_only) = tokio::select! {
@@ -130,7 +133,9 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
         }
         was_full = is_full;
         let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
-        let (router, stopped, settings) = (router.clone(), stopped.clone(), Rc::clone(&settings));
+        let router = router.clone();
+        let stopped = stopped.clone();
+        let settings = Rc::clone(&settings);
         let served =
             Served { router, limits, activity, stopped, settings, address, is_api_only, slot: slot.clone() };
         let own = slot.clone();
@@ -162,7 +167,8 @@ impl Served {
         let Some(tls) = self.settings.load().transports.tls.clone() else {
             return self.serve(io, false).await;
         };
-        let (mut io, deadline) = (BufReader::with_capacity(1, io), self.activity.get().deadline(self.limits));
+        let mut io = BufReader::with_capacity(1, io);
+        let deadline = self.activity.get().deadline(self.limits);
         let has_tls = tokio::select! {
             biased;
             first = timeout_at(deadline, io.fill_buf()) => matches!(first, Ok(Ok([TLS_HANDSHAKE]))),
@@ -184,7 +190,8 @@ impl Served {
             answering.set(Activity::Answering(Instant::now()));
             slot.set_served(request.body().is_end_stream());
             let current = Arc::clone(&settings.load());
-            let (is_local, address) = (address.is_loopback(), client_address(&request, address, &current));
+            let is_local = address.is_loopback();
+            let address = client_address(&request, address, &current);
             request.extensions_mut().insert(Peer {
                 address,
                 is_local,
@@ -193,7 +200,9 @@ impl Served {
                 slot: slot.clone(),
                 current,
             });
-            let (response, activity, slot) = (router.call(request), Rc::clone(&answering), slot.clone());
+            let response = router.call(request);
+            let activity = Rc::clone(&answering);
+            let slot = slot.clone();
             async move {
                 let response = response.await;
                 activity.set(Activity::Waiting(Instant::now()));
@@ -276,7 +285,8 @@ mod tests {
         async fn start(limits: Limits) -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
-            let (asked, finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+            let asked = Arc::new(Notify::new());
+            let finish = Arc::new(Notify::new());
             let notify = (Arc::clone(&asked), Arc::clone(&finish));
             let slow = move || async move {
                 notify.0.notify_one();
@@ -287,7 +297,7 @@ mod tests {
             let (stop, stopped) = oneshot::channel();
             let config = crate::config::NodeConfig::with_data_dir("x".into());
             let settings = Current::cell(config, Default::default()).1.register();
-            let task = spawn_local(serve((listener, None), router, settings, limits, stopped));
+            let task = spawn_local(serve(listener, None, router, settings, limits, stopped));
             Self { address, asked, finish, stop, task }
         }
 
@@ -381,7 +391,8 @@ mod tests {
     fn responses_in_progress_are_finished_at_the_stop() {
         run(async {
             let server = Server::start(RELAXED).await;
-            let (silent, slow) = (server.connect("").await, server.connect(SLOW).await);
+            let silent = server.connect("").await;
+            let slow = server.connect(SLOW).await;
             server.asked.notified().await;
             server.stop.send(()).unwrap();
             assert_eq!(rest(silent).await, "");

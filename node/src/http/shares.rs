@@ -93,7 +93,9 @@ const fn group(user: &User) -> usize {
 
 impl HttpShares {
     pub(super) fn new(connections_max: usize, bytes_max: usize) -> Self {
-        let (accounts, users, totals) = (BTreeMap::new(), BTreeMap::new(), Default::default());
+        let accounts = BTreeMap::new();
+        let users = BTreeMap::new();
+        let totals = Default::default();
         Self(Arc::new(Mutex::new(State { connections_max, bytes_max, totals, accounts, users, clock: 0 })))
     }
 
@@ -166,7 +168,8 @@ impl State {
 
     /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user has to give them up.
     fn make_room(&mut self, user: &User, bytes: usize) -> bool {
-        let (total, max) = (self.totals[group(user)].bytes + bytes, self.bytes_max);
+        let total = self.totals[group(user)].bytes + bytes;
+        let max = self.bytes_max;
         if total <= max / 4 * 3 {
             return true;
         }
@@ -189,7 +192,9 @@ impl State {
         let change = |bytes: &mut usize| *bytes = *bytes + charged - released;
         change(&mut self.totals[group(user)].bytes);
         change(&mut self.account(user).bytes);
-        self.connection(id).into_iter().for_each(|connection| change(&mut connection.bytes));
+        if let Some(connection) = self.connection(id) {
+            change(&mut connection.bytes);
+        }
         self.remove_if_unused(user);
     }
 }
@@ -218,7 +223,8 @@ impl Slot {
         state.clock += 1;
         let since = state.clock;
         if let Some(connection) = state.connection(self.id) {
-            (connection.is_served, connection.since) = (is_served, since);
+            connection.is_served = is_served;
+            connection.since = since;
         }
     }
 
@@ -322,7 +328,8 @@ mod tests {
 
     #[test]
     fn largest_user_is_refused_first_and_loses_its_slow_connections() {
-        let (shares, evil) = (HttpShares::new(1000, 1600), User::Subject("evil".into()));
+        let shares = HttpShares::new(1000, 1600);
+        let evil = User::Subject("evil".into());
         let take = |user: &User, bytes| connect(&shares, user).charge(user, bytes).ok();
         let anonymous: Vec<Charge> = (1..200).filter_map(|host| take(&address(host), 100)).collect();
         let mut held: Vec<Charge> = (0..20).filter_map(|_| take(&evil, 100)).collect();

@@ -44,14 +44,14 @@ pub(super) async fn list(
     });
     let body = json!({
         "interval_seconds": SAMPLE_INTERVAL.as_secs(),
-        "points": points.iter().map(describe).collect::<Value>(),
+        "points": points.iter().map(|(time_s, point)| describe(*time_s, point)).collect::<Value>(),
         "nodes": newest.collect::<Map<_, _>>(),
         "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
     });
     Ok(json(StatusCode::OK, &body))
 }
 
-fn describe((time_s, point): (&u64, &Point)) -> Value {
+fn describe(time_s: u64, point: &Point) -> Value {
     let percentiles = |of: &Histogram| json!({ "p50": of.quantile_us(0.5), "p99": of.quantile_us(0.99) });
     json!({
         "unix_seconds": time_s,

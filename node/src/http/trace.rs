@@ -25,8 +25,8 @@ pub(super) struct Options {
 
 impl Options {
     fn parse(&self) -> Option<(PartitionId, Position)> {
-        let ((class, index), (generation, offset)) =
-            (self.partition.split_once('/')?, self.position.split_once(':')?);
+        let (class, index) = self.partition.split_once('/')?;
+        let (generation, offset) = self.position.split_once(':')?;
         let partition = PartitionId { class: ClassId(class.parse().ok()?), index: index.parse().ok()? };
         Some((partition, Position::new(generation.parse().ok()?, offset.parse().ok()?)))
     }

@@ -99,7 +99,8 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
     }
     super::heap::use_huge_pages();
     let pause = Arc::<InputPause>::default();
-    let (idle, own) = (Arc::clone(&pause), Arc::clone(&pause));
+    let idle = Arc::clone(&pause);
+    let own = Arc::clone(&pause);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .on_thread_park(move || idle.wait())
@@ -242,7 +243,8 @@ impl Platform for OsPlatform {
 
     /// The timer wheel of tokio also wakes the thread at the last multiple of 64 ms before a deadline.
     fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>> {
-        let (clock, mut timer) = (self.inner.clock, Timer::new()?);
+        let clock = self.inner.clock;
+        let mut timer = Timer::new()?;
         // A timerfd can be read like a pipe, whereas `AsyncFd` would need unsafe code.
         let mut expiries = Receiver::from_owned_fd_unchecked(timer.as_fd().try_clone_to_owned()?)?;
         Ok(async move |at| {
@@ -371,7 +373,7 @@ impl Platform for OsPlatform {
     where
         F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + Send + 'static,
     {
-        shards::start((self.inner.clock, &self.inner.profile), setup, self.inner.sockets_max.get(), make)
+        shards::start(self.inner.clock, &self.inner.profile, setup, self.inner.sockets_max.get(), make)
     }
 
     fn start_monitor(&self, setup: MonitorSetup) -> io::Result<Option<Monitor>> {

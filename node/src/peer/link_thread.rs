@@ -157,7 +157,8 @@ impl Shared {
     /// An empty buffer for messages that arrived by `port`.
     fn buffer_for(&self, port: &Port) -> Box<PeerMessages> {
         let mut messages = self.spares.borrow_mut().pop().unwrap_or_default();
-        (messages.peer, messages.link) = (port.peer, port.number);
+        messages.peer = port.peer;
+        messages.link = port.number;
         messages.bytes.clear();
         messages
     }
@@ -204,7 +205,8 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
 
 async fn run_link<T: LinkThread>(thread: T, link: DataLink<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) {
     let DataLink { mut stream, input, ended, .. } = link;
-    let (node, peer) = (shared.setup.node.clone(), super::hex(port.peer.node.0));
+    let node = shared.setup.node.clone();
+    let peer = super::hex(port.peer.node.0);
     let number = port.number;
     tracing::info!(%node, %peer, link = number, "data link up");
     let adopted = thread.adopt(stream.transport());

@@ -366,7 +366,8 @@ mod tests {
         let mut links = LinkTable::default();
         let from = IpAddr::from([127, 0, 0, 1]);
         let now = Time(0);
-        let (peer, reason) = (Some(NodeId(2)), "a reason".to_owned());
+        let peer = Some(NodeId(2));
+        let reason = "a reason".to_owned();
         links.last_rejected = Some(RejectedPeer { from, peer, reason, at: now });
         let established = |disk| Established {
             peer: Identity {

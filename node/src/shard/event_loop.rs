@@ -333,7 +333,8 @@ impl<K: Kernel> Loop<K> {
     fn log_redirect(&mut self, command: &ShardCommand) {
         let ShardCommand::Redirect(redirect) = *command else { return };
         if std::mem::replace(&mut self.redirect, redirect) != redirect {
-            let (shard, connections) = (self.shard.id().0, self.connections.open());
+            let shard = self.shard.id().0;
+            let connections = self.connections.open();
             match redirect {
                 Redirect::Isolated => {
                     tracing::warn!(
@@ -360,7 +361,8 @@ impl<K: Kernel> Loop<K> {
     /// Publishes the commands of the shard, whenever the batch for one thread is full and at the end.
     fn send_commands(&mut self) {
         while let Some(first) = self.shard.poll_command() {
-            let (mut batches, mut lines) = (SmallVec::<[usize; 32]>::from_elem(0, self.threads), 0);
+            let mut batches = SmallVec::<[usize; 32]>::from_elem(0, self.threads);
+            let mut lines = 0;
             let mut next = Some(first);
             while let Some((to, command)) = next {
                 let to = usize::from(to.0);
@@ -371,8 +373,8 @@ impl<K: Kernel> Loop<K> {
                 next = if is_full { None } else { self.shard.poll_command() };
             }
             self.kernel.flush();
-            let (commands, receivers) =
-                (batches.iter().sum::<usize>(), batches.iter().filter(|it| **it > 0).count());
+            let commands = batches.iter().sum::<usize>();
+            let receivers = batches.iter().filter(|it| **it > 0).count();
             lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers * BATCH_CACHE_LINES;
             let stats = self.shard.stats();
             stats.add(Stat::Commands, commands as u64);

@@ -89,7 +89,9 @@ impl Io for WiresIo {
 
     fn send(&mut self, batch: &mut [Send<'_, Sock>]) {
         let mut wires = self.0.borrow_mut();
-        wires.on_send.iter().for_each(|call| call());
+        if let Some(call) = &wires.on_send {
+            call();
+        }
         for send in batch {
             let wire = &mut wires.wires[send.sock.0 as usize];
             if wire.room == 0 {
@@ -216,7 +218,8 @@ impl Node {
     }
 
     pub(crate) fn reset_counts(&mut self) {
-        (self.allocations, self.live_bytes) = (0, 0);
+        self.allocations = 0;
+        self.live_bytes = 0;
     }
 
     pub(crate) fn stat(&mut self, stat: Stat) -> u64 {

@@ -48,14 +48,16 @@ impl EventLog {
 
     /// `offline`: partitions without a leader and without a live in-sync replica.
     pub(super) fn metadata(&mut self, metadata: &Arc<ClusterMetadata>, offline: usize) {
-        let (node, epoch) = (self.node.as_str(), metadata.epoch());
+        let node = self.node.as_str();
+        let epoch = metadata.epoch();
         let before = std::mem::replace(&mut self.metadata, Arc::clone(metadata));
         if before.members().is_empty() {
             tracing::info!(%node, epoch, members = metadata.members().len(), "cluster metadata received");
         } else {
             for (id, member) in metadata.members() {
                 if before.members().get(id).is_none_or(|earlier| earlier.incarnation != member.incarnation) {
-                    let (peer, incarnation) = (hex(id.0), member.incarnation.0);
+                    let peer = hex(id.0);
+                    let incarnation = member.incarnation.0;
                     tracing::info!(
                         %node,
                         %peer,
@@ -67,7 +69,8 @@ impl EventLog {
                 }
             }
             for id in before.members().keys().filter(|id| !metadata.members().contains_key(id)) {
-                let (peer, address) = (hex(id.0), &before.members()[id].address);
+                let peer = hex(id.0);
+                let address = &before.members()[id].address;
                 match metadata.departed().get(id).map(|gone| gone.reason) {
                     Some(Departure::Failed) => {
                         tracing::warn!(
@@ -132,7 +135,8 @@ impl EventLog {
     }
 
     pub(super) fn consensus(&mut self, raft: &RaftState) {
-        let (node, term) = (self.node.as_str(), raft.term);
+        let node = self.node.as_str();
+        let term = raft.term;
         let controller_term = raft.is_controller.then_some(term);
         if controller_term != self.controller_term {
             match (self.controller_term, controller_term) {

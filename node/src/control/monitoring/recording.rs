@@ -21,7 +21,8 @@ pub struct Recordings {
 impl<P: Platform> Monitoring<P> {
     /// The active alerts of each member, and its samples of the last `span`. Their times refer to the clock of this node.
     pub(crate) async fn recordings(&self, span: Duration) -> Recordings {
-        let (own, mut all) = (async { Some(self.recording(span)) }, Recordings::default());
+        let own = async { Some(self.recording(span)) };
+        let mut all = Recordings::default();
         for (node, recording) in
             self.queries.ask_members(requests::RECORDING, requests::encode(&span), own).await
         {
@@ -50,7 +51,8 @@ impl<P: Platform> Monitoring<P> {
 
     /// Completes a reading with the latencies, and records it.
     async fn record(self: Rc<Self>, mut reading: Reading) {
-        let (recorder, now) = (&self.recorder, self.base.now());
+        let recorder = &self.recorder;
+        let now = self.base.now();
         let unchanged = recorder.borrow().unchanged_latencies(&reading.counters);
         reading.counters.latencies = match unchanged {
             Some(latencies) => latencies,

@@ -54,7 +54,8 @@ impl<P: Platform> Operator<P> {
     /// See [`RestoreError`].
     pub async fn restore(&self, backup: Backup) -> Result<RestoreReport, RestoreError> {
         let metadata = ClusterMetadata::restored(&backup)?;
-        let (classes, revocations) = (backup.classes.len(), backup.revocations.len());
+        let classes = backup.classes.len();
+        let revocations = backup.revocations.len();
         let created = self.base.own().cluster == ClusterId::default();
         if created {
             self.bootstrap_from(&metadata).await?;

@@ -273,7 +273,8 @@ mod tests {
     #[test]
     fn interrupted_recovery_is_completed_at_the_next_start() {
         with_node("recovery", async |operator| {
-            let (store, mut metadata) = (&operator.base.store, ClusterMetadata::default());
+            let store = &operator.base.store;
+            let mut metadata = ClusterMetadata::default();
             metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes: built_in() }] });
             identity::store_beginning(store, ClusterId(9), None, &metadata).unwrap();
             resume(operator).await.unwrap();

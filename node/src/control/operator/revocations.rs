@@ -68,8 +68,8 @@ impl<P: Platform> Operator<P> {
         } else {
             policy.issued_up_to_s(now_ms)
         };
-        let (issued_up_to_s, latest_s) =
-            (issued_up_to_s.unwrap_or(default_s), default_s + policy.lifetime_max.as_secs());
+        let issued_up_to_s = issued_up_to_s.unwrap_or(default_s);
+        let latest_s = default_s + policy.lifetime_max.as_secs();
         // Nothing undoes a revocation, so a time in milliseconds would lock the subject out for good.
         if issued_up_to_s > latest_s {
             return Err(RevokeError::TooFarAhead(latest_s));

@@ -17,7 +17,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 impl<P: Platform> Reloader<P> {
     /// Runs as long as the node.
     pub(crate) async fn refresh_jwks(self: Rc<Self>) {
-        let (mut due_at, mut unknown_before, mut has_failed) = (self.base.now(), 0, false);
+        let mut due_at = self.base.now();
+        let mut unknown_before = 0;
+        let mut has_failed = false;
         loop {
             // A token with an unknown key is the usual sign that the provider has a new one.
             let of_shards = self.base.total(Stat::UnknownKeys);
@@ -41,7 +43,8 @@ impl<P: Platform> Reloader<P> {
                 }
                 Ok(_) | Err(_) => {}
             }
-            (due_at, unknown_before) = (self.base.now() + REFRESH_INTERVAL, unknown);
+            due_at = self.base.now() + REFRESH_INTERVAL;
+            unknown_before = unknown;
             self.base.platform.sleep(PAUSE_MIN).await;
         }
     }

@@ -49,7 +49,8 @@ pub(super) fn absent(agent: &Agent, now: Time) -> Vec<AbsentStatus> {
 /// Sentences for `cluster status` and the console, the worst first.
 pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<String> {
     let mut warnings: Vec<String> = absent(agent, now).iter().filter_map(absence).collect();
-    let (metadata, report) = (agent.metadata(), agent.link_report());
+    let metadata = agent.metadata();
+    let report = agent.link_report();
     let unreachable =
         report.broken.iter().chain(&report.unstable).filter_map(|node| metadata.members().get(node));
     let unreachable: Vec<&str> = unreachable.map(|member| member.address.as_str()).collect();
@@ -98,7 +99,8 @@ fn no_tolerance(present: usize, voters: usize) -> String {
 
 /// Describes the risks to the availability of the cluster. Each has a key that stays the same while the risk lasts.
 fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
-    let (metadata, voters) = (agent.metadata(), agent.voters().all().count());
+    let metadata = agent.metadata();
+    let voters = agent.voters().all().count();
     let own = agent.node_identity();
     let is_removed = |gone: &Departed| gone.reason == Departure::Lost && gone.incarnation == own.incarnation;
     if metadata.departed().get(&own.node).is_some_and(is_removed) {
@@ -118,7 +120,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
     };
     let mut risks = Vec::new();
     let mut add = |kind, disk, sentence| risks.push(((kind, disk), sentence));
-    let (present, all) = (voters - missing_voters.len(), DiskId::default());
+    let present = voters - missing_voters.len();
+    let all = DiskId::default();
     match failures_tolerated {
         None => add(
             "majority",

@@ -105,7 +105,8 @@ pub struct ClusterMetrics {
 impl ClusterMetrics {
     /// The gauges that concern the cluster and the certificates. The others are left at zero.
     pub(super) fn gauges(&self) -> Gauges {
-        let (health, [failed_nodes, excluded_nodes, _]) = (&self.health, self.absent);
+        let health = &self.health;
+        let [failed_nodes, excluded_nodes, _] = self.absent;
         let certificates = || self.certificates.iter();
         Gauges {
             members: self.members,
@@ -371,7 +372,8 @@ impl ClusterMetric {
 
 impl<P: Platform> Reporter<P> {
     pub(crate) fn lease_status(&self) -> LeaseStatus {
-        let (now, agent) = (self.base.now(), self.base.agent.borrow());
+        let now = self.base.now();
+        let agent = self.base.agent.borrow();
         let remaining = self.lease.until().since(now);
         let missing_for = if remaining.is_zero() { now.since(self.lease.last_end()) } else { Duration::ZERO };
         LeaseStatus {
@@ -398,8 +400,9 @@ impl<P: Platform> Reporter<P> {
 
     /// Samples all metrics.
     pub(crate) fn metrics(&self) -> ClusterMetrics {
-        let (now, status, counters) =
-            (self.base.now(), self.base.consensus.status(), self.membership.counters());
+        let now = self.base.now();
+        let status = self.base.consensus.status();
+        let counters = self.membership.counters();
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
         let peers = agent.peers(now);
@@ -525,7 +528,8 @@ mod tests {
     fn not_ready_reason_names_the_first_cause() {
         let millis = Duration::from_millis;
         let lease_status = |in_cluster, lease, missing_for, isolated| {
-            let (remaining, missing_for) = (millis(lease), millis(missing_for));
+            let remaining = millis(lease);
+            let missing_for = millis(missing_for);
             LeaseStatus {
                 in_cluster,
                 remaining,

@@ -14,7 +14,8 @@ impl<P: Platform> Reporter<P> {
         let tracked = self.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
         let sum = |stat| self.base.total(stat);
         let troubled = |trouble| tracked.troubled.values().filter(|it| it.trouble == trouble).count();
-        let (store, syncs) = (self.storage.metrics(), self.storage.sync_times());
+        let store = self.storage.metrics();
+        let syncs = self.storage.sync_times();
         let has_class_on_disk =
             self.base.metadata().classes().is_some_and(|set| set.iter().any(|(id, _)| set.is_on_disk(id)));
         let disk = DiskGauges {

@@ -147,14 +147,17 @@ pub(super) fn lag(status: &Status) -> u64 {
 
 impl<P: Platform> Reporter<P> {
     pub(crate) fn status(&self) -> ClusterStatus {
-        let (now, status) = (self.base.now(), self.base.consensus.status());
+        let now = self.base.now();
+        let status = self.base.consensus.status();
         let agent = self.base.agent.borrow();
-        let (own, metadata) = (agent.node_identity(), agent.metadata());
+        let own = agent.node_identity();
+        let metadata = agent.metadata();
         let node_of = |disk: DiskId| {
             let member = metadata.members().iter().find(|(_, member)| member.disk == disk);
             member.map_or_else(String::new, |(node, _)| hex(node.0))
         };
-        let (voters, health) = (agent.voters(), agent.health(now));
+        let voters = agent.voters();
+        let health = agent.health(now);
         let last_index = |disk| agent.report_of(disk, now).map(|report| report.last_entry.index);
         let newest = voters.all().filter_map(last_index).max().unwrap_or(0);
         let cluster = own.cluster.0;
@@ -262,7 +265,8 @@ impl<P: Platform> Reporter<P> {
     }
 
     fn members(&self, agent: &multibeam_proto::cluster::Agent) -> Vec<MemberStatus> {
-        let (metadata, now) = (agent.metadata(), self.base.now());
+        let metadata = agent.metadata();
+        let now = self.base.now();
         let contact = |node: NodeId, disk: DiskId| {
             if node == agent.node_identity().node {
                 return Contact::Alive;

@@ -39,7 +39,8 @@ pub(super) async fn history(
     options: Result<Query<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let options = query(options)?;
-    let (topic, limit) = (options.topic()?, options.limit()?);
+    let topic = options.topic()?;
+    let limit = options.limit()?;
     let cursor_bytes = options.after.iter().chain(&options.before).map(String::len).sum();
     let mut charge = caller.charge(cursor_bytes)?;
     let _costly = charge.begin_costly().await?;

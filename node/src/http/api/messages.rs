@@ -154,7 +154,8 @@ impl Options {
             );
             return Err(Problem::refused(ErrorCode::BodyTooLong, error));
         }
-        let (keys, ttl_ms) = (keys.unwrap_or_default(), self.ttl_ms.map(NonZeroU32::get));
+        let keys = keys.unwrap_or_default();
+        let ttl_ms = self.ttl_ms.map(NonZeroU32::get);
         Ok(CallMessage {
             invalid_before: 0,
             topic,

@@ -42,7 +42,8 @@ pub(super) async fn presence(
         Problem::malformed(format!("the parameter limit must be a number from 0 to {LISTED_MAX}"))
     })?;
     let stream = format!("{PRESENCE_PREFIX}{topic}");
-    let (token, revoked) = (caller.authorization(), Arc::clone(&admin.control.routes().revoked));
+    let token = caller.authorization();
+    let revoked = Arc::clone(&admin.control.routes().revoked);
     match caller.policy.check(token, Action::Subscribe, &stream, &revoked) {
         _ if caller.policy.may_manage(token, Manage::Monitor) => {}
         Ok(()) => {}

@@ -52,7 +52,8 @@ pub(super) async fn one(
 ) -> Result<Response, Problem> {
     let Path(topic) =
         topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()))?;
-    let (options, key) = (Options::from_query(query(options)?)?, key(&headers)?);
+    let options = Options::from_query(query(options)?)?;
+    let key = key(&headers)?;
     let (body, charge) = read(&admin, &caller, body, BODY_BYTES_MAX).await.map_err(unsent(key.is_some()))?;
     let (mut outcomes, charge) =
         store(&admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
@@ -159,7 +160,8 @@ async fn store(
         checked.iter().flat_map(|it| &it.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
     let has_key = key.is_some();
     charge.add(answer_bytes).map_err(unsent(has_key))?;
-    let (mut messages, mut topics) = (Vec::new(), Vec::new());
+    let mut messages = Vec::new();
+    let mut topics = Vec::new();
     for (index, Checked { topics: own, message }) in checked.into_iter().enumerate() {
         let invalid_before = index - messages.len();
         let problem = message.map(|message| messages.push(CallMessage { invalid_before, ..message })).err();
@@ -168,10 +170,13 @@ async fn store(
     let mut results = Vec::new().into_iter();
     if !messages.is_empty() {
         let called = admin.calls.call(caller, CallRequest::Publish { key, messages }, charge).await;
-        (results, charge) = match called.map_err(|problem| problem.with_outcome(false))? {
-            (CallResult::Published(results), charge) => (results.into_iter(), charge),
+        match called.map_err(|problem| problem.with_outcome(false))? {
+            (CallResult::Published(published), returned) => {
+                results = published.into_iter();
+                charge = returned;
+            }
             (other, _) => return Err(unsent(has_key)(closed(admin, caller, other))),
-        };
+        }
     }
     // The publish rate applies to the request as a whole.
     if let [Err(PublishRefusal { code: code @ ErrorCode::PublishRate, .. }), ..] = *results.as_slice() {

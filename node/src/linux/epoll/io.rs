@@ -50,7 +50,8 @@ impl ShardSockets {
     /// No descriptor or memory left.
     pub fn open(listener: OwnedFd, sockets_max: usize) -> std::io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let (doorbell, timer) = (Doorbell::new()?, Timer::new()?);
+        let doorbell = Doorbell::new()?;
+        let timer = Timer::new()?;
         let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
         epoll::add(&epoll, &listener, epoll::EventData::new_u64(LISTENER.0), edges)?;
         epoll::add(&epoll, &doorbell, epoll::EventData::new_u64(DOORBELL.0), edges)?;
@@ -108,7 +109,8 @@ impl Io for EpollIo {
     fn events(&mut self, out: &mut Vec<Event>) {
         for ready in self.ready.drain(..) {
             // The struct is packed: copy, don't borrow.
-            let (flags, token) = (ready.flags, Token(ready.data.u64()));
+            let flags = ready.flags;
+            let token = Token(ready.data.u64());
             match token {
                 LISTENER => out.push(Event::Accept),
                 DOORBELL => out.push(Event::Doorbell),
@@ -156,8 +158,8 @@ impl Io for EpollIo {
             let mut done = send_one(entry.sock, &entry.bufs);
             if done == Err(Errno::Again) {
                 // Also reports a socket that has become writable since the send.
-                let (data, edges) =
-                    (epoll::EventData::new_u64(entry.token.0), READ_EDGES | epoll::EventFlags::OUT);
+                let data = epoll::EventData::new_u64(entry.token.0);
+                let edges = READ_EDGES | epoll::EventFlags::OUT;
                 done =
                     epoll::modify(&self.sockets.epoll, entry.sock, data, edges).map_err(of_socket).and(done);
             }
@@ -221,7 +223,8 @@ fn send_one(sock: &OwnedFd, bufs: &[IoSlice<'_>; 2]) -> Result<usize, Errno> {
         [first, rest] if rest.is_empty() => rustix::net::send(sock, first, SendFlags::NOSIGNAL),
         [first, rest] if first.is_empty() => rustix::net::send(sock, rest, SendFlags::NOSIGNAL),
         [first, rest] if first.len() + rest.len() <= JOINED_BYTES_MAX => {
-            let (mut joined, len) = ([0; JOINED_BYTES_MAX], first.len() + rest.len());
+            let mut joined = [0; JOINED_BYTES_MAX];
+            let len = first.len() + rest.len();
             joined[..first.len()].copy_from_slice(first);
             joined[first.len()..len].copy_from_slice(rest);
             rustix::net::send(sock, &joined[..len], SendFlags::NOSIGNAL)

@@ -54,7 +54,8 @@ fn listen_all(address: SocketAddr, shards: usize) -> io::Result<(SocketAddr, Vec
 /// The listener is not a TCP socket.
 #[allow(unsafe_code, reason = "neither rustix nor socket2 has the option")]
 pub fn defer_accept(listener: &OwnedFd) -> io::Result<()> {
-    let (seconds, length): (libc::c_int, _) = (1, size_of::<libc::c_int>() as libc::socklen_t);
+    let seconds: libc::c_int = 1;
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
     // SAFETY: the descriptor is open, and the call reads `length` bytes of `seconds`.
     let result = unsafe {
         libc::setsockopt(

@@ -124,7 +124,8 @@ impl Ebpf {
 
     /// Connections that have been in trouble for `after`. Forgets retransmissions that have ended.
     pub(super) fn troubled(&mut self, after: Duration) -> Vec<(SocketId, Trouble)> {
-        let (now, after) = (boot_ns(), after.as_nanos() as u64);
+        let now = boot_ns();
+        let after = after.as_nanos() as u64;
         // An iteration starts again if its current key is deleted meanwhile, so its length is limited.
         let suspects: Vec<_> =
             self.suspects.iter().take(2 * super::tracker::TROUBLED_MAX).flatten().collect();

@@ -27,7 +27,8 @@ pub type Folded = BTreeMap<String, u64>;
 /// Reads the symbols of this program, which takes up to seconds.
 #[must_use]
 pub fn fold(window: &Window) -> Folded {
-    let (mut names, mut folded) = (BTreeMap::new(), Folded::new());
+    let mut names = BTreeMap::new();
+    let mut folded = Folded::new();
     for (stack, us) in &window.stacks {
         let mut frames = Vec::new();
         for (at, address) in stack.addresses.iter().enumerate() {

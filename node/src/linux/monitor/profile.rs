@@ -51,7 +51,8 @@ impl Turns {
 
     /// The largest duration of the bucket of the 99th percentile.
     fn p99_us(&self) -> u64 {
-        let (mut slower, slower_max) = (self.count(), self.count() / 100);
+        let mut slower = self.count();
+        let slower_max = self.count() / 100;
         let is_reached = |count: &u32| {
             slower -= u64::from(*count);
             slower <= slower_max
@@ -204,11 +205,13 @@ impl Profile {
     /// The samples of the last `duration`: all, or those of turns above the 99th percentile.
     #[must_use]
     pub fn window(&self, duration: Duration, is_p99: bool) -> Window {
-        let (shared, now) = (lock(&self.shared), self.clock.now().0 / 1_000_000);
+        let shared = lock(&self.shared);
+        let now = self.clock.now().0 / 1_000_000;
         let seconds = || shared.seconds.iter().filter(|second| second.number + duration.as_secs() >= now);
         let mut turns = Turns::default();
         seconds().for_each(|second| turns.merge(&second.turns));
-        let (p99_us, mut stacks) = (turns.p99_us(), BTreeMap::<&Stack, u64>::new());
+        let p99_us = turns.p99_us();
+        let mut stacks = BTreeMap::<&Stack, u64>::new();
         let mut samples = 0;
         for sample in seconds().flat_map(|second| &second.samples).filter(|it| !is_p99 || it.turn_us > p99_us)
         {

@@ -71,13 +71,22 @@ impl Sampler {
     /// Creates a sampler for the thread that calls [`Sampler::end_turn`].
     #[must_use]
     pub fn new(profile: Arc<Profile>, clock: Clock) -> Self {
-        let (plan, exchange_at, turns, pending) = Default::default();
-        Self { profile, clock, plan, exchange_at, on_cpu: None, off_cpu: None, turns, pending }
+        Self {
+            profile,
+            clock,
+            plan: SamplingPlan::default(),
+            exchange_at: Time::default(),
+            on_cpu: None,
+            off_cpu: None,
+            turns: Default::default(),
+            pending: Default::default(),
+        }
     }
 
     pub fn end_turn(&mut self, began: Time, settings: Option<&CurrentReader>) {
         let now = self.clock.now();
-        let (began_us, turn_us) = (self.clock.boot_us(began), now.0.saturating_sub(began.0));
+        let began_us = self.clock.boot_us(began);
+        let turn_us = now.0.saturating_sub(began.0);
         self.turns.record(turn_us);
         while let Some(record) = self.on_cpu.as_mut().and_then(perf_event::Sampler::next_record) {
             let Some((at_us, addresses)) = parse(&record) else { continue };
@@ -94,8 +103,8 @@ impl Sampler {
             } else if let Some((at_us, addresses)) = left.take_if(|_| record.misc() & SWITCH_OUT == 0)
                 && let Some(back_ns) = record.to_contiguous().last_chunk().copied().map(u64::from_ne_bytes)
             {
-                let (stack, weight_us) =
-                    (Stack { addresses, place: Place::OffCpu }, (back_ns / 1000).saturating_sub(at_us));
+                let stack = Stack { addresses, place: Place::OffCpu };
+                let weight_us = (back_ns / 1000).saturating_sub(at_us);
                 self.pending.push(Sample { stack, weight_us, turn_us });
             }
         }
@@ -118,12 +127,12 @@ impl Sampler {
                     .map(|it| (it, Sampling::Complete))
                     .or_else(|_| on_cpu(false).map(|it| (it, Sampling::UserOnly)))
             };
-            let sampling;
-            (self.on_cpu, sampling) = match plan.interval.map(open) {
+            let (on_cpu, sampling) = match plan.interval.map(open) {
                 None => (None, Sampling::Off),
                 Some(Ok((sampler, sampling))) => (Some(sampler), sampling),
                 Some(Err(error)) => (None, Sampling::Refused(error.to_string())),
             };
+            self.on_cpu = on_cpu;
             self.profile.set_sampling(sampling);
         }
         if plan.samples_waits != before.samples_waits {

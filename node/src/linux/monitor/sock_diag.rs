@@ -74,7 +74,8 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
 /// # Errors
 /// The kernel lacks `sock_diag`, or a sandbox forbids netlink.
 pub fn read(listening: SocketAddr, with_details: bool, mut found: impl FnMut(Socket)) -> io::Result<()> {
-    let (family, protocol) = (AddressFamily::NETLINK, Some(netlink::SOCK_DIAG));
+    let family = AddressFamily::NETLINK;
+    let protocol = Some(netlink::SOCK_DIAG);
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)?;
     rustix::net::send(&socket, &request(listening, with_details), SendFlags::empty())?;
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -88,7 +89,9 @@ pub fn read(listening: SocketAddr, with_details: bool, mut found: impl FnMut(Soc
                 let error = u32_at(body, 0).filter(|error| *error != 0);
                 return error.map_or(Ok(()), |it| Err(io::Error::from_raw_os_error(-it.cast_signed())));
             }
-            parse(body, listening).into_iter().for_each(&mut found);
+            if let Some(socket) = parse(body, listening) {
+                found(socket);
+            }
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
     }
@@ -117,7 +120,8 @@ fn parse(body: &[u8], listening: SocketAddr) -> Option<Socket> {
         SocketAddr::V4(_) => field::<4>(body, at).map(IpAddr::from),
         SocketAddr::V6(_) => field::<16>(body, at).map(IpAddr::from),
     };
-    let ([_, state, timer, retransmits], inode) = (field(body, 0)?, u32_at(body, 68)?);
+    let [_, state, timer, retransmits] = field(body, 0)?;
+    let inode = u32_at(body, 68)?;
     if inode == 0 || !(listening.ip().is_unspecified() || address(8)? == listening.ip()) {
         return None;
     }

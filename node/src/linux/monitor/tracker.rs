@@ -192,9 +192,11 @@ fn cpu_time() -> Duration {
 
 impl Task {
     async fn run(mut self) {
-        let (reader, mut active_until) = (self.setup.settings.register(), Time(0));
+        let reader = self.setup.settings.register();
+        let mut active_until = Time(0);
         while Arc::strong_count(&self.tracker) > 1 {
-            let (current, now) = (Arc::clone(&reader.load()), self.clock.now());
+            let current = Arc::clone(&reader.load());
+            let now = self.clock.now();
             // Leaks are also looked for after the last client has left.
             let is_connected = self.setup.metrics.iter().any(|shard| shard.load(Stat::Connections) > 0);
             if is_connected || !self.state.differences.is_empty() {
@@ -206,7 +208,10 @@ impl Task {
                 }
                 Some(after) if now < active_until => self.check(after).await,
                 Some(_) => {}
-                None => (self.state, *lock(&self.tracker.ebpf)) = (State::default(), None),
+                None => {
+                    self.state = State::default();
+                    *lock(&self.tracker.ebpf) = None;
+                }
             }
             *lock(&self.tracker.tracked) = Arc::new(self.state.tracked.clone());
             tokio::time::sleep(if now < active_until { CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL }).await;
@@ -255,8 +260,11 @@ impl Task {
     }
 
     async fn sweep(&mut self) {
-        let (now, cpu_before, state) = (self.clock.now(), cpu_time(), &mut self.state);
-        let (mut sockets, mut signs) = (Vec::new(), BTreeMap::new());
+        let now = self.clock.now();
+        let cpu_before = cpu_time();
+        let state = &mut self.state;
+        let mut sockets = Vec::new();
+        let mut signs = BTreeMap::new();
         let read = sock_diag::read(self.tracker.listening, false, |socket| {
             sockets.push(socket.id);
             if let Some(sign) =
@@ -267,7 +275,9 @@ impl Task {
         });
         let factor = SWEEP_PAUSE[usize::from(state.tracked.source == Source::Ebpf)];
         state.sweep_at = now + cpu_time().saturating_sub(cpu_before) * factor;
-        (state.signs, state.swept_at, state.tracked.sockets) = (signs, now, sockets.len() as u64);
+        state.signs = signs;
+        state.swept_at = now;
+        state.tracked.sockets = sockets.len() as u64;
         if let (false, Err(error)) = (std::mem::replace(&mut state.has_failed, read.is_err()), &read) {
             tracing::warn!(
                 %error,
@@ -293,9 +303,11 @@ impl Task {
         };
         let both =
             [only(&of_kernel, &of_shards, Trouble::Leaked), only(&of_shards, &of_kernel, Trouble::Dead)];
-        let (differences, state) = (both.into_iter().flatten().collect(), &mut self.state);
+        let differences = both.into_iter().flatten().collect();
+        let state = &mut self.state;
         state.confirmed = state.differences.intersection(&differences).copied().collect();
-        (state.differences, state.compare_at) = (differences, self.clock.now() + COMPARE_INTERVAL);
+        state.differences = differences;
+        state.compare_at = self.clock.now() + COMPARE_INTERVAL;
     }
 
     /// Finds and logs the clients of the connections whose trouble is new.

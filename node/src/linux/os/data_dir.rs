@@ -70,7 +70,8 @@ impl DataDir {
             };
             // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This process must not build on them.
             let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
-            let (jobs, lock) = (start_threads("writer", 1, 0)?, Arc::clone(&self.lock));
+            let jobs = start_threads("writer", 1, 0)?;
+            let lock = Arc::clone(&self.lock);
             Ok(DiskFile { file, path: path.clone(), jobs, reads: OnceLock::new(), _lock: lock })
         };
         open().map_err(|error| named("open", &path, &error))
@@ -170,10 +171,12 @@ impl Disk for DiskFile {
 
     fn usage(&self) -> io::Result<Option<Usage>> {
         let usage = || {
-            let (volume, file_bytes) = (fstatvfs(&self.file)?, self.file.metadata()?.blocks() * 512);
+            let volume = fstatvfs(&self.file)?;
+            let file_bytes = self.file.metadata()?.blocks() * 512;
             // As for `df`, blocks that only root may use are not part of the volume.
             let blocks = volume.f_blocks.saturating_sub(volume.f_bfree) + volume.f_bavail;
-            let (free_bytes, volume_bytes) = (volume.f_bavail * volume.f_frsize, blocks * volume.f_frsize);
+            let free_bytes = volume.f_bavail * volume.f_frsize;
+            let volume_bytes = blocks * volume.f_frsize;
             Ok((volume_bytes > 0).then_some(Usage { file_bytes, free_bytes, volume_bytes }))
         };
         usage().map_err(|error| named("read", &self.path, &error))

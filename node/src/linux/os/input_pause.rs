@@ -35,7 +35,8 @@ impl InputPause {
 
     /// Runs `tasks`, the future that the runtime blocks on, and notices when they are woken.
     pub(super) async fn run<T>(self: Arc<Self>, tasks: impl Future<Output = T>) -> T {
-        let (mut tasks, waker) = (pin!(tasks), Waker::from(Arc::clone(&self)));
+        let mut tasks = pin!(tasks);
+        let waker = Waker::from(Arc::clone(&self));
         poll_fn(|cx| {
             let mut state = self.state();
             state.is_woken = false;
@@ -58,7 +59,9 @@ impl Wake for InputPause {
     fn wake(self: Arc<Self>) {
         let mut state = self.state();
         state.is_woken = true;
-        state.runtime.iter().for_each(Waker::wake_by_ref);
+        if let Some(runtime) = &state.runtime {
+            runtime.wake_by_ref();
+        }
         if state.until.is_some() {
             self.woken.notify_one();
         }
@@ -74,9 +77,11 @@ mod tests {
     /// Without the wake-up, the test takes an hour.
     #[test]
     fn another_thread_ends_the_pause() {
-        let (pause, clock) = (Arc::<InputPause>::default(), Clock::start());
+        let pause = Arc::<InputPause>::default();
+        let clock = Clock::start();
         pause.set(Some((clock, clock.now() + Duration::from_secs(3600))));
-        let ((parks, mut parked), hook) = (mpsc::unbounded_channel(), Arc::clone(&pause));
+        let (parks, mut parked) = mpsc::unbounded_channel();
+        let hook = Arc::clone(&pause);
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.on_thread_park(move || {
             let _ = parks.send(());

@@ -45,7 +45,8 @@ const SHARD_THREAD: &str = "shard-";
 
 /// Binds all listeners, then starts one thread per shard, each with at most `sockets_max` connections.
 pub(super) fn start<F>(
-    (clock, profile): (Clock, &Arc<Profile>),
+    clock: Clock,
+    profile: &Arc<Profile>,
     setup: &ShardsSetup,
     sockets_max: usize,
     make: F,
@@ -68,7 +69,9 @@ where
     // Each shard sends one result, so the channel is never full.
     let (result, results) = mpsc::channel(setup.shards);
     for (index, (sockets, mailbox)) in sockets.into_iter().zip(mailboxes).enumerate() {
-        let (make, result, profile) = (make.clone(), result.clone(), Arc::clone(profile));
+        let make = make.clone();
+        let result = result.clone();
+        let profile = Arc::clone(profile);
         thread::Builder::new().name(format!("{SHARD_THREAD}{index}")).spawn(move || {
             let shard = || {
                 let kernel = EpollKernel::new(EpollIo::new(sockets), mailbox);
@@ -113,7 +116,7 @@ mod tests {
         let setup = ShardsSetup { listen, shards: 2, ring_commands: 1, ring_replies: 1 };
         let make = |index, _| -> Loop<Kernel> { panic!("injected in {index}\nand more") };
         let clock = Clock::start();
-        let started = start((clock, &Arc::new(Profile::new(clock))), &setup, usize::MAX, make)
+        let started = start(clock, &Arc::new(Profile::new(clock)), &setup, usize::MAX, make)
             .expect("the system has descriptors");
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let error = runtime.block_on(started.ended).expect_err("both have panicked");

@@ -91,7 +91,8 @@ impl<T: LinkThread> Connection<T> {
     }
 
     async fn exchange(&mut self) -> LinkEnd {
-        let (thread, port) = (self.thread.clone(), Rc::clone(&self.port));
+        let thread = self.thread.clone();
+        let port = Rc::clone(&self.port);
         loop {
             let was_quiet = self.busy_intervals == 0;
             let mut interval = pin!(thread.sleep(self.interval(was_quiet)));
@@ -124,7 +125,8 @@ impl<T: LinkThread> Connection<T> {
 
     /// Time until the next interval begins. All connections begin theirs together, in one wake-up of the thread (decision 22).
     fn interval(&self, is_quiet: bool) -> Duration {
-        let (heartbeat, now) = (self.shared.setup.heartbeat, self.thread.now());
+        let heartbeat = self.shared.setup.heartbeat;
+        let now = self.thread.now();
         let (least, length) =
             if is_quiet { (heartbeat, heartbeat * QUIET_HEARTBEATS) } else { (heartbeat / 2, heartbeat) };
         // A timer that expires a moment early must not begin two intervals.
@@ -150,7 +152,10 @@ impl<T: LinkThread> Connection<T> {
         match self.busy_intervals {
             _ if has_waiting => self.busy_intervals = BUSY_INTERVALS,
             0 => {}
-            1 => (self.busy_intervals, self.silent_intervals) = (0, 0),
+            1 => {
+                self.busy_intervals = 0;
+                self.silent_intervals = 0;
+            }
             _ => self.busy_intervals -= 1,
         }
         let extra_intervals = if self.busy_intervals > 0 { self.peer_pace.saturating_sub(1) } else { 0 };
@@ -164,7 +169,8 @@ impl<T: LinkThread> Connection<T> {
     /// Waits until bytes were read or written.
     async fn transfer(&mut self) -> Result<(), LinkEnd> {
         poll_fn(|cx| {
-            let (sent, received) = (self.poll_send(cx)?, self.poll_receive(cx)?);
+            let sent = self.poll_send(cx)?;
+            let received = self.poll_receive(cx)?;
             if sent || received { Poll::Ready(Ok(())) } else { Poll::Pending }
         })
         .await
@@ -193,7 +199,8 @@ impl<T: LinkThread> Connection<T> {
             Poll::Ready(written) => written?,
             Poll::Pending => return Ok(false),
         };
-        (self.flushed, self.idle_intervals) = (false, 0);
+        self.flushed = false;
+        self.idle_intervals = 0;
         self.written += written;
         while let Some(bytes) = to_send.front().map(|first| first.bytes().len())
             && self.written >= bytes
@@ -239,7 +246,8 @@ impl<T: LinkThread> Connection<T> {
             return Ok(());
         }
         self.silent_intervals = 0;
-        let (port, shared) = (&self.port, &self.shared);
+        let port = &self.port;
+        let shared = &self.shared;
         let mut received = port.received.borrow_mut();
         let split = self.splitter.split(input, |partition, message| {
             if let Some(pace) = framing::announced_pace(partition) {

@@ -121,7 +121,9 @@ pub(super) mod tests {
         let expected =
             [(KEEP_ALIVE_PARTITION, 8), (1, 13), (2, 8), (0x0003_0004, 308)].map(|it: (u32, usize)| it);
         for step in 1..=bytes.len() {
-            let (mut splitter, mut found, mut all) = (Splitter::default(), Vec::new(), Vec::new());
+            let mut splitter = Splitter::default();
+            let mut found = Vec::new();
+            let mut all = Vec::new();
             for part in bytes.chunks(step) {
                 let each = |partition, message: &[u8]| {
                     found.push((partition, message.len()));

@@ -182,7 +182,8 @@ impl<M: Mailbox> Router<M> {
     fn announce_links(&mut self) {
         for node in std::mem::take(&mut self.unannounced) {
             let Some(peer) = self.peers.get_mut(&node) else { continue };
-            let (link, replica) = (peer.link(), peer.replica);
+            let link = peer.link();
+            let replica = peer.replica;
             for (to, shard_link) in
                 peer.shards.iter_mut().enumerate().filter(|(_, shard_link)| shard_link.announced != link)
             {
@@ -203,7 +204,8 @@ impl<M: Mailbox> Router<M> {
         let mut received = port.received.borrow_mut();
         for (to, messages) in std::mem::take(&mut *received) {
             let index = usize::from(to.0);
-            let (shard_link, unanswered) = (&mut shards[index], &mut self.unanswered[index]);
+            let shard_link = &mut shards[index];
+            let unanswered = &mut self.unanswered[index];
             let may_ask =
                 shard_link.unanswered < UNANSWERED_MAX && *unanswered < self.shared.setup.ring_replies;
             if shard_link.announced == Some(port.number) && may_ask && has_capacity(&mut self.mailbox, index)

@@ -115,7 +115,9 @@ impl<C: ControlPlane> Accept<C> {
     fn reject(&self, Failed { peer, error }: &Failed) {
         self.end_handshake();
         if error.is_lasting() && !error.is_itself() {
-            let (links, address, error) = (self.control.links(), self.from, error.to_string());
+            let links = self.control.links();
+            let address = self.from;
+            let error = error.to_string();
             let rejected =
                 RejectedPeer { from: address, peer: *peer, reason: error.clone(), at: links.platform.now() };
             if links.table.borrow_mut().record_rejection(rejected) {

@@ -170,7 +170,9 @@ async fn run_control<C: ControlPlane>(
     };
     let hello = (!established.dialled).then_some(&hello);
     control.agent().borrow_mut().handle_link_opened(&established.link(control), hello, now);
-    let (node, peer, dialled) = (&control.links().node, hex(established.peer.node.0), established.dialled);
+    let node = &control.links().node;
+    let peer = hex(established.peer.node.0);
+    let dialled = established.dialled;
     tracing::info!(%node, %peer, address = %established.address, dialled, "link established");
     control.process_outputs();
     // Connections that the peer dialled may wait for this one.
@@ -223,7 +225,8 @@ impl<C: ControlPlane> Connection<C> {
                 return Ended::ByThisNode;
             }
             if self.written == self.output.len() {
-                (self.written, self.flushed) = (0, self.flushed && self.output.is_empty());
+                self.written = 0;
+                self.flushed = self.flushed && self.output.is_empty();
                 self.output.clear();
                 self.outbox.fill(&mut self.output);
                 self.send_disk_writes();
@@ -258,7 +261,8 @@ impl<C: ControlPlane> Connection<C> {
         let bye = LinkPayload::Bye(Bye { code: code as u16, detail: handshake::truncate_detail(detail) });
         self.output.drain(..self.written);
         self.output.extend_from_slice(&self.outbox.frame(&bye));
-        let (stream, output) = (&mut self.stream, &self.output);
+        let stream = &mut self.stream;
+        let output = &self.output;
         let send = async {
             stream.write_all(output).await?;
             stream.shutdown().await?;
@@ -333,7 +337,8 @@ impl<C: ControlPlane> Connection<C> {
     }
 
     fn handle_frame(&mut self, frame: &LinkFrame<'_>) -> Result<(), Ended> {
-        let (control, peer) = (self.control.clone(), self.established.peer.disk);
+        let control = self.control.clone();
+        let peer = self.established.peer.disk;
         let now = control.links().platform.now();
         self.outbox.heard.set(now);
         let ack = frame.header.ack_seq;
@@ -447,7 +452,8 @@ impl<C: ControlPlane> Connection<C> {
     /// unless another voter has replaced it without its knowledge, as while its disk stalls.
     fn accepts_metadata(&self) -> bool {
         let agent = self.control.agent().borrow();
-        let (cluster, raft) = (agent.node_identity().cluster, agent.raft_state());
+        let cluster = agent.node_identity().cluster;
+        let raft = agent.raft_state();
         let peer = &self.established.peer;
         cluster != ClusterId::default()
             && peer.cluster == cluster
@@ -459,8 +465,10 @@ impl<C: ControlPlane> Connection<C> {
         if self.is_busy() {
             return;
         }
-        let (control, outbox) = (self.control.clone(), Rc::clone(&self.outbox));
-        let (in_progress, peer) = (Rc::clone(&self.in_progress), self.established.peer);
+        let control = self.control.clone();
+        let outbox = Rc::clone(&self.outbox);
+        let in_progress = Rc::clone(&self.in_progress);
+        let peer = self.established.peer;
         in_progress.set(in_progress.get() + 1);
         self.control.links().platform.spawn(async move {
             let Links { platform, settings, .. } = control.links();

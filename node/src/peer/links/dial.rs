@@ -139,7 +139,8 @@ impl DialTarget {
     /// Where the control connection leads, if another node answers there than the expected ones: it may have got the
     /// former IP address of the name.
     pub(super) fn misdirected_to(&self) -> Option<SocketAddr> {
-        let (disk, expected) = (self.disk.get()?, self.expected.borrow());
+        let disk = self.disk.get()?;
+        let expected = self.expected.borrow();
         self.connected_to.get().filter(|_| !expected.is_empty() && !expected.contains(&disk))
     }
 }
@@ -215,7 +216,8 @@ impl<C: ControlPlane> Dialler<C> {
         if self.target.last_error.borrow().as_deref() == Some(error) {
             return;
         }
-        let (node, address) = (&self.control.links().node, &self.address);
+        let node = &self.control.links().node;
+        let address = &self.address;
         match is_lasting {
             Some(true) => tracing::warn!(%node, %address, error, "can't establish a link with a node"),
             Some(false) => tracing::info!(%node, %address, error, "can't reach a node"),
@@ -408,7 +410,9 @@ impl<C: ControlPlane> Dialler<C> {
     /// Runs a data connection. Also returns when the address leads to another node now; the connection then continues
     /// in its own task.
     async fn run_data(&self, stream: MaybeTls<Stream<C>>, established: Established) -> Ended {
-        let (control, peer, (end, ended)) = (self.control.clone(), established.peer.disk, oneshot::channel());
+        let control = self.control.clone();
+        let peer = established.peer.disk;
+        let (end, ended) = oneshot::channel();
         self.control.links().platform.spawn(async move {
             let _ = end.send(connection::run(&control, stream, established).await);
         });

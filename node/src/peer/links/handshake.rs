@@ -254,7 +254,8 @@ fn join_cluster<C: ControlPlane>(
     adopted: ClusterId,
 ) -> Result<(), HandshakeError> {
     control.join(adopted).map_err(|error| HandshakeError::Store(error.to_string()))?;
-    let (node, peer) = (&control.links().node, hex(peer.node.0));
+    let node = &control.links().node;
+    let peer = hex(peer.node.0);
     tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", adopted.0), "joined the cluster of a peer");
     Ok(())
 }

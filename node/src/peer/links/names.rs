@@ -81,7 +81,8 @@ impl Names {
     /// A warning for the status if a name can only be dialled because of this cache.
     pub(crate) fn warning(&self) -> Option<String> {
         self.by_text.iter().filter(|(_, name)| Rc::strong_count(name) > 2).find_map(|(text, name)| {
-            let (error, address) = (name.error.borrow().clone()?, *name.addresses().first()?);
+            let error = name.error.borrow().clone()?;
+            let address = *name.addresses().first()?;
             Some(format!(
                 "The last DNS lookup of {text} failed ({error}), so this node still uses the address \
                  {address}. If that node is running, check the name server."
@@ -274,7 +275,8 @@ mod tests {
     #[test]
     fn full_table_evicts_only_names_that_are_not_dialled() {
         let mut names = Names::default();
-        let (task, target) = (names.name("used:1"), names.name("used:1"));
+        let task = names.name("used:1");
+        let target = names.name("used:1");
         let tasks: Vec<_> = (0..NAMES_MAX).map(|number| names.name(&format!("n{number}:1"))).collect();
         assert_eq!(names.by_text.len(), 2);
         assert!(tasks[0].is_evicted.get() && !task.is_evicted.get());

@@ -223,7 +223,8 @@ impl Outbox {
         let more = end < state.bytes.len();
         let part = Part { more, bytes: &state.bytes[*at..end] };
         self.seq.set(self.seq.get().next());
-        let (from, snapshot) = (state.since.unwrap_or_default(), state.since.is_none());
+        let from = state.since.unwrap_or_default();
+        let snapshot = state.since.is_none();
         let payload = State { from, to: state.epoch, snapshot, part };
         LinkPayload::State(payload).encode(self.seq.get(), self.received.get(), WINDOW, out);
         *at = end;

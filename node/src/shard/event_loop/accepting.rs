@@ -160,7 +160,8 @@ impl<K: Kernel> Loop<K> {
     }
 
     fn log_connection_limit(&mut self, full: bool, now: Time) {
-        let (shard, connections_max) = (self.shard.id().0, self.limits.connections_max);
+        let shard = self.shard.id().0;
+        let connections_max = self.limits.connections_max;
         if full && self.connection_limit.reached(now) {
             tracing::warn!(
                 shard,

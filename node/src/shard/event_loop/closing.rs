@@ -88,7 +88,8 @@ impl<K: Kernel> Loop<K> {
         match self.stop_at {
             None => {
                 self.kernel.stop_listening();
-                (self.acceptable, self.accept_at) = (false, None);
+                self.acceptable = false;
+                self.accept_at = None;
                 self.stop_at = Some(now + self.limits.stop_deadline);
             }
             Some(at) if now >= at && self.due.is_empty() => self.due.extend(self.connections.slots()),

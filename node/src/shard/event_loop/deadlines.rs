@@ -20,7 +20,8 @@ impl<K: Kernel> Loop<K> {
         self.timers.due(now, &mut self.due);
         self.shard.tick(now);
         let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
-        let (open, queued) = (self.connections.open(), self.writers.len());
+        let open = self.connections.open();
+        let queued = self.writers.len();
         // The oldest and the newest timer alternate, so that a single timer does not wait for a million that have expired together.
         for is_oldest in [true, false].into_iter().cycle() {
             let calls = (open - self.connections.open()) + (self.writers.len() - queued);

@@ -77,19 +77,21 @@ impl<K: Kernel> Loop<K> {
     }
 
     pub(super) fn refuse(&mut self, slot: u32, code: CloseCode, now: Time) {
-        self.log_refusal(slot, (code as u16, code.label()), code.sentence(), now);
+        self.log_refusal(slot, code as u16, code.label(), code.sentence(), now);
         self.shard.close(self.connections.id(slot), code);
     }
 
     pub(super) fn log_denials(&mut self, now: Time) {
         while let Some(Denial { connection, code, detail }) = self.shard.poll_denial() {
-            self.log_refusal(connection.slot, code, &detail, now);
+            let (number, reason) = code;
+            self.log_refusal(connection.slot, number, reason, &detail, now);
         }
     }
 
-    pub(super) fn log_refusal(&mut self, slot: u32, (code, reason): (u16, &str), detail: &str, now: Time) {
+    pub(super) fn log_refusal(&mut self, slot: u32, code: u16, reason: &str, detail: &str, now: Time) {
         if let Some(omitted) = self.refusals.count(now) {
-            let (shard, client) = (self.shard.id().0, self.client_address(slot));
+            let shard = self.shard.id().0;
+            let client = self.client_address(slot);
             tracing::warn!(shard, %client, code, reason, detail, omitted, "client refused");
         }
     }

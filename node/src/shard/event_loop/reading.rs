@@ -156,20 +156,23 @@ impl<K: Kernel> Loop<K> {
         {
             closing.discarded += count;
         }
-        let (mut partial, flags) = (connection.partial(), connection.flags);
+        let mut partial = connection.partial();
+        let flags = connection.flags;
         if self.shard.closing(self.connections.id(slot)).is_some() {
             return self.discard_partial(slot);
         }
         if flags.has(Flags::OPENING) {
             let start = partial.map_or(&[][..], |id| self.partial.bytes(id));
             self.scratch[..start.len()].copy_from_slice(start);
-            let (start, end) = (start.len(), start.len() + count);
+            let start = start.len();
+            let end = start + count;
             match self.choose_transport(slot, end, now) {
                 ControlFlow::Break(received) => return self.keep(slot, partial, start..end, 0, received),
                 ControlFlow::Continue(header) => {
                     self.discard_partial(slot);
                     self.scratch.copy_within(header..end, 0);
-                    (partial, count) = (None, end - header);
+                    partial = None;
+                    count = end - header;
                 }
             }
         }
@@ -180,7 +183,8 @@ impl<K: Kernel> Loop<K> {
     fn receive(&mut self, slot: u32, partial: Option<PartialId>, count: usize, now: Time) {
         let Progress { held, needed } =
             partial.map_or_else(Progress::default, |id| self.partial.progress(id));
-        let (mut held, needed) = (held as usize, needed as usize);
+        let mut held = held as usize;
+        let needed = needed as usize;
         let start = partial.map_or(0, |id| self.partial.bytes(id).len()) - held;
         // Before its first byte, the protocol is not known. A whole CONNECT of MQTT can be shorter than a native header.
         let needed = if start == 0 { needed.min(1) } else { needed };
@@ -192,7 +196,8 @@ impl<K: Kernel> Loop<K> {
             }
             if count > 0 {
                 let decoded = self.decode(slot, start..end + held, now);
-                (end, held) = (start + decoded.frames, decoded.held);
+                end = start + decoded.frames;
+                held = decoded.held;
             }
         }
         let received = if end < needed {
@@ -201,7 +206,8 @@ impl<K: Kernel> Loop<K> {
             if let Some(id) = partial {
                 self.scratch[..start].copy_from_slice(&self.partial.bytes(id)[..start]);
             }
-            let (id, input) = (self.connections.id(slot), &self.scratch[..end]);
+            let id = self.connections.id(slot);
+            let input = &self.scratch[..end];
             if has_transport
                 && input.first().copied().is_some_and(mqtt::is_first_byte)
                 && self.shard.awaits_hello(id)
@@ -231,7 +237,8 @@ impl<K: Kernel> Loop<K> {
     ) {
         // The session can't handle bytes that the transport has not decoded.
         let needed = received.needed.max((received.used == new.end).into());
-        let (end, progress) = (new.end + held, Progress { held: held as u32, needed: needed as u32 });
+        let end = new.end + held;
+        let progress = Progress { held: held as u32, needed: needed as u32 };
         let before = self.partial.reserved();
         match partial {
             Some(id) if received.used == 0 && end > 0 => {
@@ -268,7 +275,8 @@ impl<K: Kernel> Loop<K> {
     fn charge_partial(&mut self, slot: u32, before: usize) {
         let after = self.partial.reserved();
         if after != before {
-            let (released, charged) = (before.saturating_sub(after), after.saturating_sub(before));
+            let released = before.saturating_sub(after);
+            let charged = after.saturating_sub(before);
             self.shard.charge_buffers(self.connections.id(slot), released, charged);
         }
     }

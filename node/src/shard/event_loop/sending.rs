@@ -76,23 +76,25 @@ impl Writers {
 impl<K: Kernel> Loop<K> {
     /// Stages output for queued connections, within the budgets of a turn.
     pub(super) fn stage(&mut self, now: Time) {
-        let all = (self.limits.send_budget, self.limits.stage_bytes);
+        let sends_max = self.limits.send_budget;
+        let bytes_max = self.limits.stage_bytes;
         if !self.writers.broadcasts.is_empty() {
             if !self.writers.are_broadcasts_starved {
                 let first = |budget: usize| budget - budget / BROADCAST_PART;
-                self.stage_queue(Queue::Priority, (first(all.0), first(all.1)), now);
+                self.stage_queue(Queue::Priority, first(sends_max), first(bytes_max), now);
             }
             self.writers.are_broadcasts_starved =
-                self.sends.len() >= all.0 || self.staged_bytes.len() >= all.1;
-            self.stage_queue(Queue::Broadcasts, all, now);
+                self.sends.len() >= sends_max || self.staged_bytes.len() >= bytes_max;
+            self.stage_queue(Queue::Broadcasts, sends_max, bytes_max, now);
         }
-        self.stage_queue(Queue::Priority, all, now);
+        self.stage_queue(Queue::Priority, sends_max, bytes_max, now);
         self.shard.stats().add(Stat::SendsLimited, u64::from(!self.writers.is_empty()));
     }
 
     /// Stages output from one queue until the turn has this many sends or bytes. Much output is scheduled by user.
-    fn stage_queue(&mut self, queue: Queue, (sends_max, bytes_max): (usize, usize), now: Time) {
-        let (mut bytes, share) = (0, (self.limits.stage_bytes / USER_PART) as u64);
+    fn stage_queue(&mut self, queue: Queue, sends_max: usize, bytes_max: usize, now: Time) {
+        let mut bytes = 0;
+        let share = (self.limits.stage_bytes / USER_PART) as u64;
         let mut is_in_round = false;
         while self.sends.len() < sends_max && self.staged_bytes.len() < bytes_max {
             let (slots, flag) = self.writers.queue(queue);
@@ -105,7 +107,9 @@ impl<K: Kernel> Loop<K> {
             let next = slots.next(bytes, |slot| self.shard.user_key(slot));
             is_in_round = next.is_some();
             let before = self.sends.len();
-            next.into_iter().for_each(|slot| self.stage_one(slot, flag, now));
+            if let Some(slot) = next {
+                self.stage_one(slot, flag, now);
+            }
             if let Some(send) = self.sends.get(before) {
                 bytes += (send.bytes.len() + send.range.map_or(0, |range| range.bytes)) as u64;
             }
@@ -127,7 +131,8 @@ impl<K: Kernel> Loop<K> {
         if connection.flags.has(Flags::TRANSPORT) {
             return self.stage_encoded(slot, tail, now);
         }
-        let (bytes, frames) = (self.staged_bytes.len(), self.staged_frames.len());
+        let bytes = self.staged_bytes.len();
+        let frames = self.staged_frames.len();
         let mut range = None;
         if tail < self.limits.send_bytes {
             let room = self.limits.send_bytes - tail;
@@ -135,14 +140,16 @@ impl<K: Kernel> Loop<K> {
             // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
             // log.
             let direct = tail == 0;
-            let (out, staged) = (&mut self.staged_bytes, &mut self.staged_frames);
+            let out = &mut self.staged_bytes;
+            let staged = &mut self.staged_frames;
             range = self.shard.stage(id, room, direct, out, staged, now).range;
             if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
                 self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
             }
         }
         if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes {
-            let (bytes, frames) = (bytes..self.staged_bytes.len(), frames..self.staged_frames.len());
+            let bytes = bytes..self.staged_bytes.len();
+            let frames = frames..self.staged_frames.len();
             self.sends.push(StagedSend { slot, bytes, range, frames });
         }
     }
@@ -253,7 +260,8 @@ impl<K: Kernel> Loop<K> {
             let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
             let mut owed = Vec::with_capacity(end - taken);
             owed.extend_from_slice(fresh.get(taken..end.min(fresh.len())).unwrap_or_default());
-            let (from, to) = (taken.saturating_sub(fresh.len()), end.saturating_sub(fresh.len()));
+            let from = taken.saturating_sub(fresh.len());
+            let to = end.saturating_sub(fresh.len());
             owed.extend_from_slice(&range[from..to]);
             if let Some(connection) = self.connections.at_mut(send.slot) {
                 connection.keep_tail(owed);

@@ -52,7 +52,8 @@ impl<K: Kernel> Loop<K> {
         let is_charged = bytes >= CHARGED_BYTES_MIN;
         let charged_kib =
             if is_charged { u16::try_from(bytes.div_ceil(1024)).unwrap_or(u16::MAX) } else { 0 };
-        let (id, after) = (self.connections.id(slot), Buffered { charged_kib, moved: 0 });
+        let id = self.connections.id(slot);
+        let after = Buffered { charged_kib, moved: 0 };
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let before = std::mem::replace(&mut connection.buffered, after);
         self.shard.charge_buffers(id, before.charged(), after.charged());

@@ -69,13 +69,13 @@ impl<K: Kernel> Loop<K> {
         stats.add(Stat::TlsHandshakes, decoded.handshake.is_some().into());
         stats.add(Stat::TlsResumed, (decoded.handshake == Some(HandshakeKind::Resumed)).into());
         if let Some(end) = decoded.end.as_ref().filter(|end| end.code != CloseCode::Normal) {
-            self.log_refusal(slot, (end.code as u16, end.code.label()), &end.detail, now);
+            self.log_refusal(slot, end.code as u16, end.code.label(), &end.detail, now);
         }
         if let Some(EventRequest { takes_cookie, needs_token, refusal }) = decoded.event_request.take() {
             let id = self.connections.id(slot);
             self.shard.open_stream(id, StreamRules { takes_cookie, needs_token }, now);
             if let Some(End { code, detail }) = refusal {
-                self.log_refusal(slot, (code as u16, code.label()), &detail, now);
+                self.log_refusal(slot, code as u16, code.label(), &detail, now);
                 self.shard.close_with(id, code, detail);
             }
         }
@@ -94,7 +94,8 @@ impl<K: Kernel> Loop<K> {
 
     /// Stages output after the `tail` unsent bytes of the connection, and commits it.
     pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
-        let (start, id) = (self.staged_bytes.len(), self.connections.id(slot));
+        let start = self.staged_bytes.len();
+        let id = self.connections.id(slot);
         let room = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
         let mut uncopied = None;
         if room > 0
@@ -106,8 +107,8 @@ impl<K: Kernel> Loop<K> {
             let first = self.staged_frames.len();
             let range = self.shard.stage(id, room, true, frames, &mut self.staged_frames, now).range;
             let stored = range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
-            let (bytes, mut output) =
-                (frames.len() + stored.len(), Output { bytes: &mut self.staged_bytes, scratch });
+            let bytes = frames.len() + stored.len();
+            let mut output = Output { bytes: &mut self.staged_bytes, scratch };
             if bytes > 0 {
                 // A send has two buffers, and a tail takes one.
                 uncopied =
@@ -141,7 +142,8 @@ impl<K: Kernel> Loop<K> {
         let of_tail = count.min(connection.tail().len());
         connection.tail_taken(of_tail);
         if count > 0 || !mutations::on(Mutation::UnsentRecordsDropped) {
-            let (encoded, taken) = (&self.staged_bytes[send.bytes.clone()], count - of_tail);
+            let encoded = &self.staged_bytes[send.bytes.clone()];
+            let taken = count - of_tail;
             let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
             connection.extend_tail(encoded.get(taken..).unwrap_or_default());
             connection.extend_tail(&range[taken.saturating_sub(encoded.len())..]);

@@ -88,13 +88,14 @@ pub fn svg(folded: &Folded, heading: &Heading) -> String {
     }
     let mut body = String::new();
     let top = draw_heading(&mut body, heading);
-    let (mut bottom, mut open) = (top, vec![(&root, MARGIN, top)]);
+    let mut bottom = top;
+    let mut open = vec![(&root, MARGIN, top)];
     while let Some((caller, mut x, y)) = open.pop() {
         for (name, frame) in &caller.callees {
             let share = frame.us as f64 / root.us.max(1) as f64;
             let width = share * (WIDTH - 2.0 * MARGIN);
             if width >= FRAME_MIN {
-                draw_frame(&mut body, name, (frame.us, share), (x, y, width));
+                draw_frame(&mut body, name, frame.us, share, x, y, width);
                 open.push((frame, x, y + ROW));
                 bottom = bottom.max(y + ROW);
             }
@@ -154,7 +155,7 @@ fn draw_heading(out: &mut String, Heading { title, warning }: &Heading) -> usize
     y + 2 * ROW
 }
 
-fn draw_frame(out: &mut String, name: &str, (us, share): (u64, f64), (x, y, width): (f64, usize, f64)) {
+fn draw_frame(out: &mut String, name: &str, us: u64, share: f64, x: f64, y: usize, width: f64) {
     let (class, _) = Kind::of(name).class_and_legend();
     let label = label(name, ((width - 2.0 * LABEL_PADDING) / CHARACTER) as usize);
     let _ = writeln!(
@@ -189,7 +190,9 @@ fn label(name: &str, characters_max: usize) -> String {
 
 /// Removes generic arguments and traits: `<a::Type<T> as b::Trait>::function` becomes `a::Type::function`.
 fn plain_path(name: &str) -> String {
-    let (mut path, mut depth, mut in_trait) = (String::new(), 0_usize, false);
+    let mut path = String::new();
+    let mut depth = 0_usize;
+    let mut in_trait = false;
     // The depth of the brackets at which the type stands.
     let mut kept_depth = usize::from(name.starts_with('<'));
     for (at, character) in name.char_indices() {
@@ -199,7 +202,8 @@ fn plain_path(name: &str) -> String {
             '>' => {
                 depth = depth.saturating_sub(1);
                 if depth < kept_depth {
-                    (kept_depth, in_trait) = (depth, false);
+                    kept_depth = depth;
+                    in_trait = false;
                 }
             }
             _ if depth > kept_depth || in_trait => {}
