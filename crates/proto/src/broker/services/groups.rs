@@ -22,6 +22,7 @@
 
 mod assignment;
 mod claimed_partition;
+mod other_shards;
 mod report;
 
 use super::topics::{Kind, Message, Sender, Watched, Watcher, ttl_ms};
@@ -29,7 +30,6 @@ use super::{Services, ServicesState};
 use crate::broker::base::entry::{Entry, Properties, condition};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, work};
@@ -44,8 +44,8 @@ use crate::time::Time;
 use claimed_partition::ClaimedPartition;
 use multibeam_token::digest;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
-use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Position, SubscriptionId, TopicName};
+use other_shards::OtherShards;
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,8 +100,7 @@ struct Group {
     watch: SubscriptionId,
     /// Members on this shard.
     members: BTreeMap<u64, Member>,
-    /// The last record of each other shard.
-    records: BTreeMap<(NodeId, u16), Record>,
+    others: OtherShards,
     /// The last record that this shard has published.
     own: Record,
     /// The first version of this shard's record since the watch may have missed a record. `read_back` is the latest version from
@@ -132,6 +131,8 @@ struct Record {
     node: Replica,
     shard: u16,
     version: u64,
+    /// How often the shard has missed records. When this changes, the others publish theirs again.
+    gaps: u64,
     members: Vec<u64>,
     /// The partitions that it claims. This is a bit set, so that a record fits into a message however many there are.
     claims: BTreeMap<u32, u64>,
@@ -365,7 +366,7 @@ impl Services<'_> {
             user: self.clients[connection.slot].user_id(),
             watch: self.state.topics.watch(format_smolstr!("{key}.shard.*"), Watcher::Members(key.clone())),
             members: BTreeMap::new(),
-            records: BTreeMap::new(),
+            others: OtherShards::default(),
             own: Record { version: now.0, ..Record::default() },
             // This is higher than any version from an earlier period in which this shard had members.
             first_version: now.0 + 1,
@@ -450,12 +451,14 @@ impl Services<'_> {
         let pause = if matches!(watched, Watched::Skipped) { SAVE_EACH } else { Duration::ZERO };
         match watched {
             // The watch may have missed a record of another shard. Its replacement may come after this shard's current record,
-            // but comes before the next one. After a loss, the records of other shards are kept until those shards publish them
-            // again.
+            // but comes before the next one.
             Watched::Current | Watched::Skipped | Watched::Lost => {
                 group.first_version = group.own.version + 1;
                 group.read_back = None;
                 group.must_repeat = true;
+                if !matches!(watched, Watched::Current) {
+                    group.others.handle_gap(now);
+                }
             }
             Watched::Message(body) => {
                 let Ok(record) = postcard::from_bytes::<Record>(body) else { return };
@@ -465,7 +468,11 @@ impl Services<'_> {
                         record.version >= group.first_version && self.state.topics.is_current(group.watch);
                     group.read_back = is_complete.then_some(record.version);
                 } else {
-                    group.handle_record(record);
+                    let news = group.others.handle_record(record);
+                    group.must_repeat |= news.has_missed_records;
+                    if news.has_other_members {
+                        group.assigned = None;
+                    }
                 }
             }
         }
@@ -505,12 +512,20 @@ impl Services<'_> {
 
     /// Advances a group, and returns the time until its next check.
     fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
+        let group = self.state.groups.known(key);
+        // Until its own record is back, this shard can't tell whether the others are silent or its watch is.
+        if group.read_back.is_some() && group.others.remove_silent(now) {
+            group.assigned = None;
+        }
+        let doubt_pause =
+            group.others.doubted_until().filter(|until| now < *until).map(|until| until.since(now));
         self.assign_partitions(key);
         let claimed: Vec<PartitionId> = self.state.groups.known(key).claims.keys().copied().collect();
         self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
         let pause = claimed
             .into_iter()
             .filter_map(|partition| self.advance_claim(key, partition, work_max, now))
+            .chain(doubt_pause)
             .min();
         let node = self.turn.routes().own;
         let shard = self.turn.setup.id.0;
@@ -532,7 +547,8 @@ impl Services<'_> {
             .copied()
             .map(claim_bit)
             .for_each(|(word, bit)| *claims.entry(word).or_default() |= bit);
-        let record = Record { node, shard, version: group.own.version, members, claims };
+        let record =
+            Record { node, shard, version: group.own.version, gaps: group.others.gaps(), members, claims };
         if record != group.own || group.must_repeat {
             group.own = Record { version: record.version + 1, ..record };
             group.must_repeat = false;
@@ -569,7 +585,7 @@ impl Services<'_> {
             return;
         }
         let partitions = partitions_of(&self.turn.config.classes, &group.text).unwrap_or_default();
-        let others = group.live_records(self.turn.routes()).flat_map(|record| record.members.iter());
+        let others = group.others.live(self.turn.routes()).flat_map(|record| record.members.iter());
         let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
         self.turn.work +=
             work::of_subscribers(members.len() + partitions.len() * members.len().min(partitions.len()));
@@ -583,24 +599,5 @@ impl Services<'_> {
         group.partitions.extend(partitions);
         group.assigned = Some(assigned);
         self.turn.stats.add(Stat::GroupAssignments, 1);
-    }
-}
-
-impl Group {
-    /// The records of other shards whose nodes are members of the cluster.
-    fn live_records<'a>(&'a self, routes: &'a Routes) -> impl Iterator<Item = &'a Record> {
-        self.records.values().filter(|record| routes.is_member(record.node))
-    }
-
-    fn handle_record(&mut self, record: Record) {
-        let shard = (record.node.node, record.shard);
-        let before = if record.members.is_empty() && record.claims.is_empty() {
-            self.records.remove(&shard)
-        } else {
-            self.records.insert(shard, record.clone())
-        };
-        if before.is_none_or(|before| (before.node, before.members) != (record.node, record.members)) {
-            self.assigned = None;
-        }
     }
 }

@@ -229,9 +229,9 @@ impl Services<'_> {
     /// checked again.
     fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) -> Option<Duration> {
         let group = self.state.groups.known(key);
-        self.turn.work += work::of_subscribers(group.records.len());
+        self.turn.work += work::of_subscribers(group.others.len());
         let is_alone = group.read_back >= Some(group.claims[&partition].version)
-            && !group.live_records(self.turn.routes()).any(|record| record.has_claim(partition));
+            && !group.others.live(self.turn.routes()).any(|record| record.has_claim(partition));
         if !is_alone && !mutations::on(Mutation::ClaimsIgnored) {
             return None;
         }
