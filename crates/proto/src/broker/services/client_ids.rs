@@ -208,7 +208,7 @@ impl ClientIds {
 
     /// Takes the steps that are due, within one share of the turn.
     pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
-        self.update_watch(topics);
+        self.update_watch(topics, now);
         let work_max = turn.end_of_share();
         while self.check_next(topics, turn, now) | self.remind_next() && turn.work < work_max {
             turn.work += work::MATCH;
@@ -235,7 +235,7 @@ impl ClientIds {
         self.release(slot, turn);
     }
 
-    fn update_watch(&mut self, topics: &mut ServiceTopics) {
+    fn update_watch(&mut self, topics: &mut ServiceTopics, now: Time) {
         match (self.has_sessions(), &mut self.watch) {
             (true, None) => {
                 let id = topics.watch(SmolStr::from_iter([TOPIC_PREFIX, "*"]), Watcher::Announcements);
@@ -244,7 +244,7 @@ impl ClientIds {
             (true, Some(watch)) if watch.has_gap && topics.is_current(watch.id) => {
                 watch.has_gap = false;
                 watch.owes_pass = !mutations::on(Mutation::RemindersOmitted);
-                self.outgoing.repeat();
+                self.outgoing.repeat(now);
             }
             (false, Some(watch)) => {
                 topics.unwatch(watch.id);

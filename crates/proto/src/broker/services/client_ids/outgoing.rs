@@ -23,7 +23,7 @@ const BATCH_MAX: usize = 512;
 /// With this many queued announcements, their partition has been unavailable for long, and no session with a record may begin.
 const QUEUED_MAX: usize = 64 * 1024;
 
-/// The pause before a message that has failed is repeated.
+/// The pause before a message that has failed or was missed is repeated.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// An announcement is late if it is older by this much than one that was stored before it. Clocks usually differ by far less.
@@ -156,13 +156,17 @@ impl Outgoing {
         if is_stored {
             self.sent.retain(|_, pending| pending.client.is_some());
         } else {
-            self.repeat();
-            self.paused_until = now + RETRY;
+            self.repeat(now);
         }
     }
 
     /// Queues again what was sent. It may be stored already, so it must not replace a connection that has come since.
-    pub(super) fn repeat(&mut self) {
+    ///
+    /// While memory is short, each message may be evicted before it is read. Without a pause, the shard would then never rest.
+    pub(super) fn repeat(&mut self, now: Time) {
+        if self.paused_until <= now {
+            self.paused_until = now + RETRY;
+        }
         for (id, pending) in std::mem::take(&mut self.sent) {
             let kind = if pending.kind == Kind::Connect { Kind::Reminder } else { pending.kind };
             self.queued.insert(id, Pending { kind, ..pending });
