@@ -202,7 +202,7 @@ impl State {
     pub(super) fn refused_topics(&self, topics_max: usize) -> RefusedUsers {
         let topics = self.topics();
         let parts = self.logs().map(|(_, log)| log.topics_by_user());
-        RefusedUsers::new(parts, topics as u64, topics_max.saturating_sub(topics) as u64)
+        RefusedUsers::after_overrun(parts, topics as u64, topics_max as u64)
     }
 
     /// Tells the shards which users may publish only to these topics, if there are any.

@@ -12,6 +12,11 @@ pub(crate) fn may_keep(own: usize, total: usize, max: usize) -> bool {
     total <= max && own <= (max - total).saturating_mul(KEPT_PER_FREE)
 }
 
+/// The most that [`may_keep`] allows one user.
+pub(crate) const fn kept_max(max: usize) -> usize {
+    max - max.div_ceil(KEPT_PER_FREE + 1)
+}
+
 /// The amounts that users have.
 #[derive(Debug)]
 pub(crate) struct Shares<K> {

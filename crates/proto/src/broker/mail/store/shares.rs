@@ -4,7 +4,7 @@
 //! Muthukrishnan, 2005): each user adds to one cell in each row, and the smallest of these cells is an upper bound for its amount.
 
 use crate::broker::base::identity::UserId;
-use crate::broker::base::shares::may_keep;
+use crate::broker::base::shares::{kept_max, may_keep};
 use multibeam_random::mix;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +32,19 @@ impl UserAmounts {
         self.0.iter_mut().zip(user.0).map(|(row, column)| &mut row[usize::from(column)])
     }
 
+    fn sum<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
+        let mut sum = Self::default();
+        for part in parts {
+            sum.0.as_flattened_mut().iter_mut().zip(part.0.as_flattened()).for_each(|(sum, own)| *sum += own);
+        }
+        sum
+    }
+
+    /// An upper bound for the amount of the largest user.
+    fn largest(&self) -> u64 {
+        self.0.iter().filter_map(|row| row.iter().copied().max()).min().unwrap_or(0)
+    }
+
     pub(crate) fn add(&mut self, user: UserCells, amount: u64) {
         self.cells(user).for_each(|cell| *cell += amount);
     }
@@ -53,14 +66,23 @@ impl RefusedUsers {
         if !is_refused(used) {
             return Self::default();
         }
-        let mut sum = UserAmounts::default();
-        for part in parts {
-            sum.0.as_flattened_mut().iter_mut().zip(part.0.as_flattened()).for_each(|(sum, own)| *sum += own);
-        }
+        let sum = UserAmounts::sum(parts);
         let mask = |row: [u64; COLUMNS]| {
             row.iter().rev().fold(0, |mask, own| mask << 1 | u32::from(is_refused(*own)))
         };
         Self(sum.0.map(mask))
+    }
+
+    /// As [`RefusedUsers::new`], for a budget of `max` that is checked only from time to time. What the largest user has added beyond
+    /// its share meanwhile is left out, so that it does not take the rest from the other users.
+    pub fn after_overrun<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, max: u64) -> Self {
+        let share = kept_max(max as usize) as u64;
+        if used <= share {
+            return Self::new(parts, used, max - used);
+        }
+        let sum = UserAmounts::sum(parts);
+        let counted = used - sum.largest().min(used).saturating_sub(share);
+        Self::new([&sum].into_iter(), counted, max.saturating_sub(counted))
     }
 
     #[must_use]
@@ -77,6 +99,18 @@ impl RefusedUsers {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn user_that_has_overrun_a_budget_leaves_the_rest_to_others() {
+        let [large, small] = [0, 1].map(UserId::new);
+        let mut amounts = UserAmounts::default();
+        amounts.add(UserCells::of(large), 3_000);
+        amounts.add(UserCells::of(small), 10);
+        let refused = RefusedUsers::after_overrun([&amounts].into_iter(), 3_010, 1_000);
+        assert!(refused.contains(large) && !refused.contains(small));
+        amounts.add(UserCells::of(small), 115);
+        assert!(RefusedUsers::after_overrun([&amounts].into_iter(), 3_125, 1_000).contains(small));
+    }
 
     #[test]
     fn largest_user_is_refused_first() {
