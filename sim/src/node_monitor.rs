@@ -5,7 +5,7 @@
 use crate::frames::{FrameReader, kind};
 use crate::history::{Failure, PublishId};
 use crate::oracles::p8_dead_peers::{self, Liveness};
-use crate::plan::NodeKnobs;
+use crate::plan::{NodeKnobs, Plan};
 use crate::workload::publish_of;
 use multibeam_testkit::sockets::{SocketId, Sockets};
 use std::cell::RefCell;
@@ -127,7 +127,8 @@ impl NodeMonitor {
 
     /// Checks the time-outs of all connections and returns the failures since the last call.
     #[must_use]
-    pub fn check(&mut self, knobs: &NodeKnobs, is_suspended: bool, now_us: u64) -> Vec<Failure> {
+    pub fn check(&mut self, plan: &Plan, is_suspended: bool, now_us: u64) -> Vec<Failure> {
+        let knobs = &plan.node;
         let clock_us = self.on_node_clock(now_us);
         let Self { connections, failures, .. } = self;
         for (number, connection) in connections {
@@ -148,7 +149,12 @@ impl NodeMonitor {
             {
                 continue;
             }
-            if let Err(detail) = connection.liveness.check_node_keeps(knobs, clock_us) {
+            // In a slow cluster, a subscription waits longer for the first metadata than a publish waits for its deadline.
+            let slack_us =
+                if connection.liveness.awaits_answers() { 1000 * plan.cluster.slack_ms() } else { 0 };
+            if let Err(detail) =
+                connection.liveness.check_node_keeps(knobs, clock_us.saturating_sub(slack_us))
+            {
                 failures.push(failure(p8_dead_peers::ORACLE, *number, &detail, now_us));
             }
         }

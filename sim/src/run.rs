@@ -241,7 +241,7 @@ fn check_step(world: &World, now_us: u64) {
             |incarnation: &Rc<Incarnation>| !incarnation.killed.get() && !incarnation.exit_expected.get();
         if let Some(incarnation) = node.incarnation().filter(is_running) {
             let is_suspended = incarnation.pause.is_suspended_since(now_us);
-            found.extend(incarnation.monitor.borrow_mut().check(&world.plan.node, is_suspended, now_us));
+            found.extend(incarnation.monitor.borrow_mut().check(&world.plan, is_suspended, now_us));
         }
     }
     world.failures.borrow_mut().extend(found);
