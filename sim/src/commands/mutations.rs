@@ -15,10 +15,10 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::ShortWriteWhole, 0),
     (Mutation::NoRequeueAfterReadBudget, 24),
     (Mutation::LookBeforeArm, 27),
-    (Mutation::DrainedHidesEnd, 87),
+    (Mutation::DrainedHidesEnd, 105),
     (Mutation::InterruptedAsAgain, 0),
     (Mutation::NoBuffersWaitsForEdge, 0),
-    (Mutation::StaleToken, 0),
+    (Mutation::StaleToken, 57),
     (Mutation::OutOfDescriptorsAsEmpty, 6),
     (Mutation::RegisterLeaks, 3),
     (Mutation::SpaceNotSignalled, 0),
@@ -44,7 +44,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::ReceiptOffByOne, 0),
     (Mutation::HalfOpenNeverClosed, 3),
     (Mutation::HeartbeatHasty, 0),
-    (Mutation::DescriptorReserveTaken, 216),
+    (Mutation::DescriptorReserveTaken, 0),
     (Mutation::InternalClientNotWoken, 0),
     (Mutation::FilterIndexFree, 528),
 ];
@@ -55,19 +55,19 @@ const TRANSPORTS: &[(Mutation, u64)] =
 const TOKENS: &[(Mutation, u64)] = &[
     (Mutation::RightsIgnored, 12),
     (Mutation::RevokedSessionsKept, 12),
-    (Mutation::ExpiryIgnored, 57),
-    (Mutation::SkewNotRevoked, 12),
+    (Mutation::ExpiryIgnored, 117),
+    (Mutation::SkewNotRevoked, 27),
 ];
 
 const JOURNAL: &[(Mutation, u64)] = &[
     (Mutation::ValuesNotInSnapshot, 31),
-    (Mutation::TimeGoesBack, 241),
+    (Mutation::TimeGoesBack, 185),
     (Mutation::LostProgressLooksNew, 73),
 ];
 
 const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::FenceEffectiveAtOnce, 5),
-    (Mutation::TakeoverWithoutFence, 29),
+    (Mutation::TakeoverWithoutFence, 2),
     (Mutation::HeartbeatNeverFires, 1),
     (Mutation::SilenceNeverNoticed, 4),
     (Mutation::WipedDiskKeepsItsVote, 13),
@@ -77,7 +77,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::ClustersJoined, 5),
     (Mutation::VoteBeforeFsync, 8),
     (Mutation::OneAckEnough, 5),
-    (Mutation::TailKeptByLength, 94),
+    (Mutation::TailKeptByLength, 13),
     (Mutation::TailDelivered, 83),
     (Mutation::OldGenerationKept, 1),
     (Mutation::AbandonedAtOnce, 10),
@@ -87,7 +87,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::TailNotDeduplicated, 2),
     (Mutation::GenerationWithoutGap, 5),
     (Mutation::RetryRefusedAsDefinite, 2),
-    (Mutation::AttemptForgotten, 2),
+    (Mutation::AttemptForgotten, 7),
     (Mutation::FollowedFromEnd, 4),
     (Mutation::ProxyChainIgnored, 2),
     (Mutation::OldMessagePassedOn, 1),
@@ -95,26 +95,26 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::CaughtUpTooEarly, 1),
     (Mutation::ReplayOmitted, 1),
     (Mutation::InterestNotRepeated, 1),
-    (Mutation::ReadersMovedToStart, 2),
+    (Mutation::ReadersMovedToStart, 4),
     (Mutation::OtherMessageShared, 2),
-    (Mutation::LevelIgnored, 98),
+    (Mutation::LevelIgnored, 190),
 ];
 
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 419)];
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 15), (Mutation::DamageNotRepaired, 182)];
 
-const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 29)];
+const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
 
 const DEVICES: &[(Mutation, u64)] = &[
-    (Mutation::WillNotDeduplicated, 67),
-    (Mutation::RingQueueDropped, 0),
-    (Mutation::OrphansKept, 67),
-    (Mutation::InFlightForgotten, 25),
+    (Mutation::WillNotDeduplicated, 14),
+    (Mutation::RingQueueDropped, 11),
+    (Mutation::OrphansKept, 15),
+    (Mutation::InFlightForgotten, 14),
     (Mutation::RepeatedPublishStored, 11),
     (Mutation::AnnouncementIgnored, 11),
-    (Mutation::MqttPublishOvertakes, 0),
+    (Mutation::MqttPublishOvertakes, 151),
 ];
 
 /// A row of one of the tables.
