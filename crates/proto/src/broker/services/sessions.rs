@@ -65,8 +65,12 @@ const EVICTIONS_MAX: u8 = 8;
 /// A read is given up after this time, so that a partition that is out of reach does not occupy all operations.
 const READ_MAX: Duration = Duration::from_secs(2);
 
-/// An eviction is repeated only while fewer messages are in progress, so that an unavailable partition does not occupy all operations.
+/// An eviction is repeated only while fewer than this many messages are in progress, so that an unavailable partition does not
+/// occupy all operations.
 const REPEATED_EVICTIONS_MAX: usize = OPERATIONS_MAX / 4;
+
+/// Evictions that are kept until they are stored. Further ones are sent only once.
+const REPLACED_MAX: usize = 16 * 1024;
 
 const EVICTION_TTL: Duration = Duration::from_secs(60);
 
@@ -136,7 +140,7 @@ enum Timer {
 }
 
 /// A request to another shard to give up a session.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 struct Eviction {
     /// The claim that wants the session, and its user.
     by: SessionId,
@@ -176,8 +180,8 @@ pub(crate) struct Sessions {
     reads: BTreeMap<SessionId, Read>,
     finished_reads: Vec<SessionId>,
     evictions: VecDeque<Eviction>,
-    /// For each claim that has taken a record, the former owner, until the eviction that tells it so is stored.
-    replaced: BTreeMap<SessionId, Owner>,
+    /// The evictions that tell former owners of their replacement, until they are stored. They may outlive their claims.
+    replaced: BTreeMap<SessionId, Eviction>,
     news: VecDeque<(ConnectionId, News)>,
     inbox: Option<Inbox>,
     /// While all claims are verified: the last one that was queued for that.
@@ -363,10 +367,12 @@ impl Sessions {
                     self.news.extend(session.connection.map(|connection| (connection, news)))
                 }
                 Event::Evict(owner) => {
-                    if session.claim.is_owner() {
-                        self.replaced.insert(id, owner);
+                    let eviction = Eviction { by: id, user: session.user, owner };
+                    let is_replaced = session.claim.is_owner() || session.claim.is_done();
+                    if is_replaced && self.replaced.len() < REPLACED_MAX {
+                        self.replaced.insert(id, eviction);
                     }
-                    self.evictions.push_back(Eviction { by: id, user: session.user, owner });
+                    self.evictions.push_back(eviction);
                 }
             }
         }
@@ -385,11 +391,11 @@ impl Sessions {
         }
     }
 
-    fn repeat_eviction(&mut self, by: SessionId, user: UserId, now: Time) {
+    fn repeat_eviction(&mut self, by: SessionId, now: Time) {
         if self.sending >= REPEATED_EVICTIONS_MAX {
             self.timers.insert((now + PAUSE_MAX, by, Timer::Eviction));
-        } else if let Some(&owner) = self.replaced.get(&by) {
-            self.evictions.push_back(Eviction { by, user, owner });
+        } else if let Some(&eviction) = self.replaced.get(&by) {
+            self.evictions.push_back(eviction);
         }
     }
 
@@ -453,6 +459,10 @@ impl Sessions {
     fn evict_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
         let Some(Eviction { by, user, owner }) = self.evictions.pop_front() else { return false };
         let Owner { membership, shard, claim } = owner;
+        if turn.routes().has_ended(membership) {
+            self.replaced.remove(&by);
+            return true;
+        }
         turn.work += work::FRAME;
         let message = Message {
             topic: format_smolstr!("$.mqtt-{:x}-{shard}.live.{claim:x}", membership.node.0),
@@ -470,15 +480,16 @@ impl Sessions {
             return false;
         };
         self.timers.remove(&(at, id, timer));
+        if timer == Timer::Eviction {
+            self.repeat_eviction(id, now);
+            return true;
+        }
         let Some(session) = self.all.get_mut(&id) else { return true };
         let is_urgent = session.connection.is_some();
         match timer {
             Timer::Pause => session.is_paused = false,
             Timer::Will => session.claim.end_will_delay(),
-            Timer::Eviction => {
-                let user = session.user;
-                self.repeat_eviction(id, user, now);
-            }
+            Timer::Eviction => unreachable!("it needs no session"),
             Timer::Read => {
                 session.claim.handle_read_timeout();
                 self.end_read(id, topics);
@@ -558,7 +569,6 @@ impl Sessions {
         session.is_queued[usize::from(is_urgent)] = false;
         if session.claim.is_done() {
             self.timers.remove(&(session.will_at, id, Timer::Will));
-            self.replaced.remove(&id);
             self.all.remove(&id);
             self.taking.remove(&id);
             self.end_read(id, topics);
