@@ -4,8 +4,8 @@
 //! partition, so every shard sees them in the same order:
 //!
 //! ```text
-//!  $.group-KEY.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
-//!  $.group-KEY.cursor.PARTITION   progress: members have acknowledged everything up to this position
+//!  $.group-NAME-HASH.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
+//!  $.group-NAME-HASH.cursor.PARTITION   progress: members have acknowledged everything up to this position
 //! ```
 //!
 //! Progress is a last value, so it is never evicted. Its time to live is renewed while the partition is claimed.
@@ -107,8 +107,8 @@ struct Group {
     /// then on that the watch has received.
     first_version: u64,
     read_back: Option<u64>,
-    /// The record has to be published again even if it has not changed.
-    must_repeat: bool,
+    /// When the record has to be published again even if it has not changed.
+    repeat_at: Option<Time>,
     /// `None` if it has to be computed again.
     assigned: Option<BTreeMap<PartitionId, u64>>,
     claims: BTreeMap<PartitionId, ClaimedPartition>,
@@ -371,7 +371,7 @@ impl Services<'_> {
             // This is higher than any version from an earlier period in which this shard had members.
             first_version: now.0 + 1,
             read_back: None,
-            must_repeat: false,
+            repeat_at: None,
             assigned: None,
             claims: BTreeMap::new(),
             partitions: BTreeSet::new(),
@@ -447,17 +447,18 @@ impl Services<'_> {
     /// Handles what the watch on the records of a group has received.
     pub(super) fn handle_member_record(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
         let group = self.state.groups.known(key);
-        // While memory is short, each record may be evicted before it is read. Repeating it at once would keep the shard busy.
-        let pause = if matches!(watched, Watched::Skipped) { SAVE_EACH } else { Duration::ZERO };
+        // While memory is short, each record may be evicted before it is read. Repeating it at once would keep the shards busy.
+        let after_pause = Some(now + SAVE_EACH);
         match watched {
             // The watch may have missed a record of another shard. Its replacement may come after this shard's current record,
             // but comes before the next one.
             Watched::Current | Watched::Skipped | Watched::Lost => {
                 group.first_version = group.own.version + 1;
                 group.read_back = None;
-                group.must_repeat = true;
+                let repeat_at = if matches!(watched, Watched::Skipped) { after_pause } else { Some(now) };
+                group.repeat_at = Time::earliest(group.repeat_at, repeat_at);
                 if !matches!(watched, Watched::Current) {
-                    group.others.handle_gap(now);
+                    group.others.handle_gap();
                 }
             }
             Watched::Message(body) => {
@@ -467,16 +468,19 @@ impl Services<'_> {
                     let is_complete =
                         record.version >= group.first_version && self.state.topics.is_current(group.watch);
                     group.read_back = is_complete.then_some(record.version);
+                    group.others.handle_own_record(&record, now);
                 } else {
                     let news = group.others.handle_record(record);
-                    group.must_repeat |= news.has_missed_records;
-                    if news.has_other_members {
+                    if news.has_missed_records {
+                        group.repeat_at = Time::earliest(group.repeat_at, after_pause);
+                    }
+                    if news.have_members_changed {
                         group.assigned = None;
                     }
                 }
             }
         }
-        self.state.groups.schedule(key, now + pause);
+        self.state.groups.schedule(key, now);
     }
 
     /// Handles what the watch on the progress of all partitions has received.
@@ -513,19 +517,15 @@ impl Services<'_> {
     /// Advances a group, and returns the time until its next check.
     fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
         let group = self.state.groups.known(key);
-        // Until its own record is back, this shard can't tell whether the others are silent or its watch is.
-        if group.read_back.is_some() && group.others.remove_silent(now) {
+        if group.others.remove_silent(now) {
             group.assigned = None;
         }
-        let doubt_pause =
-            group.others.doubted_until().filter(|until| now < *until).map(|until| until.since(now));
         self.assign_partitions(key);
         let claimed: Vec<PartitionId> = self.state.groups.known(key).claims.keys().copied().collect();
         self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
         let pause = claimed
             .into_iter()
             .filter_map(|partition| self.advance_claim(key, partition, work_max, now))
-            .chain(doubt_pause)
             .min();
         let node = self.turn.routes().own;
         let shard = self.turn.setup.id.0;
@@ -548,10 +548,10 @@ impl Services<'_> {
             .map(claim_bit)
             .for_each(|(word, bit)| *claims.entry(word).or_default() |= bit);
         let record =
-            Record { node, shard, version: group.own.version, gaps: group.others.gaps(), members, claims };
-        if record != group.own || group.must_repeat {
-            group.own = Record { version: record.version + 1, ..record };
-            group.must_repeat = false;
+            Record { node, shard, version: group.own.version, gaps: group.own.gaps, members, claims };
+        if record != group.own || group.repeat_at.is_some_and(|at| at <= now) {
+            group.own = Record { version: record.version + 1, gaps: group.others.gaps(), ..record };
+            group.repeat_at = None;
             let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
             let is_last = group.members.is_empty() && group.claims.is_empty();
             topics.put(
@@ -563,7 +563,9 @@ impl Services<'_> {
         }
         if !group.members.is_empty() || !group.claims.is_empty() {
             // The record may still be refused.
-            return pause.or((!topics.is_stored(&topic)).then_some(SAVE_EACH));
+            let pause = pause.or((!topics.is_stored(&topic)).then_some(SAVE_EACH));
+            let timer = Time::earliest(group.repeat_at, group.others.next_removal());
+            return pause.into_iter().chain(timer.map(|at| at.since(now))).min();
         }
         if !topics.is_stored(&topic) {
             return Some(SAVE_EACH);

@@ -7,7 +7,7 @@ use super::Record;
 use crate::broker::base::routes::Routes;
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Time for the other shards to publish their records again. Dropping the record of a slow one only causes duplicates.
@@ -21,14 +21,21 @@ pub(super) struct OtherShards {
     records: BTreeMap<ShardName, Record>,
     /// The number of gaps in the watch on the records.
     gaps: u64,
-    /// The shards that have not published a record since the last gap, and when they are dropped.
-    doubted: BTreeSet<ShardName>,
-    doubted_until: Time,
+    /// The shards that have not published a record since a gap.
+    doubted: BTreeMap<ShardName, Doubt>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Doubt {
+    /// No record of this shard has asked for a repetition yet. One with at least this number of gaps does.
+    NotAsked { gaps: u64 },
+    /// The record is dropped at this time.
+    Until(Time),
 }
 
 /// What a record has changed.
 pub(super) struct News {
-    pub(super) has_other_members: bool,
+    pub(super) have_members_changed: bool,
     /// Its shard has had a gap, and needs the record of this one again.
     pub(super) has_missed_records: bool,
 }
@@ -52,7 +59,7 @@ impl OtherShards {
         self.doubted.remove(&shard);
         let before = self.records.remove(&shard);
         let news = News {
-            has_other_members: before
+            have_members_changed: before
                 .as_ref()
                 .is_none_or(|before| before.node != record.node || before.members != record.members),
             has_missed_records: record.gaps != before.map_or(0, |before| before.gaps),
@@ -63,27 +70,42 @@ impl OtherShards {
         news
     }
 
-    /// The watch has missed records.
-    pub(super) fn handle_gap(&mut self, now: Time) {
+    /// The watch has missed records. That does not extend the time of a shard that is doubted already.
+    pub(super) fn handle_gap(&mut self) {
         self.gaps += 1;
-        self.doubted = self.records.keys().copied().collect();
-        self.doubted_until = now + DOUBT_MAX;
+        for shard in self.records.keys() {
+            self.doubted.entry(*shard).or_insert(Doubt::NotAsked { gaps: self.gaps });
+        }
+    }
+
+    /// This shard has read back its own record, so the others can see it too.
+    pub(super) fn handle_own_record(&mut self, own: &Record, now: Time) {
+        for doubt in self.doubted.values_mut() {
+            if matches!(*doubt, Doubt::NotAsked { gaps } if gaps <= own.gaps) {
+                *doubt = Doubt::Until(now + DOUBT_MAX);
+            }
+        }
     }
 
     /// When [`OtherShards::remove_silent`] has to be called.
-    pub(super) fn doubted_until(&self) -> Option<Time> {
-        (!self.doubted.is_empty()).then_some(self.doubted_until)
+    pub(super) fn next_removal(&self) -> Option<Time> {
+        self.doubted.values().filter_map(|doubt| doubt.deadline()).min()
     }
 
     /// Drops the records that were not published again in time. Returns whether there were any.
     pub(super) fn remove_silent(&mut self, now: Time) -> bool {
-        if self.doubted_until().is_none_or(|until| now < until) {
-            return false;
-        }
-        for shard in std::mem::take(&mut self.doubted) {
+        let before = self.records.len();
+        let is_over = |_: &ShardName, doubt: &mut Doubt| doubt.deadline().is_some_and(|at| at <= now);
+        for (shard, _) in self.doubted.extract_if(.., is_over) {
             self.records.remove(&shard);
         }
-        true
+        self.records.len() < before
+    }
+}
+
+impl Doubt {
+    const fn deadline(self) -> Option<Time> {
+        if let Self::Until(at) = self { Some(at) } else { None }
     }
 }
 
@@ -100,12 +122,18 @@ mod tests {
         let mut others = OtherShards::default();
         others.handle_record(record(1, 0));
         others.handle_record(record(2, 0));
-        others.handle_gap(Time(0));
+        others.handle_gap();
+        others.handle_own_record(&record(0, 0), Time(0));
+        assert_eq!(others.next_removal(), None, "that record is from before the gap");
+        others.handle_own_record(&record(0, 1), Time(0));
+        // A further gap must not keep the record for longer.
+        others.handle_gap();
+        others.handle_own_record(&record(0, 2), Time(0) + DOUBT_MAX / 2);
         others.handle_record(record(2, 0));
         assert!(!others.remove_silent(Time(0) + DOUBT_MAX / 2));
         assert!(others.remove_silent(Time(0) + DOUBT_MAX));
         assert_eq!(Vec::from_iter(others.records.values()), [&record(2, 0)]);
-        assert_eq!(others.doubted_until(), None);
+        assert_eq!(others.next_removal(), None);
     }
 
     #[test]
