@@ -119,8 +119,9 @@ pub struct Loop<K: Kernel> {
     events: Vec<Event>,
     /// Slots whose timers have expired.
     due: VecDeque<u32>,
-    /// These timers have expired while the process was suspended, so they do not show that a client is silent.
-    was_suspended: bool,
+    /// Set while these timers are those that have expired during a suspension, which do not show that a client is silent.
+    resumed_at: Option<Time>,
+    last_turn_at: Time,
     partial: PartialFrames,
     /// The buffer for reads. It holds a partial frame, the bytes that its transport has not decoded, and one further
     /// read.
@@ -185,7 +186,8 @@ impl<K: Kernel> Loop<K> {
             staged_frames: Vec::new(),
             events: Vec::new(),
             due: VecDeque::new(),
-            was_suspended: false,
+            resumed_at: None,
+            last_turn_at: Time::default(),
             partial: PartialFrames::new(),
             scratch: vec![0; HEADER_BYTES + PAYLOAD_BYTES_MAX + HELD_BYTES_MAX + limits.read_chunk],
             transports: multibeam_transport::Settings::default(),
@@ -227,6 +229,7 @@ impl<K: Kernel> Loop<K> {
     /// First half of a turn: handles input.
     pub fn turn(&mut self, now: Time) {
         self.shard.turn_started(now);
+        self.check_suspension(now);
         self.shard.set_metadata_current_until(self.lease.metadata_current_until());
         self.shard.stats().add(Stat::Turns, 1);
         self.kernel.disarm();

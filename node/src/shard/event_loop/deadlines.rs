@@ -11,12 +11,23 @@ use std::time::Duration;
 /// No turn takes so long. If a timer is later than this, or than half a heartbeat interval, the process was suspended.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
+/// Time to work off the timers that have expired during a suspension. Later ones count, even if the backlog never ends.
+const BACKLOG_MAX: Duration = Duration::from_secs(10);
+
 impl<K: Kernel> Loop<K> {
+    /// Notices that the process was suspended. It has to come before the input of a turn, which may set deadlines that have passed.
+    pub(super) fn check_suspension(&mut self, now: Time) {
+        let delay_max = (self.shard.config().heartbeat_interval / 2).min(DELAY_MAX);
+        let last_turn_at = std::mem::replace(&mut self.last_turn_at, now);
+        if self.timers.next().is_some_and(|at| now.since(at.max(last_turn_at)) > delay_max) {
+            self.resumed_at = Some(now);
+        } else {
+            self.resumed_at.take_if(|at| self.due.is_empty() || now.since(*at) > BACKLOG_MAX);
+        }
+    }
+
     /// Handles timers until they have used one share of the turn's work, or have caused half of its sends and closes.
     pub(super) fn run_timers(&mut self, now: Time) {
-        let delay_max = (self.shard.config().heartbeat_interval / 2).min(DELAY_MAX);
-        let is_late = self.timers.next().is_some_and(|at| now.since(at) > delay_max);
-        self.was_suspended = is_late || (self.was_suspended && !self.due.is_empty());
         self.timers.due(now, &mut self.due);
         self.shard.tick(now);
         let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
@@ -49,7 +60,7 @@ impl<K: Kernel> Loop<K> {
             connection.flags.set(Flags::WRITABLE);
         }
         connection.free_unused();
-        if self.was_suspended {
+        if self.resumed_at.is_some() {
             self.shard.restart_timeouts(id, now);
         }
         let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
