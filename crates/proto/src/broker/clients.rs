@@ -443,7 +443,7 @@ impl Clients<'_> {
         client.window.release_all(&mut self.state.runs);
         let connections = u64::from(!client.is_trusted());
         self.turn.stats.sub(Stat::Connections, connections);
-        self.turn.stats.add(Stat::Closed, connections);
+        self.turn.stats.add(Stat::Closed, u64::from(!id.is_internal()));
         self.turn.stats.sub(Stat::Sessions, client.was_connected.into());
         let is_refused = self.state.close_details.remove(&id.slot).is_some();
         (client.was_connected || is_refused).then_some(client)

@@ -49,7 +49,7 @@ impl Sink for Deliveries<'_> {
         self.source = Source { index, place: Place::of(source), start: self.out.len() };
     }
 
-    /// Tells the client of the gap if that has subscribed to `$gap`.
+    /// Tells the client of the gap if the client has subscribed to `$gap`.
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
         let place = self.source.place;
         let is_lost =
