@@ -86,7 +86,12 @@ fn disruptor_ring(bencher: Bencher<'_, '_>, load: Load) {
     };
     let drain = || {
         let Ok(mut events) = poller.take(DRAIN_MAX as u64) else { return 0 };
-        (&mut events).map(|event| black_box(*event)).count()
+        let mut count = 0;
+        for event in &mut events {
+            black_box(*event);
+            count += 1;
+        }
+        count
     };
     measure(bencher, load, (0..load.producers).map(sender).collect(), drain);
 }

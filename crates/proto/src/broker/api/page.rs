@@ -71,7 +71,7 @@ impl JsonPage {
             }
         }
         let cursor = if TopicFilter::has_wildcard(topic) {
-            SavedCursor::of_filter(page.next.into_iter()).ok()
+            SavedCursor::of_filter(page.next).ok()
         } else {
             page.next.into_values().next().map(SavedCursor::Topic)
         };

@@ -59,7 +59,7 @@ impl Mqtt<'_> {
                         if let Packet::Publish(publish) = &packet { publish.payload.len() } else { 0 };
                     self.broker.turn().work += work::FRAME + work::of_parsed(length - payload);
                     if self.handle_packet(id, &packet, now).is_ok() {
-                        used = used + length;
+                        used += length;
                         self.connection(id).received_at = now;
                     }
                 }

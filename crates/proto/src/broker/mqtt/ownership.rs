@@ -185,7 +185,7 @@ impl Ownership {
     pub(super) fn poll_save(&mut self, now: Time) -> Option<(SessionId, u32, bool)> {
         let owned = self.0.as_deref_mut()?;
         let claim = owned.claim.filter(|_| owned.is_required || owned.due_at.is_some_and(|at| at <= now))?;
-        owned.begun = owned.begun + 1;
+        owned.begun += 1;
         owned.due_at = None;
         owned.is_used = true;
         Some((claim, owned.begun, std::mem::take(&mut owned.is_required)))

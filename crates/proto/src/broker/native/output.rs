@@ -265,9 +265,9 @@ impl Sender<'_> {
                 return false;
             }
             each = (count == 0 || each == Some(credit)).then_some(credit);
-            count = count + 1;
-            bytes = bytes + frame_bytes;
-            in_flight = in_flight + credit;
+            count += 1;
+            bytes += frame_bytes;
+            in_flight += credit;
             bytes < space
         };
         let frames = log.frames().expect("the log has a message");

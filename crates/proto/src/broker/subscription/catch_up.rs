@@ -197,7 +197,7 @@ impl CatchUps {
             Phase::Queued => _ = client.queued.insert(subscriber.sub),
             Phase::Requested(number) => {
                 self.requests.entry(*number).or_default().push(subscriber);
-                client.requests = client.requests + 1;
+                client.requests += 1;
                 client.last_served = subscriber.sub;
             }
             Phase::Held(number, page) => {
