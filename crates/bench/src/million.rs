@@ -115,12 +115,8 @@ fn timing(patience: u32) -> String {
     let times = [
         ("heartbeat", times.heartbeat),
         ("lease", times.lease),
-        ("silent_after", times.silent_after),
-        ("isolated_after", times.isolated_after),
         ("exclude_after", times.exclude_after),
         ("consensus_timeout", times.consensus_timeout),
-        ("election_min", times.election_min),
-        ("election_max", times.election_max),
     ];
     times.map(|(key, time)| format!("{key}_ms = {}\n", (time * patience).as_millis())).concat()
 }
