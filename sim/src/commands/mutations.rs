@@ -109,7 +109,7 @@ const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
 
 const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::WillNotDeduplicated, 14),
-    (Mutation::RingQueueDropped, 11),
+    (Mutation::RingQueueDropped, 33),
     (Mutation::OrphansKept, 15),
     (Mutation::InFlightForgotten, 14),
     (Mutation::RepeatedPublishStored, 11),
