@@ -159,7 +159,8 @@ scripts count="20000":
 
 # Run a fuzz target (named like its folder in fuzz/corpus); needs cargo-fuzz
 fuzz target seconds="60":
-    RUSTC_BOOTSTRAP=1 cargo fuzz run -s none --features libfuzzer {{target}} -- -max_total_time={{seconds}}
+    CARGO_PROFILE_RELEASE_LTO=off RUSTC_BOOTSTRAP=1 \
+        cargo fuzz run -s none --features libfuzzer {{target}} -- -max_total_time={{seconds}}
 
 # Benchmark the rings against others; takes a filter and the options of divan
 bench-rings *flags:
