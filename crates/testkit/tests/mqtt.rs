@@ -246,6 +246,28 @@ fn gap_does_not_wait_for_the_packet_that_it_replaces() {
 }
 
 #[test]
+fn unacknowledged_notice_of_a_gap_is_sent_again_after_a_reconnect() {
+    let node = &mut node();
+    let mut properties = Vec::new();
+    Property::SessionExpiry.put(Value::Number(60), &mut properties);
+    Property::MaximumPacketSize.put(Value::Number(300), &mut properties);
+    let connect =
+        Connect { is_clean: false, properties: Properties::from_encoded(&properties), ..clean("a") };
+    let mut device = Device::subscribed(node, connect.clone(), "plant/oven", Qos::AtLeastOnce);
+    device.subscribe(node, "$gap", Qos::AtLeastOnce);
+    let too_long = "x".repeat(400);
+    Device::connect(node, clean("b")).0.publish(node, message("plant/oven", &too_long, Qos::AtLeastOnce));
+    let is_notice = |packet: &String| packet.starts_with("$gap");
+    assert!(device.receive(node).iter().any(is_notice));
+    device.vanish(node);
+    let (mut device, received) = Device::connect(node, connect.clone());
+    assert!(received.iter().any(is_notice), "{received:?}");
+    device.acknowledge(node, AckKind::PubAck, 2);
+    device.vanish(node);
+    assert_eq!(Device::connect(node, connect).1, ["CONNACK 0x0 present"]);
+}
+
+#[test]
 fn will_is_published_unless_the_client_disconnects() {
     let node = &mut node();
     let mut watcher = Device::subscribed(node, clean("a"), "status/+", Qos::AtMostOnce);

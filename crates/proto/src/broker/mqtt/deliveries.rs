@@ -49,15 +49,8 @@ impl Sink for Deliveries<'_> {
         self.source = Source { index, place: Place::of(source), start: self.out.len() };
     }
 
-    /// Tells the client of the gap if the client has subscribed to `$gap`.
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
-        let place = self.source.place;
-        let is_lost =
-            |packet: &Packet| packet.place == place && packet.after < gap.to && packet.stage != Stage::Sent;
-        let is_news = !self.was_sent(gap.to) || self.connection.session.in_flight.needs_message(is_lost);
-        if is_news {
-            self.write_notice(from, gap).map_err(|Waits| self.blocked())?;
-        }
+        self.report_gap(from, gap).map_err(|Waits| self.blocked())?;
         self.pass(gap.to, from.now());
         Ok(())
     }
@@ -112,14 +105,15 @@ impl<'a> Deliveries<'a> {
             cursor.advance(to);
             self.connection.ownership.note_change(now);
         }
-        self.has_freed |=
-            self.has_unsent && session.in_flight.give_up(|packet| packet.place == place && packet.after < to);
+        self.has_freed |= self.has_unsent && session.in_flight.pass(place, to);
     }
 
-    /// Whether an earlier connection has sent everything up to a position.
-    fn was_sent(&mut self, to: Position) -> bool {
-        let subscription = &mut self.connection.session.subscriptions[self.source.index];
-        subscription.cursor(self.source.place).is_some_and(|cursor| to <= cursor.sent)
+    /// Whether the client has got everything up to a position on an earlier connection, as messages or as notices of gaps.
+    fn was_delivered(&mut self, to: Position) -> bool {
+        let Source { index, place, .. } = self.source;
+        let session = &mut self.connection.session;
+        let was_sent = session.subscriptions[index].cursor(place).is_some_and(|cursor| to <= cursor.sent);
+        was_sent && !(self.has_unsent && session.in_flight.has_unsent_before(place, to))
     }
 
     /// Adds a packet in flight, unless it has to wait.
@@ -128,7 +122,7 @@ impl<'a> Deliveries<'a> {
         from: &Outgoing<'_>,
         after: Position,
         qos: Qos,
-        is_gap: bool,
+        gap_end: Option<Position>,
     ) -> Result<&mut Packet, Waits> {
         let Source { index, place, .. } = self.source;
         let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
@@ -139,7 +133,8 @@ impl<'a> Deliveries<'a> {
             || (is_draining && session.in_flight.needs_message(|packet| packet.place.source / 2 == number));
         // No acknowledgement will come for restored packets, and their subscriptions may first have to send something else.
         // Nor will one come for a reserved packet whose message is gone. It is given up only after the gap is sent.
-        let is_stuck = session.in_flight.are_all_restored() || (is_gap && session.in_flight.sent() == 0);
+        let is_stuck =
+            session.in_flight.are_all_restored() || (gap_end.is_some() && session.in_flight.sent() == 0);
         if is_full && !is_stuck {
             return Err(Waits);
         } else if ownership.is_persistent() && session.in_flight.needs_save() {
@@ -150,12 +145,16 @@ impl<'a> Deliveries<'a> {
             subscription.cursor(place).and_then(|cursor| cursor.replay_to).filter(|end| after.offset < *end);
         let delivery = from.client().sent().plus(1);
         let packet =
-            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, is_gap, version: 0, delivery };
+            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, gap_end, version: 0, delivery };
         Ok(session.in_flight.push(packet))
     }
 
-    fn write_notice(&mut self, from: &Outgoing<'_>, gap: Gap) -> Result<(), Waits> {
+    /// Tells the client of a gap, if the client has subscribed to `$gap` and may lack something in it.
+    fn report_gap(&mut self, from: &Outgoing<'_>, gap: Gap) -> Result<(), Waits> {
         let Some(qos) = self.connection.session.gap_qos() else { return Ok(()) };
+        if self.was_delivered(gap.to) {
+            return Ok(());
+        }
         let event = Event::Gap {
             topic: &self.connection.session.subscriptions[self.source.index].filter,
             partition: PartitionId::from_number(self.source.place.partition),
@@ -170,7 +169,7 @@ impl<'a> Deliveries<'a> {
             return Ok(());
         }
         if qos != Qos::AtMostOnce {
-            publish.id = self.add_packet(from, gap.from, qos, true)?.id;
+            publish.id = self.add_packet(from, gap.from, qos, Some(gap.to))?.id;
         }
         publish.encode(self.connection.terms.version, self.out);
         Ok(())
@@ -187,9 +186,7 @@ impl<'a> Deliveries<'a> {
         let Some(flags) = self.prepare(from, message, entry, &delivery) else { return Ok(()) };
         if self.is_too_long(&packet_of(self.buffers, flags, delivery.body)) {
             let to = message.position();
-            if !self.was_sent(to) {
-                self.write_notice(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
-            }
+            self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
         } else if let Some(flags) = self.assign_id(from, message, flags)? {
             packet_of(self.buffers, flags, delivery.body).encode(self.connection.terms.version, self.out);
         }
@@ -254,14 +251,14 @@ impl<'a> Deliveries<'a> {
             return Ok(Some(Publish { id: packet.id, qos: packet.qos, is_duplicate, ..flags }));
         }
         match flags.qos {
-            _ if self.was_sent(position) => Ok(None),
+            _ if self.was_delivered(position) => Ok(None),
             Qos::AtMostOnce => Ok(Some(flags)),
             Qos::ExactlyOnce if self.connection.ownership.is_persistent() => {
                 self.reserve(from, message);
                 Err(Waits)
             }
             qos @ (Qos::AtLeastOnce | Qos::ExactlyOnce) => {
-                Ok(Some(Publish { id: self.add_packet(from, after, qos, false)?.id, ..flags }))
+                Ok(Some(Publish { id: self.add_packet(from, after, qos, None)?.id, ..flags }))
             }
         }
     }
@@ -270,7 +267,7 @@ impl<'a> Deliveries<'a> {
     fn reserve(&mut self, from: &Outgoing<'_>, mut offered: Offered<'_>) {
         let place = self.source.place;
         let mut after = offered.position().previous();
-        while let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, false) {
+        while let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, None) {
             packet.stage = Stage::Reserved;
             let version = self.connection.ownership.require_save();
             let in_flight = &mut self.connection.session.in_flight;

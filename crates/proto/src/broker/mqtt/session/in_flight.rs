@@ -40,7 +40,8 @@ pub(in super::super) struct Packet {
     pub(in super::super) after: Position,
     /// Set if the message was sent as a retained one, see [`Cursor::replay_to`].
     pub(in super::super) replay_to: Option<Offset>,
-    pub(in super::super) is_gap: bool,
+    /// Set if it reports a gap: the end of that.
+    pub(in super::super) gap_end: Option<Position>,
     /// In the stages that wait for a save, the version of that save.
     #[serde(skip)]
     pub(in super::super) version: u32,
@@ -147,8 +148,26 @@ impl InFlight {
 
     /// The packet that has an id for the message after a position, and is not sent yet.
     pub(in super::super) fn find_unsent(&mut self, place: Place, after: Position) -> Option<&mut Packet> {
-        let matches = |packet: &&mut Packet| (packet.place, packet.after) == (place, after) && !packet.is_gap;
+        let matches =
+            |packet: &&mut Packet| packet.place == place && packet.after == after && packet.gap_end.is_none();
         self.packets.iter_mut().filter(|packet| packet.is_unsent()).find(matches)
+    }
+
+    /// Whether an unsent packet is for a message up to a position, or for a gap that begins before it.
+    pub(in super::super) fn has_unsent_before(&self, place: Place, to: Position) -> bool {
+        self.packets.iter().any(|packet| packet.is_unsent() && packet.place == place && packet.after < to)
+    }
+
+    /// A subscription has moved to a position, so its unsent packets before that are given up. Returns whether there were any.
+    ///
+    /// The notice of a gap that goes on after the position is kept for the rest of the gap, because the client may have missed it.
+    pub(in super::super) fn pass(&mut self, place: Place, to: Position) -> bool {
+        for packet in &mut self.packets {
+            if packet.is_unsent() && packet.place == place && packet.gap_end.is_some_and(|end| to < end) {
+                packet.after = packet.after.max(to);
+            }
+        }
+        self.give_up(|packet| packet.place == place && packet.after < to)
     }
 
     /// Gives up unsent packets, whose messages will not be found again. The client may still have the id of one at QoS 2, so that is
