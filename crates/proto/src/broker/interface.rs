@@ -226,6 +226,7 @@ impl<'a> Broker<'a> {
         }
         self.end_subscription(id, subscription);
         self.0.clients[id.slot].requests.finish(request);
+        self.0.clients().resume_for_requests(id);
     }
 
     /// Also completes the request of the subscription, if that has no answer yet.
