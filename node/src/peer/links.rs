@@ -24,7 +24,7 @@ use names::{Name, Names};
 use outbox::Outbox;
 use smol_str::SmolStr;
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
@@ -143,6 +143,8 @@ struct DialTarget {
     /// Where the control connection leads, while it is established.
     connected_to: Cell<Option<SocketAddr>>,
     wanted: Cell<bool>,
+    /// Whether this node itself has answered there, and no other node since.
+    is_own: Cell<bool>,
     /// The disk that answered last. Kept after the connection closes: two addresses may lead to one node,
     /// which gets one connection for each purpose.
     disk: Cell<Option<DiskId>>,
@@ -176,8 +178,6 @@ pub(crate) struct LinkTable {
     data: Vec<Key>,
     targets: BTreeMap<String, Rc<DialTarget>>,
     pub(crate) names: Names,
-    /// Addresses that turned out to lead to this node.
-    own: BTreeSet<String>,
     accepted: usize,
     /// Addresses at which peers of pending inbound handshakes have to prove their identity.
     proofs: Vec<SmolStr>,
@@ -306,7 +306,7 @@ impl LinkTable {
     }
 
     pub(crate) fn is_own(&self, address: &str) -> bool {
-        self.own.contains(address)
+        self.targets.get(address).is_some_and(|target| target.is_own.get())
     }
 
     /// Registers an inbound handshake, which must end when the returned value is notified. Also returns whether

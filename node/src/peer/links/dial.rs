@@ -31,6 +31,10 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Pause after either side rejected the other: an operator has to intervene.
 const PAUSE_REJECTED: Duration = Duration::from_secs(2);
 
+/// Pause after an address has led to this node. It is usually another name of this node. But the name of another node also leads here for
+/// a while if this node has got its former IP address, so the address is never given up.
+const PAUSE_OWN: Duration = Duration::from_secs(10);
+
 /// Dials addresses at which a peer has to prove its identity, until [`end_proof`].
 pub(super) fn start_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<SmolStr>) {
     control.links().table.borrow_mut().proofs.extend(addresses.iter().cloned());
@@ -71,10 +75,6 @@ pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
         if links.targets.len() >= DIALS_MAX {
             break;
         }
-        if expected.is_empty() && links.own.contains(&address) {
-            continue;
-        }
-        links.own.remove(&address);
         let target = Rc::new(DialTarget { name: links.names.name(&address), ..DialTarget::default() });
         if target.name.start_task() {
             control.links().platform.spawn(names::look_up(
@@ -163,13 +163,11 @@ impl<C: ControlPlane> Dialler<C> {
                     pause = self.pause_after(&ended, lasted, pause);
                     (ended.to_string(), None)
                 }
-                // The name of another node may lead here for a while, if this node has got its former IP address.
                 Err(error) if error.is_itself() && self.target.expected.borrow().is_empty() => {
-                    let mut links = self.control.links().table.borrow_mut();
-                    links.own.insert(self.address.clone());
-                    links.targets.remove(&self.address);
-                    self.target.stop();
-                    return;
+                    self.target.is_own.set(true);
+                    *self.target.last_error.borrow_mut() = None;
+                    self.pause(PAUSE_OWN).await;
+                    continue;
                 }
                 Err(error) => {
                     self.control.links().counters.borrow_mut().dials_failed += 1;
@@ -395,6 +393,7 @@ impl<C: ControlPlane> Dialler<C> {
     ) -> Ended {
         let target = &self.target;
         target.disk.set(Some(established.peer.disk));
+        target.is_own.set(false);
         target.connected_to.set(Some(at));
         target.name.worked_at(at);
         if target.misdirected_to().is_some() {
