@@ -101,8 +101,24 @@ impl<P: Platform> Base<P> {
         within: Duration,
     ) -> Option<Vec<u8>> {
         let (response, receiver) = oneshot::channel();
+        let sent_at = self.now();
         self.links.table.borrow().request(to, kind, bytes, response);
-        self.platform.timeout(within, receiver).await?.ok()?.ok()
+        let Some(answer) = self.platform.timeout(within, receiver).await else {
+            self.close_if_unheard(to, sent_at);
+            return None;
+        };
+        answer.ok()?.ok()
+    }
+
+    /// Closes the connection on which a request has timed out, if it carries no heartbeats and nothing has arrived on it since the request
+    /// was sent. Nothing else would notice that such a connection is broken, for example because a firewall has forgotten it.
+    fn close_if_unheard(&self, to: DiskId, sent_at: Time) {
+        if let Some(outbox) = self.links.table.borrow().outbox(to, true)
+            && outbox.heard.get() <= sent_at
+            && !self.agent.borrow().sends_heartbeats_to(to)
+        {
+            outbox.close();
+        }
     }
 
     /// Sends a request to one voter after the other, until `of_controller` accepts an answer.

@@ -635,6 +635,12 @@ impl Agent {
         }
     }
 
+    /// Whether this node sends heartbeats to a peer, so that [`Agent::is_silent`] notices if the connection that it has dialled breaks.
+    #[must_use]
+    pub fn sends_heartbeats_to(&self, disk: DiskId) -> bool {
+        self.peers.get(disk).is_some_and(|peer| peer.sends_since.is_some())
+    }
+
     /// Number of peers with a control connection.
     #[must_use]
     pub fn linked(&self) -> usize {
