@@ -182,6 +182,7 @@ impl Node {
         let Some(incarnation) = self.incarnation().filter(is_running) else { return false };
         incarnation.exit_expected.set(true);
         self.down_ms.set(for_ms);
+        incarnation.is_stopping.set(true);
         incarnation.stop.notify_one();
         true
     }

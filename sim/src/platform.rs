@@ -82,6 +82,8 @@ pub struct Incarnation {
     pub stop: Notify,
     /// An exit is expected: the process was asked to stop, or its disk failed.
     pub exit_expected: Cell<bool>,
+    /// The process was asked to stop.
+    pub is_stopping: Cell<bool>,
     /// The process has exited by itself.
     pub ended: Cell<bool>,
     /// The node serves.
@@ -107,6 +109,7 @@ impl Incarnation {
             sent_bytes: RefCell::default(),
             stop: Notify::new(),
             exit_expected: Cell::new(false),
+            is_stopping: Cell::new(false),
             ended: Cell::new(false),
             ready: Cell::new(false),
             killed: Cell::new(false),

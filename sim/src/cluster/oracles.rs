@@ -508,6 +508,9 @@ impl Oracles {
             let (Some(cluster), Some(metadata)) = (&*cluster, &self.states[node].metadata) else {
                 return Some(format!("{name} is down"));
             };
+            if self.world.nodes[node].incarnation().is_some_and(|process| process.is_stopping.get()) {
+                return Some(format!("{name} is still stopping"));
+            }
             if !self.states[node].leased {
                 return Some(format!("{name} has no lease"));
             }
