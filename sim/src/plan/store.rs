@@ -26,6 +26,9 @@ pub struct StoreKnobs {
 /// Topics on disk in plans with a flood of topics. The flood reaches this limit, and the other users do not.
 const FLOODED_TOPICS_MAX: usize = 400;
 
+/// The same in plans with devices. The flood leaves an eighth of the limit, and each of the many client ids of the devices takes two topics.
+const FLOODED_TOPICS_WITH_DEVICES_MAX: usize = 2_000;
+
 impl StoreKnobs {
     pub(super) fn settings(&self) -> StoreSettings {
         let default = StoreSettings::default();
@@ -74,6 +77,7 @@ impl Plan {
             subscriber.subscriptions.iter_mut().for_each(|subscription| subscription.start = StartPlan::New);
         }
         let has_topic_flood = self.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Topics));
+        let topics_max = if self.has_devices { FLOODED_TOPICS_WITH_DEVICES_MAX } else { FLOODED_TOPICS_MAX };
         self.node.store = Some(StoreKnobs {
             delay_ms_max: random.pick(&[0, 2, 10]),
             journal_bytes: random.pick(&[4_000, 30_000, 1 << 20]),
@@ -82,7 +86,7 @@ impl Plan {
             summary_bytes_min: random.pick(&[300, 1 << 20]),
             sweep_bytes: random.pick(&[2_000, 1 << 20]),
             check_interval_ms: random.pick(&[2_000, 1 << 40]),
-            topics_max: has_topic_flood.then_some(FLOODED_TOPICS_MAX),
+            topics_max: has_topic_flood.then_some(topics_max),
         });
         let nodes = self.cluster.nodes;
         let first_ms = self.faults.first().map_or(0, |(at_ms, _)| *at_ms);
