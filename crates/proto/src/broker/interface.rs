@@ -24,7 +24,7 @@ mod class_change;
 mod publish;
 mod publish_order;
 mod rights;
-mod sessions;
+mod services;
 pub(crate) mod socket;
 mod sweeps;
 

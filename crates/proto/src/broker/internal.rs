@@ -16,7 +16,7 @@ use crate::broker::clients::{ClientView, ClientsState, Stall};
 use crate::broker::interface::{Author, Broker, Halted};
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::mail::self_checks::{PendingCheck, SelfChecks};
-use crate::broker::services::topics::{Lane, Message, Task, Watched};
+use crate::broker::services::topics::{Lane, Message, SendResult, Task, Watched};
 use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
 use crate::broker::subscription::lookahead::Gap;
@@ -121,12 +121,18 @@ impl Internal<'_> {
         self.receive_answers(id, now);
         self.receive_receipts(id, now);
         let work_max = self.services.turn.end_of_share();
-        while !self.state.is_due && self.receive_delivery(id, now) {
-            self.state.is_due = self.services.turn.work >= work_max;
+        while !self.state.is_due {
+            if !self.services.state.topics_mut().may_receive() {
+                self.state.is_due = true;
+            } else if self.receive_delivery(id, now) {
+                self.state.is_due = self.services.turn.work >= work_max;
+            } else {
+                break;
+            }
         }
         self.broker().end_output(id, now);
         if self.broker().find_client(id).is_some_and(|client| client.close_code().is_some()) {
-            self.disconnect(now);
+            self.disconnect();
         }
     }
 
@@ -140,8 +146,9 @@ impl Internal<'_> {
                     // If the partition is out of reach, there is another answer when it starts.
                     let started = out.cursors_of(subscription).find_map(|cursor| out.started(cursor.sub));
                     if let Some(started) = started {
-                        self.services.state.topics().handle_started(subscription, started.head);
-                        self.services.notify_watch(subscription, None, Some(started.from), now);
+                        let topics = self.services.state.topics_mut();
+                        topics.handle_started(subscription, started.head);
+                        topics.handle_reached(subscription, started.from);
                     }
                 }
                 Answer::Refused { request, code, outcome } => {
@@ -167,16 +174,17 @@ impl Internal<'_> {
             out.receipts_sent(1);
             for step in 0..receipt.count {
                 let task = self.state.take_publish(receipt.first.plus(step));
-                self.handle_result(task.expect("a receipt is for a publish in progress"), Ok(()), now);
+                let task = task.expect("a receipt is for a publish in progress");
+                self.handle_result(task, Ok(receipt.stored.position.generation), now);
             }
         }
     }
 
-    fn handle_result(&mut self, publish: Task, result: Result<(), PublishRefusal>, now: Time) {
-        let topics = self.services.state.topics();
+    fn handle_result(&mut self, publish: Task, result: SendResult, now: Time) {
+        let topics = self.services.state.topics_mut();
         match (publish, result.map_err(|refusal| refusal.code)) {
             (Task::Send(send), _) => topics.handle_sent(send, result),
-            (Task::Publish(topic), Ok(())) => topics.handle_stored(topic),
+            (Task::Publish(topic), Ok(_)) => topics.handle_stored(topic),
             (Task::Publish(topic), Err(code))
                 if code == ErrorCode::ValuesFull
                     || (code == ErrorCode::DiskTopicsMax && is_internal(&topic)) =>
@@ -189,14 +197,13 @@ impl Internal<'_> {
 
     fn handle_refusal(&mut self, request: RequestNumber, refusal: PublishRefusal, now: Time) {
         if self.state.self_check.take_if(|known| *known == request).is_some() {
-            self.services.state.topics().handle_self_check_passed();
+            self.services.state.topics_mut().handle_self_check_passed();
         } else if let Some(task) = self.state.take_publish(request) {
             self.handle_result(task, Err(refusal), now);
         } else if let Some((subscription, _)) =
             { self.state.subscriptions.extract_if(.., |_, known| *known == request).next() }
         {
-            self.services.state.topics().retry(Task::Subscribe(subscription), now);
-            self.services.notify_watch(subscription, Some(Watched::Lost), None, now);
+            self.services.state.topics_mut().retry(Task::Subscribe(subscription), now);
         }
     }
 
@@ -214,16 +221,12 @@ impl Internal<'_> {
         }
         broker.turn().work += work::FRAME;
         broker.acknowledge_all(id, now);
-        for Arrival { watch, reached, content } in inbox.0 {
-            let watched = match &content {
-                Content::Gap(GapReason::Generation | GapReason::Uncertain) => Some(Watched::Lost),
-                Content::Gap(GapReason::Overflow | GapReason::Conflated | GapReason::Expired) => {
-                    Some(Watched::Skipped)
-                }
-                Content::Message(body) => Some(Watched::Message(body)),
-                Content::Progress => None,
-            };
-            self.services.notify_watch(watch, watched, Some(reached), now);
+        let topics = self.services.state.topics_mut();
+        for Arrival { watch, reached, watched } in inbox.0 {
+            if let Some(watched) = watched {
+                topics.handle_watched(watch, watched);
+            }
+            topics.handle_reached(watch, reached);
         }
         true
     }
@@ -231,8 +234,8 @@ impl Internal<'_> {
     /// Sends the requests of the services until the client stalls.
     pub(crate) fn send(&mut self, now: Time) {
         let id = self.state.id();
-        match (self.services.state.topics().is_idle(), self.broker().find_client(id).is_some()) {
-            (true, true) => return self.disconnect(now),
+        match (self.services.state.topics_mut().is_idle(), self.broker().find_client(id).is_some()) {
+            (true, true) => return self.disconnect(),
             (true, false) => return,
             (false, true) => {}
             (false, false) => {
@@ -245,20 +248,20 @@ impl Internal<'_> {
             }
         }
         for lane in [Lane::Probes, Lane::Services] {
-            while let Some(task) = self.services.state.topics().next_task(lane, now)
+            while let Some(task) = self.services.state.topics_mut().next_task(lane, now)
                 && self.broker().find_client(id).is_some_and(|client| takes_tasks(client, lane))
                 && self.send_task(id, lane, task, now).is_ok()
             {
-                self.services.state.topics().begin_task(lane);
+                self.services.state.topics_mut().begin_task(lane);
             }
         }
     }
 
     /// Begins the next self-check unless one is pending, and reports on those before it.
     pub(crate) fn check_self(&mut self) -> SelfChecks {
-        let is_begun = self.services.state.topics().begin_self_check();
+        let is_begun = self.services.state.topics_mut().begin_self_check();
         SelfChecks {
-            passed: self.services.state.topics().self_checks_passed(),
+            passed: self.services.state.topics_mut().self_checks_passed(),
             pending: (!is_begun).then(|| self.pending_check()),
             keeps_reply_slots: self.services.partitions().has_too_many_publishes(),
         }
@@ -290,15 +293,15 @@ impl Internal<'_> {
         self.services.turn.work += work::FRAME;
         match task {
             Task::Publish(ref topic) => {
-                let message = self.services.state.topics().value(topic);
+                let message = self.services.state.topics_mut().value(topic);
                 self.publish(id, task, &message, now)?;
             }
             Task::Send(send) => {
-                let message = self.services.state.topics().message(send);
+                let message = self.services.state.topics_mut().message(send);
                 self.publish(id, task, &message, now)?;
             }
             Task::Subscribe(subscription) => {
-                if let Some((topic, start)) = self.services.state.topics().watched(subscription) {
+                if let Some((topic, start)) = self.services.state.topics_mut().watched(subscription) {
                     let request =
                         self.broker().subscribe(id, &Subscribe { subscription, topic: &topic, start }, &[]);
                     self.state.subscriptions.insert(subscription, request);
@@ -334,7 +337,7 @@ impl Internal<'_> {
     }
 
     /// Ends the present connection. Another one is opened when the services need it.
-    fn disconnect(&mut self, now: Time) {
+    fn disconnect(&mut self) {
         let id = self.state.id();
         let last_number = self.state.last_number;
         self.broker().remove(id);
@@ -343,9 +346,7 @@ impl Internal<'_> {
             last_number,
             ..InternalState::default()
         };
-        for subscription in self.services.state.topics().restart() {
-            self.services.notify_watch(subscription, Some(Watched::Lost), None, now);
-        }
+        self.services.state.topics_mut().restart();
     }
 }
 
@@ -357,24 +358,23 @@ struct Arrival {
     watch: SubscriptionId,
     /// The position to which it has moved the watch.
     reached: Position,
-    content: Content,
-}
-
-enum Content {
-    Gap(GapReason),
-    Message(Vec<u8>),
-    Progress,
+    /// `None` if the watch has only moved on.
+    watched: Option<Watched>,
 }
 
 impl Inbox {
-    fn push(&mut self, source: &CursorView<'_>, reached: Position, content: Content) {
-        self.0.push(Arrival { watch: source.subscription, reached, content });
+    fn push(&mut self, source: &CursorView<'_>, reached: Position, watched: Option<Watched>) {
+        self.0.push(Arrival { watch: source.subscription, reached, watched });
     }
 }
 
 impl Sink for Inbox {
     fn gap(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
-        self.push(source, gap.to, Content::Gap(gap.reason));
+        let watched = match gap.reason {
+            GapReason::Generation | GapReason::Uncertain => Watched::Lost,
+            GapReason::Overflow | GapReason::Conflated | GapReason::Expired => Watched::Skipped,
+        };
+        self.push(source, gap.to, Some(watched));
         Ok(())
     }
 
@@ -386,12 +386,12 @@ impl Sink for Inbox {
     ) -> Result<(), Blocked> {
         let (_, delivery) = message.decode();
         from.turn_mut().work += work::of_bytes(delivery.body.len());
-        self.push(source, message.position(), Content::Message(delivery.body.to_vec()));
+        self.push(source, message.position(), Some(Watched::Message(delivery.body.to_vec())));
         Ok(())
     }
 
     fn progress(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position) {
-        self.push(source, to, Content::Progress);
+        self.push(source, to, None);
     }
 }
 

@@ -6,6 +6,10 @@
 //! | `replies` | the packets that answer those of the client, in their order |
 //! | `ownership` | the claim of a connection on the record of its session, and when that is saved |
 //! | `session` | the state that outlives a connection: subscriptions with their cursors, and packets in flight |
+//! | `store` | the records of the sessions that this shard owns, and their wills |
+//! | `client_ids` | gives each client id to one connection, for sessions without a record |
+//! | `news` | what these two tell a connection |
+//! | `new_groups` | stores where the group of a new shared subscription begins |
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
 //! | `connect` | CONNECT: admission, the claim of the session, and its restore |
 //! | `subscribe` | SUBSCRIBE and UNSUBSCRIBE |
@@ -17,42 +21,55 @@
 //! A connection always has a transport, so its output counts as sent once it is staged. CONNECT and SUBSCRIBE take several steps. Such a
 //! packet stays in the input, and is handled again after each wait, so later packets always see its effect.
 
+mod client_ids;
 mod connect;
 mod connection;
 mod deliveries;
 mod input;
 mod message;
+mod new_groups;
+mod news;
 mod output;
 mod ownership;
 mod reasons;
 mod replies;
 mod session;
+mod store;
 mod subscribe;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, work};
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{ClientView, Phase, Stall};
 use crate::broker::interface::socket::{Received, SocketProtocol};
 use crate::broker::interface::{Broker, Halted};
-use crate::broker::services::sessions::{News, WILL_GRACE};
+use crate::broker::services::topics::ServiceTopics;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use client_ids::ClientIds;
 use connection::{Connection, Wait};
 use multibeam_wire::mqtt::{Violation, connect_version, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
+use new_groups::NewGroups;
+use news::News;
 use std::ops::Index;
 use std::time::Duration;
+use store::{SessionStore, WILL_GRACE};
 
 /// Deliveries at QoS 0 that may follow an unacknowledged one. With more, their numbers would wrap around.
 const UNACKNOWLEDGED_MAX: i32 = 1 << 30;
 
 /// The state that [`Mqtt`] works on. Indexing by the slot of a client gives its connection.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct MqttState {
     connections: Column<Box<Connection>>,
+    store: SessionStore,
+    client_ids: ClientIds,
+    new_groups: NewGroups,
     buffers: Buffers,
 }
 
@@ -80,6 +97,28 @@ impl Index<ClientSlot> for MqttState {
 }
 
 impl MqttState {
+    pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
+        Self {
+            connections: Column::default(),
+            store: SessionStore::new(topics),
+            client_ids: ClientIds::new(topics),
+            new_groups: NewGroups::new(topics),
+            buffers: Buffers::default(),
+        }
+    }
+
+    /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes.
+    pub(crate) fn wake(&self, topics: &ServiceTopics, turn: &Turn) -> Wake {
+        self.store.wake(turn).min(self.client_ids.wake(topics))
+    }
+
+    /// The routes are about to change from `before` to `after`.
+    pub(crate) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        if before.epoch != after.epoch {
+            self.store.handle_routes(before, after, now);
+        }
+    }
+
     #[inline]
     pub(crate) fn has_connection(&self, id: ConnectionId) -> bool {
         self.connections.at(id.slot).is_some()
@@ -98,6 +137,7 @@ impl MqttState {
         let slots = self.connections.iter().map(|(slot, _)| slot);
         assert!(slots.eq(clients.map(|id| id.slot)), "MQTT connections and clients differ");
         self.connections.iter().for_each(|(_, connection)| connection.session.invariants());
+        self.client_ids.invariants();
     }
 }
 
@@ -176,10 +216,10 @@ impl Mqtt<'_> {
         if is_far_behind {
             self.broker.close(id, CloseCode::AckTimeout);
         }
-        if let Some((claim, version, is_urgent)) = connection.ownership.poll_save(now) {
+        if let Some((claim, version, urgency)) = connection.ownership.poll_save(now) {
             let state = connection.session.encode();
             self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
-            self.broker.save_session(claim, version, state, is_urgent);
+            self.state.store.save(claim, version, state, urgency);
         }
         let (released, charged) = connection.update_charge();
         if released != charged {
@@ -233,31 +273,53 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Handles the news about the records of sessions.
+    /// Lets the sessions take the steps that are due, and passes their news to the connections.
     pub(crate) fn advance(&mut self) {
-        while let Some((id, news)) = self.broker.poll_news() {
-            if !self.broker.find_client(id).is_some_and(ClientView::accepts_input) {
-                continue;
+        let MqttState { store, client_ids, .. } = self.state;
+        let mut context = self.broker.service_context();
+        store.advance(client_ids, &mut context);
+        client_ids.advance(context.topics, context.turn);
+        while let Some((id, news)) =
+            self.state.store.poll_news().or_else(|| self.state.client_ids.poll_news())
+        {
+            if self.touch_if_open(id) {
+                self.handle_news(id, news);
             }
+        }
+        while let Some((id, result)) = self.state.new_groups.poll_result(self.broker.service_context().topics)
+        {
+            if self.touch_if_open(id) {
+                self.handle_group_begun(id, result);
+            }
+        }
+    }
+
+    /// Returns false if the connection has gone or is ending.
+    fn touch_if_open(&mut self, id: ConnectionId) -> bool {
+        let is_open = self.broker.find_client(id).is_some_and(ClientView::accepts_input);
+        if is_open {
             self.broker.turn().work += work::FRAME;
             self.broker.touch(id);
-            match news {
-                News::Claimed { first_claim, resumes, resumed } => {
-                    self.handle_claimed(id, first_claim, resumes, resumed)
-                }
-                News::NeedsRecord => self.handle_needs_record(id),
-                News::Saved(version) => self.connection(id).handle_saved(version),
-                News::GroupBegun(result) => self.handle_group_begun(id, result),
-                News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
-                News::Lost => {
-                    let detail = "the session was closed while this node was out of reach, or another connection has it now";
-                    self.fail(id, CloseCode::RequestFailed, reason::UNSPECIFIED_ERROR, detail.to_owned());
-                }
-                News::TakenOver => {
-                    self.broker.turn().stats.add(Stat::MqttTakeovers, 1);
-                    let code = CloseCode::TakenOver;
-                    self.fail(id, code, reason::SESSION_TAKEN_OVER, code.sentence().to_owned());
-                }
+        }
+        is_open
+    }
+
+    fn handle_news(&mut self, id: ConnectionId, news: News) {
+        match news {
+            News::Claimed { first_claim, resumes, resumed } => {
+                self.handle_claimed(id, first_claim, resumes, resumed)
+            }
+            News::NeedsRecord => self.handle_needs_record(id),
+            News::Saved(version) => self.connection(id).handle_saved(version),
+            News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
+            News::Lost => {
+                let detail = "the session was closed while this node was out of reach, or another connection has it now";
+                self.fail(id, CloseCode::RequestFailed, reason::UNSPECIFIED_ERROR, detail.to_owned());
+            }
+            News::TakenOver => {
+                self.broker.turn().stats.add(Stat::MqttTakeovers, 1);
+                let code = CloseCode::TakenOver;
+                self.fail(id, code, reason::SESSION_TAKEN_OVER, code.sentence().to_owned());
             }
         }
     }
@@ -265,7 +327,7 @@ impl Mqtt<'_> {
     /// Gives up the session of a connection that is ending.
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
-        self.broker.release_client_id(id);
+        self.state.client_ids.release(id.slot, self.broker.turn());
         // A client that is sent away through no fault of its own is expected back.
         let is_expected = code.is_some_and(|code| {
             matches!(code.class(), CloseClass::Node | CloseClass::Token) && code != CloseCode::TakenOver
@@ -273,7 +335,7 @@ impl Mqtt<'_> {
         let Connection { ownership, session, .. } = self.connection(id);
         let will_after = if is_expected { WILL_GRACE } else { Duration::ZERO };
         if let Some((claim, ending)) = ownership.end(|| session.encode(), will_after) {
-            self.broker.close_session(claim, ending, now);
+            self.state.store.close(claim, ending, now);
         }
     }
 }

@@ -1,15 +1,15 @@
-//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, MQTT sessions, presence, connection events, and the readiness probe.
+//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, and the readiness probe.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
-//! of partitions, and need no messages of their own between nodes.
+//! of partitions, and need no messages of their own between nodes. A protocol can build such a service too, as MQTT does for its
+//! sessions: it gets a [`ServiceContext`].
 
-pub(crate) mod client_ids;
 mod connection_events;
 pub(crate) mod groups;
-mod orphans;
+pub(crate) mod orphans;
 mod presence;
 mod probe;
-pub(crate) mod sessions;
+pub(crate) mod records;
 pub(crate) mod topics;
 
 pub use groups::{move_progress, progress_topics};
@@ -23,31 +23,38 @@ use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::TopicLog;
+use crate::broker::log::values::Values;
 use crate::broker::mail::Outbox;
 use crate::broker::partition::{Partitions, PartitionsState};
 use crate::broker::subscription::{Observer, Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use client_ids::ClientIds;
 use connection_events::ConnectionEvents;
 use groups::Groups;
-use multibeam_wire::{Position, SubscriptionId};
+use multibeam_wire::SubscriptionId;
 use presence::Presence;
 use probe::Probe;
-use sessions::Sessions;
-use topics::{Lane, Sender, ServiceTopics, Task, Watched, Watcher};
+use records::Payer;
+use topics::{Lane, Mailbox, ServiceTopics, Task};
 
 /// The state that [`Services`] works on.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ServicesState {
     topics: ServiceTopics,
     groups: Groups,
     presence: Presence,
-    pub(crate) sessions: Sessions,
-    pub(crate) client_ids: ClientIds,
     connection_events: ConnectionEvents,
     probe: Option<Probe>,
+    probe_mailbox: Mailbox,
+}
+
+/// What a service needs to take its steps.
+pub(crate) struct ServiceContext<'a> {
+    pub(crate) topics: &'a mut ServiceTopics,
+    /// The last values of the partitions whose home is this shard.
+    pub(crate) values: &'a Values,
+    pub(crate) turn: &'a mut Turn,
 }
 
 /// The services of a shard, with the owners that they use.
@@ -64,8 +71,24 @@ pub(crate) struct Services<'a> {
 }
 
 impl ServicesState {
-    pub(crate) const fn topics(&mut self) -> &mut ServiceTopics {
+    pub(crate) fn new() -> Self {
+        let mut topics = ServiceTopics::default();
+        Self {
+            groups: Groups::new(&mut topics),
+            presence: Presence::default(),
+            connection_events: ConnectionEvents::default(),
+            probe: None,
+            probe_mailbox: topics.open_mailbox(Lane::Probes),
+            topics,
+        }
+    }
+
+    pub(crate) const fn topics_mut(&mut self) -> &mut ServiceTopics {
         &mut self.topics
+    }
+
+    pub(crate) const fn topics(&self) -> &ServiceTopics {
+        &self.topics
     }
 
     /// Memory of the connection events that wait to be stored.
@@ -75,15 +98,13 @@ impl ServicesState {
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         // All fields are named, so that a new service can't be left out.
-        let Self { topics, groups, presence, sessions, client_ids, connection_events, probe } = self;
+        let Self { topics, groups, presence, connection_events, probe, probe_mailbox: _ } = self;
         // Without capacity these wait for a result of the internal client, which causes a turn.
         let needing_capacity =
             if topics.has_capacity() { presence.wake().min(connection_events.wake()) } else { Wake::Idle };
         Wake::earliest([
             topics.wake(),
-            groups.wake(),
-            sessions.wake(turn),
-            client_ids.wake(topics),
+            groups.wake(turn),
             needing_capacity,
             Wake::at(probe.as_ref().map(Probe::deadline)),
         ])
@@ -102,7 +123,7 @@ impl ServicesState {
         }
         if routes.epoch != turn.routes().epoch {
             self.presence.handle_routes(turn.routes(), routes, now);
-            self.sessions.handle_routes(turn.routes(), routes, now);
+            self.groups.handle_routes(turn.routes(), routes, now);
         }
     }
 
@@ -114,7 +135,6 @@ impl ServicesState {
     ) {
         self.topics.invariants(in_progress);
         self.presence.invariants();
-        self.client_ids.invariants();
         self.groups.invariants(clients);
     }
 }
@@ -179,13 +199,20 @@ impl Services<'_> {
         Subscriptions { state, observer: *observer, turn, trace, logs, outbox, partitions, feeds, clients }
     }
 
+    pub(crate) fn context(&mut self) -> ServiceContext<'_> {
+        ServiceContext { topics: &mut self.state.topics, values: &self.logs.values, turn: self.turn }
+    }
+
+    /// The user of a client, for the records that are stored for it.
+    pub(crate) fn payer(&self, id: ConnectionId) -> Payer {
+        Payer { user: self.clients[id.slot].user_id(), queue: self.clients.ledger.user_key(id.slot) }
+    }
+
     /// Takes the steps that are due.
     pub(crate) fn advance(&mut self, now: Time) {
+        self.advance_probe();
         self.advance_groups(now);
-        self.handle_results(now);
-        let ServicesState { topics, presence, sessions, client_ids, connection_events, .. } = self.state;
-        sessions.advance(&self.logs.values, topics, self.turn, now);
-        client_ids.advance(topics, self.turn, now);
+        let ServicesState { topics, presence, connection_events, .. } = self.state;
         presence.handle_results(topics, now);
         connection_events.handle_results(topics);
         // They take one step each, so that none of them gets all the capacity.
@@ -198,62 +225,11 @@ impl Services<'_> {
         {}
     }
 
-    /// Passes the result of each send to its sender.
-    fn handle_results(&mut self, now: Time) {
-        let ServicesState { topics, sessions, client_ids, .. } = self.state;
-        while let Some((sender, result)) = topics.poll_result() {
-            let code = result.map_err(|refusal| refusal.code);
-            match sender {
-                Sender::Session(id) => sessions.handle_result(id, result, client_ids, self.turn, now),
-                Sender::Eviction(by) => sessions.handle_eviction_sent(by, code.is_ok(), now),
-                Sender::Member(connection) => sessions.handle_group_begun(connection, code),
-                Sender::Announcements => client_ids.handle_sent(code, now),
-                Sender::Check(check) => client_ids.handle_checked(check, code, self.turn),
-            }
-        }
-    }
-
     /// A client has been admitted, or is about to be removed.
     pub(crate) fn note_connection(&mut self, id: ConnectionId, is_open: bool) {
         let client = &self.clients[id.slot];
         if self.turn.config.connection_events && id.has_socket() && client.was_connected() {
             self.state.connection_events.handle_client(self.turn, id, client, is_open);
-        }
-    }
-
-    /// Passes on what the internal client has received for a watch, and the position that the watch has reached with it.
-    pub(crate) fn notify_watch(
-        &mut self,
-        id: SubscriptionId,
-        watched: Option<Watched<'_>>,
-        reached: Option<Position>,
-        now: Time,
-    ) {
-        let Some(watcher) = self.state.topics.watcher(id) else { return };
-        let is_current = reached.is_some_and(|position| self.state.topics.advance(id, position));
-        for watched in watched.into_iter().chain(is_current.then_some(Watched::Current)) {
-            match &watcher {
-                Watcher::Members(group) => self.handle_member_record(group, watched, now),
-                Watcher::Progress(group, partition) => {
-                    self.state.groups.handle_progress(group, *partition, watched, now)
-                }
-                Watcher::Partitions(group) => self.handle_known_partition(group, watched, now),
-                Watcher::Session(session) => self.state.sessions.handle_read(*session, watched),
-                Watcher::Evictions => self.state.sessions.handle_eviction(watched),
-                Watcher::Announcements => self.state.client_ids.handle_watched(watched, self.turn),
-                Watcher::Probe
-                    if reached.is_some() && matches!(watched, Watched::Skipped | Watched::Lost) =>
-                {
-                    if let Some(probe) = &mut self.state.probe {
-                        probe.handle_gap(id);
-                    }
-                }
-                Watcher::Probe => {
-                    if let Some(probe) = &mut self.state.probe {
-                        probe.handle_watched(id, watched, &mut self.state.topics);
-                    }
-                }
-            }
         }
     }
 }

@@ -78,7 +78,7 @@ pub struct Shard {
 }
 
 /// The protocols of the clients with a socket. Each such client is known to exactly one of them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Protocols {
     native: NativeState,
     sse: SseState,
@@ -142,6 +142,8 @@ impl Shard {
         let turn = Turn::new(config, setup);
         let config = &turn.config;
         let threads = turn.setup.threads();
+        let mut services = ServicesState::new();
+        let mqtt = MqttState::new(services.topics_mut());
         Self {
             trace: Trace::new(config.history_entries),
             logs: Logs::new(turn.setup.seed, Arc::clone(&config.classes), config.messages_bytes_max),
@@ -151,8 +153,8 @@ impl Shard {
             feeds: FeedsState::new(threads),
             clients: ClientsState::new(threads, turn.setup.seed),
             subscriptions: SubscriptionsState::default(),
-            services: ServicesState::default(),
-            protocols: Protocols::default(),
+            services,
+            protocols: Protocols { native: NativeState::default(), sse: SseState::default(), mqtt },
             internal: InternalState::default(),
             api: ApiState::default(),
             queries: QueriesState::default(),
@@ -373,8 +375,8 @@ impl Shard {
             cut,
             // It only records what the others do.
             trace: _,
-            // They work when a client is touched, or when the timer of its connection expires.
-            protocols: _,
+            // The others work only when a client is touched, or when the timer of its connection expires.
+            protocols: Protocols { mqtt, native: _, sse: _ },
         } = self;
         Wake::earliest([
             cut.wake(),
@@ -386,6 +388,7 @@ impl Shard {
             clients.wake(turn),
             subscriptions.wake(turn),
             services.wake(turn),
+            mqtt.wake(services.topics(), turn),
             internal.wake(clients, services, &turn.config),
             api.wake(),
             queries.wake(),

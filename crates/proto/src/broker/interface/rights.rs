@@ -1,8 +1,9 @@
-//! Rights that change while a client is connected: new tokens, and the end of the subscriptions that are no longer allowed.
+//! The rights of a client: logins, new tokens, and the end of the subscriptions that are no longer allowed.
 
 use super::Broker;
 use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
+use crate::broker::mail::login::Login;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -10,6 +11,26 @@ use multibeam_wire::{CloseCode, ErrorCode, Outcome, SubscriptionId};
 use smol_str::SmolStr;
 
 impl Broker<'_> {
+    /// Lets the back end check these credentials in [`Broker::connect`], if the client then presents no token.
+    pub(crate) fn offer_login(&mut self, id: ConnectionId, login: Login) {
+        self.0.clients().offer_login(id, login);
+    }
+
+    /// Checks that a client may publish to a topic.
+    pub(crate) fn check_publish_right(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
+        self.check_topic(id, topic).map(|_| ())
+    }
+
+    /// Whether a client has the right to a topic. A missing right is not reported.
+    pub(crate) fn may_subscribe(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        topic: &str,
+    ) -> bool {
+        self.0.clients().may_subscribe(id, subscription, topic).is_ok()
+    }
+
     /// Replaces the token of a client, and ends the subscriptions that the new one does not allow. The client is closed if the token is
     /// invalid, or does not allow the connections of its user.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {

@@ -5,14 +5,14 @@ use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
 use super::ownership::Ownership;
 use super::replies::Content;
 use super::session::Session;
-use super::{Mqtt, message};
+use super::store::{Request, SessionKey, Will};
+use super::{Mqtt, MqttState, message};
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::{bound_producer, producer_of_mqtt_client};
 use crate::broker::base::work;
 use crate::broker::clients::{Credentials, Phase};
 use crate::broker::interface::Halted;
 use crate::broker::mail::login::Login;
-use crate::broker::services::sessions::{Request, SessionKey, Will};
 use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -127,7 +127,8 @@ impl Mqtt<'_> {
         if !connect.client_id.is_empty() || connect.version == Version::V5 {
             setup.request = Some(request);
             setup.expected_news = 1;
-            self.broker.claim_client_id(id, key);
+            let user = self.broker.payer(id).queue;
+            self.state.client_ids.claim(id, user, key, self.broker.turn());
         }
         Ok(())
     }
@@ -135,7 +136,10 @@ impl Mqtt<'_> {
     fn claim_record(&mut self, id: ConnectionId, request: Request) -> Result<(), Halted> {
         let expiry_s = request.expiry_s;
         let will_bytes = request.will.as_ref().map_or(0, |will| will.bytes());
-        let Some(claim) = self.broker.claim_session(id, request) else {
+        let payer = self.broker.payer(id);
+        let MqttState { store, client_ids, .. } = self.state;
+        let claim = client_ids.has_capacity().then(|| store.claim(id, payer, request, self.broker.turn()));
+        let Some(claim) = claim.flatten() else {
             self.broker.close_and_report(
                 id,
                 CloseCode::Surge,
@@ -160,7 +164,7 @@ impl Mqtt<'_> {
         let mut headers = Vec::new();
         native_topic(will.topic, &mut topic);
         message::encode_headers(will, None, &mut headers);
-        self.broker.check_will(id, &topic)?;
+        self.broker.check_publish_right(id, &topic)?;
         if headers.len() + will.payload.len() > WILL_BYTES_MAX {
             return Err(ErrorCode::BodyTooLong);
         }

@@ -3,11 +3,11 @@
 use super::ownership::Ownership;
 use super::replies::Replies;
 use super::session::{Session, number_of};
+use super::store::Request;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::socket::SocketState;
 use crate::broker::interface::{Ordered, PublishOrder, Retry};
-use crate::broker::services::sessions::Request;
 use crate::class::ClassSet;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;

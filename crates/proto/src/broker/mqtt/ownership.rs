@@ -1,8 +1,9 @@
 //! [`Ownership`]: what a connection knows about the record of its session, and when it saves its state there.
 
+use super::client_ids::TRANSIENT_BYTES;
 use super::connection::Producer;
-use crate::broker::services::client_ids::TRANSIENT_BYTES;
-use crate::broker::services::sessions::{Ending, SESSION_BYTES, SessionId};
+use super::store::{Ending, SESSION_BYTES};
+use crate::broker::services::records::{ClaimId, Urgency};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::mqtt::Packet;
@@ -21,7 +22,7 @@ pub(super) struct Ownership(Option<Box<Owned>>);
 #[derive(Debug)]
 struct Owned {
     /// `None` once the connection has ended.
-    claim: Option<SessionId>,
+    claim: Option<ClaimId>,
     /// The id of the claim that created the session.
     first_claim: u64,
     /// How many times the session was resumed.
@@ -48,7 +49,7 @@ struct Owned {
 }
 
 impl Ownership {
-    pub(super) fn new(claim: SessionId, expiry_s: u32, will_bytes: usize) -> Self {
+    pub(super) fn new(claim: ClaimId, expiry_s: u32, will_bytes: usize) -> Self {
         Self(Some(Box::new(Owned {
             claim: Some(claim),
             first_claim: 0,
@@ -181,14 +182,16 @@ impl Ownership {
         }
     }
 
-    /// The version of the save that has to begin now, and whether it is urgent.
-    pub(super) fn poll_save(&mut self, now: Time) -> Option<(SessionId, u32, bool)> {
+    /// The version of the save that has to begin now, and whether a client waits for it.
+    pub(super) fn poll_save(&mut self, now: Time) -> Option<(ClaimId, u32, Urgency)> {
         let owned = self.0.as_deref_mut()?;
         let claim = owned.claim.filter(|_| owned.is_required || owned.due_at.is_some_and(|at| at <= now))?;
         owned.begun += 1;
         owned.due_at = None;
         owned.is_used = true;
-        Some((claim, owned.begun, std::mem::take(&mut owned.is_required)))
+        let urgency =
+            if std::mem::take(&mut owned.is_required) { Urgency::Urgent } else { Urgency::Background };
+        Some((claim, owned.begun, urgency))
     }
 
     /// Returns whether this save allows further packet ids.
@@ -205,7 +208,7 @@ impl Ownership {
         &mut self,
         state: impl FnOnce() -> Vec<u8>,
         will_after: Duration,
-    ) -> Option<(SessionId, Ending)> {
+    ) -> Option<(ClaimId, Ending)> {
         let owned = self.0.as_deref_mut()?;
         owned.due_at = None;
         let claim = owned.claim.take()?;

@@ -240,7 +240,7 @@ impl Mqtt<'_> {
             let sources = self.sources(id, index);
             let number = self.subscription(id, index).number;
             for (source, text) in sources {
-                match self.broker.begin_group(id, source, &group, &text) {
+                match self.begin_group(id, source, &group, &text) {
                     Ok(news) => self.connection(id).setup().expected_news += news,
                     Err(code) => {
                         self.handle_lost_subscription(id, SubscriptionId(2 * number), code);
@@ -251,6 +251,18 @@ impl Mqtt<'_> {
             self.unsubscribe(id, number);
         }
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
+    }
+
+    /// Returns the number of results that will follow.
+    fn begin_group(
+        &mut self,
+        id: ConnectionId,
+        source: SubscriptionId,
+        group: &str,
+        text: &str,
+    ) -> Result<usize, ErrorCode> {
+        let writes = self.broker.first_progress(id, source, group, text)?;
+        self.state.new_groups.begin(id, writes, self.broker.service_context().topics)
     }
 
     pub(super) fn handle_group_begun(&mut self, id: ConnectionId, result: Result<(), ErrorCode>) {

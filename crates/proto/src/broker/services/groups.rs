@@ -1,38 +1,39 @@
 //! Consumer groups: the members of a group divide the partitions of a topic or filter, at any node.
 //!
-//! There is no coordinator. The shards that have members agree through two kinds of retained messages. All of them are in one
-//! partition, so every shard sees them in the same order:
+//! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the same assignment from the
+//! rosters. A roster is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed.
 //!
 //! ```text
-//!  $.group-NAME-HASH.shard.NODE-SHARD   record of a shard: its members, and the partitions that it claims
-//!  $.group-NAME-HASH.cursor.PARTITION   progress: members have acknowledged everything up to this position
+//!  $.group-NAME-HASH.shard.NODE-SHARD   the roster of a shard
+//!  $.group-NAME-HASH.cursor.PARTITION   a record with the progress: members have acknowledged everything up to this position
 //! ```
 //!
-//! Progress is a last value, so it is never evicted. Its time to live is renewed while the partition is claimed.
-//!
-//! A record is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed. Each shard computes
-//! the same assignment from the records. A partition moves to another member in these steps:
+//! The assignment only says which shard should read a partition. A shard does read it while it owns the record of its progress, see
+//! [`Records`]. A partition moves to another member in these steps:
 //!
 //! ```text
-//!  former shard   stop sending ─► await acknowledgements ─► store progress ─► drop claim ─┐
-//!  next shard     claim ─► read own claim back ─► await that no other shard claims it ◄───┘─► read progress ─► send
+//!  former shard   stop sending ─► await acknowledgements ─► release the record with the final progress ─┐
+//!  next shard     await the release ◄──────────────────────────────────────────────────────────────────┘─► take the record ─► send
 //! ```
 //!
-//! While nodes disagree about cluster membership, two members may read the same partition. This only causes duplicates.
+//! A shard takes the record without a release if its owner has left the cluster, or does not release it in time. The former owner then
+//! can't store progress any more, and what it had not stored is delivered again.
 
 mod assignment;
 mod claimed_partition;
 mod other_shards;
+mod progress;
 mod report;
 
-use super::topics::{Kind, Message, Sender, Watched, Watcher, ttl_ms};
-use super::{Services, ServicesState};
-use crate::broker::base::entry::{Entry, Properties, condition};
-use crate::broker::base::identity::UserId;
+use super::records::{Payer, Record, Records, Tag, Write};
+use super::topics::{Event, Kind, Lane, Mailbox, Message, ServiceTopics, WatchStart, Watched};
+use super::{ServiceContext, Services, ServicesState};
+use crate::broker::base::entry::Entry;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
-use crate::broker::base::{ClientSlot, work};
+use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
@@ -46,18 +47,19 @@ use multibeam_token::digest;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::{ErrorCode, Position, SubscriptionId, TopicName};
 use other_shards::OtherShards;
+use progress::{HeldProgress, Progress};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The record with which a shard leaves a group expires after this time, so that the store can remove its topic.
-const LAST_RECORD_TTL: Duration = Duration::from_hours(1);
+/// The roster with which a shard leaves a group expires after this time, so that the store can remove its topic.
+const LAST_ROSTER_TTL: Duration = Duration::from_hours(1);
 
-/// The charge for a group on a shard, with its records and their watches.
+/// The charge for a group on a shard, with its rosters and its watches.
 const GROUP_BYTES: usize = 4096;
 
-/// The charge for each partition of a group: its claim, and the watch on its progress.
+/// The charge for each partition of a group: its claim, and the read of its progress.
 const PARTITION_BYTES: usize = 1024;
 
 /// The charge for each delivery that a member has not acknowledged, in a list that may be half empty.
@@ -66,11 +68,8 @@ const SEND_BYTES: usize = 48;
 /// Maximum number of groups per client. They share its window.
 pub(crate) const GROUPS_PER_CLIENT_MAX: usize = 16;
 
-/// Maximum number of members of a group on one shard. They are all listed in the record of the shard.
+/// Maximum number of members of a group on one shard. They are all listed in the roster of the shard.
 const MEMBERS_MAX: usize = 256;
-
-/// No group is begun while the internal client has this many messages to send.
-const BEGINNINGS_MAX: usize = 4096;
 
 /// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are delivered again.
 const SAVE_EACH: Duration = Duration::from_millis(100);
@@ -79,11 +78,15 @@ const SAVE_EACH: Duration = Duration::from_millis(100);
 const HAND_OVER_EACH: Duration = Duration::from_millis(20);
 
 /// The common prefix of a group's topics, built from its name and its topic or filter.
-pub(crate) type GroupKey = SmolStr;
+type GroupKey = SmolStr;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Groups {
     all: BTreeMap<GroupKey, Group>,
+    records: Records<HeldProgress>,
+    mailbox: Mailbox,
+    /// The group of each watch.
+    watches: BTreeMap<SubscriptionId, GroupKey>,
     /// The group of each member, by the slot of its client.
     memberships: BTreeMap<(ClientSlot, SubscriptionId), GroupKey>,
     due: BTreeSet<(Time, GroupKey)>,
@@ -95,19 +98,16 @@ struct Group {
     text: SmolStr,
     /// The account of the user that has opened the group on this shard, and what is charged to it.
     charge: (AccountId, usize),
-    /// The user for whom its records and its progress are stored.
-    user: UserId,
+    /// The user for whom its rosters and its progress are stored.
+    payer: Payer,
+    /// The watch on the rosters.
     watch: SubscriptionId,
     /// Members on this shard.
     members: BTreeMap<u64, Member>,
     others: OtherShards,
-    /// The last record that this shard has published.
-    own: Record,
-    /// The first version of this shard's record since the watch may have missed a record. `read_back` is the latest version from
-    /// then on that the watch has received.
-    first_version: u64,
-    read_back: Option<u64>,
-    /// When the record has to be published again even if it has not changed.
+    /// The last roster that this shard has published.
+    own: Roster,
+    /// When the roster has to be published again even if it has not changed.
     repeat_at: Option<Time>,
     /// `None` if it has to be computed again.
     assigned: Option<BTreeMap<PartitionId, u64>>,
@@ -126,33 +126,76 @@ struct Member {
     request: RequestNumber,
 }
 
+/// The members of a group on one shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct Roster {
     node: Replica,
     shard: u16,
-    version: u64,
-    /// How often the shard has missed records. When this changes, the others publish theirs again.
+    /// How often the shard has missed rosters. When this changes, the others publish theirs again.
     gaps: u64,
     members: Vec<u64>,
-    /// The partitions that it claims. This is a bit set, so that a record fits into a message however many there are.
-    claims: BTreeMap<u32, u64>,
-}
-
-/// The word and the bit of a partition in [`Record::claims`].
-const fn claim_bit(partition: PartitionId) -> (u32, u64) {
-    (partition.number() / u64::BITS, 1 << (partition.number() % u64::BITS))
-}
-
-impl Record {
-    fn has_claim(&self, partition: PartitionId) -> bool {
-        let (word, bit) = claim_bit(partition);
-        self.claims.get(&word).is_some_and(|bits| bits & bit != 0)
-    }
 }
 
 impl Groups {
-    pub(super) fn wake(&self) -> Wake {
-        Wake::at(self.due.first().map(|(at, _)| *at))
+    pub(super) fn new(topics: &mut ServiceTopics) -> Self {
+        Self {
+            all: BTreeMap::new(),
+            records: Records::new(topics),
+            mailbox: topics.open_mailbox(Lane::Services),
+            watches: BTreeMap::new(),
+            memberships: BTreeMap::new(),
+            due: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn wake(&self, turn: &Turn) -> Wake {
+        Wake::at(self.next_check()).min(self.records.wake(turn))
+    }
+
+    fn next_check(&self) -> Option<Time> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    /// The routes are about to change from `before` to `after`.
+    pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        self.records.handle_routes(before, after, now);
+    }
+
+    /// Adds a group without members, and begins to read its rosters and its partitions.
+    fn open(
+        &mut self,
+        key: &GroupKey,
+        text: &str,
+        charge: (AccountId, usize),
+        payer: Payer,
+        topics: &mut ServiceTopics,
+    ) {
+        let watch = topics.watch(self.mailbox, format_smolstr!("{key}.shard.*"), WatchStart::Oldest);
+        let partitions_watch =
+            topics.watch(self.mailbox, format_smolstr!("{key}.cursor.*"), WatchStart::Values);
+        self.watches.insert(watch, key.clone());
+        self.watches.insert(partitions_watch, key.clone());
+        let group = Group {
+            text: text.into(),
+            charge,
+            payer,
+            watch,
+            members: BTreeMap::new(),
+            others: OtherShards::default(),
+            own: Roster::default(),
+            repeat_at: None,
+            assigned: None,
+            claims: BTreeMap::new(),
+            partitions: BTreeSet::new(),
+            partitions_watch: Some(partitions_watch),
+            due_at: None,
+        };
+        self.all.insert(key.clone(), group);
+    }
+
+    fn unwatch(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) {
+        self.watches.remove(&watch);
+        topics.unwatch(watch);
     }
 
     fn of_client(&self, slot: ClientSlot) -> impl Iterator<Item = (SubscriptionId, &GroupKey)> {
@@ -206,17 +249,87 @@ impl Groups {
         client.is_in_group = self.of_client(id.slot).next().is_some();
     }
 
-    /// Handles what the watch on the progress of a partition has received.
-    pub(super) fn handle_progress(
+    /// Handles what the watches and the claims have received, within one share of the turn each.
+    fn receive(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let work_max = turn.end_of_share();
+        while let Some(event) = topics.poll(self.mailbox) {
+            let Event::Watched { watch, watched } = event else { unreachable!("this mailbox has no sends") };
+            let key = self.watches[&watch].clone();
+            if watch == self.known(&key).watch {
+                self.handle_roster(&key, &watched, turn);
+            } else {
+                self.handle_known_partition(&key, &watched, topics, turn.now);
+            }
+            if turn.work >= work_max {
+                break;
+            }
+        }
+        self.records.receive(topics, turn);
+        while let Some((id, news)) = self.records.poll_news() {
+            let held = self.records.holder(id).expect("a claim with news exists");
+            let key = held.group.clone();
+            let claims = &mut self.all.get_mut(&key).expect("a group outlives its claims").claims;
+            let claim = claims.get_mut(&held.progress.partition).expect("a partition outlives its claim");
+            if claim.handle_news(id, news, &mut self.records, turn) {
+                self.schedule(&key, turn.now);
+            }
+        }
+    }
+
+    /// Handles what the watch on the rosters of a group has received.
+    fn handle_roster(&mut self, key: &GroupKey, watched: &Watched, turn: &mut Turn) {
+        let now = turn.now;
+        let group = self.known(key);
+        // While memory is short, each roster may be evicted before it is read. Repeating it at once would keep the shards busy.
+        let after_pause = Some(now + SAVE_EACH);
+        match watched {
+            Watched::Current => {}
+            Watched::Skipped | Watched::Lost | Watched::Interrupted => {
+                let repeat_at = if matches!(watched, Watched::Skipped) { after_pause } else { Some(now) };
+                group.repeat_at = Time::earliest(group.repeat_at, repeat_at);
+                group.others.handle_gap();
+            }
+            Watched::Message(body) => {
+                let Ok(roster) = postcard::from_bytes::<Roster>(body) else { return };
+                turn.work += work::of_parsed(body.len());
+                if roster.node == turn.routes().own && ShardId(roster.shard) == turn.setup.id {
+                    group.others.handle_own_roster(&roster, now);
+                } else {
+                    let changes = group.others.handle_roster(roster);
+                    if changes.has_missed_rosters {
+                        group.repeat_at = Time::earliest(group.repeat_at, after_pause);
+                    }
+                    if changes.have_members_changed {
+                        group.assigned = None;
+                    }
+                }
+            }
+        }
+        self.schedule(key, now);
+    }
+
+    /// Handles what the watch on the progress of all partitions has received.
+    fn handle_known_partition(
         &mut self,
         key: &GroupKey,
-        partition: PartitionId,
-        watched: Watched<'_>,
+        watched: &Watched,
+        topics: &mut ServiceTopics,
         now: Time,
     ) {
-        let claim = self.known(key).claims.get_mut(&partition).expect("a watch ends with its claim");
-        if claim.handle_watched(watched) {
-            self.schedule(key, now);
+        let group = self.known(key);
+        match watched {
+            Watched::Message(body) => {
+                if let Some(Progress { partition, position: Some(_), .. }) = Progress::of_record(body) {
+                    group.partitions.insert(partition);
+                }
+            }
+            Watched::Current => {
+                if let Some(watch) = group.partitions_watch.take() {
+                    self.unwatch(watch, topics);
+                }
+                self.schedule(key, now);
+            }
+            Watched::Skipped | Watched::Lost | Watched::Interrupted => {}
         }
     }
 
@@ -243,7 +356,7 @@ impl Groups {
 const KEY_PREFIX: &str = "$.group-";
 
 fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
-    // The records of a group on internal topics would be messages of that group.
+    // The rosters of a group on internal topics would be messages of that group.
     if is_internal(text) {
         return Err(ErrorCode::TopicReserved);
     }
@@ -276,11 +389,15 @@ pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec
 
 /// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
 pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
-    let is_progress = is_internal(&entry.topic) && entry.properties.is_last_value;
-    if let Some((partition, position, text)) =
-        claimed_partition::decode_progress(&entry.body).filter(|_| is_progress)
+    if entry.topic.starts_with(KEY_PREFIX)
+        && entry.properties.is_last_value
+        && let Some(mut record) = Record::<Progress>::decode(&entry.body)
+        && let Some(position) = record.content.position
     {
-        entry.body = claimed_partition::encode_progress(partition, moved(partition, position), text);
+        record.content.position = Some(moved(record.content.partition, position));
+        // Its owner is a node of the cluster that the backup was taken from.
+        record.owner = None;
+        entry.body = record.encode();
     }
 }
 
@@ -346,40 +463,16 @@ impl Services<'_> {
         {
             return Err(ErrorCode::GroupsMax);
         }
-        let charge = match known {
-            Some(group) => group.charge,
-            None => {
-                let bytes = GROUP_BYTES + partitions * PARTITION_BYTES;
-                (
-                    self.clients
-                        .charge_group(connection.slot, bytes, &self.turn.config)
-                        .map_err(Exceeded::error_code)?,
-                    bytes,
-                )
-            }
-        };
+        if known.is_none() {
+            let bytes = GROUP_BYTES + partitions * PARTITION_BYTES;
+            let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
+            let charge = (account.map_err(Exceeded::error_code)?, bytes);
+            let payer = self.payer(connection);
+            self.state.groups.open(&key, text, charge, payer, &mut self.state.topics);
+        }
         let groups = &mut self.state.groups;
         let now = self.turn.now;
-        let group = groups.all.entry(key.clone()).or_insert_with(|| Group {
-            text: text.into(),
-            charge,
-            user: self.clients[connection.slot].user_id(),
-            watch: self.state.topics.watch(format_smolstr!("{key}.shard.*"), Watcher::Members(key.clone())),
-            members: BTreeMap::new(),
-            others: OtherShards::default(),
-            own: Record { version: now.0, ..Record::default() },
-            // This is higher than any version from an earlier period in which this shard had members.
-            first_version: now.0 + 1,
-            read_back: None,
-            repeat_at: None,
-            assigned: None,
-            claims: BTreeMap::new(),
-            partitions: BTreeSet::new(),
-            partitions_watch: Some(
-                self.state.topics.watch(format_smolstr!("{key}.cursor.*"), Watcher::Partitions(key.clone())),
-            ),
-            due_at: None,
-        });
+        let group = groups.known(&key);
         group.members.insert(
             self.turn.subscription_number(connection, subscription),
             Member { connection, subscription, request },
@@ -392,37 +485,31 @@ impl Services<'_> {
         Ok(())
     }
 
-    /// See [`crate::broker::interface::Broker::begin_group`]. It stores the first progress of each partition that has none.
-    pub(crate) fn begin_group(
+    /// See [`crate::broker::interface::Broker::first_progress`].
+    pub(crate) fn first_progress(
         &mut self,
         connection: ConnectionId,
         subscription: SubscriptionId,
         name: &str,
         text: &str,
-    ) -> Result<usize, ErrorCode> {
+    ) -> Result<Vec<Message>, ErrorCode> {
         let key = key_of(name, text)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         let client = &self.clients[connection.slot];
-        let before = self.state.topics.sending();
-        if before >= BEGINNINGS_MAX {
-            return Err(ErrorCode::Deadline);
-        }
-        let properties = Properties {
-            ttl_ms: ttl_ms(self.turn.config.group_expiry),
-            headers: condition(None),
-            is_last_value: true,
-            user: client.user_id(),
-            ..Properties::default()
-        };
+        let mut writes = Vec::new();
         for (_, sub) in client.cursors.with_id(subscription) {
-            let partition = self.logs[sub.log].partition;
-            let topic = progress_topic(&key, partition);
-            let body = claimed_partition::encode_progress(partition, sub.cursor, text);
             self.turn.work += work::FRAME;
-            let message = Message { topic, properties: properties.clone(), body, producer: None };
-            self.state.topics.send(Sender::Member(connection), message);
+            let partition = self.logs[sub.log].partition;
+            let content = Progress { partition, position: Some(sub.cursor), text: text.into() };
+            let tag = Tag::after(None, self.turn.random.next_u64());
+            let write = Write {
+                expected: None,
+                record: Some(Record { tag, owner: None, is_in_use: false, content }),
+            };
+            let ttl = Some(self.turn.config.group_expiry);
+            writes.push(write.message(progress_topic(&key, partition), client.user_id(), ttl));
         }
-        Ok(self.state.topics.sending() - before)
+        Ok(writes)
     }
 
     /// Records, for the messages just sent to a member, which acknowledgement will cover each position.
@@ -444,66 +531,11 @@ impl Services<'_> {
         }
     }
 
-    /// Handles what the watch on the records of a group has received.
-    pub(super) fn handle_member_record(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
-        let group = self.state.groups.known(key);
-        // While memory is short, each record may be evicted before it is read. Repeating it at once would keep the shards busy.
-        let after_pause = Some(now + SAVE_EACH);
-        match watched {
-            // The watch may have missed a record of another shard. Its replacement may come after this shard's current record,
-            // but comes before the next one.
-            Watched::Current | Watched::Skipped | Watched::Lost => {
-                group.first_version = group.own.version + 1;
-                group.read_back = None;
-                let repeat_at = if matches!(watched, Watched::Skipped) { after_pause } else { Some(now) };
-                group.repeat_at = Time::earliest(group.repeat_at, repeat_at);
-                if !matches!(watched, Watched::Current) {
-                    group.others.handle_gap();
-                }
-            }
-            Watched::Message(body) => {
-                let Ok(record) = postcard::from_bytes::<Record>(body) else { return };
-                self.turn.work += work::of_parsed(body.len());
-                if (record.node, ShardId(record.shard)) == (self.turn.routes().own, self.turn.setup.id) {
-                    let is_complete =
-                        record.version >= group.first_version && self.state.topics.is_current(group.watch);
-                    group.read_back = is_complete.then_some(record.version);
-                    group.others.handle_own_record(&record, now);
-                } else {
-                    let news = group.others.handle_record(record);
-                    if news.has_missed_records {
-                        group.repeat_at = Time::earliest(group.repeat_at, after_pause);
-                    }
-                    if news.have_members_changed {
-                        group.assigned = None;
-                    }
-                }
-            }
-        }
-        self.state.groups.schedule(key, now);
-    }
-
-    /// Handles what the watch on the progress of all partitions has received.
-    pub(super) fn handle_known_partition(&mut self, key: &GroupKey, watched: Watched<'_>, now: Time) {
-        let group = self.state.groups.known(key);
-        match watched {
-            Watched::Message(body) => group
-                .partitions
-                .extend(claimed_partition::decode_progress(body).map(|(partition, ..)| partition)),
-            Watched::Current => {
-                if let Some(watch) = group.partitions_watch.take() {
-                    self.state.topics.unwatch(watch);
-                }
-                self.state.groups.schedule(key, now);
-            }
-            Watched::Skipped | Watched::Lost => {}
-        }
-    }
-
-    /// Checks the groups that are due, within the work limit of this iteration.
+    /// Checks the groups that are due, within one share of the turn, and lets their claims take their steps.
     pub(super) fn advance_groups(&mut self, now: Time) {
+        self.state.groups.receive(&mut self.state.topics, self.turn);
         let work_max = self.turn.end_of_share();
-        while self.state.groups.wake().is_due(now)
+        while self.state.groups.next_check().is_some_and(|at| at <= now)
             && self.turn.work < work_max
             && let Some((_, key)) = self.state.groups.due.pop_first()
         {
@@ -512,6 +544,8 @@ impl Services<'_> {
                 self.state.groups.schedule(&key, now + pause);
             }
         }
+        let ServicesState { groups, topics, .. } = self.state;
+        groups.records.advance(&mut ServiceContext { topics, values: &self.logs.values, turn: self.turn });
     }
 
     /// Advances a group, and returns the time until its next check.
@@ -540,29 +574,16 @@ impl Services<'_> {
         let group = self.state.groups.known(key);
         let topics = &mut self.state.topics;
         let members = group.members.keys().copied().collect();
-        let mut claims = BTreeMap::new();
-        group
-            .claims
-            .keys()
-            .copied()
-            .map(claim_bit)
-            .for_each(|(word, bit)| *claims.entry(word).or_default() |= bit);
-        let record =
-            Record { node, shard, version: group.own.version, gaps: group.own.gaps, members, claims };
-        if record != group.own || group.repeat_at.is_some_and(|at| at <= now) {
-            group.own = Record { version: record.version + 1, gaps: group.others.gaps(), ..record };
+        let roster = Roster { node, shard, gaps: group.own.gaps, members };
+        if roster != group.own || group.repeat_at.is_some_and(|at| at <= now) {
+            group.own = Roster { gaps: group.others.gaps(), ..roster };
             group.repeat_at = None;
             let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
-            let is_last = group.members.is_empty() && group.claims.is_empty();
-            topics.put(
-                group.user,
-                &topic,
-                body,
-                if is_last { Kind::Expiring(LAST_RECORD_TTL) } else { Kind::Message },
-            );
+            let kind = if group.members.is_empty() { Kind::Expiring(LAST_ROSTER_TTL) } else { Kind::Message };
+            topics.put(group.payer.user, &topic, body, kind);
         }
         if !group.members.is_empty() || !group.claims.is_empty() {
-            // The record may still be refused.
+            // The roster may still be refused.
             let pause = pause.or((!topics.is_stored(&topic)).then_some(SAVE_EACH));
             let timer = Time::earliest(group.repeat_at, group.others.next_removal());
             return pause.into_iter().chain(timer.map(|at| at.since(now))).min();
@@ -570,33 +591,35 @@ impl Services<'_> {
         if !topics.is_stored(&topic) {
             return Some(SAVE_EACH);
         }
-        if let Some(watch) = group.partitions_watch {
-            topics.unwatch(watch);
-        }
-        topics.unwatch(group.watch);
-        self.clients.ledger.release_group(group.charge.0, group.charge.1);
-        self.state.groups.all.remove(key);
+        self.remove_group(key);
         None
+    }
+
+    fn remove_group(&mut self, key: &GroupKey) {
+        let ServicesState { groups, topics, .. } = self.state;
+        let group = groups.all.remove(key).expect("the group exists");
+        if let Some(watch) = group.partitions_watch {
+            groups.unwatch(watch, topics);
+        }
+        groups.unwatch(group.watch, topics);
+        let (account, bytes) = group.charge;
+        self.clients.ledger.release_group(account, bytes);
     }
 
     /// Computes the assignment if it is outdated, and claims the partitions of the members here.
     fn assign_partitions(&mut self, key: &GroupKey) {
         let group = self.state.groups.known(key);
-        // Once this shard has read back its own record, it has also seen all earlier records of other shards.
-        if group.assigned.is_some() || group.read_back.is_none() {
+        if group.assigned.is_some() || !self.state.topics.is_current(group.watch) {
             return;
         }
         let partitions = partitions_of(&self.turn.config.classes, &group.text).unwrap_or_default();
-        let others = group.others.live(self.turn.routes()).flat_map(|record| record.members.iter());
+        let others = group.others.live(self.turn.routes()).flat_map(|roster| roster.members.iter());
         let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
         self.turn.work +=
             work::of_subscribers(members.len() + partitions.len() * members.len().min(partitions.len()));
         let assigned = assignment::assign(&partitions, members);
         for (partition, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
-            group
-                .claims
-                .entry(*partition)
-                .or_insert_with(|| ClaimedPartition::new(key, *partition, group.own.version + 1));
+            group.claims.entry(*partition).or_default();
         }
         group.partitions.extend(partitions);
         group.assigned = Some(assigned);

@@ -18,14 +18,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(64);
 
 /// Which values are scanned.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Rules {
+pub(crate) struct Rules {
     /// The beginning of their topics.
-    pub(super) prefix: &'static str,
-    pub(super) owner_of: fn(&Entry) -> Option<Membership>,
+    pub(crate) prefix: &'static str,
+    pub(crate) owner_of: fn(&Entry) -> Option<Membership>,
     /// Time for which they are spared after the first of them was found.
-    pub(super) delay: Duration,
+    pub(crate) delay: Duration,
     /// If no value has an owner, the scans end once their pause has reached this.
-    pub(super) unused_pause_max: Duration,
+    pub(crate) unused_pause_max: Duration,
 }
 
 /// The result of one step of a scan.

@@ -1,7 +1,7 @@
 //! Readiness probe: checks that a message which this shard publishes comes back to it, through its own node and through others.
 
 use super::Services;
-use super::topics::{Kind, ServiceTopics, Watched, Watcher};
+use super::topics::{Event, Kind, ServiceTopics, WatchStart, Watched};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::work;
 use crate::broker::mail::query::Probed;
@@ -55,12 +55,7 @@ impl Probe {
         self.deadline
     }
 
-    pub(super) fn handle_watched(
-        &mut self,
-        watch: SubscriptionId,
-        watched: Watched<'_>,
-        topics: &mut ServiceTopics,
-    ) {
+    fn handle_watched(&mut self, watch: SubscriptionId, watched: &Watched, topics: &mut ServiceTopics) {
         let Some(path) = self.paths.iter_mut().find(|path| path.watch == watch) else { return };
         let Some(sent) = &path.body else { return };
         match watched {
@@ -68,13 +63,10 @@ impl Probe {
                 topics.put(UserId::default(), &path.topic, sent.clone(), Kind::Probe);
                 path.is_published = true;
             }
-            Watched::Message(body) if body == sent.as_slice() => path.body = None,
-            Watched::Message(_) | Watched::Skipped | Watched::Lost => {}
+            Watched::Message(body) if body == sent => path.body = None,
+            Watched::Skipped | Watched::Lost => path.has_gap |= path.is_published,
+            Watched::Message(_) | Watched::Interrupted => {}
         }
-    }
-
-    pub(super) fn handle_gap(&mut self, watch: SubscriptionId) {
-        self.paths.iter_mut().for_each(|path| path.has_gap |= path.is_published && path.watch == watch);
     }
 
     /// Whether it has paths of this kind, and none of them has worked.
@@ -114,7 +106,11 @@ impl Services<'_> {
                 let body = format!("{} {id} {number}", routes.own.incarnation.0).into_bytes();
                 paths.push(Path {
                     is_local,
-                    watch: self.state.topics.watch(topic.clone(), Watcher::Probe),
+                    watch: self.state.topics.watch(
+                        self.state.probe_mailbox,
+                        topic.clone(),
+                        WatchStart::Oldest,
+                    ),
                     topic,
                     is_published: false,
                     has_gap: false,
@@ -129,6 +125,16 @@ impl Services<'_> {
         }
         self.state.probe = Some(Probe { id, deadline: now + PROBE_MAX, paths });
         None
+    }
+
+    /// Handles what the watches of the probe have received.
+    pub(super) fn advance_probe(&mut self) {
+        let topics = &mut self.state.topics;
+        while let Some(event) = topics.poll(self.state.probe_mailbox) {
+            let Event::Watched { watch, watched } = event else { unreachable!("a probe sends nothing") };
+            let probe = self.state.probe.as_mut().expect("the watches end with their probe");
+            probe.handle_watched(watch, &watched, topics);
+        }
     }
 
     /// The number of the query and the result, once the probe is over.
@@ -172,11 +178,11 @@ mod tests {
             body: Some(vec![1]),
         };
         let mut probe = Probe { id: 1, deadline: Time(0), paths: vec![path] };
-        probe.handle_gap(watch);
+        probe.handle_watched(watch, &Watched::Skipped, &mut topics);
         assert!(probe.has_failed(true, &topics), "a gap before the publish stands for an earlier message");
         assert!(topics.is_idle(), "nothing is published before the watch has begun");
-        probe.handle_watched(watch, Watched::Current, &mut topics);
-        probe.handle_gap(watch);
+        probe.handle_watched(watch, &Watched::Current, &mut topics);
+        probe.handle_watched(watch, &Watched::Skipped, &mut topics);
         assert!(probe.has_failed(true, &topics));
         topics.begin_task(Lane::Probes);
         topics.handle_stored(topic);

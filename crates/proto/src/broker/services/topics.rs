@@ -5,18 +5,15 @@
 //! retained and the new messages of a topic or filter, and subscribes again after an error. Each service limits the number of its
 //! topics.
 //!
+//! The results of sends and watches go to a [`Mailbox`] that the service has opened, so this module knows none of the services.
+//!
 //! Probes have a queue of their own. The other tasks can fill the window of the internal client while they wait for another node or a
 //! disk, and probes do not wait for that window.
 
-use super::client_ids::Check;
-use super::groups::GroupKey;
-use super::sessions::SessionId;
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::wake::Wake;
 use crate::broker::mail::command::PublishRefusal;
-use crate::class::PartitionId;
-use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{Cursors, ErrorCode, Generation, Position, Replay, Start, SubscriptionId};
 use multibeam_wire::{Outcome, ProducerId};
@@ -30,33 +27,34 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Presence and connection events wait while this many values are not stored yet, so that groups and probes do not wait long.
 const UNSTORED_MAX: usize = 128;
 
-/// What a watch is for.
-#[derive(Clone, Debug)]
-pub(crate) enum Watcher {
-    Members(GroupKey),
-    Progress(GroupKey, PartitionId),
-    /// The progress of a group in all partitions, which is read once.
-    Partitions(GroupKey),
-    /// The record of a session, which is read once.
-    Session(SessionId),
-    /// The requests to give up a session.
-    Evictions,
-    /// The client ids that connections have taken.
-    Announcements,
-    Probe,
+/// The internal client receives no further messages while a mailbox has this many events.
+const EVENTS_MAX: usize = 64;
+
+/// The queue of the events for one service. The service has to poll it in every turn.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Mailbox(usize);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct SendId(u64);
+
+/// The generation in which a message was stored, or why it was not.
+pub(crate) type SendResult = Result<Generation, PublishRefusal>;
+
+#[derive(Debug)]
+pub(crate) enum Event {
+    Sent { send: SendId, result: SendResult },
+    Watched { watch: SubscriptionId, watched: Watched },
 }
 
-/// Who gets the result of a send.
+/// With which messages a watch begins.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Sender {
-    Session(SessionId),
-    /// A request to give up a session. It names the claim that sends it if that has already taken the record.
-    Eviction(Option<SessionId>),
-    Announcements,
-    /// A client with a transient session, which checks that there is no record.
-    Check(Check),
-    /// A client that begins a group.
-    Member(ConnectionId),
+pub(crate) enum WatchStart {
+    /// The last values.
+    Values,
+    /// The oldest retained message.
+    Oldest,
+    /// The next message.
+    New,
 }
 
 /// A message for [`ServiceTopics::send`].
@@ -70,23 +68,25 @@ pub(crate) struct Message {
     pub(crate) producer: Option<ProducerId>,
 }
 
-/// What a watcher is told.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Watched<'a> {
-    Message(&'a [u8]),
+/// What a watch reports.
+#[derive(Debug)]
+pub(crate) enum Watched {
+    Message(Vec<u8>),
     /// The watch has delivered all messages that were retained when it began.
     Current,
     /// Messages were replaced by later ones of their topics before the watch got them.
     Skipped,
-    /// The partition has lost its messages, or the watch begins again.
+    /// The partition has lost its messages.
     Lost,
+    /// The subscription was refused or has ended. The watch begins again, and may miss messages meanwhile.
+    Interrupted,
 }
 
 /// What the internal client has to do.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Task {
     Publish(SmolStr),
-    Send(u64),
+    Send(SendId),
     Subscribe(SubscriptionId),
     Unsubscribe(SubscriptionId),
     /// A request that the shard answers by itself, which shows that the internal client runs.
@@ -104,10 +104,18 @@ pub(crate) enum Lane {
 #[derive(Debug)]
 struct Watch {
     text: SmolStr,
-    watcher: Watcher,
+    start: WatchStart,
+    mailbox: Mailbox,
     progress: Progress,
-    /// The generation that it reads.
-    generation: Generation,
+    /// Its service has polled [`Watched::Current`], and no [`Watched::Interrupted`] since.
+    is_current: bool,
+}
+
+#[derive(Debug)]
+struct Events {
+    /// The lane for the watches of this mailbox.
+    lane: Lane,
+    queue: VecDeque<Event>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,10 +156,10 @@ pub(crate) struct ServiceTopics {
     refused: BTreeMap<SmolStr, ErrorCode>,
     watches: BTreeMap<SubscriptionId, Watch>,
     last_watch: u32,
-    /// Messages without a result, by number.
-    sends: BTreeMap<u64, (Sender, Message)>,
+    /// Messages without a result.
+    sends: BTreeMap<SendId, (Mailbox, Message)>,
     last_send: u64,
-    results: VecDeque<(Sender, Result<(), PublishRefusal>)>,
+    mailboxes: Vec<Events>,
     /// The tasks of each [`Lane`].
     queued: [VecDeque<Task>; 2],
     retries: VecDeque<(Time, Task)>,
@@ -168,19 +176,35 @@ impl ServiceTopics {
         }
     }
 
-    pub(super) fn send(&mut self, sender: Sender, message: Message) {
+    /// Publishes a message once. The mailbox gets the result.
+    pub(crate) fn send(&mut self, mailbox: Mailbox, message: Message) -> SendId {
         self.last_send += 1;
-        self.sends.insert(self.last_send, (sender, message));
-        self.enqueue(Task::Send(self.last_send));
+        let id = SendId(self.last_send);
+        self.sends.insert(id, (mailbox, message));
+        self.enqueue(Task::Send(id));
+        id
     }
 
-    /// The number of sends without a result.
-    pub(super) fn sending(&self) -> usize {
-        self.sends.len()
+    pub(crate) fn open_mailbox(&mut self, lane: Lane) -> Mailbox {
+        self.mailboxes.push(Events { lane, queue: VecDeque::new() });
+        Mailbox(self.mailboxes.len() - 1)
     }
 
-    pub(super) fn poll_result(&mut self) -> Option<(Sender, Result<(), PublishRefusal>)> {
-        self.results.pop_front()
+    /// The next event in a mailbox. A watch that has ended has no further events.
+    #[inline]
+    pub(crate) fn poll(&mut self, mailbox: Mailbox) -> Option<Event> {
+        loop {
+            let event = self.mailboxes[mailbox.0].queue.pop_front()?;
+            let Event::Watched { watch, watched } = &event else { return Some(event) };
+            if let Some(watch) = self.watches.get_mut(watch) {
+                match watched {
+                    Watched::Current => watch.is_current = true,
+                    Watched::Interrupted => watch.is_current = false,
+                    Watched::Message(_) | Watched::Skipped | Watched::Lost => {}
+                }
+                return Some(event);
+            }
+        }
     }
 
     /// Checks that each value and each message has a task. `in_progress` are the tasks that the internal client has begun.
@@ -209,7 +233,7 @@ impl ServiceTopics {
     }
 
     /// `text` has to be in one partition.
-    pub(super) fn watch(&mut self, text: SmolStr, watcher: Watcher) -> SubscriptionId {
+    pub(crate) fn watch(&mut self, mailbox: Mailbox, text: SmolStr, start: WatchStart) -> SubscriptionId {
         let id = loop {
             self.last_watch = (self.last_watch + 1) % SubscriptionId::SYSTEM.0;
             if !self.watches.contains_key(&SubscriptionId(self.last_watch)) {
@@ -217,33 +241,25 @@ impl ServiceTopics {
             }
         };
         self.watches
-            .insert(id, Watch { text, watcher, progress: Progress::Starting, generation: Generation(0) });
+            .insert(id, Watch { text, start, mailbox, progress: Progress::Starting, is_current: false });
         self.enqueue(Task::Subscribe(id));
         id
     }
 
-    /// Whether the watch has delivered all messages that were retained when it began.
-    pub(super) fn is_current(&self, id: SubscriptionId) -> bool {
-        self.watches[&id].progress == Progress::Current
+    /// Whether its service has polled all messages that were retained when the watch began.
+    pub(crate) fn is_current(&self, id: SubscriptionId) -> bool {
+        self.watches[&id].is_current
     }
 
-    /// The generation of the partition that a watch reads. The routes of this node may be older or newer than that.
-    pub(super) fn generation(&self, id: SubscriptionId) -> Generation {
-        self.watches[&id].generation
-    }
-
-    pub(super) fn unwatch(&mut self, id: SubscriptionId) {
+    pub(crate) fn unwatch(&mut self, id: SubscriptionId) {
         self.enqueue(Task::Unsubscribe(id));
         self.watches.remove(&id);
     }
 
-    pub(super) fn watcher(&self, id: SubscriptionId) -> Option<Watcher> {
-        self.watches.get(&id).map(|watch| watch.watcher.clone())
-    }
-
-    /// Results have to be passed on, and refused tasks repeated.
+    /// Events have to be polled, and refused tasks repeated.
     pub(super) fn wake(&self) -> Wake {
-        Wake::now_if(!self.results.is_empty()).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
+        let has_events = self.mailboxes.iter().any(|events| !events.queue.is_empty());
+        Wake::now_if(has_events).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
     }
 
     fn enqueue(&mut self, task: Task) {
@@ -251,7 +267,7 @@ impl ServiceTopics {
             Task::Publish(topic) => self.values[topic].kind == Kind::Probe,
             Task::Send(_) => false,
             Task::Subscribe(id) | Task::Unsubscribe(id) => {
-                self.watches.get(id).is_some_and(|watch| matches!(watch.watcher, Watcher::Probe))
+                self.watches.get(id).is_some_and(|watch| self.mailboxes[watch.mailbox.0].lane == Lane::Probes)
             }
             Task::SelfCheck => true,
         };
@@ -323,25 +339,39 @@ impl ServiceTopics {
         Message { topic: topic.clone(), properties, body: body.clone(), producer: None }
     }
 
-    pub(crate) fn message(&self, send: u64) -> Message {
+    pub(crate) fn message(&self, send: SendId) -> Message {
         self.sends[&send].1.clone()
     }
 
-    pub(crate) fn handle_sent(&mut self, send: u64, result: Result<(), PublishRefusal>) {
-        self.results.extend(self.sends.remove(&send).map(|(sender, _)| (sender, result)));
+    pub(crate) fn handle_sent(&mut self, send: SendId, result: SendResult) {
+        if let Some((mailbox, _)) = self.sends.remove(&send) {
+            self.mailboxes[mailbox.0].queue.push_back(Event::Sent { send, result });
+        }
     }
 
     /// The topic or filter of a watch and its start, unless it has ended.
     pub(crate) fn watched(&self, id: SubscriptionId) -> Option<(SmolStr, Start<'static>)> {
         let watch = self.watches.get(&id)?;
-        let start = match watch.watcher {
-            Watcher::Progress(..) | Watcher::Partitions(_) | Watcher::Session(_) => {
-                Start::Replay(Replay::Values, Cursors::new(&[]))
-            }
-            Watcher::Members(_) | Watcher::Evictions | Watcher::Probe => Start::First,
-            Watcher::Announcements => Start::New,
+        let start = match watch.start {
+            WatchStart::Values => Start::Replay(Replay::Values, Cursors::new(&[])),
+            WatchStart::Oldest => Start::First,
+            WatchStart::New => Start::New,
         };
         Some((watch.text.clone(), start))
+    }
+
+    /// Whether the mailboxes can take further messages. The services empty them without waiting for anything but their turn.
+    pub(crate) fn may_receive(&self) -> bool {
+        self.mailboxes.iter().all(|events| events.queue.len() < EVENTS_MAX)
+    }
+
+    /// Passes on what has arrived for a watch.
+    pub(crate) fn handle_watched(&mut self, id: SubscriptionId, watched: Watched) {
+        let Some(watch) = self.watches.get_mut(&id) else { return };
+        if matches!(watched, Watched::Interrupted) {
+            watch.progress = Progress::Starting;
+        }
+        self.mailboxes[watch.mailbox.0].queue.push_back(Event::Watched { watch: id, watched });
     }
 
     pub(crate) fn handle_stored(&mut self, topic: SmolStr) {
@@ -363,10 +393,8 @@ impl ServiceTopics {
 
     /// A task was refused, and is repeated after a pause.
     pub(crate) fn retry(&mut self, task: Task, now: Time) {
-        if let Task::Subscribe(id) = task
-            && let Some(watch) = self.watches.get_mut(&id)
-        {
-            watch.progress = Progress::Starting;
+        if let Task::Subscribe(id) = task {
+            self.handle_watched(id, Watched::Interrupted);
         }
         self.retries.push_back((now + RETRY, task));
     }
@@ -378,26 +406,25 @@ impl ServiceTopics {
         }
     }
 
-    /// A watch has got everything up to a position. Returns whether that has made it current.
-    pub(crate) fn advance(&mut self, id: SubscriptionId, position: Position) -> bool {
-        if let Some(watch) = self.watches.get_mut(&id) {
-            watch.generation = position.generation;
+    /// A watch has got everything up to a position.
+    pub(crate) fn handle_reached(&mut self, id: SubscriptionId, position: Position) {
+        if let Some(watch) = self.watches.get_mut(&id)
+            && matches!(watch.progress, Progress::Replaying(head) if head <= position)
+        {
+            watch.progress = Progress::Current;
+            self.handle_watched(id, Watched::Current);
         }
-        let is_replayed =
-            |watch: &&mut Watch| matches!(watch.progress, Progress::Replaying(head) if head <= position);
-        self.watches
-            .get_mut(&id)
-            .filter(is_replayed)
-            .map(|watch| watch.progress = Progress::Current)
-            .is_some()
     }
 
-    /// The internal client was closed, so that all tasks begin anew. Returns the watches.
-    pub(crate) fn restart(&mut self) -> Vec<SubscriptionId> {
-        self.watches.values_mut().for_each(|watch| watch.progress = Progress::Starting);
+    /// The internal client was closed, so that all tasks begin anew.
+    pub(crate) fn restart(&mut self) {
+        for watch in self.watches.keys().copied().collect::<Vec<_>>() {
+            self.handle_watched(watch, Watched::Interrupted);
+        }
         let unknown = Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown });
-        self.results
-            .extend(std::mem::take(&mut self.sends).into_values().map(|(sender, _)| (sender, unknown)));
+        for send in self.sends.keys().copied().collect::<Vec<_>>() {
+            self.handle_sent(send, unknown);
+        }
         self.queued = Default::default();
         self.retries = VecDeque::new();
         let publishes = self.values.keys().cloned().map(Task::Publish);
@@ -406,7 +433,6 @@ impl ServiceTopics {
         for task in publishes.chain(subscribes).chain(self_check).collect::<Vec<_>>() {
             self.enqueue(task);
         }
-        self.watches.keys().copied().collect()
     }
 }
 

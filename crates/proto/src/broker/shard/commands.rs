@@ -162,6 +162,7 @@ impl Shard {
             self.clients.request_revocation_check();
         }
         self.services.handle_routes(&mut self.turn, &routes, now);
+        self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
         let is_own = |partition: &PartitionId| partition.home(self.turn.setup.shards) == self.turn.setup.id;
         let mut partitions: BTreeSet<PartitionId> =
             routes.ids().filter(is_own).chain(self.partitions.ids()).collect();

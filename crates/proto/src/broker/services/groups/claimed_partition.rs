@@ -1,93 +1,78 @@
-//! A partition of a group that this shard claims: its progress, and the member that reads it.
+//! A partition of a group that this shard owns or wants to own: its progress, and the member that reads it.
 
+use super::progress::{HeldProgress, Progress};
 use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
-use crate::broker::services::topics::{Kind, Watched, Watcher};
+use crate::broker::services::records::{ClaimId, News, Records, Urgency};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{Offset, Position, SubscriptionId, TopicFilter};
-use smol_str::SmolStr;
+use multibeam_wire::{ErrorCode, Generation, Offset, Position, TopicFilter};
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Time for a member to acknowledge the messages of a revoked partition. Afterwards the next member gets them again.
 const REVOKED_MAX: Duration = Duration::from_secs(5);
 
+/// The owner of a partition is evicted this often before the partition is taken from it. That takes about twice [`REVOKED_MAX`].
+const EVICTIONS_MAX: u8 = 18;
+
+/// The pause after a claim or a write has failed for a reason that does not go away at once.
+const RETRY: Duration = Duration::from_millis(200);
+
 /// Maximum number of unacknowledged sends that are tracked separately; later ones are merged. A member's window holds fewer
 /// messages, but gaps use no credit.
 const SENDS_MAX: usize = 4096;
 
-/// The progress is published at least this often within its time to live.
+/// The progress is stored at least this often within its time to live.
 const RENEWALS: u32 = 16;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ClaimedPartition {
-    /// The topic in which the progress is stored.
-    topic: SmolStr,
-    /// Version of the first record with this claim.
-    version: u64,
-    watch: Option<SubscriptionId>,
-    /// Whether the stored progress has been read.
-    is_loaded: bool,
+    ownership: Ownership,
     /// The group has not read the partition before, so it begins with the oldest message and without a gap.
     is_new: bool,
-    /// The highest position that any member is known to have acknowledged.
+    /// The highest position that any member is known to have acknowledged. It outlives a claim, because the record may have been lost.
     progress: Option<Position>,
-    /// The highest position that was read from the progress topic or published to it.
-    stored: Option<Position>,
-    /// When the progress has to be published again, so that it does not expire.
+    /// The position that the claim has read, or was last asked to save.
+    saving: Option<Position>,
+    /// The version of the last save, and that of the last one that is stored.
+    version: u32,
+    stored_version: u32,
+    /// When the progress has to be saved again, so that it does not expire.
     renew_at: Time,
+    /// Nothing is claimed or saved before this time.
+    paused_until: Time,
+    /// The error for the member, because there is no capacity for the record.
+    refusal: Option<ErrorCode>,
     consumer: Option<Consumer>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Ownership {
+    #[default]
+    Unclaimed,
+    Claiming(ClaimId),
+    /// The record was taken in this generation of the partition that stores it.
+    Owned(ClaimId, Generation),
+    /// The claim is closed or has failed, and is not done yet.
+    Ending,
 }
 
 /// The member that gets the messages of a partition.
 #[derive(Debug)]
 struct Consumer {
     member: Member,
-    /// The last position that was sent to the member.
-    cursor: Option<Position>,
     /// Positions that were sent, each with the delivery whose acknowledgement covers it.
     sends: VecDeque<(DeliveryNumber, Position)>,
     /// Set once the partition is revoked: the deadline for the member's remaining acknowledgements.
     revoked_until: Option<Time>,
 }
 
-/// The length is the same for all progress of a group, so that a full budget for values does not refuse later progress. `text` is the topic
-/// or filter, which `multibeam groups` shows for a group without members.
-pub(super) fn encode_progress(partition: PartitionId, position: Position, text: &str) -> Vec<u8> {
-    let numbers = [partition.number().into(), position.generation.0, position.offset.0].map(u64::to_be_bytes);
-    [numbers.as_flattened(), text.as_bytes()].concat()
-}
-
-pub(super) fn decode_progress(body: &[u8]) -> Option<(PartitionId, Position, &str)> {
-    let (numbers, text) = body.split_at_checked(24)?;
-    let ([partition, generation, offset], []) = numbers.as_chunks() else { return None };
-    let [partition, generation, offset] =
-        [partition, generation, offset].map(|word| u64::from_be_bytes(*word));
-    let partition = PartitionId::from_number(partition.try_into().ok()?);
-    Some((partition, Position::new(generation, offset), str::from_utf8(text).ok()?))
-}
-
 impl ClaimedPartition {
-    pub(super) fn new(key: &GroupKey, partition: PartitionId, version: u64) -> Self {
-        let topic = progress_topic(key, partition);
-        Self {
-            topic,
-            version,
-            watch: None,
-            is_loaded: false,
-            is_new: false,
-            progress: None,
-            stored: None,
-            renew_at: Time(0),
-            consumer: None,
-        }
-    }
-
     /// The progress of the partition, while a member here reads it.
     pub(super) fn progress_of_consumer(&self) -> Option<Position> {
         self.consumer.as_ref().and(self.progress)
@@ -95,7 +80,6 @@ impl ClaimedPartition {
 
     pub(super) fn note_sent(&mut self, number: DeliveryNumber, cursor: Position) {
         if let Some(consumer) = &mut self.consumer {
-            consumer.cursor = Some(cursor);
             consumer.sends.truncate(SENDS_MAX - 1);
             consumer.sends.push_back((number, cursor));
         }
@@ -121,42 +105,101 @@ impl ClaimedPartition {
         }
     }
 
+    /// Ends a revoked consumer once its member has acknowledged everything, or its time is over.
+    fn end_revoked_consumer(&mut self, now: Time) {
+        self.consumer.take_if(|consumer| {
+            let is_awaited = !consumer.sends.is_empty() && !mutations::on(Mutation::AcksNotAwaited);
+            consumer.revoked_until.is_some_and(|until| !is_awaited || until <= now)
+        });
+    }
+
+    /// Handles the news of its claim. Returns whether the partition has to be checked.
+    pub(super) fn handle_news(
+        &mut self,
+        id: ClaimId,
+        news: News,
+        records: &mut Records<HeldProgress>,
+        turn: &Turn,
+    ) -> bool {
+        match news {
+            News::Opened(generation) if self.ownership == Ownership::Claiming(id) => {
+                let found = records.holder(id).expect("a claim with news exists").progress.position;
+                self.ownership = Ownership::Owned(id, generation);
+                self.is_new &= found <= self.progress;
+                self.progress = self.progress.max(found);
+                self.saving = found;
+                self.version = 0;
+                self.stored_version = 0;
+                self.renew_at = turn.now + turn.config.group_expiry / RENEWALS;
+            }
+            News::Saved(version) => {
+                self.stored_version = version;
+                return self.is_new;
+            }
+            // The partition is released when the assignment says so. Until then, a write shows whether it was taken by force.
+            News::Wanted => {
+                records.verify(id);
+                return false;
+            }
+            News::Lost => self.ownership = Ownership::Ending,
+            News::Outrun => {
+                self.ownership = Ownership::Ending;
+                self.paused_until = turn.now + RETRY;
+            }
+            News::Refused(code) => {
+                self.saving = None;
+                self.paused_until = turn.now + RETRY;
+                // The member waits for space on the disk.
+                self.refusal = Some(code).filter(|code| *code != ErrorCode::DiskFull);
+            }
+            News::Done => {
+                records.remove(id);
+                self.ownership = Ownership::Unclaimed;
+            }
+            News::Opened(_) | News::Adopted | News::Taken | News::Published | News::Dropped => return false,
+        }
+        true
+    }
+
+    /// Saves the progress if it has moved, or has to be renewed.
+    fn save_if_due(&mut self, records: &mut Records<HeldProgress>, turn: &mut Turn) {
+        let Ownership::Owned(id, _) = self.ownership else { return };
+        let is_due = self.progress > self.saving || self.renew_at <= turn.now;
+        if is_due && self.paused_until <= turn.now {
+            turn.work += work::MATCH;
+            self.saving = self.progress;
+            self.version = self.version.wrapping_add(1);
+            self.renew_at = turn.now + turn.config.group_expiry / RENEWALS;
+            records.save(id, self.version, Urgency::Urgent, |held| held.advance(self.progress));
+        }
+    }
+
     /// Gives a partition without stored progress its first one, so that the group gets a gap for whatever it misses from now on.
     ///
     /// If the partition that stores the progress has ever lost its messages, a new group can't be told from one that has lost its
     /// progress. The group then resumes at the very beginning, and also gets a gap for what it may have missed before. So does a group
-    /// that `has_moved`, because a change of the classes has replaced some of its partitions.
-    fn begin_progress(&mut self, turn: &Turn, partition: PartitionId, has_moved: bool) {
-        let of_progress = turn.routes().partition(turn.config.classes.partition_of(&self.topic));
+    /// whose partitions were replaced by a change of the classes.
+    fn begin_progress(&mut self, turn: &Turn, partition: PartitionId, history: History) {
         let of_messages = turn.routes().partition(partition);
-        self.is_new = !(of_progress.is_renewed || has_moved) || mutations::on(Mutation::LostProgressLooksNew);
-        let has_lost_generation = !self.is_new && (of_messages.is_renewed || has_moved);
+        self.is_new =
+            !(history.may_be_lost || history.has_moved) || mutations::on(Mutation::LostProgressLooksNew);
+        let has_lost_generation = !self.is_new && (of_messages.is_renewed || history.has_moved);
         let first = Position { generation: of_messages.generation, offset: Offset(0) };
         self.progress = Some(if has_lost_generation { Position::default() } else { first });
     }
+}
 
-    /// Returns whether the claim has to be checked.
-    pub(super) fn handle_watched(&mut self, watched: Watched<'_>) -> bool {
-        match watched {
-            Watched::Current => self.is_loaded = true,
-            Watched::Skipped => return false,
-            // An empty message deletes the progress, but the group still has members.
-            Watched::Lost | Watched::Message([]) => self.stored = None,
-            Watched::Message(body) => {
-                let read = decode_progress(body).map(|(_, position, _)| position);
-                let is_news = read > self.progress;
-                self.progress = self.progress.max(read);
-                self.stored = self.stored.max(read);
-                self.is_new &= !is_news;
-                return is_news;
-            }
-        }
-        true
-    }
+/// Why a partition without progress may have had one.
+#[derive(Clone, Copy)]
+struct History {
+    /// The partition that stores the progress has lost its messages at some time.
+    may_be_lost: bool,
+    /// The group has had partitions that its topic or filter does not have any more.
+    has_moved: bool,
 }
 
 impl Services<'_> {
-    /// Takes the next steps for a partition. Returns when it has to be checked again.
+    /// Takes the next steps for a partition. Returns when it has to be checked again, unless the news of its claim will cause that.
     pub(super) fn advance_claim(
         &mut self,
         key: &GroupKey,
@@ -164,46 +207,31 @@ impl Services<'_> {
         work_max: u64,
         now: Time,
     ) -> Option<Duration> {
-        let group = self.state.groups.known(key);
+        let groups = &mut self.state.groups;
+        let group = groups.all.get_mut(key).expect("the group exists");
         let assigned = group.assigned.as_ref()?.get(&partition);
         let next = assigned.and_then(|member| group.members.get(member)).copied();
         let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
         if let Some(consumer) = &claim.consumer {
             claim.handle_ack(self.clients[consumer.member.connection.slot].window.acked());
         }
-        let is_done = |consumer: &mut Consumer| {
-            let is_awaited = !consumer.sends.is_empty() && !mutations::on(Mutation::AcksNotAwaited);
-            consumer.revoked_until.is_some_and(|until| !is_awaited || until <= now)
-        };
-        claim.consumer.take_if(is_done);
+        claim.end_revoked_consumer(now);
         if self.turn.work >= work_max {
             return Some(Duration::ZERO);
         }
-        if let Some(code) = self.state.topics.take_refusal(&claim.topic) {
-            claim.progress = None;
-            claim.stored = None;
-            if let Some(Member { connection, subscription, request }) =
-                claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
-            {
-                self.subscriptions().refuse(connection, subscription, request, code);
-                return Some(Duration::ZERO);
-            }
-        }
-        if let Some(progress) =
-            claim.progress.filter(|_| claim.progress > claim.stored || claim.renew_at <= now)
+        if let Some(code) = claim.refusal.take()
+            && let Some(member) = claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
         {
-            self.turn.work += work::MATCH;
-            let body = encode_progress(partition, progress, &group.text);
-            let expiry = self.turn.config.group_expiry;
-            claim.stored = claim.progress;
-            claim.renew_at = now + expiry / RENEWALS;
-            self.state.topics.put(group.user, &claim.topic, body, Kind::LastValue(Some(expiry)));
+            self.subscriptions().refuse(member.connection, member.subscription, member.request, code);
+            return Some(Duration::ZERO);
         }
+        claim.save_if_due(&mut groups.records, self.turn);
+        let is_owned = matches!(claim.ownership, Ownership::Owned(..));
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
-            // The progress is ahead of the cursor if another member has read the partition in the meantime.
-            (Some(consumer), _) if Some(consumer.member) == next && consumer.cursor >= claim.progress => {
-                Some(if consumer.sends.is_empty() { claim.renew_at.since(now) } else { SAVE_EACH })
+            (Some(consumer), _) if Some(consumer.member) == next && is_owned => {
+                let is_idle = consumer.sends.is_empty() && claim.progress <= claim.saving;
+                Some(if is_idle { claim.renew_at.max(claim.paused_until).since(now) } else { SAVE_EACH })
             }
             (Some(consumer), _) => {
                 consumer.revoked_until = Some(now + REVOKED_MAX);
@@ -213,69 +241,92 @@ impl Services<'_> {
                 }
                 Some(Duration::ZERO)
             }
-            (None, Some(member)) => self.begin_consumer(key, partition, member),
-            (None, None) if self.state.topics.is_stored(&claim.topic) => {
-                if let Some(watch) = claim.watch {
-                    self.state.topics.unwatch(watch);
-                }
-                group.claims.remove(&partition);
+            (None, Some(member)) => self.acquire_partition(key, partition, member, now),
+            (None, None) => {
+                self.release_partition(key, partition);
                 None
             }
-            (None, None) => Some(HAND_OVER_EACH),
         }
     }
 
-    /// Gives the partition to a member once no other shard claims it, and its progress is known. Returns when it has to be
-    /// checked again.
-    fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) -> Option<Duration> {
-        let group = self.state.groups.known(key);
-        self.turn.work += work::of_subscribers(group.others.len());
-        let is_alone = group.read_back >= Some(group.claims[&partition].version)
-            && !group.others.live(self.turn.routes()).any(|record| record.has_claim(partition));
-        if !is_alone && !mutations::on(Mutation::ClaimsIgnored) {
-            return None;
-        }
+    /// Takes the next step towards giving a partition to a member. Returns when it has to be checked again.
+    fn acquire_partition(
+        &mut self,
+        key: &GroupKey,
+        partition: PartitionId,
+        member: Member,
+        now: Time,
+    ) -> Option<Duration> {
+        let groups = &mut self.state.groups;
+        let group = groups.all.get_mut(key).expect("the group exists");
         let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
-        let watch = *claim.watch.get_or_insert_with(|| {
-            self.state.topics.watch(claim.topic.clone(), Watcher::Progress(key.clone(), partition))
-        });
-        if !claim.is_loaded {
-            return None;
+        if now < claim.paused_until {
+            return Some(claim.paused_until.since(now));
         }
-        if claim.progress.is_none() {
-            // Only the record of the generation that the watch has read tells whether progress may have been lost.
-            let record = self.turn.routes().partition(self.turn.config.classes.partition_of(&claim.topic));
-            if record.generation != self.state.topics.generation(watch) {
-                return Some(HAND_OVER_EACH);
+        match claim.ownership {
+            Ownership::Unclaimed => {
+                self.turn.work += work::SUBSCRIPTION;
+                let progress = Progress { partition, position: None, text: group.text.clone() };
+                let held = |_| HeldProgress { group: key.clone(), progress };
+                let evictions = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { EVICTIONS_MAX };
+                claim.ownership =
+                    Ownership::Claiming(groups.records.claim(held, group.payer, evictions, self.turn));
+                None
             }
-            // The watch schedules the group when it is done.
-            let current = group.assigned.as_ref().filter(|_| group.partitions_watch.is_none())?;
-            claim.begin_progress(
-                self.turn,
-                partition,
-                group.partitions.iter().any(|known| !current.contains_key(known)),
-            );
-            return Some(Duration::ZERO);
+            Ownership::Claiming(_) | Ownership::Ending => None,
+            Ownership::Owned(_, generation) if claim.progress.is_none() => {
+                let topic = progress_topic(key, partition);
+                let stored_in = self.turn.routes().partition(self.turn.config.classes.partition_of(&topic));
+                // Routes that are older than the claim can't tell whether progress may have been lost.
+                if stored_in.generation < generation {
+                    return Some(HAND_OVER_EACH);
+                }
+                // The watch schedules the group when it is done.
+                let current = group.assigned.as_ref().filter(|_| group.partitions_watch.is_none())?;
+                let has_moved = group.partitions.iter().any(|known| !current.contains_key(known));
+                claim.begin_progress(
+                    self.turn,
+                    partition,
+                    History { may_be_lost: stored_in.is_renewed, has_moved },
+                );
+                Some(Duration::ZERO)
+            }
+            Ownership::Owned(..) if claim.is_new && claim.stored_version != claim.version => None,
+            Ownership::Owned(..) => {
+                self.begin_consumer(key, partition, member);
+                // The next check schedules the renewal of the progress.
+                Some(SAVE_EACH)
+            }
         }
-        if claim.is_new && !self.state.topics.is_stored(&claim.topic) {
-            return Some(HAND_OVER_EACH);
-        }
+    }
+
+    fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) {
+        let group = self.state.groups.known(key);
+        let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
         let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
-        claim.consumer =
-            Some(Consumer { member, cursor: claim.progress, sends: VecDeque::new(), revoked_until: None });
+        claim.consumer = Some(Consumer { member, sends: VecDeque::new(), revoked_until: None });
         let name = TopicLogName {
             text: group.text.clone(),
             partition,
             filter: TopicFilter::has_wildcard(&group.text),
         };
-        self.subscriptions().add_partition(
-            member.connection,
-            member.subscription,
-            member.request,
-            name,
-            cursor,
-        );
-        // The next check schedules the renewal of the progress.
-        Some(SAVE_EACH)
+        let Member { connection, subscription, request } = member;
+        self.subscriptions().add_partition(connection, subscription, request, name, cursor);
+    }
+
+    /// Takes the next step towards giving up a partition that no member here reads.
+    fn release_partition(&mut self, key: &GroupKey, partition: PartitionId) {
+        let groups = &mut self.state.groups;
+        let claims = &mut groups.all.get_mut(key).expect("the group exists").claims;
+        let claim = claims.get_mut(&partition).expect("the partition is claimed");
+        match claim.ownership {
+            Ownership::Unclaimed => _ = claims.remove(&partition),
+            Ownership::Claiming(id) | Ownership::Owned(id, _) => {
+                self.turn.work += work::MATCH;
+                groups.records.close(id, Urgency::Urgent, |held| held.advance(claim.progress));
+                claim.ownership = Ownership::Ending;
+            }
+            Ownership::Ending => {}
+        }
     }
 }

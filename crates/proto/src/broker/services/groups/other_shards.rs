@@ -1,16 +1,16 @@
-//! [`OtherShards`]: the last record of each other shard that has members of a group.
+//! [`OtherShards`]: the last roster of each other shard that has members of a group.
 //!
-//! A record can be evicted or lost before this shard has read it, and it may have been the one that gave up a partition. After a gap, this
-//! shard therefore has the others publish their records again, and drops those that do not come.
+//! A roster can be evicted or lost before this shard has read it, and it may have been the one in which a member left. After a gap, this
+//! shard therefore has the others publish their rosters again, and drops those that do not come.
 
-use super::Record;
+use super::Roster;
 use crate::broker::base::routes::Routes;
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Time for the other shards to publish their records again. Dropping the record of a slow one only causes duplicates.
+/// Time for the other shards to publish their rosters again. Dropping the roster of a slow one at most causes duplicates.
 const DOUBT_MAX: Duration = Duration::from_secs(5);
 
 /// A node, and the number of one of its shards.
@@ -18,68 +18,64 @@ type ShardName = (NodeId, u16);
 
 #[derive(Debug, Default)]
 pub(super) struct OtherShards {
-    records: BTreeMap<ShardName, Record>,
-    /// The number of gaps in the watch on the records.
+    rosters: BTreeMap<ShardName, Roster>,
+    /// The number of gaps in the watch on the rosters.
     gaps: u64,
-    /// The shards that have not published a record since a gap.
+    /// The shards that have not published a roster since a gap.
     doubted: BTreeMap<ShardName, Doubt>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Doubt {
-    /// No record of this shard has asked for a repetition yet. One with at least this number of gaps does.
+    /// No roster of this shard has asked for a repetition yet. One with at least this number of gaps does.
     NotAsked { gaps: u64 },
-    /// The record is dropped at this time.
+    /// The roster is dropped at this time.
     Until(Time),
 }
 
-/// What a record has changed.
-pub(super) struct News {
+/// What a roster has changed.
+pub(super) struct Changes {
     pub(super) have_members_changed: bool,
-    /// Its shard has had a gap, and needs the record of this one again.
-    pub(super) has_missed_records: bool,
+    /// Its shard has had a gap, and needs the roster of this one again.
+    pub(super) has_missed_rosters: bool,
 }
 
 impl OtherShards {
-    pub(super) fn len(&self) -> usize {
-        self.records.len()
-    }
-
     pub(super) const fn gaps(&self) -> u64 {
         self.gaps
     }
 
-    /// The records of the shards whose nodes are members of the cluster.
-    pub(super) fn live<'a>(&'a self, routes: &'a Routes) -> impl Iterator<Item = &'a Record> {
-        self.records.values().filter(|record| routes.is_member(record.node))
+    /// The rosters of the shards whose nodes are members of the cluster.
+    pub(super) fn live<'a>(&'a self, routes: &'a Routes) -> impl Iterator<Item = &'a Roster> {
+        self.rosters.values().filter(|roster| routes.is_member(roster.node))
     }
 
-    pub(super) fn handle_record(&mut self, record: Record) -> News {
-        let shard = (record.node.node, record.shard);
+    pub(super) fn handle_roster(&mut self, roster: Roster) -> Changes {
+        let shard = (roster.node.node, roster.shard);
         self.doubted.remove(&shard);
-        let before = self.records.remove(&shard);
-        let news = News {
+        let before = self.rosters.remove(&shard);
+        let changes = Changes {
             have_members_changed: before
                 .as_ref()
-                .is_none_or(|before| before.node != record.node || before.members != record.members),
-            has_missed_records: record.gaps != before.map_or(0, |before| before.gaps),
+                .is_none_or(|before| before.node != roster.node || before.members != roster.members),
+            has_missed_rosters: roster.gaps != before.map_or(0, |before| before.gaps),
         };
-        if !record.members.is_empty() || !record.claims.is_empty() {
-            self.records.insert(shard, record);
+        if !roster.members.is_empty() {
+            self.rosters.insert(shard, roster);
         }
-        news
+        changes
     }
 
-    /// The watch has missed records. That does not extend the time of a shard that is doubted already.
+    /// The watch has missed rosters. That does not extend the time of a shard that is doubted already.
     pub(super) fn handle_gap(&mut self) {
         self.gaps += 1;
-        for shard in self.records.keys() {
+        for shard in self.rosters.keys() {
             self.doubted.entry(*shard).or_insert(Doubt::NotAsked { gaps: self.gaps });
         }
     }
 
-    /// This shard has read back its own record, so the others can see it too.
-    pub(super) fn handle_own_record(&mut self, own: &Record, now: Time) {
+    /// This shard has read back its own roster, so the others can see it too.
+    pub(super) fn handle_own_roster(&mut self, own: &Roster, now: Time) {
         for doubt in self.doubted.values_mut() {
             if matches!(*doubt, Doubt::NotAsked { gaps } if gaps <= own.gaps) {
                 *doubt = Doubt::Until(now + DOUBT_MAX);
@@ -92,14 +88,14 @@ impl OtherShards {
         self.doubted.values().filter_map(|doubt| doubt.deadline()).min()
     }
 
-    /// Drops the records that were not published again in time. Returns whether there were any.
+    /// Drops the rosters that were not published again in time. Returns whether there were any.
     pub(super) fn remove_silent(&mut self, now: Time) -> bool {
-        let before = self.records.len();
+        let before = self.rosters.len();
         let is_over = |_: &ShardName, doubt: &mut Doubt| doubt.deadline().is_some_and(|at| at <= now);
         for (shard, _) in self.doubted.extract_if(.., is_over) {
-            self.records.remove(&shard);
+            self.rosters.remove(&shard);
         }
-        self.records.len() < before
+        self.rosters.len() < before
     }
 }
 
@@ -113,33 +109,33 @@ impl Doubt {
 mod tests {
     use super::*;
 
-    fn record(shard: u16, gaps: u64) -> Record {
-        Record { shard, gaps, members: vec![shard.into()], ..Record::default() }
+    fn roster(shard: u16, gaps: u64) -> Roster {
+        Roster { shard, gaps, members: vec![shard.into()], ..Roster::default() }
     }
 
     #[test]
-    fn record_that_is_not_repeated_after_a_gap_is_dropped() {
+    fn roster_that_is_not_repeated_after_a_gap_is_dropped() {
         let mut others = OtherShards::default();
-        others.handle_record(record(1, 0));
-        others.handle_record(record(2, 0));
+        others.handle_roster(roster(1, 0));
+        others.handle_roster(roster(2, 0));
         others.handle_gap();
-        others.handle_own_record(&record(0, 0), Time(0));
-        assert_eq!(others.next_removal(), None, "that record is from before the gap");
-        others.handle_own_record(&record(0, 1), Time(0));
-        // A further gap must not keep the record for longer.
+        others.handle_own_roster(&roster(0, 0), Time(0));
+        assert_eq!(others.next_removal(), None, "that roster is from before the gap");
+        others.handle_own_roster(&roster(0, 1), Time(0));
+        // A further gap must not keep the roster for longer.
         others.handle_gap();
-        others.handle_own_record(&record(0, 2), Time(0) + DOUBT_MAX / 2);
-        others.handle_record(record(2, 0));
+        others.handle_own_roster(&roster(0, 2), Time(0) + DOUBT_MAX / 2);
+        others.handle_roster(roster(2, 0));
         assert!(!others.remove_silent(Time(0) + DOUBT_MAX / 2));
         assert!(others.remove_silent(Time(0) + DOUBT_MAX));
-        assert_eq!(Vec::from_iter(others.records.values()), [&record(2, 0)]);
+        assert_eq!(Vec::from_iter(others.rosters.values()), [&roster(2, 0)]);
         assert_eq!(others.next_removal(), None);
     }
 
     #[test]
     fn each_gap_of_another_shard_asks_for_one_repetition() {
         let mut others = OtherShards::default();
-        let asks = [0, 1, 1, 3].map(|gaps| others.handle_record(record(1, gaps)).has_missed_records);
+        let asks = [0, 1, 1, 3].map(|gaps| others.handle_roster(roster(1, gaps)).has_missed_rosters);
         assert_eq!(asks, [false, true, false, true]);
     }
 }

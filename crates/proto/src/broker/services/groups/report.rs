@@ -1,6 +1,6 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
-use super::claimed_partition::decode_progress;
+use super::progress::Progress;
 use super::{KEY_PREFIX, name_of};
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
@@ -39,9 +39,9 @@ impl Services<'_> {
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
         for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
             let is_wanted = leads(stored_in) && is_listed(&value.topic);
-            let progress = decode_progress(&value.body).filter(|_| is_wanted);
-            let Some((partition, position, text)) = progress else { continue };
-            let Some(row) = list.row(name_of(&value.topic), text, 1) else { break };
+            let progress = is_wanted.then(|| Progress::of_record(&value.body)).flatten();
+            let Some(Progress { partition, position: Some(position), text }) = progress else { continue };
+            let Some(row) = list.row(name_of(&value.topic), &text, 1) else { break };
             row.progress.insert(partition, position);
         }
         let led = self.partitions.ids().into_iter().filter(|partition| leads(*partition));

@@ -2,8 +2,8 @@
 
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::{ClientSlot, Turn, work};
-use crate::broker::services::sessions::SessionKey;
-use crate::broker::services::topics::{Message, Sender, ServiceTopics};
+use crate::broker::mqtt::store::SessionKey;
+use crate::broker::services::topics::Message;
 use crate::time::Time;
 use serde::{Deserialize, Serialize};
 use smol_str::format_smolstr;
@@ -133,7 +133,8 @@ impl Outgoing {
         (!self.is_sending && !self.queued.is_empty()).then_some(self.paused_until)
     }
 
-    pub(super) fn send(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+    /// The message with the next announcements. The caller has to send it, and to pass its result to [`Outgoing::handle_result`].
+    pub(super) fn next_message(&mut self, turn: &mut Turn) -> Message {
         let mut batch = Vec::new();
         while batch.len() < BATCH_MAX
             && let Some((id, pending)) = self.queued.pop_first()
@@ -148,7 +149,7 @@ impl Outgoing {
         let shard = turn.setup.id.0;
         let topic = format_smolstr!("{TOPIC_PREFIX}{node:x}-{shard}-{}", self.last_topic);
         let body = postcard::to_allocvec(&batch).unwrap_or_default();
-        topics.send(Sender::Announcements, Message { topic, body, ..Message::default() });
+        Message { topic, body, ..Message::default() }
     }
 
     pub(super) fn handle_result(&mut self, is_stored: bool, now: Time) {

@@ -20,29 +20,30 @@ mod outgoing;
 #[cfg(test)]
 mod tests;
 
-use super::sessions::{News, SessionKey};
-use super::topics::{Message, Sender, ServiceTopics, Watched, Watcher};
+use super::news::News;
+use super::store::SessionKey;
 use crate::broker::base::columns::Column;
 use crate::broker::base::entry::{Properties, condition};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn, work};
+use crate::broker::services::topics::{
+    Event, Lane, Mailbox, Message, SendId, ServiceTopics, WatchStart, Watched,
+};
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use checks::Checks;
+use checks::{Check, Checks};
 use multibeam_random::mix;
 use multibeam_wire::{ErrorCode, SubscriptionId};
 use outgoing::{Announcement, AnnouncementId, Kind, Outgoing, TOPIC_PREFIX};
 use smol_str::SmolStr;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-pub(crate) use checks::Check;
-
 /// Memory of a transient session, with its entry in the index.
-pub(crate) const TRANSIENT_BYTES: usize = size_of::<Option<Transient>>() + 2 * size_of::<ClientSlot>();
+pub(super) const TRANSIENT_BYTES: usize = size_of::<Option<Transient>>() + 2 * size_of::<ClientSlot>();
 
 /// The transient session of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -71,13 +72,16 @@ struct Watch {
 }
 
 /// See the module's documentation.
-#[derive(Debug, Default)]
-pub(crate) struct ClientIds {
+#[derive(Debug)]
+pub(super) struct ClientIds {
+    mailbox: Mailbox,
     sessions: Column<Transient>,
     /// The slots of the sessions that hold their id, by key.
     holders: SlotIndex,
     outgoing: Outgoing,
     checks: Checks,
+    /// The checks that have no result yet. Any other send is a message with announcements.
+    checking: BTreeMap<SendId, Check>,
     /// The shard watches the announcements while it has transient sessions.
     watch: Option<Watch>,
     news: VecDeque<(ConnectionId, News)>,
@@ -91,16 +95,29 @@ impl Watch {
 
 /// For the protocol, and for the sessions that have a record.
 impl ClientIds {
+    pub(super) fn new(topics: &mut ServiceTopics) -> Self {
+        Self {
+            mailbox: topics.open_mailbox(Lane::Services),
+            sessions: Column::default(),
+            holders: SlotIndex::default(),
+            outgoing: Outgoing::default(),
+            checks: Checks::default(),
+            checking: BTreeMap::new(),
+            watch: None,
+            news: VecDeque::new(),
+        }
+    }
+
     /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and may get [`News::TakenOver`]
     /// at any time.
-    pub(crate) fn claim(&mut self, id: ConnectionId, user: UserKey, key: SessionKey, turn: &mut Turn) {
+    pub(super) fn claim(&mut self, id: ConnectionId, user: UserKey, key: SessionKey, turn: &mut Turn) {
         let announcement = self.outgoing.announce(key, Some((id.slot, user)), turn);
         self.sessions
             .put(id.slot, Transient { key, announcement, generation: id.generation, step: Step::Announcing });
     }
 
     /// Ends the transient session of a client, if it has one.
-    pub(crate) fn release(&mut self, slot: ClientSlot, turn: &Turn) {
+    pub(super) fn release(&mut self, slot: ClientSlot, turn: &Turn) {
         let Some(session) = self.sessions.at(slot).copied() else { return };
         self.holders.remove(hash(session.key, turn), slot, |slot| hash(self.sessions[*slot].key, turn));
         self.outgoing.remove(session.announcement);
@@ -114,11 +131,11 @@ impl ClientIds {
     }
 
     /// Whether further sessions with a record may begin. Their announcements outlive their connections, so they need a limit.
-    pub(crate) fn has_capacity(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.outgoing.has_capacity()
     }
 
-    pub(crate) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
+    pub(super) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
         self.news.pop_front()
     }
 }
@@ -136,7 +153,7 @@ impl ClientIds {
     }
 
     /// Handles what the watch on the announcements has received.
-    pub(super) fn handle_watched(&mut self, watched: Watched<'_>, turn: &mut Turn) {
+    fn handle_watched(&mut self, watched: &Watched, turn: &mut Turn) {
         match watched {
             Watched::Message(body) => {
                 let batch: Vec<Announcement> = postcard::from_bytes(body).unwrap_or_default();
@@ -144,7 +161,7 @@ impl ClientIds {
                 batch.into_iter().for_each(|announcement| self.handle_announcement(announcement, turn));
             }
             Watched::Current => {}
-            Watched::Skipped | Watched::Lost => {
+            Watched::Skipped | Watched::Lost | Watched::Interrupted => {
                 if let Some(watch) = &mut self.watch {
                     watch.has_gap = true;
                 }
@@ -183,13 +200,15 @@ impl ClientIds {
         self.sessions.at(slot).is_some()
     }
 
-    /// Handles the result of a message with announcements.
-    pub(super) fn handle_sent(&mut self, result: Result<(), ErrorCode>, now: Time) {
-        self.outgoing.handle_result(result.is_ok(), now);
+    fn handle_sent(&mut self, send: SendId, result: Result<(), ErrorCode>, turn: &Turn) {
+        match self.checking.remove(&send) {
+            Some(check) => self.handle_checked(check, result, turn),
+            None => self.outgoing.handle_result(result.is_ok(), turn.now),
+        }
     }
 
     /// Handles the result of the check for a record.
-    pub(super) fn handle_checked(&mut self, check: Check, result: Result<(), ErrorCode>, turn: &Turn) {
+    fn handle_checked(&mut self, check: Check, result: Result<(), ErrorCode>, turn: &Turn) {
         self.checks.handle_done(check);
         let id = check.connection;
         let Some(Transient { step, .. }) = self.session(id) else { return };
@@ -206,15 +225,33 @@ impl ClientIds {
         }
     }
 
+    /// Handles the results and the announcements that have come in, within one share of the turn.
+    fn receive(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let work_max = turn.end_of_share();
+        while let Some(event) = topics.poll(self.mailbox) {
+            match event {
+                Event::Sent { send, result } => {
+                    self.handle_sent(send, result.map(drop).map_err(|refusal| refusal.code), turn)
+                }
+                Event::Watched { watched, .. } => self.handle_watched(&watched, turn),
+            }
+            if turn.work >= work_max {
+                break;
+            }
+        }
+    }
+
     /// Takes the steps that are due, within one share of the turn.
-    pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
+    pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let now = turn.now;
+        self.receive(topics, turn);
         self.update_watch(topics, now);
         let work_max = turn.end_of_share();
         while self.check_next(topics, turn, now) | self.remind_next() && turn.work < work_max {
             turn.work += work::MATCH;
         }
         if self.may_send(topics) && self.outgoing.next_send().is_some_and(|at| at <= now) {
-            self.outgoing.send(topics, turn);
+            topics.send(self.mailbox, self.outgoing.next_message(turn));
         }
     }
 
@@ -238,7 +275,7 @@ impl ClientIds {
     fn update_watch(&mut self, topics: &mut ServiceTopics, now: Time) {
         match (self.has_sessions(), &mut self.watch) {
             (true, None) => {
-                let id = topics.watch(SmolStr::from_iter([TOPIC_PREFIX, "*"]), Watcher::Announcements);
+                let id = topics.watch(self.mailbox, SmolStr::from_iter([TOPIC_PREFIX, "*"]), WatchStart::New);
                 self.watch = Some(Watch { id, has_gap: false, to_remind: 0..0, owes_pass: false });
             }
             (true, Some(watch)) if watch.has_gap && topics.is_current(watch.id) => {
@@ -269,10 +306,8 @@ impl ClientIds {
         let properties =
             Properties { headers: condition(None), is_last_value: true, ..Properties::default() };
         turn.work += work::FRAME;
-        topics.send(
-            Sender::Check(check),
-            Message { topic: session.key.topic(), properties, ..Message::default() },
-        );
+        let message = Message { topic: session.key.topic(), properties, ..Message::default() };
+        self.checking.insert(topics.send(self.mailbox, message), check);
         true
     }
 

@@ -1,28 +1,20 @@
-//! [`Record`]: what the cluster stores about a session.
+//! [`SessionRecord`]: what the cluster stores about a session.
 
-use crate::broker::base::routes::Membership;
+use crate::broker::services::records::Content;
 use crate::broker::services::topics::Message;
 use crate::class::SESSION_SUFFIX;
 use multibeam_random::mix;
 use multibeam_token::digest;
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
-use std::num::NonZeroU64;
 
 /// A cryptographic hash of the subject and the client id, so that nobody can take over the session of another user. It is an array, because
 /// a `u128` would raise the alignment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct SessionKey([u8; 16]);
 
-/// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional publish can refer to it.
-pub(super) type Tag = NonZeroU64;
-
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct Record {
-    /// `None` once nothing is left to do for the session until its client returns.
-    pub(super) owner: Option<Owner>,
-    /// The owner has a connection, and so may have newer state.
-    pub(super) is_connected: bool,
+pub(super) struct SessionRecord {
     /// Nothing was sent to the client after `state` was taken.
     pub(super) is_exact: bool,
     /// The claim that began the session.
@@ -37,13 +29,6 @@ pub(super) struct Record {
     /// Subscriptions and packets in flight, in an encoding that only the protocol knows.
     #[serde(with = "serde_bytes")]
     pub(super) state: Vec<u8>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(super) struct Owner {
-    pub(super) membership: Membership,
-    pub(super) shard: u16,
-    pub(super) claim: u64,
 }
 
 /// A message that is published when a connection ends without notice.
@@ -85,19 +70,24 @@ impl Will {
     }
 }
 
-impl Record {
-    pub(super) fn encode(&self, tag: Tag) -> Vec<u8> {
-        postcard::to_extend(self, tag.get().to_be_bytes().to_vec()).unwrap_or_default()
+impl Content for SessionRecord {
+    fn encode(&self, out: &mut Vec<u8>) {
+        *out = postcard::to_extend(self, std::mem::take(out)).expect("a record can be encoded");
     }
 
-    /// A value that is not a record counts as one without a session, so that a claim can replace it.
-    pub(super) fn decode(body: &[u8]) -> Option<(Tag, Self)> {
-        let (tag, rest) = body.split_first_chunk()?;
-        Some((Tag::new(u64::from_be_bytes(*tag))?, postcard::from_bytes(rest).unwrap_or_default()))
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        postcard::from_bytes(bytes).ok()
     }
 
-    /// Decodes only the owner, which is the first field.
-    pub(super) fn owner_in(body: &[u8]) -> Option<Owner> {
-        postcard::from_bytes(body.get(size_of::<Tag>()..)?).ok()?
+    fn is_kept(&self) -> bool {
+        self.expiry_s > 0
+    }
+
+    fn needs_owner(&self) -> bool {
+        self.will.is_some() || self.due.is_some()
+    }
+
+    fn has_due_message(&self) -> bool {
+        self.due.is_some()
     }
 }

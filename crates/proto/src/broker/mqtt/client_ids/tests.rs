@@ -1,14 +1,13 @@
 //! A model in which connections with one client id race on three shards, while messages are delayed, fail or are missed.
 
-use super::super::topics::Task;
 use super::*;
 use crate::broker::base::ShardSetup;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::mail::command::PublishRefusal;
-use crate::broker::services::topics::Lane;
+use crate::broker::services::topics::Task;
 use crate::ids::ShardId;
 use multibeam_random::Random;
-use multibeam_wire::{Outcome, Position};
+use multibeam_wire::{Generation, Outcome, Position};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ struct Shard {
     /// The index of the next message for its watch.
     cursor: Option<usize>,
     /// The results of its sends, which it has not got yet.
-    results: VecDeque<(u64, Result<(), ErrorCode>)>,
+    results: VecDeque<(SendId, Result<(), ErrorCode>)>,
 }
 
 struct Model {
@@ -50,13 +49,8 @@ impl Model {
                 seed: 1,
             };
             let turn = Turn::new(ShardConfig::default(), setup);
-            Shard {
-                ids: Default::default(),
-                topics: Default::default(),
-                turn,
-                cursor: None,
-                results: VecDeque::new(),
-            }
+            let mut topics = ServiceTopics::default();
+            Shard { ids: ClientIds::new(&mut topics), topics, turn, cursor: None, results: VecDeque::new() }
         };
         let shards = (0..SHARDS).map(shard).collect();
         Self {
@@ -93,17 +87,13 @@ impl Model {
     fn advance(&mut self, at: usize) {
         let Shard { ids, topics, turn, results, .. } = self.shard(at);
         for (send, result) in results.drain(..) {
-            topics
-                .handle_sent(send, result.map_err(|code| PublishRefusal { code, outcome: Outcome::Unknown }));
-            match topics.poll_result().unwrap().0 {
-                Sender::Check(check) => ids.handle_checked(check, result, turn),
-                Sender::Announcements => ids.handle_sent(result, turn.now),
-                other @ (Sender::Session(_) | Sender::Eviction(_) | Sender::Member(_)) => panic!("{other:?}"),
-            }
+            let refusal = |code| PublishRefusal { code, outcome: Outcome::Unknown };
+            topics.handle_sent(send, result.map(|()| Generation(1)).map_err(refusal));
         }
+        ids.receive(topics, turn);
         // Without a pending timer, a shard would sleep.
         while ids.news.is_empty() && ids.wake(topics).is_due(turn.now) {
-            ids.advance(topics, turn, turn.now);
+            ids.advance(topics, turn);
         }
         ids.invariants();
         while let Some((id, news)) = self.shards[at].ids.poll_news() {
@@ -124,7 +114,8 @@ impl Model {
         match task {
             Task::Subscribe(id) if shard.topics.watched(id).is_some() => {
                 shard.topics.handle_started(id, Position::default());
-                shard.topics.advance(id, Position::default());
+                shard.topics.handle_reached(id, Position::default());
+                shard.ids.receive(&mut shard.topics, &mut shard.turn);
                 shard.cursor = Some(self.log.len());
             }
             Task::Unsubscribe(_) => shard.cursor = None,
@@ -150,7 +141,7 @@ impl Model {
         let is_watching = ids.watch.as_ref().is_some_and(|watch| topics.is_current(watch.id));
         if let Some(cursor) = cursor.as_mut().filter(|cursor| is_watching && **cursor < self.log.len()) {
             ids.handle_watched(
-                if is_missed { Watched::Skipped } else { Watched::Message(&self.log[*cursor]) },
+                &if is_missed { Watched::Skipped } else { Watched::Message(self.log[*cursor].clone()) },
                 turn,
             );
             *cursor += 1;

@@ -18,7 +18,7 @@ const RUNNING_MAX: [usize; 2] = [48, 16];
 const RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Check {
+pub(super) struct Check {
     pub(super) connection: ConnectionId,
     is_repeated: bool,
 }

@@ -1,0 +1,25 @@
+//! [`News`]: what a connection is told about its session.
+
+use multibeam_wire::ErrorCode;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum News {
+    Claimed {
+        /// The same number for all connections of the session.
+        first_claim: u64,
+        /// A higher number for each later connection of the session.
+        resumes: u64,
+        /// The state of an earlier connection, and whether it is exact. `None` for a new session.
+        resumed: Option<(Vec<u8>, bool)>,
+    },
+    /// The client id of a transient session may have a record from an earlier connection, which has to be claimed.
+    NeedsRecord,
+    /// The state with this version is stored.
+    Saved(u32),
+    /// Another connection wants or has the session.
+    TakenOver,
+    /// The record has changed. Another connection has it, or the cluster has closed the session or has lost it.
+    Lost,
+    /// There is no capacity for the record.
+    Refused(ErrorCode),
+}

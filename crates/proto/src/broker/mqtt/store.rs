@@ -1,0 +1,172 @@
+//! [`SessionStore`]: the sessions with a record that this shard owns. `docs/internals/mqtt.md` explains the design.
+//!
+//! The record of a session is the last value of `$.KEY.session`, where `KEY` is a hash of the subject and the client id. [`Records`] decides
+//! which connection owns it. This module adds the delay of wills, and tells the connections what has happened.
+
+mod holder;
+mod record;
+#[cfg(test)]
+mod tests;
+
+pub(super) use record::{SessionKey, Will};
+
+use super::client_ids::ClientIds;
+use super::news::News;
+use crate::broker::base::routes::Routes;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{Turn, work};
+use crate::broker::services::ServiceContext;
+use crate::broker::services::records::{self, ClaimId, Holder, Payer, Records, Urgency};
+use crate::broker::services::topics::ServiceTopics;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use holder::StoredSession;
+use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// A client whose node has failed, or has sent it away, has this long to connect again before its will is published.
+pub(super) const WILL_GRACE: Duration = Duration::from_secs(10);
+
+/// Memory of a session on its shard, without its will and its state.
+pub(super) const SESSION_BYTES: usize = Records::<StoredSession>::CLAIM_BYTES;
+
+/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them while a partition is offline.
+const TAKING_MAX: usize = 16 * 1024;
+
+/// A connected owner is evicted this often before its record is taken, which takes about one second.
+const EVICTIONS_MAX: u8 = 8;
+
+/// What a new connection asks for.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) key: SessionKey,
+    pub(super) is_clean: bool,
+    pub(super) expiry_s: u32,
+    pub(super) will: Option<Box<Will>>,
+}
+
+/// How a connection has ended.
+#[derive(Debug)]
+pub(super) struct Ending {
+    /// `None` if the protocol has never used the session.
+    pub(super) state: Option<Vec<u8>>,
+    pub(super) expiry_s: u32,
+    /// The least delay of the will, or `None` if the will is discarded.
+    pub(super) will_after: Option<Duration>,
+}
+
+/// See the module's documentation. A session may have ended without its connection knowing it yet.
+#[derive(Debug)]
+pub(super) struct SessionStore {
+    records: Records<StoredSession>,
+    /// The times at which the delays of wills end.
+    delayed_wills: BTreeSet<(Time, ClaimId)>,
+    news: VecDeque<(ConnectionId, News)>,
+}
+
+impl SessionStore {
+    pub(super) fn new(topics: &mut ServiceTopics) -> Self {
+        Self { records: Records::new(topics), delayed_wills: BTreeSet::new(), news: VecDeque::new() }
+    }
+
+    /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or [`News::Refused`]. Returns `None` if the
+    /// shard has too many claims in progress.
+    pub(super) fn claim(
+        &mut self,
+        connection: ConnectionId,
+        payer: Payer,
+        request: Request,
+        turn: &mut Turn,
+    ) -> Option<ClaimId> {
+        if self.records.taking() >= TAKING_MAX {
+            return None;
+        }
+        let holder = |id: ClaimId| StoredSession::new(id.number(), connection, request);
+        Some(self.records.claim(holder, payer, EVICTIONS_MAX, turn))
+    }
+
+    /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one.
+    pub(super) fn save(&mut self, id: ClaimId, version: u32, state: Vec<u8>, urgency: Urgency) {
+        self.records.save(id, version, urgency, |session| session.set_state(state));
+    }
+
+    /// The connection of a session has ended. It gets no further news.
+    pub(super) fn close(&mut self, id: ClaimId, ending: Ending, now: Time) {
+        self.records.change_holder(id, |session| session.connection = None);
+        self.records.close(id, Urgency::Background, |session| session.close(ending, now));
+        self.delay_will(id);
+    }
+
+    /// The next news for a connection, which may have gone meanwhile.
+    pub(super) fn poll_news(&mut self) -> Option<(ConnectionId, News)> {
+        self.news.pop_front()
+    }
+
+    pub(super) fn wake(&self, turn: &Turn) -> Wake {
+        let will = Wake::at(self.delayed_wills.first().map(|(at, _)| *at));
+        Wake::earliest([Wake::now_if(!self.news.is_empty()), will, self.records.wake(turn)])
+    }
+
+    /// The routes are about to change from `before` to `after`.
+    pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        self.records.handle_routes(before, after, now);
+    }
+
+    /// Takes the steps that are due. Each record that is taken is announced through `client_ids`.
+    pub(super) fn advance(&mut self, client_ids: &mut ClientIds, context: &mut ServiceContext<'_>) {
+        self.records.receive(context.topics, context.turn);
+        self.end_will_delays(context.turn);
+        self.records.advance(context);
+        while let Some((id, news)) = self.records.poll_news() {
+            self.handle_news(id, news, client_ids, context.turn);
+        }
+    }
+
+    fn delay_will(&mut self, id: ClaimId) {
+        if let Some(at) = self.records.holder(id).and_then(|session| session.will_at) {
+            self.delayed_wills.insert((at, id));
+        }
+    }
+
+    fn end_will_delays(&mut self, turn: &mut Turn) {
+        let work_max = turn.end_of_share();
+        while let Some(&(at, id)) = self.delayed_wills.first().filter(|(at, _)| *at <= turn.now) {
+            self.delayed_wills.remove(&(at, id));
+            self.records.change_holder(id, |session| session.will_at = None);
+            turn.work += work::SUBSCRIPTION;
+            if turn.work >= work_max {
+                break;
+            }
+        }
+    }
+
+    fn handle_news(&mut self, id: ClaimId, news: records::News, client_ids: &mut ClientIds, turn: &mut Turn) {
+        let session = self.records.holder(id).expect("a claim with news exists");
+        let news = match news {
+            records::News::Opened(_) => News::Claimed {
+                first_claim: session.content().first_claim,
+                resumes: session.content().resumes,
+                resumed: session.resumed(),
+            },
+            records::News::Saved(version) => News::Saved(version),
+            records::News::Wanted | records::News::Outrun => News::TakenOver,
+            records::News::Lost => News::Lost,
+            records::News::Refused(code) => News::Refused(code),
+            records::News::Adopted => return self.delay_will(id),
+            records::News::Taken if session.is_adopted() => return,
+            records::News::Taken => return client_ids.announce_record(session.key, turn),
+            records::News::Published => return turn.stats.add(Stat::MqttWills, 1),
+            records::News::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
+            records::News::Done => {
+                if let Some(at) = self.records.remove(id).will_at {
+                    self.delayed_wills.remove(&(at, id));
+                }
+                return;
+            }
+        };
+        if let Some(connection) = session.connection {
+            self.news.push_back((connection, news));
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! [`StoredSession`]: what a claim on the record of a session does with it.
+//!
+//! A will is a due message of the record. All its copies have the same producer, so it is stored once, and never after a message of the
+//! next connection.
+
+use super::record::{SessionKey, SessionRecord, Will};
+use super::{Ending, Request, WILL_GRACE};
+use crate::broker::base::Turn;
+use crate::broker::base::routes::Routes;
+use crate::broker::base::stats::Stat;
+use crate::broker::services::orphans::Rules;
+use crate::broker::services::records::{Holder, Owner, Record};
+use crate::broker::services::topics::Message;
+use crate::class::SESSION_SUFFIX;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::ProducerId;
+use smol_str::SmolStr;
+use std::time::Duration;
+
+#[derive(Clone, Debug, Hash)]
+pub(super) struct StoredSession {
+    pub(super) key: SessionKey,
+    /// The id of its claim, or `None` if it was adopted.
+    claim: Option<u64>,
+    /// `None` once the connection has ended.
+    pub(super) connection: Option<ConnectionId>,
+    /// The connection wants a new session.
+    is_clean: bool,
+    /// Set if the session existed: whether its state was exact.
+    resumed: Option<bool>,
+    record: SessionRecord,
+    /// The stored state while that is older than the one in `record`.
+    stored_state: Option<Vec<u8>>,
+    closed_at: Time,
+    /// Until when the client may return without its will being published.
+    pub(super) will_at: Option<Time>,
+}
+
+impl StoredSession {
+    pub(super) fn new(claim: u64, connection: ConnectionId, request: Request) -> Self {
+        let Request { key, is_clean, expiry_s, will } = request;
+        Self {
+            key,
+            claim: Some(claim),
+            connection: Some(connection),
+            is_clean,
+            resumed: None,
+            record: SessionRecord { first_claim: claim, expiry_s, will, ..SessionRecord::default() },
+            stored_state: None,
+            closed_at: Time::default(),
+            will_at: None,
+        }
+    }
+
+    pub(super) const fn is_adopted(&self) -> bool {
+        self.claim.is_none()
+    }
+
+    /// The state of an earlier connection, and whether it is exact. `None` for a new session.
+    pub(super) fn resumed(&self) -> Option<(Vec<u8>, bool)> {
+        self.resumed.map(|is_exact| (self.record.state.clone(), is_exact))
+    }
+
+    pub(super) fn set_state(&mut self, state: Vec<u8>) {
+        let before = std::mem::replace(&mut self.record.state, state);
+        self.stored_state.get_or_insert(before);
+    }
+
+    /// The connection has ended.
+    pub(super) fn close(&mut self, ending: Ending, now: Time) {
+        let Ending { state, expiry_s, will_after } = ending;
+        self.record.is_exact = state.is_some() || self.resumed != Some(false);
+        if let Some(state) = state {
+            self.set_state(state);
+        }
+        self.record.expiry_s = expiry_s;
+        self.closed_at = now;
+        match (&self.record.will, will_after) {
+            (Some(will), Some(least)) => {
+                let delay = least.max(Duration::from_secs(will.delay_s.min(expiry_s).into()));
+                self.will_at = (!delay.is_zero()).then(|| now + delay);
+            }
+            (Some(_) | None, _) => self.record.will = None,
+        }
+    }
+}
+
+impl Holder for StoredSession {
+    type Content = SessionRecord;
+
+    const NAME: &'static str = "mqtt";
+
+    const WRITES: Option<Stat> = Some(Stat::MqttSessionWrites);
+
+    const ORPHANS: Option<Rules> = Some(Rules {
+        prefix: "$.",
+        owner_of: |value| {
+            let owner = value.topic.ends_with(SESSION_SUFFIX).then(|| Owner::of_record(&value.body))??;
+            Some(owner.membership)
+        },
+        delay: WILL_GRACE,
+        // After a restart, the last writes become values only once their partition has a leader.
+        unused_pause_max: Duration::from_secs(8),
+    });
+
+    fn topic(&self) -> SmolStr {
+        self.key.topic()
+    }
+
+    fn content(&self) -> &SessionRecord {
+        &self.record
+    }
+
+    /// A record without an owner expires by itself.
+    fn ttl(&self, record: &Record<SessionRecord>, turn: &Turn) -> Option<Duration> {
+        let ends_at = self.closed_at + Duration::from_secs(record.content.expiry_s.into());
+        record.owner.is_none().then(|| ends_at.since(turn.now))
+    }
+
+    fn inherit(&mut self, found: SessionRecord, is_in_use: bool) {
+        // The will is cancelled if the client returns within its delay, or after its node has failed or disconnected it.
+        let is_due = |will: &Will| if will.delay_s > 0 { self.is_clean } else { is_in_use };
+        self.record.due = found.due.or(found.will.filter(|will| is_due(will)));
+        // A record without a state comes from a client that may have missed its CONNACK, and so may not know that an older one is lost.
+        let is_resumed = !self.is_clean && found.expiry_s > 0 && !found.state.is_empty();
+        self.resumed = is_resumed.then_some(found.is_exact);
+        if is_resumed {
+            self.record.first_claim = found.first_claim;
+            self.record.resumes = found.resumes + 1;
+            self.record.state = found.state;
+        } else {
+            self.record.first_claim = self.claim.expect("an adopted session never reads its record");
+            self.record.resumes = 0;
+            self.record.state = Vec::new();
+        }
+    }
+
+    fn adopt(topic: &str, record: SessionRecord, now: Time) -> Option<Self> {
+        // The orphan was spared for the time of grace already.
+        let delay = record.will.as_ref().map(|will| Duration::from_secs(will.delay_s.into()));
+        let will_at = delay.and_then(|delay| delay.checked_sub(WILL_GRACE)).map(|rest| now + rest);
+        Some(Self {
+            key: SessionKey::of_topic(topic)?,
+            claim: None,
+            connection: None,
+            is_clean: false,
+            resumed: None,
+            record,
+            stored_state: None,
+            closed_at: now,
+            will_at,
+        })
+    }
+
+    fn handle_stored(&mut self, stored: SessionRecord) {
+        self.stored_state = (stored.state != self.record.state).then_some(stored.state);
+    }
+
+    /// The stored state takes no more space than it has now. The client resumes from it as after a crash.
+    fn shrink(&mut self) -> bool {
+        let Some(state) = self.stored_state.take() else { return false };
+        self.record.state = state;
+        self.record.is_exact = false;
+        true
+    }
+
+    fn mark_due_message(&mut self) -> bool {
+        let is_due = self.will_at.is_none() && self.record.due.is_none() && self.record.will.is_some();
+        if is_due {
+            self.record.due = self.record.will.take();
+        }
+        is_due
+    }
+
+    fn due_message(&self, turn: &mut Turn) -> Option<Message> {
+        let will = self.record.due.as_ref().filter(|will| !is_revoked(will, turn.routes()))?;
+        let mut message = will.message.clone();
+        if mutations::on(Mutation::WillNotDeduplicated) {
+            message.producer = Some(ProducerId(turn.random.next_u64().into()));
+        }
+        Some(message)
+    }
+
+    fn remove_due_message(&mut self) {
+        self.record.due = None;
+    }
+}
+
+/// Whether the token with which a will was set is revoked, or its user was removed from the topic (P13).
+fn is_revoked(will: &Will, routes: &Routes) -> bool {
+    let Message { topic, properties, .. } = &will.message;
+    will.issued_s.is_some_and(|issued_s| routes.revoked.covers(&properties.sender, issued_s, topic))
+}

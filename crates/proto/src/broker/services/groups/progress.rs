@@ -1,0 +1,94 @@
+//! [`Progress`]: the record of one partition of a group.
+
+#[cfg(test)]
+mod tests;
+
+use super::{GroupKey, progress_topic};
+use crate::broker::base::Turn;
+use crate::broker::services::records::{Content, Holder, Record};
+use crate::class::PartitionId;
+use multibeam_wire::Position;
+use smol_str::SmolStr;
+use std::time::Duration;
+
+/// Its encoded length depends only on the text, so that a full budget for values does not refuse later progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Progress {
+    pub(super) partition: PartitionId,
+    /// Members have acknowledged everything up to here. It is `None` until the first owner has decided where the group begins.
+    pub(super) position: Option<Position>,
+    /// The topic or filter, which `multibeam groups` shows for a group without members.
+    pub(super) text: SmolStr,
+}
+
+/// The progress that a claim of this shard has read or wants to store.
+#[derive(Clone, Debug, Hash)]
+pub(super) struct HeldProgress {
+    pub(super) group: GroupKey,
+    pub(super) progress: Progress,
+}
+
+impl Progress {
+    /// The progress in a stored value.
+    pub(super) fn of_record(body: &[u8]) -> Option<Self> {
+        Record::decode(body).map(|record| record.content)
+    }
+}
+
+impl Content for Progress {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let Position { generation, offset } = self.position.unwrap_or_default();
+        out.extend(self.partition.number().to_be_bytes());
+        out.push(self.position.is_some().into());
+        out.extend(generation.0.to_be_bytes());
+        out.extend(offset.0.to_be_bytes());
+        out.extend(self.text.as_bytes());
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (partition, rest) = bytes.split_first_chunk()?;
+        let (has_position, rest) = rest.split_first()?;
+        let (generation, rest) = rest.split_first_chunk()?;
+        let (offset, text) = rest.split_first_chunk()?;
+        let position = Position::new(u64::from_be_bytes(*generation), u64::from_be_bytes(*offset));
+        Some(Self {
+            partition: PartitionId::from_number(u32::from_be_bytes(*partition)),
+            position: (*has_position != 0).then_some(position),
+            text: str::from_utf8(text).ok()?.into(),
+        })
+    }
+
+    fn is_kept(&self) -> bool {
+        self.position.is_some()
+    }
+}
+
+impl HeldProgress {
+    /// Moves the progress on. It never goes back.
+    pub(super) fn advance(&mut self, position: Option<Position>) {
+        self.progress.position = self.progress.position.max(position);
+    }
+}
+
+impl Holder for HeldProgress {
+    type Content = Progress;
+
+    const NAME: &'static str = "groups";
+
+    fn topic(&self) -> SmolStr {
+        progress_topic(&self.group, self.progress.partition)
+    }
+
+    fn content(&self) -> &Progress {
+        &self.progress
+    }
+
+    /// The owner writes the record again before it expires. So it needs no adoption if its node leaves the cluster.
+    fn ttl(&self, _record: &Record<Progress>, turn: &Turn) -> Option<Duration> {
+        Some(turn.config.group_expiry)
+    }
+
+    fn inherit(&mut self, found: Progress, _is_in_use: bool) {
+        self.progress.position = found.position;
+    }
+}

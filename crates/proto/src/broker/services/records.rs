@@ -1,0 +1,531 @@
+//! [`Records`]: lets one shard in the cluster own a key at a time. `docs/internals/records.md` explains the design.
+//!
+//! The state of a key is a *record*, which is the last value of an internal topic. A shard owns it through a *claim*. Consumer groups
+//! own the progress of a partition in this way, and MQTT owns its sessions. Each of them implements [`Holder`] for its kind of record.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `record` | the stored form of a record, and its conditional write |
+//! | `claim` | decides what happens to a record |
+//! | `evictions` | the messages to other owners |
+//!
+//! This module gives the claims their timers, and carries out their operations through the internal client, a limited number at a time and
+//! round-robin by user. It also adopts the records of nodes that have left the cluster.
+
+mod claim;
+mod evictions;
+mod record;
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub(crate) use claim::News;
+pub(crate) use record::{Content, Owner, Record, Tag, Write};
+
+use super::ServiceContext;
+use super::orphans::{Orphans, Rules, Scanned};
+use super::topics::{self, Lane, Mailbox, Message, SendId, SendResult, ServiceTopics, WatchStart, Watched};
+use crate::broker::base::entry::Entry;
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
+use crate::broker::base::identity::UserId;
+use crate::broker::base::routes::{Membership, Routes};
+use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{Turn, work};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use claim::{Claim, Event, Operation};
+use evictions::{Eviction, Evictions, Received};
+use multibeam_wire::SubscriptionId;
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt::Debug;
+use std::ops::Bound;
+use std::time::Duration;
+
+/// Operations in progress. This is half of the requests that the internal client may have.
+const OPERATIONS_MAX: usize = 128;
+
+/// While urgent operations are queued, every eighth operation comes from the background queue.
+const BACKGROUND_EACH: u64 = 8;
+
+/// The pause before an operation is repeated doubles from the first to the last of these. So the first eight evictions take about one
+/// second together, and each further one takes another second.
+const PAUSE_MIN: Duration = Duration::from_millis(4);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A read is given up after this time, so that a partition that is out of reach does not occupy all operations.
+const READ_MAX: Duration = Duration::from_secs(2);
+
+/// The queue of the adopted records.
+const ADOPTER: UserKey = UserKey(u32::MAX);
+
+/// The state of one claim that depends on the kind of its record.
+pub(crate) trait Holder: Debug + Sized {
+    type Content: Content;
+
+    /// Tells the topics for the evictions of this kind from those of other kinds.
+    const NAME: &'static str;
+
+    /// The counter for its writes.
+    const WRITES: Option<Stat> = None;
+
+    /// Which records are adopted after their node has left the cluster. Otherwise they wait for their next claim.
+    const ORPHANS: Option<Rules> = None;
+
+    /// The topic whose last value is the record.
+    fn topic(&self) -> SmolStr;
+
+    /// What the record should contain.
+    fn content(&self) -> &Self::Content;
+
+    /// The time to live of a record that is written now.
+    fn ttl(&self, record: &Record<Self::Content>, turn: &Turn) -> Option<Duration>;
+
+    /// Takes what it needs from the record that the claim is about to replace. `is_in_use` is true if its owner has not given it up,
+    /// although its node is in the cluster. If the record changes first, a later call has to replace the effect of this one.
+    fn inherit(&mut self, found: Self::Content, is_in_use: bool);
+
+    /// The holder that closes an orphan, see [`Holder::ORPHANS`].
+    fn adopt(_topic: &str, _content: Self::Content, _now: Time) -> Option<Self> {
+        None
+    }
+
+    /// This content is stored. The holder may have changed since.
+    fn handle_stored(&mut self, _content: Self::Content) {}
+
+    /// There is no capacity for the last write of a closed claim. Returns whether the content was made smaller.
+    fn shrink(&mut self) -> bool {
+        false
+    }
+
+    /// Lets a closed claim mark a message as due, see [`Content::has_due_message`]. Returns whether it has done so.
+    fn mark_due_message(&mut self) -> bool {
+        false
+    }
+
+    /// The message that is due, or `None` if it must not be published any more.
+    fn due_message(&self, _turn: &mut Turn) -> Option<Message> {
+        None
+    }
+
+    /// The message that was due is stored, or has been given up.
+    fn remove_due_message(&mut self) {}
+}
+
+/// The id of a claim, which is a random number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ClaimId(u64);
+
+/// The user for whom a record is stored, and in whose turns its operations run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Payer {
+    pub(crate) user: UserId,
+    pub(crate) queue: UserKey,
+}
+
+/// Whether a client waits for an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Urgency {
+    Background,
+    Urgent,
+}
+
+#[derive(Debug)]
+struct Claimed<H: Holder> {
+    claim: Claim<H>,
+    payer: Payer,
+    /// Operations that were repeated since the last one that has made progress.
+    repeats: u8,
+    is_paused: bool,
+    /// Whether it is in the queue of each [`Urgency`].
+    is_queued: [bool; 2],
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Pause,
+    Read(SubscriptionId),
+}
+
+#[derive(Debug)]
+struct Read<C> {
+    claim: ClaimId,
+    deadline: Time,
+    found: Option<Record<C>>,
+}
+
+/// The claims of a shard on the records of one kind. See the module's documentation.
+#[derive(Debug)]
+pub(crate) struct Records<H: Holder> {
+    mailbox: Mailbox,
+    all: BTreeMap<ClaimId, Claimed<H>>,
+    /// The claims that do not own their record yet.
+    taking: BTreeSet<ClaimId>,
+    /// Claims that may have an operation, by [`Urgency`].
+    queues: [FairQueue<ClaimId>; 2],
+    served: u64,
+    /// Writes and messages without a result.
+    sending: BTreeMap<SendId, ClaimId>,
+    reads: BTreeMap<SubscriptionId, Read<H::Content>>,
+    timers: BTreeSet<(Time, ClaimId, Timer)>,
+    evictions: Evictions,
+    news: VecDeque<(ClaimId, News)>,
+    /// While all claims are verified: the last one that was queued for that.
+    verified_to: Option<ClaimId>,
+    orphans: Orphans,
+}
+
+impl ClaimId {
+    pub(crate) const fn number(self) -> u64 {
+        self.0
+    }
+}
+
+/// For the user of the records. A claim may be done without its user knowing it yet, and calls for it then have no effect.
+impl<H: Holder> Records<H> {
+    /// Memory of a claim, without what its holder has on the heap. The nodes of a B-tree are at least half full.
+    pub(crate) const CLAIM_BYTES: usize = 2 * size_of::<(ClaimId, Claimed<H>)>();
+
+    pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
+        let mailbox = topics.open_mailbox(Lane::Services);
+        Self {
+            mailbox,
+            all: BTreeMap::new(),
+            taking: BTreeSet::new(),
+            queues: Default::default(),
+            served: 0,
+            sending: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            evictions: Evictions::new(H::NAME, mailbox),
+            news: VecDeque::new(),
+            verified_to: None,
+            orphans: Orphans::default(),
+        }
+    }
+
+    /// Begins to claim a record. An owner that still uses it is evicted `evictions` times, and then the record is taken from it.
+    pub(crate) fn claim(
+        &mut self,
+        holder: impl FnOnce(ClaimId) -> H,
+        payer: Payer,
+        evictions: u8,
+        turn: &mut Turn,
+    ) -> ClaimId {
+        let id = ClaimId(turn.random.next_u64());
+        self.add(id, Claim::new(id.0, holder(id), evictions), payer);
+        id
+    }
+
+    /// The number of claims that do not own their record yet. The user has to limit it, because they pile up while a partition is offline.
+    pub(crate) fn taking(&self) -> usize {
+        self.taking.len()
+    }
+
+    pub(crate) fn holder(&self, id: ClaimId) -> Option<&H> {
+        self.all.get(&id).map(|claimed| claimed.claim.holder())
+    }
+
+    /// Changes the content of an open claim. [`News::Saved`] later reports `version` or a higher one.
+    pub(crate) fn save(&mut self, id: ClaimId, version: u32, urgency: Urgency, change: impl FnOnce(&mut H)) {
+        self.update(id, urgency, |claim, _| claim.save(version, change));
+    }
+
+    /// Changes a holder without storing anything for that.
+    pub(crate) fn change_holder(&mut self, id: ClaimId, change: impl FnOnce(&mut H)) {
+        self.update(id, Urgency::Background, |claim, _| change(claim.holder_mut()));
+    }
+
+    /// Writes a record again, so that its claim gets [`News::Lost`] if it does not own it any more.
+    pub(crate) fn verify(&mut self, id: ClaimId) {
+        self.update(id, Urgency::Urgent, |claim, _| claim.verify());
+    }
+
+    /// Releases a record after a last change of its content.
+    pub(crate) fn close(&mut self, id: ClaimId, urgency: Urgency, change: impl FnOnce(&mut H)) {
+        self.update(id, urgency, |claim, _| claim.close(change));
+    }
+
+    /// The next news of a claim that has not been removed.
+    pub(crate) fn poll_news(&mut self) -> Option<(ClaimId, News)> {
+        std::iter::from_fn(|| self.news.pop_front()).find(|(id, _)| self.all.contains_key(id))
+    }
+
+    /// Removes a claim after its [`News::Done`].
+    pub(crate) fn remove(&mut self, id: ClaimId) -> H {
+        let claim = self.all.remove(&id).expect("the claim exists").claim;
+        assert!(claim.is_done(), "a claim is removed before it is done");
+        self.taking.remove(&id);
+        claim.into_holder()
+    }
+
+    pub(crate) fn wake(&self, turn: &Turn) -> Wake {
+        let is_due = !self.news.is_empty()
+            || (self.may_begin(turn) && self.queues.iter().any(|queue| !queue.is_empty()))
+            || (self.verified_to.is_some() && self.has_idle_capacity())
+            || self.evictions.has_inbox() == self.all.is_empty();
+        let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
+        let timer = self.timers.first().map(|timer| timer.0);
+        Wake::earliest([Wake::now_if(is_due), self.evictions.wake(), Wake::at(timer), Wake::at(scan)])
+    }
+
+    /// The routes are about to change from `before` to `after`.
+    pub(crate) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        if H::ORPHANS.is_some() {
+            self.orphans.handle_routes(before, after, now);
+        }
+        if !self.all.is_empty() && after.invalidates_values(before) {
+            self.verified_to = Some(ClaimId(0));
+        }
+    }
+
+    /// Handles the results that have come in, within one share of the turn.
+    pub(crate) fn receive(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let work_max = turn.end_of_share();
+        while let Some(event) = topics.poll(self.mailbox) {
+            match event {
+                topics::Event::Sent { send, result } => self.handle_sent(send, result, turn.now),
+                topics::Event::Watched { watch, watched } => {
+                    self.handle_watched(watch, &watched, topics, turn)
+                }
+            }
+            if turn.work >= work_max {
+                break;
+            }
+        }
+    }
+
+    /// Takes the steps that are due, within one share of the turn.
+    pub(crate) fn advance(&mut self, context: &mut ServiceContext<'_>) {
+        let work_max = context.turn.end_of_share();
+        while self.step(context) && context.turn.work < work_max {
+            context.turn.work += work::SUBSCRIPTION;
+        }
+        self.evictions.update_inbox(!self.all.is_empty(), context.topics, context.turn);
+    }
+}
+
+impl<H: Holder> Records<H> {
+    /// Sends an eviction, or else takes one step of each other kind of work. Returns false if nothing was due.
+    fn step(&mut self, context: &mut ServiceContext<'_>) -> bool {
+        self.evictions.send_next(context.topics, context.turn)
+            || self.run_timer(context.topics, context.turn.now)
+                | self.verify_next()
+                | self.adopt_next(context)
+                | self.begin_next(context.topics, context.turn)
+    }
+
+    fn add(&mut self, id: ClaimId, claim: Claim<H>, payer: Payer) {
+        self.all.insert(id, Claimed { claim, payer, repeats: 0, is_paused: false, is_queued: [false; 2] });
+        self.taking.insert(id);
+        self.enqueue(id, self.urgency_of(id));
+    }
+
+    /// A client waits for the operations of a claim until that is closed.
+    fn urgency_of(&self, id: ClaimId) -> Urgency {
+        let is_closed = self.all.get(&id).is_none_or(|claimed| claimed.claim.is_closed());
+        if is_closed { Urgency::Background } else { Urgency::Urgent }
+    }
+
+    fn enqueue(&mut self, id: ClaimId, urgency: Urgency) {
+        if let Some(claimed) = self.all.get_mut(&id)
+            && !std::mem::replace(&mut claimed.is_queued[urgency as usize], true)
+        {
+            self.queues[urgency as usize].push(claimed.payer.queue, id);
+        }
+    }
+
+    /// Calls a function of a claim, and queues its events and its next operation.
+    fn update(&mut self, id: ClaimId, urgency: Urgency, call: impl FnOnce(&mut Claim<H>, &mut Vec<Event>)) {
+        let Some(claimed) = self.all.get_mut(&id) else { return };
+        let mut events = Vec::new();
+        call(&mut claimed.claim, &mut events);
+        if claimed.claim.is_owner() {
+            self.taking.remove(&id);
+        }
+        let user = claimed.payer.user;
+        for event in events {
+            match event {
+                Event::News(news) => self.news.push_back((id, news)),
+                Event::Evict(owner) => self.evictions.push(Eviction { owner, user, is_replaced: false }),
+                Event::Replaced(owner) => self.evictions.push(Eviction { owner, user, is_replaced: true }),
+            }
+        }
+        self.enqueue(id, urgency);
+    }
+
+    fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
+        let Some(id) = self.sending.remove(&send) else {
+            return self.evictions.handle_sent(send, result.is_ok(), now);
+        };
+        if result.is_ok() {
+            self.all.get_mut(&id).expect("a claim with an operation is kept").repeats = 0;
+        }
+        self.update(id, self.urgency_of(id), |claim, events| claim.handle_result(result, events));
+        self.pause_if_repeating(id, now);
+    }
+
+    fn handle_watched(
+        &mut self,
+        watch: SubscriptionId,
+        watched: &Watched,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+    ) {
+        let Some(read) = self.reads.get_mut(&watch) else {
+            match self.evictions.handle_watched(watched) {
+                Some(Received::Evicted(id)) => self.update(id, Urgency::Urgent, Claim::handle_eviction),
+                Some(Received::Gap) => _ = self.verified_to.get_or_insert(ClaimId(0)),
+                None => {}
+            }
+            return;
+        };
+        match watched {
+            Watched::Message(body) => {
+                turn.work += work::of_bytes(body.len());
+                read.found = Record::decode(body);
+            }
+            Watched::Current => {
+                let Read { claim: id, found, .. } = self.end_read(watch, topics);
+                let has_ended = |membership| turn.routes().has_ended(membership);
+                self.update(id, Urgency::Urgent, |claim, events| claim.handle_read(found, has_ended, events));
+                self.pause_if_repeating(id, turn.now);
+            }
+            Watched::Skipped | Watched::Lost | Watched::Interrupted => {}
+        }
+    }
+
+    /// The first read comes at once.
+    fn pause_if_repeating(&mut self, id: ClaimId, now: Time) {
+        let Some(claimed) = self.all.get_mut(&id).filter(|claimed| claimed.claim.is_repeating()) else {
+            return;
+        };
+        if let Some(doublings) = claimed.repeats.checked_sub(1) {
+            claimed.is_paused = true;
+            self.timers.insert((now + PAUSE_MAX.min(PAUSE_MIN * (1 << doublings.min(16))), id, Timer::Pause));
+        }
+        claimed.repeats = claimed.repeats.saturating_add(1);
+    }
+
+    fn end_read(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) -> Read<H::Content> {
+        let read = self.reads.remove(&watch).expect("the read is in progress");
+        topics.unwatch(watch);
+        self.timers.remove(&(read.deadline, read.claim, Timer::Read(watch)));
+        read
+    }
+
+    fn run_timer(&mut self, topics: &mut ServiceTopics, now: Time) -> bool {
+        let Some((at, id, timer)) = self.timers.first().copied().filter(|(at, ..)| *at <= now) else {
+            return false;
+        };
+        self.timers.remove(&(at, id, timer));
+        if let Timer::Read(watch) = timer {
+            self.end_read(watch, topics);
+        }
+        if let Some(claimed) = self.all.get_mut(&id) {
+            match timer {
+                Timer::Pause => claimed.is_paused = false,
+                Timer::Read(_) => claimed.claim.handle_read_timeout(),
+            }
+        }
+        self.enqueue(id, self.urgency_of(id));
+        true
+    }
+
+    /// Whether work that no client waits for may be added.
+    fn has_idle_capacity(&self) -> bool {
+        self.queues[Urgency::Background as usize].is_empty()
+    }
+
+    fn verify_next(&mut self) -> bool {
+        let has_capacity = self.has_idle_capacity();
+        let Some(after) = self.verified_to.take_if(|_| has_capacity) else { return false };
+        self.verified_to =
+            self.all.range((Bound::Excluded(after), Bound::Unbounded)).next().map(|(id, _)| *id);
+        if let Some(id) = self.verified_to {
+            self.update(id, Urgency::Background, |claim, _| claim.verify());
+        }
+        true
+    }
+
+    fn may_adopt(&self) -> bool {
+        self.taking.len() < OPERATIONS_MAX
+    }
+
+    fn adopt_next(&mut self, context: &mut ServiceContext<'_>) -> bool {
+        let Some(rules) = H::ORPHANS.filter(|_| self.may_adopt()) else { return false };
+        let now = context.turn.now;
+        match self.orphans.step(&rules, context.values, context.turn, now) {
+            Scanned::Nothing => return false,
+            Scanned::Orphan(value) if !mutations::on(Mutation::OrphansKept) => {
+                self.adopt(value, context.turn)
+            }
+            Scanned::Orphan(_) | Scanned::Kept => {}
+        }
+        true
+    }
+
+    fn adopt(&mut self, value: &Entry, turn: &mut Turn) {
+        turn.work += work::FRAME + work::of_bytes(value.body.len());
+        let Some(record) = Record::decode(&value.body) else { return };
+        let Some(holder) = H::adopt(&value.topic, record.content, turn.now) else { return };
+        let id = ClaimId(turn.random.next_u64());
+        let payer = Payer { user: value.properties.user, queue: ADOPTER };
+        self.add(id, Claim::adopt(id.0, holder, record.tag), payer);
+        self.news.push_back((id, News::Adopted));
+    }
+
+    fn may_begin(&self, turn: &Turn) -> bool {
+        let operations = self.sending.len() + self.reads.len() + self.evictions.sending();
+        operations < OPERATIONS_MAX && turn.routes().own_membership().is_some()
+    }
+
+    /// Begins the operation of the next queued claim, or reports that it is done. Returns false if none may begin.
+    fn begin_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
+        let Some(membership) = turn.routes().own_membership().filter(|_| self.may_begin(turn)) else {
+            return false;
+        };
+        let [background, urgent] = &self.queues;
+        let is_urgent =
+            !urgent.is_empty() && (background.is_empty() || !self.served.is_multiple_of(BACKGROUND_EACH));
+        let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Background };
+        let Some((_, id)) = self.queues[urgency as usize].pop_and_postpone() else { return false };
+        self.served += 1;
+        let Some(claimed) = self.all.get_mut(&id) else { return true };
+        claimed.is_queued[urgency as usize] = false;
+        if claimed.claim.is_done() {
+            self.news.push_back((id, News::Done));
+        } else if !claimed.is_paused {
+            self.begin_operation(id, membership, topics, turn);
+        }
+        true
+    }
+
+    fn begin_operation(&mut self, id: ClaimId, own: Membership, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let Claimed { claim, payer, .. } = self.all.get_mut(&id).expect("the claim exists");
+        let Some(operation) = claim.poll(own, turn.setup.id.0) else { return };
+        turn.work += work::FRAME;
+        let holder = claim.holder();
+        match operation {
+            Operation::Read => {
+                let watch = topics.watch(self.mailbox, holder.topic(), WatchStart::Values);
+                let deadline = turn.now + READ_MAX;
+                self.reads.insert(watch, Read { claim: id, deadline, found: None });
+                self.timers.insert((deadline, id, Timer::Read(watch)));
+            }
+            Operation::Write(write) => {
+                let ttl = write.record.as_ref().and_then(|record| holder.ttl(record, turn));
+                let message = write.message(holder.topic(), payer.user, ttl);
+                turn.work += work::of_bytes(message.body.len());
+                if let Some(stat) = H::WRITES {
+                    turn.stats.add(stat, 1);
+                }
+                self.sending.insert(topics.send(self.mailbox, message), id);
+            }
+            Operation::Publish => match holder.due_message(turn) {
+                Some(message) => _ = self.sending.insert(topics.send(self.mailbox, message), id),
+                None => self.update(id, self.urgency_of(id), Claim::drop_message),
+            },
+        }
+    }
+}

@@ -1,0 +1,373 @@
+//! [`Claim`]: one period in which a shard owns a record. It has neither clocks nor topics, so that a model can explore all its
+//! interleavings.
+//!
+//! ```text
+//!                 ┌─ the record is in use: evict its owner ─┐
+//!                 ▼                                         │
+//!  Taking ──► Reading ──────────────────────────────────────┘
+//!    │  ▲ conflict │
+//!    │  └──────────┘
+//!    └─ stored ─► Starting ── no message is due ─► Open ── close ─► Closed ── released ─► Done
+//! ```
+//!
+//! Three rules give the guarantees:
+//!
+//! 1. Each write is conditional on the version that the writer has last read or written. So a former owner can't write, and learns of its
+//!    successor at its next attempt.
+//! 2. A message is only published after a write has marked it as due. So an owner that has been replaced sends none.
+//! 3. A new owner publishes a due message, and removes it from the record, before its claim opens.
+
+use super::Holder;
+use super::record::{Content, Owner, Record, Tag, Write};
+use crate::broker::base::routes::Membership;
+use crate::broker::mail::command::PublishRefusal;
+use crate::broker::services::topics::SendResult;
+use crate::mutations::{self, Mutation};
+use multibeam_wire::{ErrorCode, Generation, Outcome};
+
+/// An operation that a claim requests. Only one is in progress at a time.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Operation<C> {
+    Write(Write<C>),
+    Read,
+    /// Publishes the message that is due.
+    Publish,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Event {
+    /// Another owner has to be asked to give up the record.
+    Evict(Owner),
+    /// Another owner has to be told that it has lost the record.
+    Replaced(Owner),
+    News(News),
+}
+
+/// What the user of a claim is told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum News {
+    /// The claim was begun for the record of a node that has left the cluster. It is closed from the start.
+    Adopted,
+    /// The first write of the claim is stored.
+    Taken,
+    /// The claim is open, and its holder has the content of the former owner. The record is stored in this generation of its partition.
+    Opened(Generation),
+    /// The change with this version is stored.
+    Saved(u32),
+    /// Another claim wants the record of this open claim, or has taken it.
+    Wanted,
+    /// Another claim has won the race for the record.
+    Outrun,
+    /// The record has changed. Another claim has taken it, or it was deleted or lost.
+    Lost,
+    /// There is no capacity for the record. An open claim stays open, but its last change is not stored.
+    Refused(ErrorCode),
+    /// The message that was due is stored.
+    Published,
+    /// The message that was due has been given up.
+    Dropped,
+    /// This is the last news of a claim. Its user has to remove it.
+    Done,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Phase {
+    Taking,
+    Reading,
+    Starting,
+    Open,
+    Closed,
+    Done,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Pending<C> {
+    operation: Operation<C>,
+    version: u32,
+    is_sent: bool,
+    /// An attempt has had an unknown outcome, so the operation has to be repeated until its result is known.
+    is_in_doubt: bool,
+}
+
+#[derive(Clone, Debug, Hash)]
+pub(crate) struct Claim<H: Holder> {
+    /// A random number.
+    id: u64,
+    holder: H,
+    phase: Phase,
+    /// How many more times an owner that uses the record is evicted before the record is taken from it.
+    evictions_left: u8,
+    /// The id of the claim that it has evicted.
+    evicted: Option<u64>,
+    /// One of its writes was stored.
+    is_owner: bool,
+    /// The owner whose record is being taken, if its node is a member of the cluster.
+    former: Option<Box<Owner>>,
+    /// The tag of the stored record.
+    tag: Option<Tag>,
+    /// The stored record may differ from what it should be.
+    is_dirty: bool,
+    /// The version of the last change.
+    version: u32,
+    pending: Option<Box<Pending<H::Content>>>,
+}
+
+impl<H: Holder> Claim<H> {
+    /// A new claim. It first assumes that there is no record.
+    pub(crate) const fn new(id: u64, holder: H, evictions_left: u8) -> Self {
+        Self {
+            id,
+            holder,
+            phase: Phase::Taking,
+            evictions_left,
+            evicted: None,
+            is_owner: false,
+            former: None,
+            tag: None,
+            is_dirty: true,
+            version: 0,
+            pending: None,
+        }
+    }
+
+    /// The claim that closes the record with this tag for a node that has left the cluster.
+    pub(crate) fn adopt(id: u64, holder: H, tag: Tag) -> Self {
+        let mut claim = Self::new(id, holder, 0);
+        claim.phase = Phase::Closed;
+        claim.tag = Some(tag);
+        claim
+    }
+
+    pub(crate) const fn holder(&self) -> &H {
+        &self.holder
+    }
+
+    pub(crate) const fn holder_mut(&mut self) -> &mut H {
+        &mut self.holder
+    }
+
+    pub(crate) fn into_holder(self) -> H {
+        self.holder
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.phase == Phase::Closed
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.phase == Phase::Done
+    }
+
+    pub(crate) const fn is_owner(&self) -> bool {
+        self.is_owner
+    }
+
+    /// Whether it waits for another owner or repeats an operation, so that the next one should come after a pause.
+    pub(crate) fn is_repeating(&self) -> bool {
+        self.phase == Phase::Reading || self.pending.as_ref().is_some_and(|pending| !pending.is_sent)
+    }
+
+    /// The next operation, unless one is in progress or nothing has to be done. The claim runs on `shard` of a member.
+    pub(crate) fn poll(&mut self, membership: Membership, shard: u16) -> Option<Operation<H::Content>> {
+        if self.pending.is_none() {
+            let operation = self.next_operation(Owner { membership, shard, claim: self.id })?;
+            let pending = Pending { operation, version: self.version, is_sent: false, is_in_doubt: false };
+            self.pending = Some(Box::new(pending));
+        }
+        let pending = self.pending.as_mut().filter(|pending| !pending.is_sent)?;
+        pending.is_sent = true;
+        Some(pending.operation.clone())
+    }
+
+    fn next_operation(&mut self, own: Owner) -> Option<Operation<H::Content>> {
+        match self.phase {
+            Phase::Done => return None,
+            Phase::Reading => return Some(Operation::Read),
+            Phase::Closed => self.is_dirty |= self.holder.mark_due_message(),
+            Phase::Taking | Phase::Starting | Phase::Open => {}
+        }
+        let content = self.holder.content();
+        if !std::mem::take(&mut self.is_dirty) {
+            return content.has_due_message().then_some(Operation::Publish);
+        }
+        let is_in_use = !self.is_closed();
+        let owner = (is_in_use || content.needs_owner()).then_some(own);
+        let record = (owner.is_some() || content.is_kept()).then(|| Record {
+            tag: Tag::after(self.tag, self.id),
+            owner,
+            is_in_use,
+            content: content.clone(),
+        });
+        Some(Operation::Write(Write { expected: self.tag, record }))
+    }
+
+    /// Handles the result of [`Operation::Read`]. It may be outdated. `has_ended` tells whether a node has left the cluster.
+    pub(crate) fn handle_read(
+        &mut self,
+        found: Option<Record<H::Content>>,
+        has_ended: impl Fn(Membership) -> bool,
+        events: &mut Vec<Event>,
+    ) {
+        self.pending = None;
+        if self.is_done() {
+            return;
+        }
+        let former =
+            found.as_ref().and_then(|found| found.owner).filter(|owner| !has_ended(owner.membership));
+        let user = former.filter(|_| found.as_ref().is_some_and(|found| found.is_in_use));
+        if let Some(user) = user {
+            // If each loser of a race evicted the winner in turn, none of them might be left.
+            if self.evicted.is_some_and(|evicted| evicted != user.claim) {
+                self.phase = Phase::Done;
+                return events.push(Event::News(News::Outrun));
+            }
+            if self.evictions_left > 0 {
+                self.evictions_left -= 1;
+                self.evicted = Some(user.claim);
+                return events.push(Event::Evict(user));
+            }
+        }
+        self.tag = found.as_ref().map(|found| found.tag);
+        self.holder.inherit(found.map(|found| found.content).unwrap_or_default(), user.is_some());
+        self.former = former.map(Box::new);
+        self.phase = Phase::Taking;
+        self.is_dirty = true;
+    }
+
+    /// No result has come for [`Operation::Read`].
+    pub(crate) fn handle_read_timeout(&mut self) {
+        self.pending = None;
+    }
+
+    /// Handles the result of [`Operation::Write`] or [`Operation::Publish`].
+    pub(crate) fn handle_result(&mut self, result: SendResult, events: &mut Vec<Event>) {
+        let pending = self.pending.take().expect("an operation is in progress");
+        match (result, pending.operation) {
+            (Ok(generation), Operation::Write(write)) => {
+                self.handle_stored(write.record, pending.version, generation, events)
+            }
+            (Ok(_), Operation::Publish) => self.end_message(News::Published, events),
+            (Ok(_), Operation::Read) => unreachable!("a read is not a publish"),
+            (Err(refusal), operation) => {
+                self.handle_refusal(Pending { operation, ..*pending }, refusal, events)
+            }
+        }
+    }
+
+    /// Gives up the message that is due in place of [`Operation::Publish`].
+    pub(crate) fn drop_message(&mut self, events: &mut Vec<Event>) {
+        self.pending = None;
+        self.end_message(News::Dropped, events);
+    }
+
+    fn end_message(&mut self, news: News, events: &mut Vec<Event>) {
+        self.holder.remove_due_message();
+        self.is_dirty = true;
+        events.push(Event::News(news));
+    }
+
+    fn handle_refusal(
+        &mut self,
+        mut pending: Pending<H::Content>,
+        refusal: PublishRefusal,
+        events: &mut Vec<Event>,
+    ) {
+        let code = refusal.code;
+        pending.is_in_doubt |= refusal.outcome == Outcome::Unknown;
+        let is_closed = self.is_closed();
+        let is_full = is_lack_of_capacity(code) && !pending.is_in_doubt;
+        // A message waits for space on the disk, unless it holds up a new claim.
+        let may_wait = is_closed && code == ErrorCode::DiskFull;
+        if pending.operation == Operation::Publish && is_full && !may_wait {
+            self.drop_message(events);
+        } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {
+            // With a doubt, the claim may have been stored and replaced already, and its successor may have published its message.
+            self.phase = Phase::Reading;
+        } else if code == ErrorCode::ValueChanged {
+            events.push(Event::News(if self.is_owner { News::Lost } else { News::Outrun }));
+            self.phase = Phase::Done;
+        } else if is_closed && !self.is_owner && !pending.is_in_doubt {
+            self.phase = Phase::Done;
+        } else if is_full && !is_closed {
+            if !self.is_owner {
+                self.phase = Phase::Done;
+            }
+            events.push(Event::News(News::Refused(code)));
+        } else if is_full && self.holder.shrink() {
+            self.is_dirty = true;
+        } else {
+            pending.is_sent = false;
+            self.pending = Some(Box::new(pending));
+        }
+    }
+
+    fn handle_stored(
+        &mut self,
+        record: Option<Record<H::Content>>,
+        version: u32,
+        generation: Generation,
+        events: &mut Vec<Event>,
+    ) {
+        if let Some(former) = self.former.take() {
+            events.push(Event::Replaced(*former));
+        }
+        if !self.is_owner {
+            events.push(Event::News(News::Taken));
+        }
+        let Some(record) = record.filter(|record| record.owner.is_some()) else {
+            self.phase = Phase::Done;
+            return;
+        };
+        let may_open = !record.content.has_due_message() || mutations::on(Mutation::DueWillNotAwaited);
+        self.tag = Some(record.tag);
+        self.is_owner = true;
+        self.holder.handle_stored(record.content);
+        match self.phase {
+            Phase::Taking | Phase::Starting if may_open => {
+                self.phase = Phase::Open;
+                events.push(Event::News(News::Opened(generation)));
+            }
+            Phase::Taking => self.phase = Phase::Starting,
+            Phase::Open => events.push(Event::News(News::Saved(version))),
+            Phase::Reading | Phase::Starting | Phase::Closed | Phase::Done => {}
+        }
+    }
+
+    /// Changes the content. [`News::Saved`] later reports `version` or a higher one.
+    pub(crate) fn save(&mut self, version: u32, change: impl FnOnce(&mut H)) {
+        change(&mut self.holder);
+        self.version = version;
+        self.is_dirty = true;
+    }
+
+    /// Writes the record again, which shows whether this claim still owns it, and stores the present membership of its node.
+    pub(crate) const fn verify(&mut self) {
+        self.is_dirty |= self.is_owner;
+    }
+
+    /// Another claim wants the record, or has taken it.
+    pub(crate) fn handle_eviction(&mut self, events: &mut Vec<Event>) {
+        if self.phase == Phase::Open { events.push(Event::News(News::Wanted)) } else { self.verify() }
+    }
+
+    /// Begins to release the record. `change` makes the last change of the content, unless the claim can't have stored anything.
+    pub(crate) fn close(&mut self, change: impl FnOnce(&mut H)) {
+        let may_be_stored =
+            self.pending.as_ref().is_some_and(|pending| pending.is_sent || pending.is_in_doubt);
+        if matches!(self.phase, Phase::Reading | Phase::Done) || !(self.is_owner || may_be_stored) {
+            self.phase = Phase::Done;
+            return;
+        }
+        change(&mut self.holder);
+        self.phase = Phase::Closed;
+        self.is_dirty = true;
+    }
+}
+
+/// Whether a publish would be refused again if it were repeated soon.
+const fn is_lack_of_capacity(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::DiskTopicsMax | ErrorCode::BodyTooLong
+    )
+}

@@ -1,0 +1,159 @@
+//! [`Evictions`]: the messages with which a claim asks another owner to give up a record, or tells it that it has lost it.
+//!
+//! ```text
+//!  $.NAME-NODE-SHARD.live.CLAIM     for a claim on that shard; NAME is that of the kind of record
+//! ```
+//!
+//! An eviction only speeds things up. Safety comes from the conditional writes.
+
+use super::ClaimId;
+use super::record::Owner;
+use crate::broker::base::entry::Properties;
+use crate::broker::base::identity::UserId;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{Turn, work};
+use crate::broker::services::topics::{Mailbox, Message, SendId, ServiceTopics, WatchStart, Watched, ttl_ms};
+use crate::time::Time;
+use multibeam_wire::SubscriptionId;
+use multibeam_wire::link::NodeId;
+use smol_str::format_smolstr;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// The pause before an eviction is repeated.
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Evictions are repeated only while fewer than this many are in progress, so that an unavailable partition does not occupy all operations.
+const REPEATING_MAX: usize = 32;
+
+/// Evictions that wait to be repeated. Further ones are sent only once.
+const RETRIES_MAX: usize = 16 * 1024;
+
+const TTL: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Eviction {
+    pub(super) owner: Owner,
+    /// The user of the claim that sends it.
+    pub(super) user: UserId,
+    /// The record is taken already. Such an eviction is repeated until it is stored, because an idle former owner would otherwise never
+    /// learn of its successor.
+    pub(super) is_replaced: bool,
+}
+
+/// What the watch on the evictions for this shard has found.
+pub(super) enum Received {
+    Evicted(ClaimId),
+    /// An eviction may have been lost.
+    Gap,
+}
+
+/// The watch on the evictions for this shard.
+#[derive(Debug)]
+struct Inbox {
+    node: NodeId,
+    watch: SubscriptionId,
+    is_current: bool,
+    /// A gap is reported once the watch is current again.
+    has_gap: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Evictions {
+    name: &'static str,
+    mailbox: Mailbox,
+    queued: VecDeque<Eviction>,
+    sending: BTreeMap<SendId, Eviction>,
+    /// In the order of their times.
+    retries: VecDeque<(Time, Eviction)>,
+    inbox: Option<Inbox>,
+}
+
+impl Evictions {
+    pub(super) const fn new(name: &'static str, mailbox: Mailbox) -> Self {
+        Self {
+            name,
+            mailbox,
+            queued: VecDeque::new(),
+            sending: BTreeMap::new(),
+            retries: VecDeque::new(),
+            inbox: None,
+        }
+    }
+
+    pub(super) fn push(&mut self, eviction: Eviction) {
+        self.queued.push_back(eviction);
+    }
+
+    /// The number of messages without a result.
+    pub(super) fn sending(&self) -> usize {
+        self.sending.len()
+    }
+
+    pub(super) const fn has_inbox(&self) -> bool {
+        self.inbox.is_some()
+    }
+
+    pub(super) fn wake(&self) -> Wake {
+        Wake::now_if(!self.queued.is_empty()).min(Wake::at(self.next_retry()))
+    }
+
+    fn next_retry(&self) -> Option<Time> {
+        self.retries.front().map(|(at, _)| *at).filter(|_| self.sending.len() < REPEATING_MAX)
+    }
+
+    /// Sends one eviction. Returns false if none is due.
+    pub(super) fn send_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
+        if self.queued.is_empty() && self.next_retry().is_some_and(|at| at <= turn.now) {
+            self.queued.extend(self.retries.pop_front().map(|(_, eviction)| eviction));
+        }
+        let Some(eviction) = self.queued.pop_front() else { return false };
+        let Owner { membership, shard, claim } = eviction.owner;
+        if !turn.routes().has_ended(membership) {
+            turn.work += work::FRAME;
+            let message = Message {
+                topic: format_smolstr!("$.{}-{:x}-{shard}.live.{claim:x}", self.name, membership.node.0),
+                properties: Properties { ttl_ms: ttl_ms(TTL), user: eviction.user, ..Properties::default() },
+                body: claim.to_be_bytes().into(),
+                producer: None,
+            };
+            self.sending.insert(topics.send(self.mailbox, message), eviction);
+        }
+        true
+    }
+
+    pub(super) fn handle_sent(&mut self, send: SendId, is_stored: bool, now: Time) {
+        let eviction = self.sending.remove(&send).expect("the send is an eviction");
+        if !is_stored && eviction.is_replaced && self.retries.len() < RETRIES_MAX {
+            self.retries.push_back((now + RETRY, eviction));
+        }
+    }
+
+    pub(super) fn handle_watched(&mut self, watched: &Watched) -> Option<Received> {
+        let inbox = self.inbox.as_mut().expect("the watch is that of the inbox");
+        match watched {
+            Watched::Message(body) => {
+                let claim = u64::from_be_bytes(body.as_slice().try_into().ok()?);
+                return Some(Received::Evicted(ClaimId(claim)));
+            }
+            Watched::Current => inbox.is_current = true,
+            // Before that, only evictions for earlier claims are skipped.
+            Watched::Skipped => inbox.has_gap |= inbox.is_current,
+            Watched::Lost | Watched::Interrupted => inbox.has_gap = true,
+        }
+        (inbox.is_current && std::mem::take(&mut inbox.has_gap)).then_some(Received::Gap)
+    }
+
+    /// Watches the evictions for this shard while it has claims.
+    pub(super) fn update_inbox(&mut self, has_claims: bool, topics: &mut ServiceTopics, turn: &Turn) {
+        let node = turn.routes().own.node;
+        if let Some(inbox) = self.inbox.take_if(|inbox| !has_claims || inbox.node != node) {
+            topics.unwatch(inbox.watch);
+        }
+        if has_claims && self.inbox.is_none() {
+            let filter = format_smolstr!("$.{}-{:x}-{}.live.*", self.name, node.0, turn.setup.id.0);
+            let watch = topics.watch(self.mailbox, filter, WatchStart::Oldest);
+            self.inbox = Some(Inbox { node, watch, is_current: false, has_gap: false });
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! [`Record`]: the stored value of a key that one shard owns at a time.
+//!
+//! ```text
+//!  tag (8 bytes) │ state (1) │ owner: node (8), epoch of its membership (8), shard (2), claim (8) │ content
+//! ```
+//!
+//! The header has the same length with and without an owner, so that a full budget for values never refuses a change of the owner.
+
+use crate::broker::base::entry::{Properties, condition};
+use crate::broker::base::identity::UserId;
+use crate::broker::base::routes::Membership;
+use crate::broker::services::topics::{Message, ttl_ms};
+use multibeam_random::mix;
+use multibeam_wire::link::NodeId;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use std::fmt::Debug;
+use std::hash::Hash;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+/// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional publish can refer to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Tag(NonZeroU64);
+
+/// What a record has besides its owner.
+pub(crate) trait Content: Clone + Debug + Default + Eq + Hash {
+    fn encode(&self, out: &mut Vec<u8>);
+
+    /// Returns `None` if the bytes are invalid.
+    fn decode(bytes: &[u8]) -> Option<Self>;
+
+    /// Whether the record is kept after its owner has released it. Otherwise it is deleted then.
+    fn is_kept(&self) -> bool;
+
+    /// Whether a closed claim has to keep the record, because something is left to do.
+    fn needs_owner(&self) -> bool {
+        false
+    }
+
+    /// Whether it lists a message that has to be published before the record is used for anything else.
+    fn has_due_message(&self) -> bool {
+        false
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Record<C> {
+    pub(crate) tag: Tag,
+    /// `None` if the record is released.
+    pub(crate) owner: Option<Owner>,
+    /// The owner has not closed its claim, and so may have newer content.
+    pub(crate) is_in_use: bool,
+    pub(crate) content: C,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Owner {
+    pub(crate) membership: Membership,
+    pub(crate) shard: u16,
+    pub(crate) claim: u64,
+}
+
+/// The encoded header. Its numbers are arrays, because postcard would give an integer a variable length.
+#[derive(Default, Serialize, Deserialize)]
+struct Header {
+    tag: [u8; 8],
+    state: State,
+    node: [u8; 8],
+    joined: [u8; 8],
+    shard: [u8; 2],
+    claim: [u8; 8],
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum State {
+    #[default]
+    Released,
+    Closed,
+    InUse,
+}
+
+/// A conditional publish of a record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Write<C> {
+    /// The tag that the stored record has to have, or `None` if there must be no record.
+    pub(crate) expected: Option<Tag>,
+    /// `None` deletes the record.
+    pub(crate) record: Option<Record<C>>,
+}
+
+impl Tag {
+    /// The tag of the version that a writer with this random id stores after `previous`.
+    pub(crate) fn after(previous: Option<Self>, writer: u64) -> Self {
+        let number = mix(writer ^ previous.map_or(0, |tag| tag.0.get())) | 1 << 63;
+        Self(NonZeroU64::new(number).expect("the highest bit is set"))
+    }
+}
+
+impl Header {
+    fn owner(&self) -> Option<Owner> {
+        let membership = Membership {
+            node: NodeId(u64::from_be_bytes(self.node)),
+            joined: u64::from_be_bytes(self.joined),
+        };
+        let owner = Owner {
+            membership,
+            shard: u16::from_be_bytes(self.shard),
+            claim: u64::from_be_bytes(self.claim),
+        };
+        (self.state != State::Released).then_some(owner)
+    }
+}
+
+impl Owner {
+    /// Decodes only the owner of a record.
+    pub(crate) fn of_record(body: &[u8]) -> Option<Self> {
+        postcard::from_bytes::<Header>(body).ok()?.owner()
+    }
+}
+
+impl<C: Content> Record<C> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut header = Header { tag: self.tag.0.get().to_be_bytes(), ..Header::default() };
+        if let Some(Owner { membership, shard, claim }) = self.owner {
+            header.state = if self.is_in_use { State::InUse } else { State::Closed };
+            header.node = membership.node.0.to_be_bytes();
+            header.joined = membership.joined.to_be_bytes();
+            header.shard = shard.to_be_bytes();
+            header.claim = claim.to_be_bytes();
+        }
+        let mut body = postcard::to_allocvec(&header).expect("a header can be encoded");
+        self.content.encode(&mut body);
+        body
+    }
+
+    /// Returns `None` for a deleted record. A value that is invalid after its tag counts as empty, so that a claim can replace it.
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
+        let tag = Tag(NonZeroU64::new(u64::from_be_bytes(*body.first_chunk()?))?);
+        let (header, rest) = postcard::take_from_bytes::<Header>(body).unwrap_or_default();
+        let content = C::decode(rest).unwrap_or_default();
+        Some(Self { tag, owner: header.owner(), is_in_use: header.state == State::InUse, content })
+    }
+}
+
+impl<C: Content> Write<C> {
+    /// The message that carries out the write. The record is stored in the share of `user`, and expires after `ttl`.
+    pub(crate) fn message(&self, topic: SmolStr, user: UserId, ttl: Option<Duration>) -> Message {
+        let properties = Properties {
+            ttl_ms: ttl.map_or(0, ttl_ms),
+            headers: condition(self.expected.map(|tag| tag.0)),
+            is_last_value: true,
+            user,
+            ..Properties::default()
+        };
+        let body = self.record.as_ref().map(Record::encode).unwrap_or_default();
+        Message { topic, properties, body, producer: None }
+    }
+}
