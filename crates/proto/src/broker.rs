@@ -47,6 +47,7 @@ mod subscription;
 mod trace;
 
 pub use base::ShardSetup;
+pub use base::budget::{Budget, Usage};
 pub use base::columns::{Column, Table};
 pub use base::config::{Access, ShardConfig};
 pub use base::entry::Properties;
@@ -54,9 +55,9 @@ pub use base::fair_queue::UserKey;
 pub use base::identity::{ClientAddress, ClientId, ClientInfo, ClientName, User, UserId, bound_producer};
 pub use base::numbers::{DeliveryNumber, RequestNumber};
 pub use base::prefetch::CACHE_LINE_BYTES;
-pub use base::round_robin::RoundRobin;
 pub use base::routes::Routes;
 pub use base::scheduler::Scheduler;
+pub use base::shedding_queue::SheddingQueue;
 pub use base::stats::{Stat, StatKind, Stats};
 pub use base::wake::Wake;
 pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};

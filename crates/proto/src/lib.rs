@@ -17,18 +17,18 @@ pub mod mutations;
 mod time;
 
 pub use broker::{
-    Access, AdminCommand, CACHE_LINE_BYTES, CALL_MAX, CONSOLE_PREFIX, Call, CallMessage, CallRequest,
+    Access, AdminCommand, Budget, CACHE_LINE_BYTES, CALL_MAX, CONSOLE_PREFIX, Call, CallMessage, CallRequest,
     CallResult, CallSender, ClientAddress, ClientId, ClientInfo, ClientName, Column, Command,
     ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial, Footprint, FrameRange,
     GroupList, GroupRow, HISTORY_BYTES_MAX, HISTORY_ENTRY_BYTES, HistoryRange, HistoryRequest, LISTED_MAX,
     Lag, LinksCommand, Login, LoginResult, MemberRow, Memory, Needs, Output, PEER_MESSAGE_BYTES_MAX,
     PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, PendingCheck, Predecessor, Probed,
     Properties, PublishRefusal, PublishRequest, Query, QueryResult, RESERVE_PART, Received, Redirect,
-    RequestNumber, RoundRobin, Routes, RuntimeCommand, Scheduler, SelfChecks, Shard, ShardCommand,
-    ShardConfig, ShardSetup, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats, StoreCommand,
+    RequestNumber, Routes, RuntimeCommand, Scheduler, SelfChecks, Shard, ShardCommand, ShardConfig,
+    ShardSetup, SheddingQueue, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats, StoreCommand,
     Stored, StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList, TopicLogName,
-    TopicLogState, TopicOrder, TopicRow, User, UserId, UserKey, UserRow, Wake, bound_producer, footprint,
-    move_progress, progress_topics,
+    TopicLogState, TopicOrder, TopicRow, Usage, User, UserId, UserKey, UserRow, Wake, bound_producer,
+    footprint, move_progress, progress_topics,
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{

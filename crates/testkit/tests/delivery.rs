@@ -187,7 +187,7 @@ fn eviction_makes_gap_certain_for_followers() {
             ShardCommand::Follow {
                 topic_log: TopicLogId { slot: 0, generation: 0 },
                 name,
-                client: 0,
+                share: multibeam_proto::UserKey::NONE,
                 user_bytes: 0,
             },
         );

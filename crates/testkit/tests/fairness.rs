@@ -194,23 +194,23 @@ fn clients_do_not_publish_to_the_system_class() {
     assert_eq!(node.stat(Stat::Stored), 0);
 }
 
-/// The home shard needs it to let clients take turns in a full ring.
+/// The home shard needs it to let users take turns in a full ring.
 #[test]
-fn request_to_follow_names_the_client() {
+fn request_to_follow_names_a_large_user() {
     let mut node = Node::with_idle_shards(1, ShardConfig::default(), LoopLimits::default(), Caps::default());
     let topics = (0..).map(|number| format!("a.{number}"));
     let topics = topics.filter(|topic| ClassSet::default().partition_of(topic).home(2).0 == 1);
-    let mut clients = [node.client(), node.client()];
-    for (subscription, topic) in (1..=3).zip(topics) {
-        clients[usize::from(subscription == 3)].send(&mut node, &subscribe(subscription, &topic, Start::New));
+    let mut client = node.client();
+    for (subscription, topic) in (1..=150).zip(topics) {
+        client.send(&mut node, &subscribe(subscription, &topic, Start::New));
     }
-    let (mut home, mut named) = (node.mailbox_of(1), Vec::new());
+    let mut home = node.mailbox_of(1);
+    let mut is_named = Vec::new();
     while let Some((_, command)) = home.receive() {
-        if let ShardCommand::Follow { name, client, .. } = command
-            && !name.filter
-        {
-            named.push(client);
+        if let ShardCommand::Follow { share, .. } = command {
+            is_named.push(share != multibeam_proto::UserKey::NONE);
         }
     }
-    assert!(named[0] == named[1] && named[1] != named[2], "{named:?}");
+    is_named.dedup();
+    assert_eq!(is_named, [false, true]);
 }

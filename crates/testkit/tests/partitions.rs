@@ -185,7 +185,12 @@ impl Nodes {
         self.command(
             at,
             CLIENTS,
-            ShardCommand::Follow { topic_log: TopicLogId::default(), name, client: 0, user_bytes: 0 },
+            ShardCommand::Follow {
+                topic_log: TopicLogId::default(),
+                name,
+                share: multibeam_proto::UserKey::NONE,
+                user_bytes: 0,
+            },
         );
         std::mem::take(&mut self.homes[at].delivered)
     }

@@ -3,7 +3,7 @@
 //! A connection belongs to its address until a request on it has a valid token, and then to the subject. A new connection is always
 //! accepted; at the limit, the user with the most connections loses one.
 //!
-//! Callers with and without a token each have a budget of bytes, so anonymous callers can't take anything from the others:
+//! Callers with and without a token each have a revocable [`Budget`] of bytes, so anonymous callers can't take anything from the others:
 //!
 //! ```text
 //!  0                                    3/4          7/8            1
@@ -11,12 +11,12 @@
 //!                                                     └─ the largest user loses its slow connections
 //! ```
 //!
-//! As in the ledger of a shard, a user is *smaller* if another one has more than twice as much. Health checks and revocations are not charged.
+//! Health checks and revocations are not charged.
 
 use super::lock;
 use super::problem::Problem;
 use axum::http::StatusCode;
-use multibeam_proto::User;
+use multibeam_proto::{Budget, Usage, User};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -29,6 +29,9 @@ const COSTLY_MAX: usize = 4;
 
 /// The longest such wait.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(4);
+
+/// One part in this many of a budget is kept for smaller users. It is large, because one request may take much of a budget.
+const RESERVE_PART: usize = 4;
 
 #[derive(Clone, Debug)]
 pub(super) struct HttpShares(Arc<Mutex<State>>);
@@ -168,24 +171,27 @@ impl State {
 
     /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user has to give them up.
     fn make_room(&mut self, user: &User, bytes: usize) -> bool {
-        let total = self.totals[group(user)].bytes + bytes;
-        let max = self.bytes_max;
-        if total <= max / 4 * 3 {
+        let budget = Budget::revocable(self.bytes_max, RESERVE_PART);
+        let own = self.accounts.get(user).map_or(0, |account| account.bytes);
+        let usage = Usage { own, total: self.totals[group(user)].bytes, largest: 0 }.with(bytes);
+        // The largest user is searched only if the answer depends on it.
+        if budget.admits(usage) {
             return true;
         }
-        let own = self.accounts.get(user).map_or(0, |account| account.bytes) + bytes;
         let of_group = self.accounts.iter().filter(|(other, _)| group(other) == group(user));
-        let largest = of_group.map(|(_, account)| account).max_by_key(|account| account.bytes);
-        let Some(largest) = largest.filter(|largest| largest.bytes > 2 * own) else { return false };
-        let mut owed = if total > max / 8 * 7 { bytes } else { 0 };
+        let Some((_, largest)) = of_group.max_by_key(|(_, account)| account.bytes) else { return false };
+        let usage = Usage { largest: largest.bytes, ..usage };
+        let mut owed = if budget.favours(usage) && budget.is_short(usage.total) { bytes } else { 0 };
         let slow = largest.connections.iter().filter(|(_, it)| !it.is_served && it.bytes > 0);
         let closed = slow.map_while(|(id, it)| {
             let is_needed = owed > 0;
             owed = owed.saturating_sub(it.bytes);
             is_needed.then_some(*id)
         });
-        closed.collect::<Vec<_>>().into_iter().for_each(|id| self.close(id));
-        total <= max
+        for id in closed.collect::<Vec<_>>() {
+            self.close(id);
+        }
+        budget.admits(usage)
     }
 
     fn book(&mut self, id: u64, user: &User, released: usize, charged: usize) {

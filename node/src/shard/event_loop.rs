@@ -39,8 +39,8 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    CACHE_LINE_BYTES, ClientAddress, Command, FrameRange, Needs, Redirect, RoundRobin, Scheduler, Shard,
-    ShardCommand, ShardId, Staged, Stat, Time, Wake,
+    CACHE_LINE_BYTES, Command, FrameRange, Needs, Redirect, Scheduler, Shard, ShardCommand, ShardId,
+    SheddingQueue, Staged, Stat, Time, Wake,
 };
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
@@ -103,7 +103,7 @@ pub struct Loop<K: Kernel> {
     /// Slots queued for reading.
     readers: Scheduler,
     /// Slots queued for reading whose handshake is still pending. They are not in `readers`.
-    handshakes: RoundRobin<u32, ClientAddress>,
+    handshakes: SheddingQueue<u32>,
     writers: Writers,
     /// The listener may have pending connections. Cleared only by `Again`.
     acceptable: bool,
@@ -193,7 +193,7 @@ impl<K: Kernel> Loop<K> {
             transports: multibeam_transport::Settings::default(),
             buffers: TransportBuffers::default(),
             unsent: Vec::new(),
-            handshakes: RoundRobin::default(),
+            handshakes: SheddingQueue::default(),
             refusals: RefusalLog::default(),
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,

@@ -17,8 +17,7 @@ mod page;
 mod publish;
 
 use crate::broker::base::columns::{Table, socketless_index, socketless_slot};
-use crate::broker::base::identity::User;
-use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
 use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
@@ -47,7 +46,7 @@ pub(crate) struct ApiState {
     sessions: Table<Box<Session>>,
     idle: BTreeSet<(CallSender, ConnectionId)>,
     /// Clients that have to run, by user.
-    due: RoundRobin<ConnectionId, User>,
+    due: FairQueue<ConnectionId>,
     timers: BTreeSet<(Time, ConnectionId)>,
     /// Results that wait for the ring, with the numbers of their calls.
     results: VecDeque<(u64, CallResult)>,
@@ -58,6 +57,8 @@ pub(crate) struct ApiState {
 struct Session {
     /// The client takes only the calls of this sender.
     caller: CallSender,
+    /// The user in whose turns it runs. It does not change when the client is admitted.
+    user: UserKey,
     /// The token that the client has.
     token: String,
     /// The sequence number of its last message without an idempotency key.
@@ -107,7 +108,7 @@ impl ApiState {
     pub(crate) fn handle_touched(&mut self, id: ConnectionId) {
         let Some(session) = self.session(id).filter(|session| !session.is_due) else { return };
         session.is_due = true;
-        let user = session.caller.user();
+        let user = session.user;
         self.due.push(user, id);
     }
 
@@ -159,8 +160,17 @@ impl Api<'_> {
     fn open(&mut self, caller: CallSender, now: Time) -> ConnectionId {
         let address = caller.address();
         let token = String::new();
-        let session =
-            Session { caller, token, last_number: 0, call: None, deadline: now, timer: now, is_due: false };
+        let user = self.broker.key_of_user(&caller.user());
+        let session = Session {
+            caller,
+            user,
+            token,
+            last_number: 0,
+            call: None,
+            deadline: now,
+            timer: now,
+            is_due: false,
+        };
         let (index, used) = self.state.sessions.insert(Box::new(session));
         let id = client_id(index, used);
         self.broker.open(id, address, now);
@@ -176,7 +186,7 @@ impl Api<'_> {
             self.state.handle_touched(id);
         }
         let work_max = self.broker.turn().end_of_share();
-        while let Some(id) = self.state.due.pop() {
+        while let Some((_, id)) = self.state.due.pop_and_postpone() {
             let before = self.broker.turn().work;
             self.broker.turn().work += work::FRAME;
             self.run(id, now);

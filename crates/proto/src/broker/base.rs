@@ -2,6 +2,7 @@
 //!
 //! Every owner may use this module, and it knows none of them.
 
+pub(crate) mod budget;
 pub(crate) mod columns;
 pub(crate) mod config;
 pub(crate) mod entry;
@@ -9,10 +10,9 @@ pub(crate) mod fair_queue;
 pub(crate) mod identity;
 pub(crate) mod numbers;
 pub(crate) mod prefetch;
-pub(crate) mod round_robin;
 pub(crate) mod routes;
 pub(crate) mod scheduler;
-pub(crate) mod shares;
+pub(crate) mod shedding_queue;
 pub(crate) mod slot_index;
 pub(crate) mod stats;
 pub(crate) mod wake;

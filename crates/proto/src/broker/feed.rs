@@ -31,6 +31,7 @@ pub(crate) mod scans;
 pub(crate) mod shared_entries;
 mod upstream;
 
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::{Source, TopicLog};
@@ -54,6 +55,19 @@ use upstream::Upstream;
 /// Smaller users are all alike to the node with the original log.
 const LARGE_USER_BYTES: u32 = 16 << 10;
 
+/// The user whose subscription opens a topic log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Opener {
+    pub(crate) user: UserKey,
+    /// What it has in the ledger.
+    pub(crate) bytes: u32,
+}
+
+impl Opener {
+    /// Stands for any user that is not large.
+    pub(crate) const SMALL: Self = Self { user: UserKey::NONE, bytes: 0 };
+}
+
 /// The state that [`Feeds`] works on.
 #[derive(Debug, Default)]
 pub(crate) struct FeedsState {
@@ -73,8 +87,8 @@ pub(crate) struct FeedsState {
     lagging: Vec<LaggingQueue>,
     shared: SharedEntries,
     nodes: NodeReaders,
-    /// For the copies that large users have opened, the bytes of those users. The node with the original log refuses them first.
-    user_bytes: BTreeMap<LogSlot, u32>,
+    /// For the copies that large users have opened, those users. They have their own share of a ring, and the node with the original log refuses them first.
+    large_openers: BTreeMap<LogSlot, Opener>,
     upstreams: BTreeMap<PartitionId, Upstream>,
     scans: Scans,
 }
@@ -99,8 +113,8 @@ impl FeedsState {
         }
     }
 
-    fn user_bytes(&self, slot: LogSlot) -> u32 {
-        self.user_bytes.get(&slot).copied().unwrap_or(0)
+    fn opener(&self, slot: LogSlot) -> Opener {
+        self.large_openers.get(&slot).copied().unwrap_or(Opener::SMALL)
     }
 
     /// Whether a request to follow an idle log waits for an answer.
@@ -165,18 +179,18 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Opens the topic log that subscribers on this shard use, for a user that has `user_bytes`.
-    pub(crate) fn open(&mut self, name: &TopicLogName, user_bytes: u32) -> LogSlot {
+    /// Opens the topic log that subscribers on this shard use.
+    pub(crate) fn open(&mut self, name: &TopicLogName, opener: Opener) -> LogSlot {
         if name.partition.home(self.turn.setup.shards) == self.turn.setup.id {
-            return self.open_on_home_shard(name, user_bytes);
+            return self.open_on_home_shard(name, opener);
         }
-        self.logs.find_name(name).unwrap_or_else(|| self.open_copy(name, false, user_bytes))
+        self.logs.find_name(name).unwrap_or_else(|| self.open_copy(name, false, opener))
     }
 
-    fn open_copy(&mut self, name: &TopicLogName, is_proxied: bool, user_bytes: u32) -> LogSlot {
+    fn open_copy(&mut self, name: &TopicLogName, is_proxied: bool, opener: Opener) -> LogSlot {
         let slot = self.logs.open_copy(name, name.partition.home(self.turn.setup.shards), is_proxied);
-        if user_bytes >= LARGE_USER_BYTES {
-            self.state.user_bytes.insert(slot, user_bytes);
+        if opener.bytes >= LARGE_USER_BYTES {
+            self.state.large_openers.insert(slot, opener);
         }
         slot
     }
@@ -209,7 +223,7 @@ impl Feeds<'_> {
             self.logs[slot].text
         );
         self.end_node_readers(slot);
-        self.state.user_bytes.remove(&slot);
+        self.state.large_openers.remove(&slot);
         self.state.unreachable.remove(&(self.logs[slot].partition, self.logs.id(slot)));
         if self.logs[slot].is_proxied() {
             self.remove_proxied(slot);

@@ -32,7 +32,8 @@ pub(crate) use class_change::ClassChange;
 pub(crate) use publish::Author;
 pub(crate) use publish_order::{Ordered, PublishOrder, Retry};
 
-use crate::broker::base::identity::ClientAddress;
+use crate::broker::base::fair_queue::UserKey;
+use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
@@ -87,6 +88,11 @@ impl<'a> Broker<'a> {
     #[track_caller]
     pub(crate) fn client(&self, id: ConnectionId) -> ClientView<'_> {
         self.find_client(id).expect("the client exists")
+    }
+
+    /// The key of a user that may have no account yet, for a queue that has no keys of accounts.
+    pub(crate) fn key_of_user(&self, user: &User) -> UserKey {
+        self.0.clients.ledger.hashed_key(user)
     }
 
     /// Lets the event loop check the output, deadline and stall of a client.

@@ -278,7 +278,7 @@ impl Mqtt<'_> {
         let MqttState { store, client_ids, .. } = self.state;
         let mut context = self.broker.service_context();
         store.advance(client_ids, &mut context);
-        client_ids.advance(context.topics, context.turn);
+        client_ids.advance(context.topics, context.turn, |slot| context.users.key_of(slot));
         while let Some((id, news)) =
             self.state.store.poll_news().or_else(|| self.state.client_ids.poll_news())
         {

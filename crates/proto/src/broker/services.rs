@@ -16,9 +16,11 @@ pub use groups::{move_progress, progress_topics};
 pub(crate) use presence::is_without_presence;
 pub use probe::PROBE_MAX;
 
-use crate::broker::base::Turn;
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::wake::Wake;
+use crate::broker::base::{ClientSlot, Turn};
+use crate::broker::clients::ledger::Ledger;
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
@@ -54,7 +56,17 @@ pub(crate) struct ServiceContext<'a> {
     pub(crate) topics: &'a mut ServiceTopics,
     /// The last values of the partitions whose home is this shard.
     pub(crate) values: &'a Values,
+    pub(crate) users: Users<'a>,
     pub(crate) turn: &'a mut Turn,
+}
+
+/// Finds the users of clients.
+pub(crate) struct Users<'a>(&'a Ledger);
+
+impl Users<'_> {
+    pub(crate) fn key_of(&self, client: ClientSlot) -> UserKey {
+        self.0.user_key(client)
+    }
 }
 
 /// The services of a shard, with the owners that they use.
@@ -200,7 +212,12 @@ impl Services<'_> {
     }
 
     pub(crate) fn context(&mut self) -> ServiceContext<'_> {
-        ServiceContext { topics: &mut self.state.topics, values: &self.logs.values, turn: self.turn }
+        ServiceContext {
+            topics: &mut self.state.topics,
+            values: &self.logs.values,
+            users: Users(&self.clients.ledger),
+            turn: self.turn,
+        }
     }
 
     /// The user of a client, for the records that are stored for it.
@@ -214,7 +231,7 @@ impl Services<'_> {
         self.advance_groups(now);
         let ServicesState { topics, presence, connection_events, .. } = self.state;
         presence.handle_results(topics, now);
-        connection_events.handle_results(topics);
+        connection_events.handle_results(topics, self.turn);
         // They take one step each, so that none of them gets all the capacity.
         let work_max = self.turn.end_of_share();
         while topics.has_capacity()

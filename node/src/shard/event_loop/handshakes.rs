@@ -16,7 +16,8 @@ impl<K: Kernel> Loop<K> {
     }
 
     pub(super) fn queue_handshake(&mut self, slot: u32) {
-        self.handshakes.push(self.client_address(slot), slot);
+        // Until its handshake is done, the user of a connection is its address.
+        self.handshakes.push(self.shard.user_key(slot), slot);
     }
 
     /// Reads at most `count` pending handshakes while the turn is not full.
@@ -33,7 +34,7 @@ impl<K: Kernel> Loop<K> {
     /// If more than `handshakes_max` handshakes are pending, refuses some from the addresses that have the most.
     pub(super) fn limit_handshakes(&mut self, now: Time) {
         while self.handshakes.len() > self.limits.handshakes_max
-            && let Some(slot) = self.handshakes.pop_last()
+            && let Some(slot) = self.handshakes.shed()
         {
             let Some(connection) = self.connections.at_mut(slot) else { continue };
             if connection.flags.has(Flags::HANDSHAKING) && connection.flags.take(Flags::READ_QUEUED) {

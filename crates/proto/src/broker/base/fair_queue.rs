@@ -1,21 +1,38 @@
-//! Fair queue: one queue of items for each user, and the users in a ring.
+//! [`FairQueue`]: one queue of items for each user, and the users in a ring. Wherever users take turns, they do it in such a queue.
 //!
-//! Unlike [`super::round_robin::RoundRobin`], it lets the caller decide how many items of a user it takes at a time, and it
-//! allocates only when it grows.
+//! The caller decides how many items of a user it takes at a time. The queue allocates only when it grows.
 
+use super::identity::UserId;
 use hashbrown::HashTable;
 use multibeam_random::mix;
 use std::collections::VecDeque;
 
 const NONE: u32 = u32::MAX;
 
-/// Tells users apart in a queue. A client can't choose it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// [`FairQueue::tidy`] leaves queues with fewer items alone.
+const TIDY_MIN: usize = 1024;
+
+/// Tells users apart in a queue. A client can't choose it. It is usually the account of the user in the ledger of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserKey(pub(crate) u32);
 
 impl UserKey {
+    /// The key for work that belongs to no known user.
+    pub const NONE: Self = Self(u32::MAX);
+
+    /// The key of a user that may have no account on this shard. Do not use it in one queue with the keys of accounts.
+    pub(crate) const fn of(user: UserId, secret: u64) -> Self {
+        Self(mix(secret ^ user.bits()) as u32)
+    }
+
     fn hash(self) -> u64 {
         mix(self.0.into())
+    }
+}
+
+impl Default for UserKey {
+    fn default() -> Self {
+        Self::NONE
     }
 }
 
@@ -24,26 +41,44 @@ pub(crate) struct FairQueue<T> {
     /// The users that have items. The first one is served next.
     ring: VecDeque<UserKey>,
     lists: HashTable<List>,
-    /// Items, each with the index of the next one of its user. Unused entries are linked from `free`.
-    items: Vec<(T, u32)>,
+    /// Unused nodes are linked from `free`.
+    nodes: Vec<Node<T>>,
     free: u32,
+    len: usize,
+    /// The length at which [`FairQueue::tidy`] next removes obsolete items.
+    tidy_at: usize,
 }
 
 /// The items of one user.
 #[derive(Debug)]
 struct List {
     user: UserKey,
-    first: u32,
-    last: u32,
+    oldest: u32,
+    newest: u32,
+}
+
+#[derive(Debug)]
+struct Node<T> {
+    item: Option<T>,
+    /// The neighbours in its list. `older` has no meaning for the oldest node.
+    older: u32,
+    newer: u32,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        Self { ring: VecDeque::new(), lists: HashTable::new(), items: Vec::new(), free: NONE }
+        Self {
+            ring: VecDeque::new(),
+            lists: HashTable::new(),
+            nodes: Vec::new(),
+            free: NONE,
+            len: 0,
+            tidy_at: TIDY_MIN,
+        }
     }
 }
 
-impl<T: Copy> FairQueue<T> {
+impl<T> FairQueue<T> {
     pub(crate) fn is_empty(&self) -> bool {
         self.ring.is_empty()
     }
@@ -54,20 +89,14 @@ impl<T: Copy> FairQueue<T> {
     }
 
     pub(crate) fn push(&mut self, user: UserKey, item: T) {
-        let at = if self.free == NONE {
-            self.items.push((item, NONE));
-            self.items.len() as u32 - 1
-        } else {
-            let at = self.free;
-            self.free = std::mem::replace(&mut self.items[at as usize], (item, NONE)).1;
-            at
-        };
+        let at = self.allocate(item);
         if let Some(list) = self.lists.find_mut(user.hash(), |list| list.user == user) {
-            self.items[list.last as usize].1 = at;
-            list.last = at;
+            self.nodes[list.newest as usize].newer = at;
+            self.nodes[at as usize].older = list.newest;
+            list.newest = at;
         } else {
-            self.lists
-                .insert_unique(user.hash(), List { user, first: at, last: at }, |list| list.user.hash());
+            let list = List { user, oldest: at, newest: at };
+            self.lists.insert_unique(user.hash(), list, |list| list.user.hash());
             self.ring.push_back(user);
         }
     }
@@ -77,22 +106,24 @@ impl<T: Copy> FairQueue<T> {
         self.ring.front().copied()
     }
 
+    pub(super) fn last_user(&self) -> Option<UserKey> {
+        self.ring.back().copied()
+    }
+
     /// Removes the first item of the first user. That user stays first if it has more.
     pub(crate) fn pop(&mut self) -> Option<T> {
         let user = self.first_user()?;
         let Ok(mut list) = self.lists.find_entry(user.hash(), |list| list.user == user) else {
             unreachable!("{user:?} is in the ring without items")
         };
-        let at = list.get().first;
-        let (item, next) = self.items[at as usize];
-        self.items[at as usize].1 = std::mem::replace(&mut self.free, at);
-        if next == NONE {
+        let at = list.get().oldest;
+        if at == list.get().newest {
             list.remove();
             self.ring.pop_front();
         } else {
-            list.get_mut().first = next;
+            list.get_mut().oldest = self.nodes[at as usize].newer;
         }
-        Some(item)
+        Some(self.release(at))
     }
 
     /// Removes the first item of the first user, and moves that user to the end of the ring.
@@ -103,13 +134,47 @@ impl<T: Copy> FairQueue<T> {
         Some((user, item))
     }
 
+    /// Moves a user to the end of the ring, if it is the first one.
+    pub(crate) fn postpone(&mut self, user: UserKey) {
+        if self.first_user() == Some(user) {
+            self.ring.rotate_left(1);
+        }
+    }
+
+    /// Removes the last item of a user. If that is its only one, the user is searched from the end of the ring.
+    pub(super) fn pop_newest_of(&mut self, user: UserKey) -> Option<T> {
+        let mut list = self.lists.find_entry(user.hash(), |list| list.user == user).ok()?;
+        let at = list.get().newest;
+        if at == list.get().oldest {
+            list.remove();
+            let index = self.ring.iter().rposition(|other| *other == user);
+            self.ring.remove(index.expect("a user with items is in the ring"));
+        } else {
+            let older = self.nodes[at as usize].older;
+            list.get_mut().newest = older;
+            self.nodes[older as usize].newer = NONE;
+        }
+        Some(self.release(at))
+    }
+
+    /// Removes obsolete items if the queue has doubled in length since the last cleanup, which takes amortised constant time. An owner
+    /// whose items may become obsolete faster than they are served calls this after each push.
+    pub(crate) fn tidy(&mut self, is_needed: impl Fn(&T) -> bool) {
+        if self.len < self.tidy_at {
+            return;
+        }
+        let mut all = std::mem::take(self);
+        while let Some(user) = all.first_user() {
+            if let Some(item) = all.pop().filter(&is_needed) {
+                self.push(user, item);
+            }
+        }
+        self.tidy_at = TIDY_MIN.max(2 * self.len);
+    }
+
     /// All items. For checks.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = T> {
-        let linked = |at: u32| self.items.get(at as usize);
-        let list = |user: &UserKey| self.lists.find(user.hash(), |list| list.user == *user);
-        let entries =
-            move |list: &List| std::iter::successors(linked(list.first), move |(_, next)| linked(*next));
-        self.ring.iter().filter_map(list).flat_map(entries).map(|(item, _)| *item)
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
+        self.nodes.iter().filter_map(|node| node.item.as_ref())
     }
 
     /// Frees the memory of the queue if it is empty.
@@ -119,11 +184,25 @@ impl<T: Copy> FairQueue<T> {
         }
     }
 
-    /// Moves a user to the end of the ring, if it is the first one.
-    pub(crate) fn postpone(&mut self, user: UserKey) {
-        if self.first_user() == Some(user) {
-            self.ring.rotate_left(1);
+    /// Puts an item into a node that is in no list yet, and returns the index of that.
+    fn allocate(&mut self, item: T) -> u32 {
+        let node = Node { item: Some(item), older: NONE, newer: NONE };
+        self.len += 1;
+        if self.free == NONE {
+            self.nodes.push(node);
+            return self.nodes.len() as u32 - 1;
         }
+        let at = self.free;
+        self.free = std::mem::replace(&mut self.nodes[at as usize], node).newer;
+        at
+    }
+
+    /// Takes the item out of a node that has left its list.
+    fn release(&mut self, at: u32) -> T {
+        let node = &mut self.nodes[at as usize];
+        node.newer = std::mem::replace(&mut self.free, at);
+        self.len -= 1;
+        node.item.take().expect("a node in a list has an item")
     }
 }
 
@@ -139,14 +218,20 @@ mod tests {
                 queue.push(UserKey(item / 10), item);
             }
             assert_eq!(queue.pop(), Some(10));
-            let rest = std::iter::from_fn(|| {
-                let user = queue.first_user()?;
-                let item = queue.pop();
-                queue.postpone(user);
-                item
-            });
+            let rest = std::iter::from_fn(|| queue.pop_and_postpone()).map(|(_, item)| item);
             assert_eq!(rest.collect::<Vec<_>>(), [11, 20, 30, 12, 21]);
-            assert!(queue.is_empty() && queue.items.len() == 6);
+            assert!(queue.is_empty() && queue.nodes.len() == 6);
         }
+    }
+
+    #[test]
+    fn obsolete_items_do_not_pile_up() {
+        let mut queue = FairQueue::default();
+        for item in 0..100_000 {
+            queue.push(UserKey(item % 3), item);
+            queue.tidy(|item| item % 1000 == 0);
+            assert!(queue.nodes.len() <= TIDY_MIN);
+        }
+        assert_eq!([(); 2].map(|()| queue.pop()), [Some(0), Some(3000)]);
     }
 }

@@ -20,8 +20,8 @@
 use super::client::Gate;
 use super::requests::Answer;
 use super::{Clients, ClientsState, CloseDetail, Phase, Stall};
-use crate::broker::base::identity::{ClientAddress, bound_producer};
-use crate::broker::base::round_robin::RoundRobin;
+use crate::broker::base::identity::bound_producer;
+use crate::broker::base::shedding_queue::SheddingQueue;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::mail::command::{Redirect, ShardCommand, SpareCapacity};
@@ -89,7 +89,8 @@ pub(super) struct Admission {
     other_nodes: Vec<(SmolStr, u32, Bucket)>,
 }
 
-type Queue = RoundRobin<(ConnectionId, ClientAddress), ClientAddress>;
+/// Until a client is admitted, its user is its address.
+type Queue = SheddingQueue<ConnectionId>;
 
 /// Token bucket that holds the tokens of one second, or one token.
 #[derive(Clone, Copy, Debug, Default)]
@@ -125,7 +126,7 @@ impl Admission {
 
     /// The clients that wait. For checks.
     pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
-        self.new.iter().chain(self.returning.iter()).map(|(id, _)| *id)
+        self.new.iter().chain(self.returning.iter()).copied()
     }
 
     /// Whether more returning clients wait for this shard's own tokens than it has in a second.
@@ -145,16 +146,16 @@ impl Admission {
         let is_for_new = self.admitted.is_multiple_of(NEW_EACH)
             && (!is_lagging || self.are_returning_from_few_addresses());
         if self.returning.is_empty() || (is_for_new && !self.new.is_empty()) {
-            self.new.pop().map(|(id, _)| id)
+            self.new.pop()
         } else {
-            self.returning.pop().map(|(id, _)| id)
+            self.returning.pop()
         }
     }
 
     /// Whether the returning clients come from few addresses, and the next new client comes from another one.
     fn are_returning_from_few_addresses(&self) -> bool {
-        self.returning.len() > 2 * self.returning.clients()
-            && self.new.first().is_some_and(|(_, address)| !self.returning.has_client(address))
+        self.returning.len() > 2 * self.returning.users()
+            && self.new.first_user().is_some_and(|address| !self.returning.has_user(address))
     }
 
     /// Uses a token that is due, a borrowed one first.
@@ -313,7 +314,7 @@ impl Clients<'_> {
     fn queue(&mut self, id: ConnectionId, is_returning: bool, now: Time) -> Admitted {
         self.state[id.slot].gate = Gate::Queued;
         let interval_ns = self.interval_ns();
-        let address = self.state[id.slot].address;
+        let address = self.state.ledger.user_key(id.slot);
         let admission = &mut self.state.admission;
         // A queue holds the clients of one second. That of returning clients holds two, because chance decides their shards.
         let (queue, seconds, borrowed) = if is_returning {
@@ -321,10 +322,10 @@ impl Clients<'_> {
         } else {
             (&mut admission.new, 1, 0)
         };
-        queue.push(address, (id, address));
+        queue.push(address, id);
         if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
-            let is_of_crowd = queue.lead_of_last() > queue.len() as u64 / 2;
-            if let Some((last, _)) = queue.pop_last() {
+            let is_of_crowd = queue.most_of_one_user() > queue.len() / 2 + 1;
+            if let Some(last) = queue.shed() {
                 self.refuse_in_surge(last, is_of_crowd, now);
             }
         }

@@ -26,7 +26,7 @@ impl Dismissals {
 
     /// The queued clients. For checks.
     pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
-        self.queue.iter()
+        self.queue.iter().copied()
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`Ledger`]: one account for each user of a shard, with the connections and the bytes that the shard holds for that user.
 //!
-//! All users share one budget, and one user may take nearly all of it:
+//! All users share one revocable [`Budget`], and one user may take nearly all of it:
 //!
 //! ```text
 //!  0                                          15/16          31/32           users_bytes_max
@@ -8,8 +8,7 @@
 //!                                                              └─ the largest user loses connections
 //! ```
 //!
-//! A user is *smaller* if another one has more than twice as much, so two users never displace each other in turn. That other user
-//! must also have a 64th of the budget, so that a shard full of small users does not close the few connections of a back end.
+//! A user with less than a 64th of the budget is spared, so that a shard full of small users does not close the few connections of a back end.
 //!
 //! The same rule divides the part of the budget that groups may take. When the shard has no slot for another connection, a smaller user gets
 //! the slot of the user with the most connections.
@@ -18,11 +17,11 @@
 
 use super::ClientsState;
 use crate::broker::base::ClientSlot;
+use crate::broker::base::budget::{Budget, Ranking, Usage};
 use crate::broker::base::columns::{Column, Table, has_socket};
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::{ClientAddress, User};
-use crate::broker::base::shares::Ranking;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::log::hash;
 use multibeam_random::mix;
@@ -140,19 +139,9 @@ impl Default for Ledger {
     }
 }
 
-/// Whether the largest user has to give way to one that would have `own`.
-const fn gives_way(largest: usize, own: usize, max: usize) -> bool {
-    largest > 2 * own && largest > max / LARGE_PART
-}
-
-/// Whether a user that would have `own` may bring a budget to `total`.
-fn fits(own: usize, total: usize, largest: usize, max: usize) -> bool {
-    total <= max - max / RESERVE_PART || (total <= max && gives_way(largest, own, max))
-}
-
-/// Whether smaller users have taken half of the reserve.
-const fn is_short(total: usize, max: usize) -> bool {
-    total > max - max / RESERVE_PART / 2
+/// The rule for each of the limits of the ledger.
+const fn budget(max: usize) -> Budget {
+    Budget::revocable(max, RESERVE_PART).sparing(LARGE_PART)
 }
 
 fn user_hash(secret: u64, user: &User) -> u64 {
@@ -212,12 +201,17 @@ impl Ledger {
     /// The key of a connection's user in fair queues. Connections without an account share one.
     #[inline]
     pub(crate) fn user_key(&self, slot: ClientSlot) -> UserKey {
-        UserKey(self.account_of(slot).map_or(u32::MAX, |account| account.0))
+        self.account_of(slot).map_or(UserKey::NONE, |account| UserKey(account.0))
     }
 
-    /// The bytes of the user of a connection.
-    pub(crate) fn bytes_of_user(&self, slot: ClientSlot) -> usize {
-        self.account_of(slot).map_or(0, |id| self.account(id).bytes)
+    /// A key that does not depend on whether the user has an account.
+    pub(crate) fn hashed_key(&self, user: &User) -> UserKey {
+        UserKey(user_hash(self.secret, user) as u32)
+    }
+
+    /// The bytes of the user with this key, or `None` if it has no account.
+    pub(crate) fn bytes_of(&self, user: UserKey) -> Option<usize> {
+        (user != UserKey::NONE).then(|| self.at(user.0)).flatten().map(|account| account.bytes)
     }
 
     pub(crate) fn account(&self, id: AccountId) -> &Account {
@@ -364,21 +358,26 @@ impl Ledger {
         token: Option<&Authorization>,
         config: &ShardConfig,
     ) -> Result<(), Exceeded> {
-        let own = self.account(id).bytes + bytes;
-        if token.and_then(|token| token.limits.bytes).is_some_and(|max| own as u64 > max.get()) {
+        let usage = self.usage(id).with(bytes);
+        if token.and_then(|token| token.limits.bytes).is_some_and(|max| usage.own as u64 > max.get()) {
             return Err(Exceeded::Token);
         }
+        if budget(config.users_bytes_max).admits(usage) { Ok(()) } else { Err(Exceeded::Bytes) }
+    }
+
+    fn usage(&self, id: AccountId) -> Usage {
         let largest = self.by_bytes.largest().map_or(0, |largest| self.account(largest).bytes);
-        if fits(own, self.bytes + bytes, largest, config.users_bytes_max) {
-            Ok(())
-        } else {
-            Err(Exceeded::Bytes)
-        }
+        Usage { own: self.account(id).bytes, total: self.bytes, largest }
     }
 
     /// Whether half of the reserve is taken, including what closing connections still hold.
     pub(crate) const fn is_short(&self, config: &ShardConfig) -> bool {
-        is_short(self.bytes, config.users_bytes_max)
+        budget(config.users_bytes_max).is_short(self.bytes)
+    }
+
+    /// Whether half of the reserve is still taken once the closing connections are gone.
+    const fn stays_short(&self, config: &ShardConfig) -> bool {
+        budget(config.users_bytes_max).is_short(self.bytes - self.closing_bytes)
     }
 
     /// Whether some user has so many connections that a smaller user could get the slot of one.
@@ -388,7 +387,8 @@ impl Ledger {
 
     fn can_free_slot_for(&self, own: u32) -> bool {
         let largest = self.by_connections.largest().map_or(0, |largest| self.account(largest).connections);
-        gives_way(largest as usize, own as usize, self.connections)
+        let usage = Usage { own: own as usize, total: self.connections, largest: largest as usize };
+        budget(self.connections).favours(usage)
     }
 
     /// Whether the user of a connection has more connections than this token allows.
@@ -491,17 +491,13 @@ impl ClientsState {
         let ledger = &self.ledger;
         let token = self.rows[slot].authorization();
         let Some(id) = ledger.account_of(slot) else { return Ok(()) };
-        let is_spared = ledger.account(id).bytes < RANKED_BYTES_MIN
-            || !is_short(ledger.bytes - ledger.closing_bytes, config.users_bytes_max);
-        let is_largest = || {
-            ledger
-                .by_bytes
-                .largest()
-                .is_none_or(|largest| ledger.account(largest).bytes <= 2 * ledger.account(id).bytes)
+        let is_spared = || {
+            let usage = ledger.usage(id);
+            usage.own < RANKED_BYTES_MIN || !ledger.stays_short(config) || usage.is_smaller()
         };
         match ledger.check(id, 0, token, config) {
             Err(Exceeded::Token) => Err(Exceeded::Token),
-            Ok(()) | Err(_) if is_spared || !is_largest() => Ok(()),
+            Ok(()) | Err(_) if is_spared() => Ok(()),
             Ok(()) | Err(_) => Err(Exceeded::Bytes),
         }
     }
@@ -518,19 +514,20 @@ impl ClientsState {
         let id = ledger.account_of(slot).expect("a member of a group has an account");
         ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
         let of = |id| ledger.account(id).group_bytes as usize;
-        let total = ledger.group_bytes + bytes;
         let largest = ledger.by_group_bytes.largest().map_or(0, of);
-        if !fits(of(id) + bytes, total, largest, config.groups_bytes_max) {
+        let usage = Usage { own: of(id), total: ledger.group_bytes, largest }.with(bytes);
+        let budget = budget(config.groups_bytes_max);
+        if !budget.admits(usage) {
             return Err(Exceeded::Groups);
         }
         ledger.book_group(id, 0, bytes);
-        ledger.owed = is_short(total, config.groups_bytes_max).then_some(Exceeded::Groups);
+        ledger.owed = budget.is_short(usage.total).then_some(Exceeded::Groups);
         Ok(id)
     }
 
     /// The next connection that has to be closed, because its user is the largest and others need what it holds.
     pub(crate) fn poll_displaced(&mut self, config: &ShardConfig) -> Option<(ClientSlot, Exceeded)> {
-        let is_short = is_short(self.ledger.bytes - self.ledger.closing_bytes, config.users_bytes_max);
+        let is_short = self.ledger.stays_short(config);
         let limit = self.ledger.owed.take().or(is_short.then_some(Exceeded::Bytes))?;
         let ranking = match limit {
             Exceeded::Bytes | Exceeded::Token => &self.ledger.by_bytes,
@@ -539,7 +536,7 @@ impl ClientsState {
         };
         let largest = ranking.largest()?;
         if limit == Exceeded::Bytes
-            && !gives_way(self.ledger.account(largest).bytes, 0, config.users_bytes_max)
+            && !budget(config.users_bytes_max).is_large(self.ledger.account(largest).bytes)
         {
             return None;
         }

@@ -51,7 +51,7 @@ impl Logins {
 
     /// The clients whose logins wait to be sent. For checks.
     pub(super) fn unsent(&self) -> impl Iterator<Item = ConnectionId> {
-        self.unsent.iter()
+        self.unsent.iter().copied()
     }
 
     /// Whether the login of a client was sent, and has no answer yet.

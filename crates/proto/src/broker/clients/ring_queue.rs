@@ -34,7 +34,7 @@ impl RingQueue {
 
     /// The clients that wait. For checks.
     pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
-        self.waiting.iter()
+        self.waiting.iter().copied()
     }
 
     pub(super) fn release_memory(&mut self) {

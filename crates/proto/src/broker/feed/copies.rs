@@ -7,9 +7,10 @@ use super::pages::Requester;
 use super::scans::Task;
 use super::{Feeds, FeedsState};
 use crate::broker::base::entry::Entry;
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, LogSlot, Turn, work};
-use crate::broker::log::topic_log::{Arrival, Source, TopicLog};
+use crate::broker::base::{LogSlot, Turn, work};
+use crate::broker::log::topic_log::{Arrival, Source};
 use crate::broker::log::{Logs, PageRequest, TopicLogName};
 use crate::broker::mail::command::ShardCommand;
 use crate::class::PartitionId;
@@ -23,11 +24,6 @@ pub(super) enum Request {
     Follow(TopicLogId, TopicLogName),
     Unfollow(TopicLogId, TopicLogName),
     ReadPage(u64, Box<PageRequest>),
-}
-
-/// The client whose fair share of the ring a copy uses at first.
-fn first_client(log: &TopicLog) -> ClientSlot {
-    log.subscribers.first().map_or(0, |subscriber| subscriber.client)
 }
 
 impl FeedsState {
@@ -95,7 +91,7 @@ impl Feeds<'_> {
         let home = self.logs[slot].home;
         let name = self.logs[slot].name();
         self.state.unreachable.remove(&(name.partition, id));
-        self.state.user_bytes.remove(&slot);
+        self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
         self.queue_request(home, Request::Unfollow(id, name));
     }
@@ -138,11 +134,12 @@ impl Feeds<'_> {
             Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
             Request::Follow(id, name) if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) => {
                 self.state.follows[usize::from(to.0)] += 1;
+                let opener = self.state.opener(id.slot);
                 ShardCommand::Follow {
                     topic_log: *id,
                     name: name.clone(),
-                    client: first_client(&self.logs[id.slot]),
-                    user_bytes: self.state.user_bytes(id.slot),
+                    share: opener.user,
+                    user_bytes: opener.bytes,
                 }
             }
             Request::Unfollow(id, name) if self.outbox.quotas_mut().take_first(to) => {
@@ -205,13 +202,13 @@ impl Feeds<'_> {
         }
     }
 
-    /// Asks the home shard to count the messages of a copy against the fair share of this client from now on.
-    pub(crate) fn use_share_of(&mut self, slot: LogSlot, client: ClientSlot) {
+    /// Asks the home shard to count the messages of a copy against the fair share of this user from now on.
+    pub(crate) fn use_share_of(&mut self, slot: LogSlot, share: UserKey) {
         let topic_log = self.logs.id(slot);
         let log = &self.logs[slot];
         if self.outbox.quotas_mut().take_first(log.home) {
             self.outbox
-                .send_to_shard(log.home, ShardCommand::UseShareOf { topic_log, name: log.name(), client });
+                .send_to_shard(log.home, ShardCommand::UseShareOf { topic_log, name: log.name(), share });
         }
     }
 }

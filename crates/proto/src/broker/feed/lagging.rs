@@ -1,13 +1,14 @@
 //! Queue of the topic logs whose messages wait for a free slot in the ring to another shard.
 //!
-//! One publish can queue thousands of logs, if a client has that many matching filters. So only the head of the queue is in the
-//! order of arrival, and the rest is served round-robin by client (P11).
+//! One publish can queue thousands of logs, if a user has that many matching filters. So only the head of the queue is in the
+//! order of arrival, and the rest is served round-robin by user (P11).
 //!
-//! A log first uses the share of its first subscriber. Once it has had to wait, the reader's shard chooses the subscriber with
-//! the fewest subscriptions. So a client can't slow a topic down for others by subscribing to it.
+//! A log first uses the share of the user that has opened it if that is large, and otherwise one that all small users have together. Once
+//! it has had to wait, the reader's shard chooses the smallest user among its subscribers. So a user can't slow a topic down for others by
+//! subscribing to it.
 
-use crate::broker::base::round_robin::RoundRobin;
-use crate::broker::base::{ClientSlot, LogSlot};
+use crate::broker::base::LogSlot;
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{Reader, ReaderCursor};
 use crate::ids::TopicLogId;
@@ -22,8 +23,8 @@ pub(super) struct Lagging {
     log: TopicLogId,
     reader: Reader,
     copy: TopicLogId,
-    /// The client whose share it waits for, unless it went straight to the head.
-    pub(super) waits_for: Option<ClientSlot>,
+    /// The user whose share it waits for, unless it went straight to the head.
+    pub(super) waits_for: Option<UserKey>,
 }
 
 impl Lagging {
@@ -37,7 +38,7 @@ impl Lagging {
 #[derive(Debug, Default)]
 pub(super) struct LaggingQueue {
     head: VecDeque<Lagging>,
-    rest: RoundRobin<Lagging>,
+    rest: FairQueue<Lagging>,
 }
 
 impl LaggingQueue {
@@ -47,13 +48,20 @@ impl LaggingQueue {
         if self.head.len() < HEAD_MAX && self.rest.is_empty() {
             self.head.push_back(lagging);
         } else {
-            self.rest.push(cursor.client, Lagging { waits_for: Some(cursor.client), ..lagging });
+            self.rest.push(cursor.share, Lagging { waits_for: Some(cursor.share), ..lagging });
             self.rest.tidy(|lagging| lagging.find(logs).is_some());
         }
     }
 
     pub(super) fn pop(&mut self) -> Option<Lagging> {
-        self.head.pop_front().or_else(|| self.rest.pop())
+        if let Some(lagging) = self.head.pop_front() {
+            return Some(lagging);
+        }
+        let next = self.rest.pop_and_postpone().map(|(_, lagging)| lagging);
+        if next.is_none() {
+            self.rest.release_memory();
+        }
+        next
     }
 
     /// Undoes [`LaggingQueue::pop`].

@@ -7,6 +7,7 @@ use super::readers::Follow;
 use super::scans::Task;
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
 use crate::broker::log::{Logs, TopicLogName};
@@ -198,9 +199,14 @@ impl Feeds<'_> {
             }
             let name = TopicLogName { text: text.into(), partition, filter };
             match after {
-                Some(after) => {
-                    self.state.unanswered.push(Follow { reader, copy, name, client: 0, after, user_bytes })
-                }
+                Some(after) => self.state.unanswered.push(Follow {
+                    reader,
+                    copy,
+                    name,
+                    share: UserKey::NONE,
+                    after,
+                    user_bytes,
+                }),
                 None => self.handle_unfollow(reader, copy, &name),
             }
         }

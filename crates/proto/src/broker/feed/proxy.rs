@@ -4,6 +4,7 @@
 //! Positions are the same on all nodes, so they can switch between the two logs at any time: when this node gets a replica, and
 //! when it loses it.
 
+use super::Opener;
 use super::scans::Task;
 use super::upstream::Interest;
 use super::{Feeds, FeedsState};
@@ -45,14 +46,14 @@ impl FeedsState {
 
 impl Feeds<'_> {
     /// Opens the log of the replica, or the proxied log if this node has no in-sync replica.
-    pub(super) fn open_on_home_shard(&mut self, name: &TopicLogName, user_bytes: u32) -> LogSlot {
+    pub(super) fn open_on_home_shard(&mut self, name: &TopicLogName, opener: Opener) -> LogSlot {
         if !self.partitions.open_is_proxy(name.partition, self.turn) {
             return self.partitions.open_log(self.logs, self.turn, name);
         }
         if let Some(slot) = self.logs.find_proxied(name) {
             return slot;
         }
-        let slot = self.open_copy(name, true, user_bytes);
+        let slot = self.open_copy(name, true, opener);
         self.choose_upstream(name.partition);
         if self.logs[slot].pending_replies == 0 {
             self.request_from_upstream(slot);
@@ -161,7 +162,7 @@ impl Feeds<'_> {
         let id = self.logs.id(slot);
         let name = self.logs[slot].name();
         let partition = name.partition;
-        self.state.user_bytes.remove(&slot);
+        self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
         self.state.upstreams.entry(partition).or_default().unfollow(id, name);
         self.wake_peers(partition);
@@ -225,7 +226,7 @@ impl Feeds<'_> {
                     (id, log.name(), Some(log.last().max(begin)))
                 }
             };
-            let user_bytes = self.state.user_bytes(topic_log.slot);
+            let user_bytes = self.state.opener(topic_log.slot).bytes;
             changes.push(FollowChange {
                 topic_log,
                 text: name.text.into(),
@@ -245,7 +246,7 @@ impl Feeds<'_> {
             return None;
         }
         let name = Some(self.logs[slot].name()).filter(|name| name.is_placed(&self.turn.config.classes))?;
-        self.open_on_home_shard(&name, 0);
+        self.open_on_home_shard(&name, Opener::SMALL);
         Some(name)
     }
 

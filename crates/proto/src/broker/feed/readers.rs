@@ -3,9 +3,11 @@
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
 
 use super::Feeds;
+use super::Opener;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::base::{LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::mail::command::ShardCommand;
@@ -23,7 +25,7 @@ pub(super) struct Follow {
     pub(super) copy: TopicLogId,
     pub(super) name: TopicLogName,
     /// As in [`ReaderCursor`]. Not used for other nodes.
-    pub(super) client: ClientSlot,
+    pub(super) share: UserKey,
     /// The reader has everything up to here.
     pub(super) after: Position,
     /// As in [`ShardCommand::Follow`].
@@ -37,14 +39,14 @@ impl Feeds<'_> {
         from: ShardId,
         copy: TopicLogId,
         name: TopicLogName,
-        client: ClientSlot,
+        share: UserKey,
         user_bytes: u32,
     ) {
         self.state.unanswered.push(Follow {
             reader: Reader::Shard(from),
             copy,
             name,
-            client,
+            share,
             after: Position::default(),
             user_bytes,
         });
@@ -79,7 +81,7 @@ impl Feeds<'_> {
         if is_node && !continues && !self.logs.has_capacity_for_node(name, user_bytes, bytes_max) {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
         }
-        let slot = self.open_on_home_shard(name, follow.user_bytes);
+        let slot = self.open_on_home_shard(name, Opener { user: UserKey::NONE, bytes: follow.user_bytes });
         if is_node {
             self.logs.keep_for_nodes(slot);
         }
@@ -105,7 +107,7 @@ impl Feeds<'_> {
     }
 
     fn add_reader(&mut self, slot: LogSlot, follow: &Follow) {
-        let Follow { reader, copy, client, after, .. } = *follow;
+        let Follow { reader, copy, share, after, .. } = *follow;
         let is_new = after.generation == Generation(0);
         let is_node = matches!(reader, Reader::Node(_));
         let log = &mut self.logs[slot];
@@ -126,7 +128,7 @@ impl Feeds<'_> {
         let cursor = ReaderCursor {
             reader,
             topic_log: copy,
-            client,
+            share,
             sent,
             next_index: log.index_after(after),
             queued: false,
@@ -166,11 +168,11 @@ impl Feeds<'_> {
         from: ShardId,
         copy: TopicLogId,
         name: &TopicLogName,
-        client: ClientSlot,
+        share: UserKey,
     ) {
         for slot in self.logs.find_both(name) {
             if let Some(at) = self.logs[slot].find_copy(Reader::Shard(from), copy) {
-                self.logs[slot].readers_mut()[at].client = client;
+                self.logs[slot].readers_mut()[at].share = share;
             }
         }
     }

@@ -12,7 +12,7 @@ use super::Logs;
 use super::memory::{Item, Owner};
 use super::topic_log::{Source, TopicLog};
 use crate::broker::base::LogSlot;
-use crate::broker::base::shares::may_keep;
+use crate::broker::base::budget::{Budget, Usage};
 use crate::mutations::{self, Mutation};
 
 /// A topic log without messages, with its entries in the indexes and in the pools.
@@ -115,8 +115,10 @@ impl Logs {
         bytes_max: usize,
     ) -> bool {
         let bytes = log_bytes(&name.text, name.filter, 0);
+        let total = self.bytes_for_nodes;
+        let usage = Usage { own: user_bytes.min(total), total, ..Usage::default() }.with(bytes);
         self.find_name(name).is_some_and(|slot| self[slot].is_kept_for_nodes())
-            || may_keep(user_bytes.min(self.bytes_for_nodes) + bytes, self.bytes_for_nodes + bytes, bytes_max)
+            || Budget::lasting(bytes_max).admits(usage)
     }
 
     /// Another node follows the log. It is charged for that until it is idle.
@@ -152,7 +154,7 @@ impl Logs {
     #[inline]
     pub(crate) fn evict_idle(&mut self, bytes_max: usize) {
         let mut second_chances = 0;
-        while self.idle.bytes() > bytes_max
+        while Budget::evictable(bytes_max).is_short(self.idle.bytes())
             && let Some(slot) = self.idle.next_to_evict(bytes_max / self.classes.iter().count())
         {
             if !self[slot].is_idle() {

@@ -8,8 +8,8 @@
 //! of the budget.
 
 use crate::broker::base::LogSlot;
+use crate::broker::base::budget::Shares;
 use crate::broker::base::identity::UserId;
-use crate::broker::base::shares::Shares;
 use crate::class::ClassId;
 use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,10 +153,7 @@ impl Pools {
     pub(super) fn is_largest(&self, item: Item) -> bool {
         let Some(pool) = self.pools.get(&item.pool) else { return false };
         self.pools.values().all(|other| other.owners.total() <= pool.owners.total())
-            && pool
-                .owners
-                .largest()
-                .is_some_and(|largest| pool.owners.of(largest) <= 2 * pool.owners.of(item.owner))
+            && !pool.owners.usage(item.owner).is_smaller()
             && pool.first_of(item.owner).is_some_and(|(rank, _)| rank <= item.rank + 1)
     }
 

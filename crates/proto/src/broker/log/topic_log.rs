@@ -17,6 +17,7 @@
 use super::idle::Kept;
 use super::memory::Owner;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
@@ -91,8 +92,8 @@ pub(crate) struct ReaderCursor {
     pub(crate) reader: Reader,
     /// The reader's copy of the log.
     pub(crate) topic_log: TopicLogId,
-    /// The client on the reader's shard whose fair share of the ring this reader uses.
-    pub(crate) client: ClientSlot,
+    /// The user on the reader's shard whose fair share of the ring this reader uses.
+    pub(crate) share: UserKey,
     /// Everything up to here was sent, or is known to be lost.
     pub(crate) sent: Position,
     /// Index of the next message to send.

@@ -5,9 +5,9 @@
 //! refuses new ones, first those of the users that have most.
 
 use super::pages::with_prefix_of;
+use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
-use crate::broker::base::shares::Shares;
 use crate::class::{PartitionId, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -63,13 +63,14 @@ impl Values {
         let values = self.partitions.get(&partition);
         let replaced = self.get(partition, &entry.topic);
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
-        let bytes_max = [bytes_max, bytes_max / INTERNAL_SHARE][budget_of(entry)];
+        let bytes = Budget::lasting([bytes_max, bytes_max / INTERNAL_SHARE][budget_of(entry)]);
+        let count = Budget::lasting(PARTITION_VALUES_MAX);
         let user = entry.properties.user;
-        let has_slot = replaced.is_some()
-            || values.is_none_or(|values| values.counts.may_keep(user, 1, PARTITION_VALUES_MAX));
+        let has_slot =
+            replaced.is_some() || values.is_none_or(|values| count.admits(values.counts.usage(user).with(1)));
         entry.body.is_empty()
             || growth == 0
-            || (has_slot && self.bytes[budget_of(entry)].may_keep(user, growth, bytes_max))
+            || (has_slot && bytes.admits(self.bytes[budget_of(entry)].usage(user).with(growth)))
     }
 
     pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Arc<Entry>> {

@@ -25,8 +25,8 @@ use super::login::{Login, LoginResult};
 use super::query::{Query, QueryResult};
 use super::self_checks::SelfChecks;
 use super::store::{StoreReply, StoreRequest, StoreStatus};
-use crate::broker::base::ClientSlot;
 use crate::broker::base::entry::{Entry, Properties};
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
@@ -73,9 +73,9 @@ pub enum ShardCommand {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         name: TopicLogName,
-        /// The client of the first subscriber. When the ring is full, clients are served round-robin.
-        client: ClientSlot,
-        /// What the user of that client had in the ledger, or 0 if that was little.
+        /// The user that has opened the copy, if it is large. When the ring is full, users are served round-robin.
+        share: UserKey,
+        /// What that user had in the ledger, or 0 if that was little.
         user_bytes: u32,
     },
     /// Home shard → shard: answer to [`ShardCommand::Follow`].
@@ -95,15 +95,15 @@ pub enum ShardCommand {
         entry: Arc<Entry>,
         /// When the home shard sent the command.
         sent_at: Time,
-        /// If the message had to wait for a full ring, the client whose round-robin share it used.
-        waited_for: Option<ClientSlot>,
+        /// If the message had to wait for a full ring, the user whose round-robin share it used.
+        waited_for: Option<UserKey>,
     },
-    /// Shard → home shard: from now on, a followed topic log uses this client's round-robin share of the ring.
+    /// Shard → home shard: from now on, a followed topic log uses this user's round-robin share of the ring.
     UseShareOf {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         name: TopicLogName,
-        client: ClientSlot,
+        share: UserKey,
     },
     /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
     Lost {

@@ -52,6 +52,8 @@ struct Transient {
     announcement: AnnouncementId,
     generation: u32,
     step: Step,
+    /// It is in the queue for repeated checks.
+    is_queued: bool,
 }
 
 /// A session holds its id in all steps but the first.
@@ -82,6 +84,8 @@ pub(super) struct ClientIds {
     checks: Checks,
     /// The checks that have no result yet. Any other send is a message with announcements.
     checking: BTreeMap<SendId, Check>,
+    /// The sessions that have to repeat their check, until their users are looked up.
+    doubted: Vec<ConnectionId>,
     /// The shard watches the announcements while it has transient sessions.
     watch: Option<Watch>,
     news: VecDeque<(ConnectionId, News)>,
@@ -103,6 +107,7 @@ impl ClientIds {
             outgoing: Outgoing::default(),
             checks: Checks::default(),
             checking: BTreeMap::new(),
+            doubted: Vec::new(),
             watch: None,
             news: VecDeque::new(),
         }
@@ -112,8 +117,16 @@ impl ClientIds {
     /// at any time.
     pub(super) fn claim(&mut self, id: ConnectionId, user: UserKey, key: SessionKey, turn: &mut Turn) {
         let announcement = self.outgoing.announce(key, Some((id.slot, user)), turn);
-        self.sessions
-            .put(id.slot, Transient { key, announcement, generation: id.generation, step: Step::Announcing });
+        self.sessions.put(
+            id.slot,
+            Transient {
+                key,
+                announcement,
+                generation: id.generation,
+                step: Step::Announcing,
+                is_queued: false,
+            },
+        );
     }
 
     /// Ends the transient session of a client, if it has one.
@@ -121,7 +134,6 @@ impl ClientIds {
         let Some(session) = self.sessions.at(slot).copied() else { return };
         self.holders.remove(hash(session.key, turn), slot, |slot| hash(self.sessions[*slot].key, turn));
         self.outgoing.remove(session.announcement);
-        self.checks.remove(self.connection(slot));
         self.sessions.take(slot);
     }
 
@@ -143,6 +155,7 @@ impl ClientIds {
 impl ClientIds {
     pub(super) fn wake(&self, topics: &ServiceTopics) -> Wake {
         let is_due = !self.news.is_empty()
+            || !self.doubted.is_empty()
             || self.has_sessions() != self.watch.is_some()
             || self.watch.as_ref().is_some_and(|watch| {
                 (watch.has_gap && topics.is_current(watch.id))
@@ -191,7 +204,7 @@ impl ClientIds {
         let own = self.sessions[slot];
         if other.kind == Kind::Record {
             // The announcement may be late, so only the record itself can tell.
-            self.checks.add_repeated(self.connection(slot));
+            self.doubt(slot);
         } else if other.is_older_than(own.announcement) {
             self.outgoing.remind(own.announcement, own.key);
         } else if other.id != own.announcement && !mutations::on(Mutation::AnnouncementIgnored) {
@@ -221,7 +234,10 @@ impl ClientIds {
             // If the check has no answer, the claim of the record finds out, with its own retries.
             (Err(_), false) => self.end(id.slot, News::NeedsRecord, turn),
             (Err(ErrorCode::ValueChanged), true) => self.end(id.slot, News::TakenOver, turn),
-            (Err(_), true) => self.checks.retry(id, turn.now),
+            (Err(_), true) => {
+                self.doubt(id.slot);
+                self.checks.pause(turn.now);
+            }
         }
     }
 
@@ -242,16 +258,34 @@ impl ClientIds {
     }
 
     /// Takes the steps that are due, within one share of the turn.
-    pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+    pub(super) fn advance(
+        &mut self,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+        user_of: impl Fn(ClientSlot) -> UserKey,
+    ) {
         let now = turn.now;
         self.receive(topics, turn);
         self.update_watch(topics, now);
+        for id in std::mem::take(&mut self.doubted) {
+            let exists = |id: &ConnectionId| {
+                self.sessions.at(id.slot).is_some_and(|it| it.generation == id.generation)
+            };
+            self.checks.add_repeated(user_of(id.slot), id, exists);
+        }
         let work_max = turn.end_of_share();
         while self.check_next(topics, turn, now) | self.remind_next() && turn.work < work_max {
             turn.work += work::MATCH;
         }
         if self.may_send(topics) && self.outgoing.next_send().is_some_and(|at| at <= now) {
             topics.send(self.mailbox, self.outgoing.next_message(turn));
+        }
+    }
+
+    /// Lets a session check again that there is no record.
+    fn doubt(&mut self, slot: ClientSlot) {
+        if !std::mem::replace(&mut self.sessions[slot].is_queued, true) {
+            self.doubted.push(self.connection(slot));
         }
     }
 
@@ -303,6 +337,7 @@ impl ClientIds {
             self.checks.handle_done(check);
             return true;
         };
+        self.sessions[check.connection.slot].is_queued &= !check.is_repeated;
         let properties =
             Properties { headers: condition(None), is_last_value: true, ..Properties::default() };
         turn.work += work::FRAME;
@@ -324,7 +359,7 @@ impl ClientIds {
         };
         if let Some(session) = self.sessions.at(slot).filter(|session| session.step != Step::Announcing) {
             self.outgoing.remind(session.announcement, session.key);
-            self.checks.add_repeated(self.connection(slot));
+            self.doubt(slot);
         }
         true
     }

@@ -8,8 +8,8 @@
 //! All producers share one memory budget. At the limit, producers that have been idle for an hour are evicted first. Then those of
 //! a user with more than an eighth of the budget follow, so that a flood of new producers evicts its own, and then the least recently used.
 
+use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::owner_of;
-use crate::broker::base::shares::Ranking;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
@@ -18,7 +18,7 @@ use multibeam_random::mix;
 use multibeam_wire::limits::DEDUP_WINDOW;
 use multibeam_wire::{Offset, ProducerId};
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 /// Identifies a partition since its last reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,12 +55,10 @@ pub(crate) struct Producers {
     /// The two ends of the LRU list.
     oldest: usize,
     newest: usize,
-    bytes: usize,
-    bytes_max: usize,
-    /// The bytes of each user, and the users that have more than their share.
-    owners: BTreeMap<u64, usize>,
-    large_owners: Ranking<u64>,
-    /// Where the search for a producer of such a user continues.
+    budget: Budget,
+    /// The bytes of each user.
+    owners: Shares<u64>,
+    /// Where the search for a producer of a large user continues.
     hand: usize,
     /// The monotonic clock in seconds.
     now_s: u32,
@@ -123,6 +121,7 @@ impl Recent {
 
 impl Producers {
     pub(crate) fn new(secret: u64, bytes_max: usize) -> Self {
+        let budget = Budget::evictable(bytes_max).sparing(SHARE_PART);
         Self {
             index: SlotIndex::default(),
             secret,
@@ -130,10 +129,8 @@ impl Producers {
             found: Cell::new(0),
             oldest: NONE,
             newest: NONE,
-            bytes: 0,
-            bytes_max,
-            owners: BTreeMap::new(),
-            large_owners: Ranking::new(bytes_max / SHARE_PART + 1),
+            budget,
+            owners: Shares::of_large_users(budget),
             hand: 0,
             now_s: 0,
             evicted_from: BTreeSet::new(),
@@ -148,7 +145,7 @@ impl Producers {
 
     /// Memory of all producers.
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.owners.total()
     }
 
     fn hash(secret: u64, history: History, producer: ProducerId) -> u64 {
@@ -246,7 +243,7 @@ impl Producers {
         if after != before {
             self.book(producer, before, after);
         }
-        while self.bytes > self.bytes_max && self.oldest != self.newest {
+        while self.budget.is_short(self.bytes()) && self.oldest != self.newest {
             let at = self.next_evicted();
             self.evict(at);
         }
@@ -318,18 +315,13 @@ impl Producers {
     }
 
     fn book(&mut self, producer: ProducerId, released: usize, charged: usize) {
-        let owner = owner_of(producer);
-        let before = self.owners.remove(&owner).unwrap_or(0);
-        let after = before + charged - released;
-        self.owners.extend((after > 0).then_some((owner, after)));
-        self.large_owners.update(owner, before, after);
-        self.bytes = self.bytes + charged - released;
+        self.owners.adjust(owner_of(producer), released, charged);
     }
 
     /// The oldest producer, or one of the user with more than its share. That is found as by the clock algorithm, which needs no list
     /// for each user: a new record takes the slot of the evicted one, and so is the last that the hand reaches again.
     fn next_evicted(&mut self) -> usize {
-        let largest = self.large_owners.largest();
+        let largest = self.owners.largest();
         let oldest = &self.recent[self.oldest];
         let is_idle = self.now_s.saturating_sub(oldest.used_s) >= IDLE_S;
         let Some(owner) = largest.filter(|owner| !is_idle && *owner != owner_of(oldest.producer)) else {
@@ -429,7 +421,7 @@ impl Producers {
 
     fn invariants(&self) {
         debug_assert_eq!(self.index.len(), self.recent.len());
-        debug_assert!(self.bytes <= self.bytes_max || self.recent.len() == 1);
+        debug_assert!(!self.budget.is_short(self.bytes()) || self.recent.len() == 1);
         debug_assert!(self.oldest != NONE && self.recent[self.newest].newer == NONE);
     }
 }
@@ -439,6 +431,7 @@ mod tests {
     use super::*;
     use crate::class::ClassId;
     use proptest::prelude::*;
+    use std::collections::BTreeMap;
 
     const P: ProducerId = ProducerId(1);
     const A: History = History { partition: PartitionId { class: ClassId(0), index: 0 }, resets: 0 };

@@ -6,12 +6,13 @@
 //!  $connections.node.NODE           {"type": "node_gone", …} and {"type": "lost", …}
 //! ```
 //!
-//! A topic has one event on its way at a time, which keeps its events in order and serves the users round-robin.
+//! A topic has one event on its way at a time, which keeps its events in order.
 
 use super::topics::{Kind, ServiceTopics};
+use crate::broker::base::budget::{Budget, Shares};
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::Routes;
-use crate::broker::base::shares::Shares;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
@@ -25,7 +26,7 @@ use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Memory for events that wait, which is enough for about 30,000. Beyond it, those of the largest users are dropped first.
-const WAITING_BYTES_MAX: usize = 16 << 20;
+const WAITING: Budget = Budget::lasting(16 << 20);
 
 /// Memory of an event that waits, besides its body.
 const EVENT_BYTES: usize = 256;
@@ -33,14 +34,18 @@ const EVENT_BYTES: usize = 256;
 /// Members of the cluster that report the loss of another one.
 const REPORTERS: usize = 3;
 
-/// The user that an event is charged to, and its body.
-type WaitingEvent = (UserId, Box<[u8]>);
+#[derive(Debug)]
+struct WaitingEvent {
+    /// The user that it is charged to.
+    user: UserId,
+    body: Box<[u8]>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct ConnectionEvents {
     /// Each of these topics is either in `queue` or in `storing`.
     waiting: BTreeMap<SmolStr, VecDeque<WaitingEvent>>,
-    queue: VecDeque<SmolStr>,
+    queue: FairQueue<SmolStr>,
     storing: Vec<SmolStr>,
     bytes: Shares<UserId>,
     /// Events that were dropped since the last report of that.
@@ -105,37 +110,38 @@ impl ConnectionEvents {
 
     fn push(&mut self, turn: &mut Turn, user: UserId, topic: SmolStr, event: &Value) {
         let body: Box<[u8]> = event.to_string().into_bytes().into();
-        if !self.bytes.may_keep(user, EVENT_BYTES + body.len(), WAITING_BYTES_MAX) {
+        if !WAITING.admits(self.bytes.usage(user).with(EVENT_BYTES + body.len())) {
             self.lost += 1;
             return turn.stats.add(Stat::ConnectionEventsLost, 1);
         }
         self.bytes.adjust(user, 0, EVENT_BYTES + body.len());
         let events = self.waiting.entry(topic.clone()).or_insert_with(|| {
-            self.queue.push_back(topic);
+            self.queue.push(UserKey::of(user, turn.setup.seed), topic);
             VecDeque::with_capacity(1)
         });
         if mutations::on(Mutation::ConnectionEventReplaced) {
             events.clear();
         }
-        events.push_back((user, body));
+        events.push_back(WaitingEvent { user, body });
     }
 
     /// Lets the topics whose events are stored publish their next ones.
-    pub(super) fn handle_results(&mut self, topics: &ServiceTopics) {
+    pub(super) fn handle_results(&mut self, topics: &ServiceTopics, turn: &Turn) {
         for topic in self.storing.extract_if(.., |topic| topics.is_stored(topic)) {
-            if self.waiting[&topic].is_empty() {
-                self.waiting.remove(&topic);
-            } else {
-                self.queue.push_back(topic);
+            match self.waiting[&topic].front() {
+                Some(next) => self.queue.push(UserKey::of(next.user, turn.setup.seed), topic),
+                None => _ = self.waiting.remove(&topic),
             }
         }
     }
 
     /// Publishes one event. Returns false if none can be published now.
     pub(super) fn step(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
-        let Some(topic) = self.queue.pop_front() else { return false };
+        let Some((_, topic)) = self.queue.pop_and_postpone() else { return false };
+        self.queue.release_memory();
         let events = self.waiting.get_mut(&topic);
-        let (user, body) = events.and_then(VecDeque::pop_front).expect("a topic in the queue has an event");
+        let WaitingEvent { user, body } =
+            events.and_then(VecDeque::pop_front).expect("a topic in the queue has an event");
         self.bytes.adjust(user, EVENT_BYTES + body.len(), 0);
         turn.work += work::FRAME;
         topics.put(user, &topic, body.into(), Kind::Message);

@@ -27,7 +27,7 @@ mod report;
 
 use super::records::{Payer, Record, Records, Tag, Write};
 use super::topics::{Event, Kind, Lane, Mailbox, Message, ServiceTopics, WatchStart, Watched};
-use super::{ServiceContext, Services, ServicesState};
+use super::{ServiceContext, Services, ServicesState, Users};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
@@ -545,7 +545,12 @@ impl Services<'_> {
             }
         }
         let ServicesState { groups, topics, .. } = self.state;
-        groups.records.advance(&mut ServiceContext { topics, values: &self.logs.values, turn: self.turn });
+        groups.records.advance(&mut ServiceContext {
+            topics,
+            values: &self.logs.values,
+            users: Users(&self.clients.ledger),
+            turn: self.turn,
+        });
     }
 
     /// Advances a group, and returns the time until its next check.

@@ -10,11 +10,11 @@
 //! that have left it.
 
 use super::orphans::{Orphans, Rules, Scanned};
-use crate::broker::base::wake::Wake;
-
 use super::topics::{Kind, ServiceTopics};
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::{Membership, Routes};
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::log::topic_log::TopicLog;
@@ -48,7 +48,7 @@ const SUBSCRIPTION_BYTES: usize = 512;
 const TEXT_BYTES_MAX: usize = TOPIC_BYTES_MAX - PRESENCE_PREFIX.len() - 60;
 const TEXT_SEGMENTS_MAX: usize = 14;
 
-/// A user in a topic. The fields are ordered so that the queue can be served round-robin by `payer`.
+/// A user in a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     /// The user in whose share the value is stored.
@@ -68,6 +68,8 @@ struct Entry {
     is_outdated: bool,
     /// Its time in [`Presence::delayed`].
     due_at: Option<Time>,
+    /// Set while it is in [`Presence::queue`]. An item there with another ticket is obsolete.
+    ticket: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -76,9 +78,9 @@ pub(super) struct Presence {
     subscriptions: BTreeMap<(ClientSlot, SubscriptionId), (Key, usize)>,
     entries: BTreeMap<Key, Entry>,
     delayed: BTreeSet<(Time, Key)>,
-    /// Entries whose delay is over.
-    queue: BTreeSet<Key>,
-    last_payer: UserId,
+    /// Entries whose delay is over, with their tickets.
+    queue: FairQueue<(u64, Key)>,
+    last_ticket: u64,
     /// While all entries are published again: the last one that was queued for that.
     repeated_to: Option<Key>,
     /// Values that the internal client has not stored yet.
@@ -157,7 +159,7 @@ impl Presence {
         entry.subscriptions += 1;
         entry.is_outdated |= entry.body != body;
         entry.body = body;
-        if entry.is_outdated && !self.queue.contains(key) {
+        if entry.is_outdated && entry.ticket.is_none() {
             let at = entry.due_at.map_or(now + JOIN_DELAY, |at| at.min(now + JOIN_DELAY));
             self.delay(key, Some(at));
         }
@@ -173,7 +175,7 @@ impl Presence {
             return;
         }
         let is_published = entry.is_published;
-        self.queue.remove(key);
+        entry.ticket = None;
         self.delay(key, is_published.then_some(now + LEAVE_DELAY));
         if !is_published && self.entries[key].subscriptions == 0 {
             self.entries.remove(key);
@@ -219,27 +221,37 @@ impl Presence {
         // All that is due enters the queue first, so that the entries of one user do not delay those of the others.
         if let Some((_, key)) = self.delayed.first().filter(|(at, _)| *at <= now).cloned() {
             self.delay(&key, None);
-            self.queue.insert(key);
+            self.enqueue(key, turn);
         } else if let Some(after) = self.repeated_to.take() {
             if let Some((key, entry)) =
                 self.entries.range_mut((Bound::Excluded(after), Bound::Unbounded)).next()
             {
                 entry.is_outdated = true;
-                self.queue.extend((entry.subscriptions > 0).then(|| key.clone()));
-                self.repeated_to = Some(key.clone());
+                let key = key.clone();
+                if entry.subscriptions > 0 {
+                    self.enqueue(key.clone(), turn);
+                }
+                self.repeated_to = Some(key);
             }
-        } else if let Some(key) = self.next_in_queue() {
-            self.publish(key, topics, turn);
+        } else if let Some((_, (ticket, key))) = self.queue.pop_and_postpone() {
+            let entry = self.entries.get_mut(&key);
+            if entry.and_then(|entry| entry.ticket.take_if(|own| *own == ticket)).is_some() {
+                self.publish(key, topics, turn);
+            }
+            self.queue.release_memory();
         }
         true
     }
 
-    fn next_in_queue(&mut self) -> Option<Key> {
-        // No topic comes after this one.
-        let last = Key { payer: self.last_payer, user: u64::MAX, topic: SmolStr::new_static("\u{10ffff}") };
-        let key = self.queue.range(last..).next().or(self.queue.first())?.clone();
-        self.last_payer = key.payer;
-        self.queue.take(&key)
+    fn enqueue(&mut self, key: Key, turn: &Turn) {
+        let entry = self.entries.get_mut(&key).expect("only entries are queued");
+        if entry.ticket.is_none() {
+            self.last_ticket += 1;
+            entry.ticket = Some(self.last_ticket);
+            self.queue.push(UserKey::of(key.payer, turn.setup.seed), (self.last_ticket, key));
+            self.queue
+                .tidy(|(ticket, key)| self.entries.get(key).is_some_and(|it| it.ticket == Some(*ticket)));
+        }
     }
 
     fn publish(&mut self, key: Key, topics: &mut ServiceTopics, turn: &mut Turn) {
@@ -276,9 +288,9 @@ impl Presence {
         let counted: usize = self.entries.values().map(|entry| entry.subscriptions as usize).sum();
         assert_eq!(counted, self.subscriptions.len(), "the subscriptions with presence are miscounted");
         assert!(self.delayed.iter().all(|(at, key)| self.entries[key].due_at == Some(*at)));
-        let is_pending = |key: &Key, entry: &Entry| entry.due_at.is_some() || self.queue.contains(key);
+        let is_pending = |entry: &Entry| entry.due_at.is_some() || entry.ticket.is_some();
         assert!(
-            self.entries.iter().all(|(key, entry)| entry.subscriptions > 0 || is_pending(key, entry)),
+            self.entries.values().all(|entry| entry.subscriptions > 0 || is_pending(entry)),
             "a user who has left is never deleted"
         );
     }

@@ -56,9 +56,6 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A read is given up after this time, so that a partition that is out of reach does not occupy all operations.
 const READ_MAX: Duration = Duration::from_secs(2);
 
-/// The queue of the adopted records.
-const ADOPTER: UserKey = UserKey(u32::MAX);
-
 /// The state of one claim that depends on the kind of its record.
 pub(crate) trait Holder: Debug + Sized {
     type Content: Content;
@@ -470,7 +467,7 @@ impl<H: Holder> Records<H> {
         let Some(record) = Record::decode(&value.body) else { return };
         let Some(holder) = H::adopt(&value.topic, record.content, turn.now) else { return };
         let id = ClaimId(turn.random.next_u64());
-        let payer = Payer { user: value.properties.user, queue: ADOPTER };
+        let payer = Payer { user: value.properties.user, queue: UserKey::NONE };
         self.add(id, Claim::adopt(id.0, holder, record.tag), payer);
         self.news.push_back((id, News::Adopted));
     }

@@ -40,21 +40,21 @@ impl Shard {
                 self.partitions().count_late_result(true);
                 self.clients().handle_reply(Reply::Request(request));
             }
-            ShardCommand::Follow { topic_log, name, client, user_bytes } => {
+            ShardCommand::Follow { topic_log, name, share, user_bytes } => {
                 self.turn.work += work::LOG;
-                self.feeds().handle_follow(from, topic_log, name, client, user_bytes)
+                self.feeds().handle_follow(from, topic_log, name, share, user_bytes)
             }
             ShardCommand::Followed { topic_log, result } => {
                 self.subscriptions().handle_followed(topic_log, result)
             }
             ShardCommand::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
                 self.subscriptions().add_to_copy(topic_log, (position, prev), &entry, sent_at);
-                if let Some(client) = waited_for {
-                    self.subscriptions().choose_share(topic_log, client);
+                if let Some(share) = waited_for {
+                    self.subscriptions().choose_share(topic_log, share);
                 }
             }
-            ShardCommand::UseShareOf { topic_log, name, client } => {
-                self.feeds().handle_use_share(from, topic_log, &name, client)
+            ShardCommand::UseShareOf { topic_log, name, share } => {
+                self.feeds().handle_use_share(from, topic_log, &name, share)
             }
             ShardCommand::Unfollow { topic_log, name } => {
                 self.turn.work += work::LOG;

@@ -223,7 +223,7 @@ impl Nodes {
             ShardCommand::Follow {
                 topic_log: copy(slot),
                 name: name(text, self.partition),
-                client: 0,
+                share: crate::UserKey::NONE,
                 user_bytes: 0,
             },
         );

@@ -13,7 +13,6 @@ use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{TopicLog, Waking};
 use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
-use multibeam_random::mix;
 
 /// Subscribers that a pass wakes before the next pass is served.
 const STEP: usize = 32;
@@ -82,7 +81,7 @@ impl Subscriptions<'_> {
         self.logs[slot].waking = match self.logs[slot].waking {
             Waking::Done => {
                 // The publisher may be connected elsewhere, and have no account here.
-                let user = UserKey(mix(self.turn.setup.seed ^ publisher.bits()) as u32);
+                let user = UserKey::of(publisher, self.turn.setup.seed);
                 self.state.broadcasts.passes.push(user, Pass { log: self.logs.id(slot), left: usize::MAX });
                 Waking::Queued
             }

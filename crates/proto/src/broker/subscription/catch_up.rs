@@ -7,13 +7,14 @@
 //!  Idle ─► Queued ─────────────────────► Requested ─► Held ─► sent to the client ─► Idle, or back to the log of the filter
 //! ```
 //!
-//! The subscription stays a subscriber of the filter's log all the time. Clients take turns with their requests, and a client has only a
+//! The subscription stays a subscriber of the filter's log all the time. Users take turns with their requests, and a client has only a
 //! few pages that are requested or not sent yet. So pages are read as fast as the client takes them, and no faster. Subscriptions
 //! to the same filter that are at the same position share a request and its page.
 
 use super::Subscriptions;
 use crate::broker::base::Turn;
 use crate::broker::base::config::ShardConfig;
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, SubIndex, work};
@@ -41,8 +42,10 @@ const RETRY: Duration = Duration::from_millis(50);
 pub(super) struct CatchUps {
     all: BTreeMap<SubscriberRef, CatchUp>,
     clients: BTreeMap<ClientSlot, ClientPages>,
-    /// Clients that may send a request, in the order of their turns.
-    turns: VecDeque<ClientSlot>,
+    /// Clients that may send a request.
+    turns: FairQueue<ClientSlot>,
+    /// Numbers the subscriptions in the order in which they are queued.
+    last_ticket: u64,
     /// The subscriptions of each unanswered request, by its number. They may have ended since.
     requests: BTreeMap<u64, Vec<SubscriberRef>>,
     last_request: u64,
@@ -69,7 +72,8 @@ pub(super) struct CatchUp {
 #[derive(Debug)]
 enum Phase {
     Idle,
-    Queued,
+    /// With its key in [`ClientPages::queued`].
+    Queued(u64),
     Requested(u64),
     AwaitsRetry,
     Held(u64, Arc<HeldPage>),
@@ -89,9 +93,9 @@ pub(super) struct HeldPage {
 
 #[derive(Debug, Default)]
 struct ClientPages {
-    queued: BTreeSet<SubIndex>,
-    /// Its subscriptions are served round-robin.
-    last_served: SubIndex,
+    user: UserKey,
+    /// Its subscriptions that want a page, in the order in which they have asked.
+    queued: BTreeMap<u64, SubIndex>,
     requests: usize,
     held: usize,
     /// The memory for pages was scarce when it got its last one. A further page might then only displace one that is not sent yet.
@@ -175,12 +179,19 @@ impl CatchUps {
         self.all.remove(&subscriber);
     }
 
+    /// Lets a subscription of `user` wait for its turn to request a page.
+    fn enqueue(&mut self, subscriber: SubscriberRef, user: UserKey) {
+        self.clients.entry(subscriber.client).or_default().user = user;
+        self.last_ticket += 1;
+        self.set_phase(subscriber, Phase::Queued(self.last_ticket));
+    }
+
     /// Changes the phase of a subscription, and keeps the queues and counters in step with it.
     fn set_phase(&mut self, subscriber: SubscriberRef, phase: Phase) {
         let client = self.clients.entry(subscriber.client).or_default();
         let current = &mut self.all.get_mut(&subscriber).expect("the subscription reads pages").phase;
         match std::mem::replace(current, phase) {
-            Phase::Queued => _ = client.queued.remove(&subscriber.sub),
+            Phase::Queued(ticket) => _ = client.queued.remove(&ticket),
             Phase::Held(number, page) => {
                 client.held -= 1;
                 let holders = self.held.entry(number).or_default();
@@ -194,11 +205,10 @@ impl CatchUps {
             Phase::Idle | Phase::Requested(_) | Phase::AwaitsRetry => {}
         }
         match current {
-            Phase::Queued => _ = client.queued.insert(subscriber.sub),
+            Phase::Queued(ticket) => _ = client.queued.insert(*ticket, subscriber.sub),
             Phase::Requested(number) => {
                 self.requests.entry(*number).or_default().push(subscriber);
                 client.requests += 1;
-                client.last_served = subscriber.sub;
             }
             Phase::Held(number, page) => {
                 client.held += 1;
@@ -215,7 +225,7 @@ impl CatchUps {
     fn update_client(&mut self, slot: ClientSlot) {
         let client = self.clients.entry(slot).or_default();
         if client.may_request() && !std::mem::replace(&mut client.has_turn, true) {
-            self.turns.push_back(slot);
+            self.turns.push(client.user, slot);
         } else if client.queued.is_empty() && client.requests + client.held == 0 && !client.has_turn {
             self.clients.remove(&slot);
         }
@@ -224,10 +234,10 @@ impl CatchUps {
     /// The subscription whose turn it is. The caller has to change its phase.
     fn next_queued(&mut self) -> Option<SubscriberRef> {
         loop {
-            let slot = self.turns.pop_front()?;
+            let (_, slot) = self.turns.pop_and_postpone()?;
             let client = self.clients.entry(slot).or_default();
             client.has_turn = false;
-            let next = client.queued.range(client.last_served + 1..).next().or_else(|| client.queued.first());
+            let next = client.queued.values().next();
             if let Some(sub) = next.copied().filter(|_| client.may_request()) {
                 return Some(SubscriberRef { client: slot, sub });
             }
@@ -294,7 +304,7 @@ impl Subscriptions<'_> {
             subscriber,
             CatchUp { replay, began_at, reads_to, open_gap: Losses::default(), phase: Phase::Idle },
         );
-        self.state.catch_ups.set_phase(subscriber, Phase::Queued);
+        self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
     }
 
     /// Continues the subscriptions that have run out of messages, and exchanges requests and pages with the feeds. Called after the
@@ -374,7 +384,7 @@ impl Subscriptions<'_> {
         };
         match &catch_up.phase {
             Phase::Held(_, page) if page.to > cursor.offset => return,
-            Phase::Queued | Phase::Requested(_) | Phase::AwaitsRetry => return,
+            Phase::Queued(_) | Phase::Requested(_) | Phase::AwaitsRetry => return,
             Phase::Held(_, page) => catch_up.open_gap = page.open_gap,
             Phase::Idle => {}
         }
@@ -382,7 +392,7 @@ impl Subscriptions<'_> {
         catch_up.replay.take_if(|replay| replay.to <= scanned_to || cursor.generation < log.generation());
         let is_unfinished = scanned_to < catch_up.reads_to && cursor.generation == log.generation();
         if is_before || is_unfinished || catch_up.replay.is_some() {
-            return self.state.catch_ups.set_phase(subscriber, Phase::Queued);
+            return self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
         }
         self.state.catch_ups.remove(subscriber);
         if let SubState::Active { reads, next_index, .. } =

@@ -6,9 +6,9 @@
 use super::Subscriptions;
 use super::broadcasts::is_large;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
-use crate::broker::base::{ClientSlot, LogSlot, work};
-use crate::broker::clients::Client;
+use crate::broker::base::{LogSlot, work};
 use crate::broker::log::frames::ENTRY_BYTES;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::partition::replication::{Retained, SnapshotChunk};
@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
 const COPIED_BYTES_MAX: usize = 256 << 10;
 
-/// Subscribers of a topic log that are compared when it needs the share of another client.
+/// Subscribers of a topic log that are compared when it needs the share of another user.
 const SHARE_CANDIDATES_MAX: usize = 256;
 
 impl Subscriptions<'_> {
@@ -149,24 +149,24 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// A message for a copy had to wait for the share of the client `current`. Switches to the share of the subscriber with the
-    /// fewest subscriptions, which is served most often.
-    pub(crate) fn choose_share(&mut self, id: TopicLogId, current: ClientSlot) {
+    /// A message for a copy had to wait for the share of the user `current`. Switches to the share of the smallest user among the
+    /// subscribers, which is served most often.
+    pub(crate) fn choose_share(&mut self, id: TopicLogId, current: UserKey) {
         let Some(slot) = self.logs.slot(id) else { return };
         let log = &self.logs[slot];
         let count = log.subscribers.len().min(SHARE_CANDIDATES_MAX);
         self.turn.work += work::of_subscribers(count);
         // Each message has other candidates, so that a crowd of one user cannot hide the other subscribers.
         let first = (log.next_index() as usize).wrapping_mul(count) % log.subscribers.len().max(1);
-        let candidates = (first..first + count).map(|at| log.subscribers[at % log.subscribers.len()].client);
-        let subscribes = |client: &Client| client.cursors.iter().take(count).any(|(_, sub)| sub.log == slot);
-        let is_subscriber = self.clients.at(current).is_some_and(|(_, client)| subscribes(client));
-        let clients = candidates.chain(is_subscriber.then_some(current));
-        if let Some(client) =
-            clients.min_by_key(|client| (self.clients[*client].cursors.end(), *client != current))
-            && client != current
-        {
-            self.feeds().use_share_of(slot, client);
+        let ledger = &self.clients.ledger;
+        let user_at = |at: usize| ledger.user_key(log.subscribers[at % log.subscribers.len()].client);
+        // The present user may be among the subscribers that are not examined.
+        let may_subscribe = count < log.subscribers.len();
+        let users = (first..first + count).map(user_at).chain(may_subscribe.then_some(current));
+        let smallest =
+            users.min_by_key(|user| (ledger.bytes_of(*user).unwrap_or(usize::MAX), *user != current));
+        if let Some(user) = smallest.filter(|user| *user != current) {
+            self.feeds().use_share_of(slot, user);
         }
     }
 

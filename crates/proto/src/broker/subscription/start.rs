@@ -10,6 +10,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
 use crate::broker::clients::cursors::{Reads, StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
+use crate::broker::feed::Opener;
 use crate::broker::feed::scans::{SCANS_SHARE, Visited};
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
@@ -209,8 +210,9 @@ impl Subscriptions<'_> {
             self.end(id, subscription);
             return Err(limit.error_code());
         }
-        let user_bytes = self.clients.ledger.bytes_of_user(id.slot);
-        let slot = self.feeds().open(&part.name, u32::try_from(user_bytes).unwrap_or(u32::MAX));
+        let user = self.clients.ledger.user_key(id.slot);
+        let bytes = u32::try_from(self.clients.ledger.bytes_of(user).unwrap_or(0)).unwrap_or(u32::MAX);
+        let slot = self.feeds().open(&part.name, Opener { user, bytes });
         let client = &mut self.clients[id.slot];
         let log = &mut self.logs[slot];
         self.turn.work += if log.subscribers.is_empty() { work::LOG } else { 0 };

@@ -3,8 +3,8 @@
 //! A store may have millions of users, so they are not counted one by one. [`UserAmounts`] is a count-min sketch (Cormode and
 //! Muthukrishnan, 2005): each user adds to one cell in each row, and the smallest of these cells is an upper bound for its amount.
 
+use crate::broker::base::budget::{Budget, Usage};
 use crate::broker::base::identity::UserId;
-use crate::broker::base::shares::{kept_max, may_keep};
 use multibeam_random::mix;
 use serde::{Deserialize, Serialize};
 
@@ -59,10 +59,11 @@ impl UserAmounts {
 pub struct RefusedUsers([u32; ROWS]);
 
 impl RefusedUsers {
-    /// Applies the rule for budgets from which nothing can be taken back: one user gets up to seven eighths, and as the budget fills,
-    /// larger users are refused first. `parts` has the amounts of each replica, and `used` is at least their sum.
+    /// Applies the rule of [`Budget::lasting`]. `parts` has the amounts of each replica, and `used` is at least their sum.
     pub fn new<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, free: u64) -> Self {
-        let is_refused = |own: u64| !may_keep(own as usize + 1, used as usize + 1, (used + free) as usize);
+        let budget = Budget::lasting((used + free) as usize);
+        let usage = |own: u64| Usage { own: own as usize, total: used as usize, ..Usage::default() };
+        let is_refused = |own: u64| !budget.admits(usage(own).with(1));
         if !is_refused(used) {
             return Self::default();
         }
@@ -76,7 +77,7 @@ impl RefusedUsers {
     /// As [`RefusedUsers::new`], for a budget of `max` that is checked only from time to time. What the largest user has added beyond
     /// its share meanwhile is left out, so that it does not take the rest from the other users.
     pub fn after_overrun<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, max: u64) -> Self {
-        let share = kept_max(max as usize) as u64;
+        let share = Budget::lasting(max as usize).single_user_max() as u64;
         if used <= share {
             return Self::new(parts, used, max - used);
         }

@@ -1,14 +1,12 @@
 //! [`Checks`]: decides which transient session asks next whether its client id has a record.
 //!
-//! Clients wait for their first check, so those are served by user. Repeated checks have a budget of their own, and take turns, so that an
-//! unavailable partition holds up neither new connections nor the checks in other partitions.
+//! Users take turns. Clients wait for their first check, so repeated checks have a queue and a limit of their own. An unavailable partition
+//! then holds up neither new connections nor the checks in other partitions.
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::wake::Wake;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use std::collections::BTreeSet;
-use std::ops::Bound;
 use std::time::Duration;
 
 /// First and repeated checks in progress. Together they are a quarter of the requests that the internal client may have.
@@ -20,15 +18,14 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Check {
     pub(super) connection: ConnectionId,
-    is_repeated: bool,
+    pub(super) is_repeated: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Checks {
-    /// These connections may have gone.
+    /// The connections in both queues may have gone.
     first: FairQueue<ConnectionId>,
-    repeated: BTreeSet<ConnectionId>,
-    last_repeated: Option<ConnectionId>,
+    repeated: FairQueue<ConnectionId>,
     paused_until: Time,
     running: [usize; 2],
 }
@@ -38,17 +35,20 @@ impl Checks {
         self.first.push(user, id);
     }
 
-    pub(super) fn add_repeated(&mut self, id: ConnectionId) {
-        self.repeated.insert(id);
+    /// `exists` tells whether a connection still needs its check.
+    pub(super) fn add_repeated(
+        &mut self,
+        user: UserKey,
+        id: ConnectionId,
+        exists: impl Fn(&ConnectionId) -> bool,
+    ) {
+        self.repeated.push(user, id);
+        self.repeated.tidy(exists);
     }
 
-    pub(super) fn retry(&mut self, id: ConnectionId, now: Time) {
-        self.add_repeated(id);
+    /// A repeated check has failed.
+    pub(super) fn pause(&mut self, now: Time) {
         self.paused_until = now + RETRY;
-    }
-
-    pub(super) fn remove(&mut self, id: ConnectionId) {
-        self.repeated.remove(&id);
     }
 
     pub(super) fn wake(&self) -> Wake {
@@ -65,13 +65,11 @@ impl Checks {
         if !self.wake().is_due(now) {
             return None;
         }
-        let check = if self.may_begin_first() {
-            Check { connection: self.first.pop_and_postpone()?.1, is_repeated: false }
-        } else {
-            let after = (self.last_repeated.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
-            self.last_repeated = self.repeated.range(after).next().or_else(|| self.repeated.first()).copied();
-            Check { connection: self.repeated.take(&self.last_repeated?)?, is_repeated: true }
-        };
+        let is_repeated = !self.may_begin_first();
+        let queue = if is_repeated { &mut self.repeated } else { &mut self.first };
+        let (_, connection) = queue.pop_and_postpone()?;
+        queue.release_memory();
+        let check = Check { connection, is_repeated };
         self.running[usize::from(check.is_repeated)] += 1;
         Some(check)
     }

@@ -93,7 +93,7 @@ impl Model {
         ids.receive(topics, turn);
         // Without a pending timer, a shard would sleep.
         while ids.news.is_empty() && ids.wake(topics).is_due(turn.now) {
-            ids.advance(topics, turn);
+            ids.advance(topics, turn, |_| UserKey(0));
         }
         ids.invariants();
         while let Some((id, news)) = self.shards[at].ids.poll_news() {

@@ -35,7 +35,7 @@ fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
         .map(|n| format!("a.{n}"))
         .find(|topic| ClassSet::default().partition_of(topic) != partition)
         .unwrap();
-    let slot = shard.feeds().open(&name("a.>", partition), 0);
+    let slot = shard.feeds().open(&name("a.>", partition), crate::broker::feed::Opener::SMALL);
     for (number, topic) in (1..).zip([&topic, &moved, &topic]) {
         shard.subscriptions().add_committed(partition, Offset(number), None, &Arc::new(entry(topic, number)));
     }

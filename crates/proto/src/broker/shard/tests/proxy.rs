@@ -250,7 +250,11 @@ fn upstream_refuses_the_topics_of_large_users_first() {
     let partition = nodes.partition;
     let mut is_refused = |slot, user_bytes| {
         let name = name(&format!("a.{slot}.*"), partition);
-        nodes.command(2, READER, ShardCommand::Follow { topic_log: copy(slot), name, client: 0, user_bytes });
+        nodes.command(
+            2,
+            READER,
+            ShardCommand::Follow { topic_log: copy(slot), name, share: crate::UserKey::NONE, user_bytes },
+        );
         nodes.run();
         let is_refusal =
             |command: &ShardCommand| matches!(command, ShardCommand::Followed { result: Err(_), .. });

@@ -6,8 +6,8 @@ use crate::broker::feed::shared_entries::SharedEntries;
 use crate::broker::mail::command::PublishRequest;
 use crate::broker::mail::store::{StoreReply, StoreStatus};
 
-fn follow(slot: u32, name: TopicLogName, client: u32) -> (ShardId, ShardCommand) {
-    (READER, ShardCommand::Follow { topic_log: copy(slot), name, client, user_bytes: 0 })
+fn follow(slot: u32, name: TopicLogName, user: u32) -> (ShardId, ShardCommand) {
+    (READER, ShardCommand::Follow { topic_log: copy(slot), name, share: crate::UserKey(user), user_bytes: 0 })
 }
 
 /// For each message among these commands, its copy and its offset. Lost messages are errors.
@@ -22,7 +22,7 @@ fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
     told.collect()
 }
 
-/// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one client.
+/// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one user.
 fn sent_before_neighbour() -> usize {
     let mut shard = alone(ShardConfig::default());
     let partition = partition().0;
@@ -53,7 +53,7 @@ fn sent_before_neighbour() -> usize {
 }
 
 #[test]
-fn clients_share_a_full_ring_round_robin() {
+fn users_share_a_full_ring_round_robin() {
     assert_eq!(sent_before_neighbour(), HEAD_MAX + 1);
 }
 

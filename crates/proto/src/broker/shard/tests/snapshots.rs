@@ -139,7 +139,7 @@ fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
     receive_chunk(&mut shard, partition, 0, 1);
     shard.commit_partition(partition, false, NOW);
     receive_chunk(&mut shard, partition, 1, 2);
-    let slot = shard.feeds().open(&name("a.>", partition), 0);
+    let slot = shard.feeds().open(&name("a.>", partition), crate::broker::feed::Opener::SMALL);
     shard.commit_partition(partition, false, NOW);
     assert_eq!((shard.logs[slot].prev(0), shard.logs[slot].offset(0)), (Some(Offset(1)), Some(Offset(2))));
 }
