@@ -264,8 +264,8 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
     }),
     (ErrorCode::GroupInvalid, |node, peer| peer.send(node, &subscribe(1, "a", Start::Group("a.b")))),
     (ErrorCode::GroupsMax, |node, peer| {
-        // Without a lease they get no partition, for which the node has no room.
-        node.lease.set(Time(0));
+        *node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+        *peer = node.client();
         (1..=17).for_each(|id| peer.send(node, &subscribe(id, "a", Start::Group("g"))));
     }),
     (ErrorCode::GroupsUnavailable, |node, peer| {

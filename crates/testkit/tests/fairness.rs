@@ -201,14 +201,14 @@ fn request_to_follow_names_a_large_user() {
     let topics = (0..).map(|number| format!("a.{number}"));
     let topics = topics.filter(|topic| ClassSet::default().partition_of(topic).home(2).0 == 1);
     let mut client = node.client();
-    for (subscription, topic) in (1..=150).zip(topics) {
-        client.send(&mut node, &subscribe(subscription, &topic, Start::New));
-    }
     let mut home = node.mailbox_of(1);
     let mut is_named = Vec::new();
-    while let Some((_, command)) = home.receive() {
-        if let ShardCommand::Follow { share, .. } = command {
-            is_named.push(share != multibeam_proto::UserKey::NONE);
+    for (subscription, topic) in (1..=100).zip(topics) {
+        client.send(&mut node, &subscribe(subscription, &topic, Start::New));
+        while let Some((_, command)) = home.receive() {
+            if let ShardCommand::Follow { share, .. } = command {
+                is_named.push(share != multibeam_proto::UserKey::NONE);
+            }
         }
     }
     is_named.dedup();

@@ -156,7 +156,8 @@ impl Observer for ServicesState {
         &mut self,
         turn: &mut Turn,
         log: &TopicLog,
-        (connection, client): (ConnectionId, &Client),
+        connection: ConnectionId,
+        client: &Client,
         id: SubscriptionId,
         is_subscribed: bool,
     ) -> (usize, usize) {
@@ -166,7 +167,8 @@ impl Observer for ServicesState {
     fn handle_member_left(
         &mut self,
         turn: &Turn,
-        (connection, client): (ConnectionId, &mut Client),
+        connection: ConnectionId,
+        client: &mut Client,
         id: Option<SubscriptionId>,
     ) {
         self.groups.leave(connection, client, id, turn.now);

@@ -84,7 +84,8 @@ pub(crate) trait Observer {
         &mut self,
         turn: &mut Turn,
         log: &TopicLog,
-        client: (ConnectionId, &Client),
+        connection: ConnectionId,
+        client: &Client,
         id: SubscriptionId,
         is_subscribed: bool,
     ) -> (usize, usize);
@@ -93,7 +94,8 @@ pub(crate) trait Observer {
     fn handle_member_left(
         &mut self,
         turn: &Turn,
-        client: (ConnectionId, &mut Client),
+        connection: ConnectionId,
+        client: &mut Client,
         id: Option<SubscriptionId>,
     );
 }
@@ -300,7 +302,7 @@ impl Subscriptions<'_> {
             let client = &self.clients[id.slot];
             let Some(sub) = client.cursors.at(index) else { continue };
             let (released, charged) =
-                self.observer.handle_presence(self.turn, &self.logs[sub.log], (id, client), sub.id, true);
+                self.observer.handle_presence(self.turn, &self.logs[sub.log], id, client, sub.id, true);
             self.clients.ledger.adjust(id.slot, released, charged);
         }
     }
@@ -308,7 +310,7 @@ impl Subscriptions<'_> {
     fn end_membership(&mut self, id: ConnectionId, subscription: Option<SubscriptionId>) {
         let client = &mut self.clients[id.slot];
         if client.is_in_group {
-            self.observer.handle_member_left(self.turn, (id, client), subscription);
+            self.observer.handle_member_left(self.turn, id, client, subscription);
             if !client.is_in_group {
                 self.clients.ledger.release_member(id.slot);
             }
@@ -326,7 +328,7 @@ impl Subscriptions<'_> {
             self.state.catch_ups.remove(subscriber);
         }
         let log = &mut self.logs[sub.log];
-        let (presence_bytes, _) = self.observer.handle_presence(self.turn, log, (id, client), sub.id, false);
+        let (presence_bytes, _) = self.observer.handle_presence(self.turn, log, id, client, sub.id, false);
         if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {
             client.tracing = Tracing::None;
         }

@@ -48,7 +48,7 @@ impl Shard {
                 self.subscriptions().handle_followed(topic_log, result)
             }
             ShardCommand::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
-                self.subscriptions().add_to_copy(topic_log, (position, prev), &entry, sent_at);
+                self.subscriptions().add_to_copy(topic_log, position, prev, &entry, sent_at);
                 if let Some(share) = waited_for {
                     self.subscriptions().choose_share(topic_log, share);
                 }

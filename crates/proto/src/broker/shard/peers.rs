@@ -111,7 +111,7 @@ impl Shard {
             PeerMessage::Delivered { position, to, entry } => {
                 let stored_at = self.turn.now;
                 for (topic_log, prev) in to {
-                    self.subscriptions().add_to_copy(topic_log, (position, prev), &entry, stored_at);
+                    self.subscriptions().add_to_copy(topic_log, position, prev, &entry, stored_at);
                 }
                 self.outbox.entries().release(entry);
             }

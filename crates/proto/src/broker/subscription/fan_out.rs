@@ -128,7 +128,8 @@ impl Subscriptions<'_> {
     pub(crate) fn add_to_copy(
         &mut self,
         id: TopicLogId,
-        (position, prev): (Position, Offset),
+        position: Position,
+        prev: Offset,
         entry: &Arc<Entry>,
         stored_at: Time,
     ) {

@@ -225,7 +225,7 @@ impl Subscriptions<'_> {
         self.state.waiting.insert((slot, subscriber), part.replay);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
         let (released, charged) =
-            self.observer.handle_presence(self.turn, log, (id, client), subscription, true);
+            self.observer.handle_presence(self.turn, log, id, client, subscription, true);
         let memory = client.cursors.memory();
         self.clients.ledger.adjust(id.slot, unneeded + released, memory + charged);
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());

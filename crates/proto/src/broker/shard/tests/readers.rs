@@ -108,7 +108,7 @@ fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
 
 fn append(shard: &mut Shard, id: TopicLogId, offset: u64, prev: u64, body: &[u8]) {
     let entry = Arc::new(Entry { body: body.into(), ..entry("a.1", offset) });
-    shard.subscriptions().add_to_copy(id, (Position::new(1, offset), Offset(prev)), &entry, NOW);
+    shard.subscriptions().add_to_copy(id, Position::new(1, offset), Offset(prev), &entry, NOW);
 }
 
 /// So the body is only copied into topic logs.
