@@ -276,7 +276,7 @@ mutations! {
     ProgressOfSent "progress-of-sent",
     /// A partition goes to the next member before the last one has acknowledged its messages.
     AcksNotAwaited "acks-not-awaited",
-    /// A member gets a partition that another shard still claims.
+    /// A member gets a partition that another shard still owns.
     ClaimsIgnored "claims-ignored",
     /// A member still gets the messages of a partition that it has lost.
     RevokedPartKept "revoked-part-kept",
