@@ -538,7 +538,8 @@ fn only_the_native_protocol_and_the_stored_format_know_frames() {
 /// They read a client through `ClientView`, and change it through `Broker` and `Outgoing`.
 #[test]
 fn protocols_use_neither_the_rows_of_clients_nor_the_ledger() {
-    let is_protocol = |owner: usize| ["native", "sse", "mqtt", "api", "internal"].contains(&OWNERS[owner].0);
+    let index_of = |name| OWNERS.iter().position(|(owner, _)| *owner == name).unwrap();
+    let is_protocol = |owner: usize| index_of("interface") < owner && owner < index_of("query");
     for (name, _, code) in broker_sources().filter(|(_, owner, _)| is_protocol(*owner)) {
         let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
         for word in ["Client", "Clients", "ledger"] {

@@ -17,7 +17,7 @@ Examples:
   multibeam groups --name archive --json";
 
 const EXAMPLES: &str =
-    "Stop the members of the group first. A member that is still running would store its progress again.
+    "Stop the members of the group first. A member that is still running may store its progress again.
 
 Examples:
   multibeam groups delete archive 'device.*.telem'

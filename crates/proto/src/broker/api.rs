@@ -57,7 +57,7 @@ pub(crate) struct ApiState {
 struct Session {
     /// The client takes only the calls of this sender.
     caller: CallSender,
-    /// The user in whose turns it runs. It does not change when the client is admitted.
+    /// The user whose share it uses. It does not change when the client is admitted.
     user: UserKey,
     /// The token that the client has.
     token: String,

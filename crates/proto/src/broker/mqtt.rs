@@ -137,6 +137,7 @@ impl MqttState {
         let slots = self.connections.iter().map(|(slot, _)| slot);
         assert!(slots.eq(clients.map(|id| id.slot)), "MQTT connections and clients differ");
         self.connections.iter().for_each(|(_, connection)| connection.session.invariants());
+        self.store.invariants();
         self.client_ids.invariants();
     }
 }

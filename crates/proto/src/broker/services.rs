@@ -147,6 +147,7 @@ impl ServicesState {
     ) {
         self.topics.invariants(in_progress);
         self.presence.invariants();
+        self.connection_events.invariants();
         self.groups.invariants(clients);
     }
 }

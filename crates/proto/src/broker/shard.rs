@@ -515,9 +515,10 @@ impl Shard {
         self.outbox.release_memory();
         self.partitions.release_memory();
         self.clients.release_memory();
-        self.protocols.native.release_memory();
-        self.protocols.sse.release_memory();
-        self.protocols.mqtt.release_memory();
+        let Protocols { native, sse, mqtt } = &mut self.protocols;
+        native.release_memory();
+        sse.release_memory();
+        mqtt.release_memory();
         if cfg!(debug_assertions) {
             self.clients.check_wake_ups(&self.outbox);
         }
@@ -540,9 +541,10 @@ impl Shard {
         let sockets = |protocol| {
             self.clients.ids().filter(move |id| id.has_socket() && self.protocols.of(*id) == protocol)
         };
-        self.protocols.native.invariants(sockets(Protocol::Native));
-        self.protocols.sse.invariants(sockets(Protocol::Sse));
-        self.protocols.mqtt.invariants(sockets(Protocol::Mqtt));
+        let Protocols { native, sse, mqtt } = &self.protocols;
+        native.invariants(sockets(Protocol::Native));
+        sse.invariants(sockets(Protocol::Sse));
+        mqtt.invariants(sockets(Protocol::Mqtt));
         self.internal.invariants(&self.clients);
         self.api.invariants(&self.clients);
         self.queries.invariants();

@@ -65,6 +65,9 @@ pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
             target.stop();
             return false;
         };
+        if !expected.is_empty() && target.is_own.take() {
+            target.due.notify_one();
+        }
         *target.expected.borrow_mut() = expected;
         if target.misdirected_to().is_some() {
             target.name.refresh();

@@ -437,6 +437,11 @@ impl Ledger {
         self.book(id, released, charged);
     }
 
+    /// The connections of the user with this key that are not closing, newest first.
+    pub(crate) fn connections_of(&self, user: UserKey) -> impl Iterator<Item = ClientSlot> {
+        self.bytes_of(user).into_iter().flat_map(move |_| self.connections(AccountId(user.0)))
+    }
+
     /// The connections of an account that are not closing, newest first.
     fn connections(&self, id: AccountId) -> impl Iterator<Item = ClientSlot> {
         let linked = |slot: ClientSlot| (slot != NONE).then_some(slot);

@@ -154,7 +154,7 @@ impl Logs {
     #[inline]
     pub(crate) fn evict_idle(&mut self, bytes_max: usize) {
         let mut second_chances = 0;
-        while Budget::evictable(bytes_max).is_short(self.idle.bytes())
+        while self.idle.is_short(0, bytes_max)
             && let Some(slot) = self.idle.next_to_evict(bytes_max / self.classes.iter().count())
         {
             if !self[slot].is_idle() {

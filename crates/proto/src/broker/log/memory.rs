@@ -8,7 +8,7 @@
 //! of the budget.
 
 use crate::broker::base::LogSlot;
-use crate::broker::base::budget::Shares;
+use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::class::ClassId;
 use multibeam_random::mix;
@@ -127,14 +127,24 @@ impl Pools {
         }
     }
 
+    /// Whether a user would have to give way if the logs grew by `more`.
+    pub(super) const fn is_short(&self, more: usize, bytes_max: usize) -> bool {
+        Budget::evictable(bytes_max).is_short(self.bytes + more)
+    }
+
     /// All shares are equal, so the largest pool exceeds its share most.
     fn largest_pool(&self) -> Option<&Pool> {
         self.pools.values().max_by_key(|pool| pool.owners.total())
     }
 
-    /// The log that has to give back the memory of messages first: the largest one of the largest user in the largest pool.
-    pub(super) fn next_to_shrink(&self, budget: usize) -> Option<LogSlot> {
-        let of_filters = self.pools.get(&None).filter(|pool| pool.owners.total() > budget / FILTERS_SHARE);
+    /// The log that has to give back the memory of messages first: the largest one of the largest user in the largest pool. `None`
+    /// while the messages are within `bytes_max`.
+    #[inline]
+    pub(super) fn next_to_shrink(&self, bytes_max: usize) -> Option<LogSlot> {
+        if !self.is_short(0, bytes_max) {
+            return None;
+        }
+        let of_filters = self.pools.get(&None).filter(|pool| pool.owners.total() > bytes_max / FILTERS_SHARE);
         of_filters.or_else(|| self.largest_pool())?.first_of_largest()
     }
 

@@ -4,7 +4,6 @@ use super::frames::ENTRY_BYTES;
 use super::memory::{Item, Owner, takes_over};
 use super::{Evictions, Logs};
 use crate::broker::base::LogSlot;
-use crate::broker::base::budget::Budget;
 use crate::broker::log::topic_log::{Arrival, TopicLog};
 use crate::class::Retention;
 use crate::mutations::{self, Mutation};
@@ -66,7 +65,7 @@ impl Logs {
         let has_capacity =
             |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_capacity(bytes));
         if has_capacity(topic_log)
-            || !Budget::evictable(self.bytes_max).is_short(self.pools.bytes() + topic_log.memory().max(bytes))
+            || !self.pools.is_short(topic_log.memory().max(bytes), self.bytes_max)
             || !self.pools.is_largest(Self::messages_of(topic_log))
         {
             return;
@@ -156,8 +155,7 @@ impl Logs {
 
     /// Evicts messages until their memory is within the budget, see [`super::memory`].
     pub(crate) fn keep_within_budget(&mut self) {
-        while Budget::evictable(self.bytes_max).is_short(self.pools.bytes()) {
-            let Some(slot) = self.pools.next_to_shrink(self.bytes_max) else { break };
+        while let Some(slot) = self.pools.next_to_shrink(self.bytes_max) {
             let evicted = self.change(slot, 0, |topic_log, _| topic_log.give_back());
             self.evictions.by_budget += evicted as u64;
         }

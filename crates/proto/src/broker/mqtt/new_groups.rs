@@ -1,41 +1,56 @@
 //! [`NewGroups`]: stores the first progress of the groups of shared subscriptions, so that a new group gets only new messages.
 
+use crate::broker::base::budget::{Budget, Shares};
+use crate::broker::base::identity::UserId;
 use crate::broker::services::topics::{Event, Lane, Mailbox, Message, SendId, ServiceTopics};
 use crate::ids::ConnectionId;
 use multibeam_wire::ErrorCode;
 use std::collections::BTreeMap;
 
-/// No group is begun while this many writes have no result.
-const WRITES_MAX: usize = 4096;
+/// Writes without a result. A user that is within its share may begin a further group, however many partitions that has.
+const WRITES: Budget = Budget::lasting(4096);
 
 #[derive(Debug)]
 pub(super) struct NewGroups {
     mailbox: Mailbox,
-    /// The connection that waits for each write. It may have gone.
-    writes: BTreeMap<SendId, ConnectionId>,
+    writes: BTreeMap<SendId, Writer>,
+    counts: Shares<UserId>,
+}
+
+/// The connection that waits for a write, which may have gone, and its user.
+#[derive(Debug)]
+struct Writer {
+    connection: ConnectionId,
+    user: UserId,
 }
 
 impl NewGroups {
     pub(super) fn new(topics: &mut ServiceTopics) -> Self {
-        Self { mailbox: topics.open_mailbox(Lane::Services), writes: BTreeMap::new() }
+        Self {
+            mailbox: topics.open_mailbox(Lane::Services),
+            writes: BTreeMap::new(),
+            counts: Shares::default(),
+        }
     }
 
     /// Sends the writes that begin a group, and returns their number. The connection gets one result for each.
     ///
     /// # Errors
-    /// [`ErrorCode::Deadline`] if too many writes are in progress.
+    /// [`ErrorCode::Deadline`] if too many writes of the user are in progress.
     pub(super) fn begin(
         &mut self,
         connection: ConnectionId,
+        user: UserId,
         writes: Vec<Message>,
         topics: &mut ServiceTopics,
     ) -> Result<usize, ErrorCode> {
-        if self.writes.len() >= WRITES_MAX {
+        if !WRITES.admits(self.counts.usage(user).with(1)) {
             return Err(ErrorCode::Deadline);
         }
         let count = writes.len();
+        self.counts.adjust(user, 0, count);
         for write in writes {
-            self.writes.insert(topics.send(self.mailbox, write), connection);
+            self.writes.insert(topics.send(self.mailbox, write), Writer { connection, user });
         }
         Ok(count)
     }
@@ -48,7 +63,8 @@ impl NewGroups {
         let Event::Sent { send, result } = topics.poll(self.mailbox)? else {
             unreachable!("this mailbox has no watches")
         };
-        let connection = self.writes.remove(&send).expect("the write is in progress");
+        let Writer { connection, user } = self.writes.remove(&send).expect("the write is in progress");
+        self.counts.adjust(user, 1, 0);
         match result {
             Err(refusal) if refusal.code != ErrorCode::ValueChanged => Some((connection, Err(refusal.code))),
             Ok(_) | Err(_) => Some((connection, Ok(()))),

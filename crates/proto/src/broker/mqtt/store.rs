@@ -12,6 +12,7 @@ pub(super) use record::{SessionKey, Will};
 
 use super::client_ids::ClientIds;
 use super::news::News;
+use crate::broker::base::budget::Budget;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
@@ -32,10 +33,10 @@ pub(super) const WILL_GRACE: Duration = Duration::from_secs(10);
 pub(super) const SESSION_BYTES: usize = Records::<StoredSession>::CLAIM_BYTES;
 
 /// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them while a partition is offline.
-const TAKING_MAX: usize = 16 * 1024;
+const TAKING: Budget = Budget::lasting(16 * 1024);
 
 /// A connected owner is evicted this often before its record is taken, which takes about one second.
-const EVICTIONS_MAX: u8 = 8;
+const PATIENCE: u8 = 8;
 
 /// What a new connection asks for.
 #[derive(Debug)]
@@ -70,8 +71,8 @@ impl SessionStore {
         Self { records: Records::new(topics), delayed_wills: BTreeSet::new(), news: VecDeque::new() }
     }
 
-    /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or [`News::Refused`]. Returns `None` if the
-    /// shard has too many claims in progress.
+    /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or [`News::Refused`]. Returns `None` if its
+    /// user has too many claims in progress.
     pub(super) fn claim(
         &mut self,
         connection: ConnectionId,
@@ -79,11 +80,11 @@ impl SessionStore {
         request: Request,
         turn: &mut Turn,
     ) -> Option<ClaimId> {
-        if self.records.taking() >= TAKING_MAX {
+        if !TAKING.admits(self.records.taking(payer.user).with(1)) {
             return None;
         }
         let holder = |id: ClaimId| StoredSession::new(id.number(), connection, request);
-        Some(self.records.claim(holder, payer, EVICTIONS_MAX, turn))
+        Some(self.records.claim(holder, payer, PATIENCE, turn))
     }
 
     /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one.
@@ -121,6 +122,10 @@ impl SessionStore {
         while let Some((id, news)) = self.records.poll_news() {
             self.handle_news(id, news, client_ids, context.turn);
         }
+    }
+
+    pub(super) fn invariants(&self) {
+        self.records.invariants();
     }
 
     fn delay_will(&mut self, id: ClaimId) {

@@ -262,7 +262,8 @@ impl Mqtt<'_> {
         text: &str,
     ) -> Result<usize, ErrorCode> {
         let writes = self.broker.first_progress(id, source, group, text)?;
-        self.state.new_groups.begin(id, writes, self.broker.service_context().topics)
+        let user = self.client(id).user_id();
+        self.state.new_groups.begin(id, user, writes, self.broker.service_context().topics)
     }
 
     pub(super) fn handle_group_begun(&mut self, id: ConnectionId, result: Result<(), ErrorCode>) {

@@ -61,6 +61,11 @@ impl ConnectionEvents {
         self.bytes.total()
     }
 
+    pub(super) fn invariants(&self) {
+        let events = self.waiting.values().flatten();
+        self.bytes.invariants(events.map(|event| (event.user, EVENT_BYTES + event.body.len())));
+    }
+
     /// A client has been admitted, or its connection has ended.
     pub(super) fn handle_client(
         &mut self,
@@ -120,7 +125,9 @@ impl ConnectionEvents {
             VecDeque::with_capacity(1)
         });
         if mutations::on(Mutation::ConnectionEventReplaced) {
-            events.clear();
+            for replaced in events.drain(..) {
+                self.bytes.adjust(replaced.user, EVENT_BYTES + replaced.body.len(), 0);
+            }
         }
         events.push_back(WaitingEvent { user, body });
     }

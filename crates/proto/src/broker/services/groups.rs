@@ -8,27 +8,29 @@
 //!  $.group-NAME-HASH.cursor.PARTITION   a record with the progress: members have acknowledged everything up to this position
 //! ```
 //!
-//! The assignment only says which shard should read a partition. A shard does read it while it owns the record of its progress, see
-//! [`Records`]. A partition moves to another member in these steps:
+//! The assignment only says which shard should read a partition. Before a shard delivers anything, it has to own the record of the
+//! progress, see [`Records`]. A partition moves to another member in these steps:
 //!
 //! ```text
 //!  former shard   stop sending ─► await acknowledgements ─► release the record with the final progress ─┐
 //!  next shard     await the release ◄──────────────────────────────────────────────────────────────────┘─► take the record ─► send
 //! ```
 //!
-//! A shard takes the record without a release if its owner has left the cluster, or does not release it in time. The former owner then
-//! can't store progress any more, and what it had not stored is delivered again.
+//! A shard takes the record without a release if its owner has left the cluster, or does not release it in time. The former owner stops
+//! when its next write fails, and what it had not stored is delivered again.
 
 mod assignment;
 mod claimed_partition;
+mod names;
 mod other_shards;
 mod progress;
 mod report;
 
+pub use names::{move_progress, progress_topics};
+
 use super::records::{Payer, Record, Records, Tag, Write};
 use super::topics::{Event, Kind, Lane, Mailbox, Message, ServiceTopics, WatchStart, Watched};
 use super::{ServiceContext, Services, ServicesState, Users};
-use crate::broker::base::entry::Entry;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
@@ -38,14 +40,13 @@ use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
 use crate::broker::subscription::partitions_of;
-use crate::class::{ClassSet, PartitionId, is_internal};
+use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claimed_partition::ClaimedPartition;
-use multibeam_token::digest;
-use multibeam_wire::limits::GROUP_BYTES_MAX;
-use multibeam_wire::{ErrorCode, Position, SubscriptionId, TopicName};
+use multibeam_wire::{ErrorCode, SubscriptionId};
+use names::{key_of, name_of, progress_topic, right_of};
 use other_shards::OtherShards;
 use progress::{HeldProgress, Progress};
 use serde::{Deserialize, Serialize};
@@ -61,6 +62,9 @@ const GROUP_BYTES: usize = 4096;
 
 /// The charge for each partition of a group: its claim, and the read of its progress.
 const PARTITION_BYTES: usize = 1024;
+
+const _: () =
+    assert!(Records::<HeldProgress>::CLAIM_BYTES + 2 * size_of::<ClaimedPartition>() <= PARTITION_BYTES);
 
 /// The charge for each delivery that a member has not acknowledged, in a list that may be half empty.
 const SEND_BYTES: usize = 48;
@@ -296,7 +300,7 @@ impl Groups {
                     group.others.handle_own_roster(&roster, now);
                 } else {
                     let changes = group.others.handle_roster(roster);
-                    if changes.has_missed_rosters {
+                    if changes.needs_own_roster {
                         group.repeat_at = Time::earliest(group.repeat_at, after_pause);
                     }
                     if changes.have_members_changed {
@@ -334,6 +338,7 @@ impl Groups {
     }
 
     pub(super) fn invariants(&self, clients: &ClientsState) {
+        self.records.invariants();
         let members = || {
             self.all.iter().flat_map(|(key, group)| group.members.values().map(move |member| (key, member)))
         };
@@ -350,60 +355,6 @@ impl Groups {
             "a group has two due times"
         );
     }
-}
-
-/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
-const KEY_PREFIX: &str = "$.group-";
-
-fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
-    // The rosters of a group on internal topics would be messages of that group.
-    if is_internal(text) {
-        return Err(ErrorCode::TopicReserved);
-    }
-    if name.contains('.') || name.len() > GROUP_BYTES_MAX || TopicName::check(name).is_err() {
-        return Err(ErrorCode::GroupInvalid);
-    }
-    // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
-    let hash = digest(&[text.as_bytes()]);
-    Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}"))
-}
-
-/// The name of a group in its key, or in the beginning of one of its topics.
-fn name_of(key: &str) -> &str {
-    let segment = key.strip_prefix(KEY_PREFIX).and_then(|rest| rest.split('.').next()).unwrap_or_default();
-    segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
-}
-
-fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
-    format_smolstr!("{key}.cursor.{}", partition.number())
-}
-
-/// The topics whose last values are the progress of the group `name` on a topic or filter. Deleting these values deletes the group.
-///
-/// # Errors
-/// If the name, topic or filter is invalid for a group.
-pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
-    let key = key_of(name, text)?;
-    Ok(partitions_of(classes, text)?.into_iter().map(|partition| progress_topic(&key, partition)).collect())
-}
-
-/// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
-pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
-    if entry.topic.starts_with(KEY_PREFIX)
-        && entry.properties.is_last_value
-        && let Some(mut record) = Record::<Progress>::decode(&entry.body)
-        && let Some(position) = record.content.position
-    {
-        record.content.position = Some(moved(record.content.partition, position));
-        // Its owner is a node of the cluster that the backup was taken from.
-        record.owner = None;
-        entry.body = record.encode();
-    }
-}
-
-/// The topic that a member needs permission to subscribe to.
-fn right_of(name: &str) -> SmolStr {
-    format_smolstr!("$group.{name}")
 }
 
 impl ServicesState {

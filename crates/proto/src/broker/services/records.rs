@@ -6,6 +6,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `record` | the stored form of a record, and its conditional write |
+//! | `holder` | what depends on the kind of record |
 //! | `claim` | decides what happens to a record |
 //! | `evictions` | the messages to other owners |
 //!
@@ -14,21 +15,23 @@
 
 mod claim;
 mod evictions;
+mod holder;
 mod record;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub(crate) use claim::News;
+pub(crate) use holder::Holder;
 pub(crate) use record::{Content, Owner, Record, Tag, Write};
 
 use super::ServiceContext;
-use super::orphans::{Orphans, Rules, Scanned};
-use super::topics::{self, Lane, Mailbox, Message, SendId, SendResult, ServiceTopics, WatchStart, Watched};
+use super::orphans::{Orphans, Scanned};
+use super::topics::{self, Lane, Mailbox, SendId, SendResult, ServiceTopics, WatchStart, Watched};
+use crate::broker::base::budget::{Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::{Membership, Routes};
-use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
 use crate::mutations::{self, Mutation};
@@ -36,84 +39,27 @@ use crate::time::Time;
 use claim::{Claim, Event, Operation};
 use evictions::{Eviction, Evictions, Received};
 use multibeam_wire::SubscriptionId;
-use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt::Debug;
 use std::ops::Bound;
 use std::time::Duration;
 
-/// Operations in progress. This is half of the requests that the internal client may have.
+/// Operations in progress for one kind of record. This is half of the requests that the internal client may have.
 const OPERATIONS_MAX: usize = 128;
 
 /// While urgent operations are queued, every eighth operation comes from the background queue.
 const BACKGROUND_EACH: u64 = 8;
 
-/// The pause before an operation is repeated doubles from the first to the last of these. So the first eight evictions take about one
-/// second together, and each further one takes another second.
+/// The first pause before an operation is repeated, see [`Holder::PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// A read is given up after this time, so that a partition that is out of reach does not occupy all operations.
 const READ_MAX: Duration = Duration::from_secs(2);
-
-/// The state of one claim that depends on the kind of its record.
-pub(crate) trait Holder: Debug + Sized {
-    type Content: Content;
-
-    /// Tells the topics for the evictions of this kind from those of other kinds.
-    const NAME: &'static str;
-
-    /// The counter for its writes.
-    const WRITES: Option<Stat> = None;
-
-    /// Which records are adopted after their node has left the cluster. Otherwise they wait for their next claim.
-    const ORPHANS: Option<Rules> = None;
-
-    /// The topic whose last value is the record.
-    fn topic(&self) -> SmolStr;
-
-    /// What the record should contain.
-    fn content(&self) -> &Self::Content;
-
-    /// The time to live of a record that is written now.
-    fn ttl(&self, record: &Record<Self::Content>, turn: &Turn) -> Option<Duration>;
-
-    /// Takes what it needs from the record that the claim is about to replace. `is_in_use` is true if its owner has not given it up,
-    /// although its node is in the cluster. If the record changes first, a later call has to replace the effect of this one.
-    fn inherit(&mut self, found: Self::Content, is_in_use: bool);
-
-    /// The holder that closes an orphan, see [`Holder::ORPHANS`].
-    fn adopt(_topic: &str, _content: Self::Content, _now: Time) -> Option<Self> {
-        None
-    }
-
-    /// This content is stored. The holder may have changed since.
-    fn handle_stored(&mut self, _content: Self::Content) {}
-
-    /// There is no capacity for the last write of a closed claim. Returns whether the content was made smaller.
-    fn shrink(&mut self) -> bool {
-        false
-    }
-
-    /// Lets a closed claim mark a message as due, see [`Content::has_due_message`]. Returns whether it has done so.
-    fn mark_due_message(&mut self) -> bool {
-        false
-    }
-
-    /// The message that is due, or `None` if it must not be published any more.
-    fn due_message(&self, _turn: &mut Turn) -> Option<Message> {
-        None
-    }
-
-    /// The message that was due is stored, or has been given up.
-    fn remove_due_message(&mut self) {}
-}
 
 /// The id of a claim, which is a random number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ClaimId(u64);
 
-/// The user for whom a record is stored, and in whose turns its operations run.
+/// The user for whom a record is stored, and whose share of the operations it uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Payer {
     pub(crate) user: UserId,
@@ -134,6 +80,8 @@ struct Claimed<H: Holder> {
     /// Operations that were repeated since the last one that has made progress.
     repeats: u8,
     is_paused: bool,
+    /// It counts in [`Records::taking`].
+    is_taking: bool,
     /// Whether it is in the queue of each [`Urgency`].
     is_queued: [bool; 2],
 }
@@ -156,8 +104,8 @@ struct Read<C> {
 pub(crate) struct Records<H: Holder> {
     mailbox: Mailbox,
     all: BTreeMap<ClaimId, Claimed<H>>,
-    /// The claims that do not own their record yet.
-    taking: BTreeSet<ClaimId>,
+    /// The number of claims of each user that do not own their record yet.
+    taking: Shares<UserId>,
     /// Claims that may have an operation, by [`Urgency`].
     queues: [FairQueue<ClaimId>; 2],
     served: u64,
@@ -178,7 +126,7 @@ impl ClaimId {
     }
 }
 
-/// For the user of the records. A claim may be done without its user knowing it yet, and calls for it then have no effect.
+/// For the service that uses the records. A claim may be done without the service knowing it yet, and calls for it then have no effect.
 impl<H: Holder> Records<H> {
     /// Memory of a claim, without what its holder has on the heap. The nodes of a B-tree are at least half full.
     pub(crate) const CLAIM_BYTES: usize = 2 * size_of::<(ClaimId, Claimed<H>)>();
@@ -188,7 +136,7 @@ impl<H: Holder> Records<H> {
         Self {
             mailbox,
             all: BTreeMap::new(),
-            taking: BTreeSet::new(),
+            taking: Shares::default(),
             queues: Default::default(),
             served: 0,
             sending: BTreeMap::new(),
@@ -201,22 +149,22 @@ impl<H: Holder> Records<H> {
         }
     }
 
-    /// Begins to claim a record. An owner that still uses it is evicted `evictions` times, and then the record is taken from it.
+    /// Begins to claim a record. While another owner uses it, it is read again up to `patience` times, and then taken from that owner.
     pub(crate) fn claim(
         &mut self,
         holder: impl FnOnce(ClaimId) -> H,
         payer: Payer,
-        evictions: u8,
+        patience: u8,
         turn: &mut Turn,
     ) -> ClaimId {
         let id = ClaimId(turn.random.next_u64());
-        self.add(id, Claim::new(id.0, holder(id), evictions), payer);
+        self.add(id, Claim::new(id.0, holder(id), patience), payer);
         id
     }
 
-    /// The number of claims that do not own their record yet. The user has to limit it, because they pile up while a partition is offline.
-    pub(crate) fn taking(&self) -> usize {
-        self.taking.len()
+    /// The claims that do not own their record yet. The service has to limit them, because they pile up while a partition is offline.
+    pub(crate) fn taking(&self, user: UserId) -> Usage {
+        self.taking.usage(user)
     }
 
     pub(crate) fn holder(&self, id: ClaimId) -> Option<&H> {
@@ -250,9 +198,9 @@ impl<H: Holder> Records<H> {
 
     /// Removes a claim after its [`News::Done`].
     pub(crate) fn remove(&mut self, id: ClaimId) -> H {
-        let claim = self.all.remove(&id).expect("the claim exists").claim;
+        let Claimed { claim, payer, is_taking, .. } = self.all.remove(&id).expect("the claim exists");
         assert!(claim.is_done(), "a claim is removed before it is done");
-        self.taking.remove(&id);
+        self.taking.adjust(payer.user, is_taking.into(), 0);
         claim.into_holder()
     }
 
@@ -300,6 +248,24 @@ impl<H: Holder> Records<H> {
         }
         self.evictions.update_inbox(!self.all.is_empty(), context.topics, context.turn);
     }
+
+    pub(crate) fn invariants(&self) {
+        let taking = self.all.values().filter(|claimed| claimed.is_taking);
+        self.taking.invariants(taking.map(|claimed| (claimed.payer.user, 1)));
+        assert!(
+            self.sending.values().all(|id| self.all.contains_key(id)),
+            "a claim has gone during its write"
+        );
+        let has_timer = |(watch, read): (&SubscriptionId, &Read<H::Content>)| {
+            self.timers.contains(&(read.deadline, read.claim, Timer::Read(*watch)))
+        };
+        assert!(self.reads.iter().all(has_timer), "a read has no deadline");
+        for (urgency, queue) in self.queues.iter().enumerate() {
+            let marked = self.all.values().filter(|claimed| claimed.is_queued[urgency]).count();
+            let queued = queue.iter().filter(|id| self.all.contains_key(id)).count();
+            assert_eq!(marked, queued, "a claim has lost its place in the queue");
+        }
+    }
 }
 
 impl<H: Holder> Records<H> {
@@ -313,8 +279,11 @@ impl<H: Holder> Records<H> {
     }
 
     fn add(&mut self, id: ClaimId, claim: Claim<H>, payer: Payer) {
-        self.all.insert(id, Claimed { claim, payer, repeats: 0, is_paused: false, is_queued: [false; 2] });
-        self.taking.insert(id);
+        self.all.insert(
+            id,
+            Claimed { claim, payer, repeats: 0, is_paused: false, is_taking: true, is_queued: [false; 2] },
+        );
+        self.taking.adjust(payer.user, 0, 1);
         self.enqueue(id, self.urgency_of(id));
     }
 
@@ -337,13 +306,14 @@ impl<H: Holder> Records<H> {
         let Some(claimed) = self.all.get_mut(&id) else { return };
         let mut events = Vec::new();
         call(&mut claimed.claim, &mut events);
-        if claimed.claim.is_owner() {
-            self.taking.remove(&id);
-        }
         let user = claimed.payer.user;
+        if claimed.claim.is_owner() && std::mem::take(&mut claimed.is_taking) {
+            self.taking.adjust(user, 1, 0);
+        }
         for event in events {
             match event {
                 Event::News(news) => self.news.push_back((id, news)),
+                Event::Evict(_) if !H::EVICTS_WHILE_WAITING => {}
                 Event::Evict(owner) => self.evictions.push(Eviction { owner, user, is_replaced: false }),
                 Event::Replaced(owner) => self.evictions.push(Eviction { owner, user, is_replaced: true }),
             }
@@ -399,7 +369,11 @@ impl<H: Holder> Records<H> {
         };
         if let Some(doublings) = claimed.repeats.checked_sub(1) {
             claimed.is_paused = true;
-            self.timers.insert((now + PAUSE_MAX.min(PAUSE_MIN * (1 << doublings.min(16))), id, Timer::Pause));
+            self.timers.insert((
+                now + H::PAUSE_MAX.min(PAUSE_MIN * (1 << doublings.min(16))),
+                id,
+                Timer::Pause,
+            ));
         }
         claimed.repeats = claimed.repeats.saturating_add(1);
     }
@@ -446,7 +420,7 @@ impl<H: Holder> Records<H> {
     }
 
     fn may_adopt(&self) -> bool {
-        self.taking.len() < OPERATIONS_MAX
+        self.taking.total() < OPERATIONS_MAX
     }
 
     fn adopt_next(&mut self, context: &mut ServiceContext<'_>) -> bool {

@@ -67,9 +67,11 @@ impl Protocols {
     /// The protocol of a client with a socket.
     #[inline]
     pub(super) fn of(&self, id: ConnectionId) -> Protocol {
-        if self.native.has_session(id) {
+        // Here and elsewhere, all fields are named, so that a new protocol can't be left out.
+        let Self { native, mqtt, sse: _ } = self;
+        if native.has_session(id) {
             Protocol::Native
-        } else if self.mqtt.has_connection(id) {
+        } else if mqtt.has_connection(id) {
             Protocol::Mqtt
         } else {
             Protocol::Sse
@@ -143,7 +145,8 @@ impl Shard {
     /// Bytes that the protocol keeps for output that it has staged in part. They count as buffers of the connection.
     #[must_use]
     pub fn held_bytes(&self, slot: u32) -> usize {
-        self.protocols.sse.held_bytes(slot)
+        let Protocols { sse, native: _, mqtt: _ } = &self.protocols;
+        sse.held_bytes(slot)
     }
 
     /// Changes the charge for the buffers that the event loop and the kernel hold for a connection. If they have grown beyond what its

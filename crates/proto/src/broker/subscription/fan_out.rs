@@ -26,6 +26,9 @@ const COPIED_BYTES_MAX: usize = 256 << 10;
 /// Subscribers of a topic log that are compared when it needs the share of another user.
 const SHARE_CANDIDATES_MAX: usize = 256;
 
+/// Connections of the user with the present share that are searched for its subscription.
+const SHARE_CONNECTIONS_MAX: usize = 4;
+
 impl Subscriptions<'_> {
     /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in its topic, if
     /// this node may have missed that.
@@ -161,9 +164,10 @@ impl Subscriptions<'_> {
         let first = (log.next_index() as usize).wrapping_mul(count) % log.subscribers.len().max(1);
         let ledger = &self.clients.ledger;
         let user_at = |at: usize| ledger.user_key(log.subscribers[at % log.subscribers.len()].client);
-        // The present user may be among the subscribers that are not examined.
-        let may_subscribe = count < log.subscribers.len();
-        let users = (first..first + count).map(user_at).chain(may_subscribe.then_some(current));
+        let subscribes =
+            |client| self.clients[client].cursors.iter().take(count).any(|(_, sub)| sub.log == slot);
+        let is_subscriber = ledger.connections_of(current).take(SHARE_CONNECTIONS_MAX).any(subscribes);
+        let users = (first..first + count).map(user_at).chain(is_subscriber.then_some(current));
         let smallest =
             users.min_by_key(|user| (ledger.bytes_of(*user).unwrap_or(usize::MAX), *user != current));
         if let Some(user) = smallest.filter(|user| *user != current) {

@@ -1,6 +1,6 @@
 //! [`Checks`]: decides which transient session asks next whether its client id has a record.
 //!
-//! Users take turns. Clients wait for their first check, so repeated checks have a queue and a limit of their own. An unavailable partition
+//! Users are served round-robin. Clients wait for their first check, so repeated checks have a queue and a limit of their own. An unavailable partition
 //! then holds up neither new connections nor the checks in other partitions.
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};

@@ -92,6 +92,10 @@ impl Holder for StoredSession {
 
     const NAME: &'static str = "mqtt";
 
+    const EVICTS_WHILE_WAITING: bool = true;
+
+    const PAUSE_MAX: Duration = Duration::from_secs(1);
+
     const WRITES: Option<Stat> = Some(Stat::MqttSessionWrites);
 
     const ORPHANS: Option<Rules> = Some(Rules {

@@ -17,8 +17,8 @@ use std::time::Duration;
 /// Time for a member to acknowledge the messages of a revoked partition. Afterwards the next member gets them again.
 const REVOKED_MAX: Duration = Duration::from_secs(5);
 
-/// The owner of a partition is evicted this often before the partition is taken from it. That takes about twice [`REVOKED_MAX`].
-const EVICTIONS_MAX: u8 = 18;
+/// The record of a partition is read this often before it is taken from its owner. That takes about twice [`REVOKED_MAX`].
+const PATIENCE: u8 = 56;
 
 /// The pause after a claim or a write has failed for a reason that does not go away at once.
 const RETRY: Duration = Duration::from_millis(200);
@@ -136,7 +136,7 @@ impl ClaimedPartition {
                 self.stored_version = version;
                 return self.is_new;
             }
-            // The partition is released when the assignment says so. Until then, a write shows whether it was taken by force.
+            // Another shard has probably taken the record, which a write will show.
             News::Wanted => {
                 records.verify(id);
                 return false;
@@ -268,9 +268,9 @@ impl Services<'_> {
                 self.turn.work += work::SUBSCRIPTION;
                 let progress = Progress { partition, position: None, text: group.text.clone() };
                 let held = |_| HeldProgress { group: key.clone(), progress };
-                let evictions = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { EVICTIONS_MAX };
+                let patience = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { PATIENCE };
                 claim.ownership =
-                    Ownership::Claiming(groups.records.claim(held, group.payer, evictions, self.turn));
+                    Ownership::Claiming(groups.records.claim(held, group.payer, patience, self.turn));
                 None
             }
             Ownership::Claiming(_) | Ownership::Ending => None,

@@ -10,7 +10,7 @@ use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Time for the other shards to publish their rosters again. Dropping the roster of a slow one at most causes duplicates.
+/// Time for the other shards to publish their rosters again. A slow one may lose partitions until its roster has come.
 const DOUBT_MAX: Duration = Duration::from_secs(5);
 
 /// A node, and the number of one of its shards.
@@ -36,8 +36,8 @@ enum Doubt {
 /// What a roster has changed.
 pub(super) struct Changes {
     pub(super) have_members_changed: bool,
-    /// Its shard has had a gap, and needs the roster of this one again.
-    pub(super) has_missed_rosters: bool,
+    /// Its shard is new or has had a gap, and needs the roster of this one again. A new shard can't tell whether that was evicted before it came.
+    pub(super) needs_own_roster: bool,
 }
 
 impl OtherShards {
@@ -58,7 +58,8 @@ impl OtherShards {
             have_members_changed: before
                 .as_ref()
                 .is_none_or(|before| before.node != roster.node || before.members != roster.members),
-            has_missed_rosters: roster.gaps != before.map_or(0, |before| before.gaps),
+            needs_own_roster: !roster.members.is_empty()
+                && before.is_none_or(|before| before.node != roster.node || before.gaps != roster.gaps),
         };
         if !roster.members.is_empty() {
             self.rosters.insert(shard, roster);
@@ -133,9 +134,9 @@ mod tests {
     }
 
     #[test]
-    fn each_gap_of_another_shard_asks_for_one_repetition() {
+    fn new_shard_and_each_of_its_gaps_ask_for_one_repetition() {
         let mut others = OtherShards::default();
-        let asks = [0, 1, 1, 3].map(|gaps| others.handle_roster(roster(1, gaps)).has_missed_rosters);
-        assert_eq!(asks, [false, true, false, true]);
+        let asks = [0, 0, 1, 1, 3].map(|gaps| others.handle_roster(roster(1, gaps)).needs_own_roster);
+        assert_eq!(asks, [true, false, true, false, true]);
     }
 }

@@ -75,6 +75,12 @@ impl Holder for HeldProgress {
 
     const NAME: &'static str = "groups";
 
+    /// The owner releases a partition when the assignment has changed.
+    const EVICTS_WHILE_WAITING: bool = false;
+
+    /// A partition is idle for at most this long between its release and the next claim.
+    const PAUSE_MAX: Duration = Duration::from_millis(200);
+
     fn topic(&self) -> SmolStr {
         progress_topic(&self.group, self.progress.partition)
     }

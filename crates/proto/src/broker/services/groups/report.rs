@@ -1,7 +1,7 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
+use super::names::{KEY_PREFIX, name_of};
 use super::progress::Progress;
-use super::{KEY_PREFIX, name_of};
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::groups::{GroupList, Lag, MemberRow, NAMED_ENTRIES};

@@ -43,7 +43,7 @@ pub(crate) enum Event {
     News(News),
 }
 
-/// What the user of a claim is told.
+/// What the service is told about its claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum News {
     /// The claim was begun for the record of a node that has left the cluster. It is closed from the start.
@@ -66,7 +66,7 @@ pub(crate) enum News {
     Published,
     /// The message that was due has been given up.
     Dropped,
-    /// This is the last news of a claim. Its user has to remove it.
+    /// This is the last news of a claim. The service has to remove it.
     Done,
 }
 
@@ -95,10 +95,10 @@ pub(crate) struct Claim<H: Holder> {
     id: u64,
     holder: H,
     phase: Phase,
-    /// How many more times an owner that uses the record is evicted before the record is taken from it.
-    evictions_left: u8,
-    /// The id of the claim that it has evicted.
-    evicted: Option<u64>,
+    /// How many more times it waits for an owner that uses the record, before it takes the record from that owner.
+    patience: u8,
+    /// The id of the claim that it has waited for.
+    awaited: Option<u64>,
     /// One of its writes was stored.
     is_owner: bool,
     /// The owner whose record is being taken, if its node is a member of the cluster.
@@ -114,13 +114,13 @@ pub(crate) struct Claim<H: Holder> {
 
 impl<H: Holder> Claim<H> {
     /// A new claim. It first assumes that there is no record.
-    pub(crate) const fn new(id: u64, holder: H, evictions_left: u8) -> Self {
+    pub(crate) const fn new(id: u64, holder: H, patience: u8) -> Self {
         Self {
             id,
             holder,
             phase: Phase::Taking,
-            evictions_left,
-            evicted: None,
+            patience,
+            awaited: None,
             is_owner: false,
             former: None,
             tag: None,
@@ -214,21 +214,21 @@ impl<H: Holder> Claim<H> {
         }
         let former =
             found.as_ref().and_then(|found| found.owner).filter(|owner| !has_ended(owner.membership));
-        let user = former.filter(|_| found.as_ref().is_some_and(|found| found.is_in_use));
-        if let Some(user) = user {
+        let active = former.filter(|_| found.as_ref().is_some_and(|found| found.is_in_use));
+        if let Some(active) = active {
             // If each loser of a race evicted the winner in turn, none of them might be left.
-            if self.evicted.is_some_and(|evicted| evicted != user.claim) {
+            if self.awaited.is_some_and(|awaited| awaited != active.claim) {
                 self.phase = Phase::Done;
                 return events.push(Event::News(News::Outrun));
             }
-            if self.evictions_left > 0 {
-                self.evictions_left -= 1;
-                self.evicted = Some(user.claim);
-                return events.push(Event::Evict(user));
+            if self.patience > 0 {
+                self.patience -= 1;
+                self.awaited = Some(active.claim);
+                return events.push(Event::Evict(active));
             }
         }
         self.tag = found.as_ref().map(|found| found.tag);
-        self.holder.inherit(found.map(|found| found.content).unwrap_or_default(), user.is_some());
+        self.holder.inherit(found.map(|found| found.content).unwrap_or_default(), active.is_some());
         self.former = former.map(Box::new);
         self.phase = Phase::Taking;
         self.is_dirty = true;

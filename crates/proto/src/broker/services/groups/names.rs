@@ -1,0 +1,66 @@
+//! The names of the internal topics of a group, and the operations on stored progress that tools need.
+
+use super::GroupKey;
+use super::progress::Progress;
+use crate::broker::base::entry::Entry;
+use crate::broker::services::records::Record;
+use crate::broker::subscription::partitions_of;
+use crate::class::{ClassSet, PartitionId, is_internal};
+use multibeam_token::digest;
+use multibeam_wire::limits::GROUP_BYTES_MAX;
+use multibeam_wire::{ErrorCode, Position, TopicName};
+use smol_str::{SmolStr, format_smolstr};
+
+/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
+pub(super) const KEY_PREFIX: &str = "$.group-";
+
+pub(super) fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
+    // The rosters of a group on internal topics would be messages of that group.
+    if is_internal(text) {
+        return Err(ErrorCode::TopicReserved);
+    }
+    if name.contains('.') || name.len() > GROUP_BYTES_MAX || TopicName::check(name).is_err() {
+        return Err(ErrorCode::GroupInvalid);
+    }
+    // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
+    let hash = digest(&[text.as_bytes()]);
+    Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}"))
+}
+
+/// The name of a group in its key, or in the beginning of one of its topics.
+pub(super) fn name_of(key: &str) -> &str {
+    let segment = key.strip_prefix(KEY_PREFIX).and_then(|rest| rest.split('.').next()).unwrap_or_default();
+    segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
+}
+
+pub(super) fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
+    format_smolstr!("{key}.cursor.{}", partition.number())
+}
+
+/// The topics whose last values are the progress of the group `name` on a topic or filter. Deleting these values deletes the group.
+///
+/// # Errors
+/// If the name, topic or filter is invalid for a group.
+pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
+    let key = key_of(name, text)?;
+    Ok(partitions_of(classes, text)?.into_iter().map(|partition| progress_topic(&key, partition)).collect())
+}
+
+/// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
+pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
+    if entry.topic.starts_with(KEY_PREFIX)
+        && entry.properties.is_last_value
+        && let Some(mut record) = Record::<Progress>::decode(&entry.body)
+        && let Some(position) = record.content.position
+    {
+        record.content.position = Some(moved(record.content.partition, position));
+        // Its owner is a node of the cluster that the backup was taken from.
+        record.owner = None;
+        entry.body = record.encode();
+    }
+}
+
+/// The topic that a member needs permission to subscribe to.
+pub(super) fn right_of(name: &str) -> SmolStr {
+    format_smolstr!("$group.{name}")
+}
