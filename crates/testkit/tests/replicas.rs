@@ -3,8 +3,14 @@
 //! Checks after each event that no committed message is lost and that all replicas agree on the order (P1 to P3, P5),
 //! and that the partition recovers after the faults (P10). A failing history prints its events; `REPLICAS_SEED=n` runs
 //! only that one.
+//!
+//! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with records that they write
+//! themselves.
 
+mod network;
+mod on_disk;
 mod oracle;
+mod pace;
 mod records;
 mod scripts;
 mod world;
@@ -49,7 +55,7 @@ fn histories_lose_no_committed_message() {
             let (world, result) = run(seed, None, true);
             panic!("{}\nhistory {seed}: {}", world.story(), result.unwrap_err());
         }
-        sum.add(&world.reached);
+        sum.add(&world.reached());
     }
     for (name, times) in sum.all() {
         println!("{times:>10} {name}");

@@ -27,7 +27,7 @@ fn caught(mutation: Mutation, world: fn() -> World, script: Script) {
 fn proposes_to_add(world: &mut World) -> Result<(), String> {
     world.settle(&[A, B])?;
     world.propose(A);
-    world.cut(A, B);
+    world.network.cut(A, B);
     world.deliver(B, A)
 }
 
@@ -53,7 +53,7 @@ fn proposal_that_timed_out_may_still_be_applied() {
         || World::new(2, 1, 1),
         |world| {
             proposes_to_add(world)?;
-            world.wait(PROPOSAL_RETRY);
+            world.network.wait(PROPOSAL_RETRY);
             world.propose(A);
             world.publish(A);
             world.commit(A)?;
@@ -75,10 +75,10 @@ fn publishes_with_late_ack(world: &mut World) -> Result<(), String> {
 /// B drops A, restarts, and begins a new generation alone.
 fn drops_and_restarts(world: &mut World) -> Result<(), String> {
     world.settle(&[B])?;
-    world.wait(REPLICA_STALL_MAX);
+    world.network.wait(REPLICA_STALL_MAX);
     world.propose(B);
     world.apply_proposal(0);
-    world.crash(B);
+    world.network.crash(B);
     world.start(B);
     world.join(B);
     world.install_leader();
@@ -114,7 +114,7 @@ fn late_ack_commits_nothing_during_a_hand_over() {
             world.hand_over(A, B);
             world.propose(A);
             world.apply_proposal(0);
-            world.cut(A, B);
+            world.network.cut(A, B);
             drops_and_restarts(world)?;
             world.deliver(B, A)?;
             world.commit(A)
@@ -134,7 +134,7 @@ fn ack_of_an_earlier_leadership_does_not_count() {
             world.remove(A);
             world.remove(A);
             world.elect(C);
-            world.link(B, C);
+            world.network.link(B, C);
             world.settle(&[B, C])?;
             // A leads again, and drops C.
             world.join(A);
@@ -159,12 +159,12 @@ fn ack_of_an_earlier_incarnation_does_not_count() {
         |world| {
             world.settle(&[A, B])?;
             publishes_with_late_ack(world)?;
-            world.crash(B);
+            world.network.crash(B);
             world.start(B);
             world.join(B);
             world.learn_newest(A)?;
             world.deliver(B, A)?;
-            world.link(A, B);
+            world.network.link(A, B);
             // ASK, HAVE, and an OPEN with the message that does not arrive.
             world.send(A, B);
             world.deliver(A, B)?;
@@ -191,7 +191,7 @@ fn new_generation_discards_the_old_one() {
             world.publish(A);
             world.settle(&[A, B])?;
             // The only replica in sync restarts. B had its message, and begins the new generation.
-            world.crash(A);
+            world.network.crash(A);
             world.start(A);
             world.join(A);
             world.renew(B);
@@ -213,7 +213,7 @@ fn replica_is_added_in_the_incarnation_that_caught_up() {
             world.propose(A);
             world.publish(A);
             world.settle(&[A, B])?;
-            world.crash(B);
+            world.network.crash(B);
             world.start(B);
             world.join(B);
             world.apply_any_proposal();
@@ -242,7 +242,7 @@ fn tail_is_replaced_at_once() {
             world.remove(A);
             world.elect(B);
             world.learn_newest(B)?;
-            world.link(B, C);
+            world.network.link(B, C);
             world.send(B, C);
             world.deliver(B, C)
         },
@@ -261,7 +261,7 @@ fn commit_offset_counts_only_after_the_tail_of_its_leader() {
             world.remove(A);
             world.remove(A);
             world.elect(B);
-            world.link(B, C);
+            world.network.link(B, C);
             world.settle(&[B, C])?;
             world.propose(B);
             world.apply_any_proposal();
@@ -271,7 +271,7 @@ fn commit_offset_counts_only_after_the_tail_of_its_leader() {
             world.join(A);
             world.learn_newest(A)?;
             world.learn_newest(B)?;
-            world.link(A, B);
+            world.network.link(A, B);
             for _ in 0..2 {
                 world.send(B, A);
                 world.deliver(B, A)?;
@@ -286,7 +286,7 @@ fn commit_offset_counts_only_after_the_tail_of_its_leader() {
 fn replica_is_added_before_all_others_have_answered() -> Result<(), String> {
     let world = &mut World::new(3, 2, 2);
     world.settle(&[A, B, C])?;
-    world.crash(B);
+    world.network.crash(B);
     for gone in [B, A] {
         world.remove(gone);
         world.remove(gone);
@@ -299,5 +299,5 @@ fn replica_is_added_before_all_others_have_answered() -> Result<(), String> {
     world.settle(&[A, C])?;
     world.publish(A);
     world.settle(&[A, C])?;
-    if world.reached.acked > 0 { Ok(()) } else { Err("P10: nothing is acknowledged".to_owned()) }
+    if world.reached().acked > 0 { Ok(()) } else { Err("P10: nothing is acknowledged".to_owned()) }
 }

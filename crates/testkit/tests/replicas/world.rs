@@ -1,22 +1,22 @@
-//! The world: processes with one replica each, links between them, and the metadata with its controller.
+//! The world: a [`Network`] of replicas, and the metadata with its controller.
 //!
 //! The controller is any valid operation at any time. It removes a member only after its lease has ended (R7).
 
-use super::oracle::Oracle;
+use super::network::{Counts, Network, Process, index, node, tell};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
-use multibeam_proto::replication::{
-    Committed, Entry, PartitionInfo, Proposal, ReplicaMessage, Replication, Retained, SlowReplicas,
-    SnapshotChunk,
-};
-use multibeam_proto::{ClassId, NodeId, PartitionId, Replica, Time};
+use multibeam_proto::replication::{Entry, PartitionInfo, Proposal, SlowReplicas};
+use multibeam_proto::{ClassId, NodeId, PartitionId, Replica};
 use multibeam_random::Random;
-use multibeam_wire::link::{DiskId, Incarnation};
+use multibeam_wire::link::DiskId;
 use multibeam_wire::{Generation, Offset, ProducerId};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 const PARTITION: PartitionId = PartitionId { class: ClassId(0), index: 0 };
+
+/// A process sends no further message on a link while this many are on the way.
+const IN_FLIGHT_MAX: usize = 3;
 
 crate::support::reached! {
     events,
@@ -32,11 +32,9 @@ crate::support::reached! {
     late_acks,
 }
 
-struct Process {
-    own: Replica,
-    replication: Replication,
-    /// Committed entries of the present generation.
-    state: Vec<Arc<Entry>>,
+/// What a process knows besides its replica.
+#[derive(Clone, Default)]
+struct View {
     /// Index of the metadata that it has seen.
     seen: usize,
     /// Publishes that wait for an acknowledgement, and the leadership in which they were appended.
@@ -81,42 +79,18 @@ const EVENTS: [(Event, u64); 14] = [
     (Event::HandOver, 3),
 ];
 
-/// Messages from one process to another. After its end, those on the way can still be read, until the next link.
-#[derive(Default)]
-struct Link {
-    messages: VecDeque<ReplicaMessage>,
-    from: Option<Replica>,
-    is_open: bool,
-}
-
 pub(crate) struct World {
     random: Random,
     weights: [u64; EVENTS.len()],
-    now: Time,
-    processes: Vec<Option<Process>>,
-    links: BTreeMap<(usize, usize), Link>,
+    pub(crate) network: Network,
+    views: Vec<View>,
     metadata: Vec<Arc<ClusterMetadata>>,
     /// Memberships whose lease has ended, by node and epoch in which it joined.
     fenced: BTreeSet<(NodeId, u64)>,
     proposals: Vec<(NodeId, Proposal)>,
     min_in_sync: usize,
-    starts: u64,
     published: u64,
-    oracle: Oracle,
-    pub(crate) reached: Reached,
-    story: Option<Vec<String>>,
-}
-
-macro_rules! tell {
-    ($world:expr, $($what:tt)*) => {
-        if let Some(story) = &mut $world.story {
-            story.push(format!($($what)*));
-        }
-    };
-}
-
-fn node(at: usize) -> NodeId {
-    NodeId(at as u64 + 1)
+    reached: Reached,
 }
 
 impl World {
@@ -127,7 +101,7 @@ impl World {
         let min_in_sync = 1 + random.below(2) as usize;
         let in_sync = 1 + random.below(nodes as u64) as usize;
         let mut world = Self::new(nodes, in_sync, min_in_sync);
-        world.story = story.then(Vec::new);
+        world.network.story = story.then(Vec::new);
         let factor = |random: &mut Random| [0, 1, 1, 1, 3, 6][random.below(6) as usize];
         world.weights = EVENTS.map(|(_, weight)| weight * factor(&mut random) + u64::from(weight > 5));
         world.random = random;
@@ -139,33 +113,36 @@ impl World {
         let mut world = Self {
             random: Random::new(0),
             weights: [1; EVENTS.len()],
-            now: Time(0),
-            processes: (0..nodes).map(|_| None).collect(),
-            links: BTreeMap::new(),
+            network: Network::new(nodes),
+            views: vec![View::default(); nodes],
             metadata: vec![Arc::new(ClusterMetadata::default())],
             fenced: BTreeSet::new(),
             proposals: Vec::new(),
             min_in_sync,
-            starts: 0,
             published: 0,
-            oracle: Oracle::default(),
             reached: Reached::default(),
-            story: None,
         };
         for at in 0..nodes {
             world.start(at);
             world.join(at);
         }
-        let replicas = world.processes[..in_sync].iter().flatten().map(|process| process.own).collect();
+        let replicas =
+            world.network.processes[..in_sync].iter().flatten().map(|process| process.own).collect();
         world.apply(Op::Create { partition: PARTITION, leader: node(0), in_sync: replicas });
         for other in 1..nodes {
-            world.link(0, other);
+            world.network.link(0, other);
         }
         world
     }
 
     pub(crate) fn story(&self) -> String {
-        self.story.as_ref().map(|story| story.join("\n")).unwrap_or_default()
+        self.network.story.as_ref().map(|story| story.join("\n")).unwrap_or_default()
+    }
+
+    /// How often the history has reached each rare state.
+    pub(crate) fn reached(&self) -> Reached {
+        let Counts { committed, states, late_acks } = self.network.counts;
+        Reached { committed, states, late_acks, ..self.reached }
     }
 
     fn newest(&self) -> &ClusterMetadata {
@@ -182,11 +159,12 @@ impl World {
     }
 
     fn any_node(&mut self) -> usize {
-        self.random.below(self.processes.len() as u64) as usize
+        self.random.below(self.network.processes.len() as u64) as usize
     }
 
     fn pair(&mut self) -> (usize, usize) {
-        let (from, nodes) = (self.any_node(), self.processes.len());
+        let from = self.any_node();
+        let nodes = self.network.processes.len();
         (from, (from + 1 + self.random.below(nodes as u64 - 1) as usize) % nodes)
     }
 
@@ -205,17 +183,17 @@ impl World {
             Event::Commit => self.commit(at)?,
             Event::Learn => self.learn(at)?,
             Event::Publish => self.publish(at),
-            Event::Link => self.link(at, other),
-            Event::Cut => self.cut(at, other),
+            Event::Link => self.network.link(at, other),
+            Event::Cut => self.network.cut(at, other),
             Event::Propose => self.propose(at),
             Event::Decide => self.decide_proposal(),
-            Event::Crash => self.crash(at),
-            Event::Start if self.processes[at].is_none() => self.start(at),
+            Event::Crash => self.network.crash(at),
+            Event::Start if self.network.processes[at].is_none() => self.start(at),
             Event::Start => {}
             Event::Control => self.control(at),
             Event::Wait => {
                 let ms = 200 + self.random.below(1500);
-                self.wait(Duration::from_millis(ms));
+                self.network.wait(Duration::from_millis(ms));
             }
             Event::HandOver => self.hand_over(at, other),
         }
@@ -223,145 +201,61 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, at: usize) {
-        self.starts += 1;
-        let own = Replica { node: node(at), incarnation: Incarnation(self.starts) };
-        let (replication, state, waiting) = (Replication::new(own), Vec::new(), Vec::new());
-        tell!(self, "{at} starts as incarnation {}", self.starts);
-        self.processes[at] = Some(Process { own, replication, state, seen: 0, waiting, waiting_since: None });
-    }
-
-    pub(crate) fn crash(&mut self, at: usize) {
-        tell!(self, "{at} crashes");
-        self.processes[at] = None;
-        for other in 0..self.processes.len() {
-            if let Some(link) = self.links.get_mut(&(at, other)) {
-                link.is_open = false;
-            }
-            self.links.remove(&(other, at));
-        }
-    }
-
-    /// Ends the link between two nodes. What is on the way can still arrive.
-    pub(crate) fn cut(&mut self, a: usize, b: usize) {
-        tell!(self, "the link {a}-{b} breaks");
-        for way in [(a, b), (b, a)] {
-            if let Some(link) = self.links.get_mut(&way) {
-                link.is_open = false;
-            }
-        }
-    }
-
-    /// Replaces the link between two nodes.
-    pub(crate) fn link(&mut self, a: usize, b: usize) {
-        let both = |at: usize| self.processes[at].as_ref().map(|process| process.own);
-        let (Some(own), Some(other)) = (both(a), both(b)) else { return };
-        tell!(self, "{a} and {b} are linked");
-        for (from, to, sender) in [(a, b, own), (b, a, other)] {
-            let link = Link { messages: VecDeque::new(), from: Some(sender), is_open: true };
-            self.links.insert((from, to), link);
-            self.processes[to].as_mut().unwrap().replication.connected(sender);
-        }
+        self.network.start(at);
+        self.views[at] = View::default();
     }
 
     pub(crate) fn send(&mut self, from: usize, to: usize) {
-        let Some(link) = self.links.get_mut(&(from, to)).filter(|link| link.is_open) else { return };
-        let Some(process) = &mut self.processes[from] else { return };
-        if link.messages.len() >= 3 {
-            return;
-        }
-        let state = &process.state;
-        let read = |after: Offset| {
-            let first = usize::try_from(after.0).unwrap();
-            let entries = (after.0 + 1..).map(Offset).zip(state[first..].iter().cloned());
-            let retained = |(offset, entry)| Retained { offset, prev: Offset(0), entry };
-            SnapshotChunk {
-                from: after,
-                to: Offset(state.len() as u64),
-                retained: entries.map(retained).collect(),
-                ..SnapshotChunk::default()
-            }
-        };
-        if let Some(message) = process.replication.poll_message(node(to), read) {
-            tell!(self, "{from} sends {to} {}", text(&message));
-            self.reached.states += u64::from(matches!(message, ReplicaMessage::Snapshot { .. }));
-            link.messages.push_back(message);
+        if self.network.in_flight(from, to) < IN_FLIGHT_MAX {
+            self.network.send(from, to);
         }
     }
 
     pub(crate) fn deliver(&mut self, from: usize, to: usize) -> Result<(), String> {
-        let now = self.now;
-        let Some(process) = &mut self.processes[to] else { return Ok(()) };
-        let Some(link) = self.links.get_mut(&(from, to)) else { return Ok(()) };
-        let Some(message) = link.messages.pop_front() else {
-            if !link.is_open {
-                self.links.remove(&(from, to));
-                process.replication.disconnected(node(from));
-                tell!(self, "{to} sees the end of the link from {from}");
-            }
-            return Ok(());
-        };
-        tell!(self, "{to} gets from {from} {}", text(&message));
-        self.reached.late_acks += u64::from(!link.is_open && matches!(message, ReplicaMessage::Ack { .. }));
-        process.replication.handle(link.from.unwrap(), message, now);
-        self.leadership_changed(to)
+        if self.network.deliver(from, to) { self.leadership_changed(to) } else { Ok(()) }
     }
 
     /// Forgets publishes of an earlier leadership, and applies what a replica has got.
     fn leadership_changed(&mut self, at: usize) -> Result<(), String> {
-        let Some(process) = &mut self.processes[at] else { return Ok(()) };
+        let Some(process) = &mut self.network.processes[at] else { return Ok(()) };
         let present = process.replication.leader_epoch();
-        if process.waiting_since != present {
-            process.waiting_since = present;
-            process.waiting.clear();
+        let view = &mut self.views[at];
+        if view.waiting_since != present {
+            view.waiting_since = present;
+            view.waiting.clear();
         }
         if present.is_none() { self.commit(at) } else { Ok(()) }
     }
 
-    fn has_lease(&self, process: &Process) -> bool {
+    fn has_lease(&self, process: &Process, view: &View) -> bool {
         let Replica { node, incarnation } = process.own;
         let member = self.newest().members().get(&node).filter(|member| member.incarnation == incarnation);
-        let seen = self.metadata[process.seen].epoch();
+        let seen = self.metadata[view.seen].epoch();
         member.is_some_and(|member| seen >= member.joined && !self.fenced.contains(&(node, member.joined)))
     }
 
     /// Applies what is committed at a node, and acknowledges publishes.
     pub(crate) fn commit(&mut self, at: usize) -> Result<(), String> {
-        let Some(process) = &self.processes[at] else { return Ok(()) };
-        let has_lease = self.has_lease(process);
+        let Some(process) = &self.network.processes[at] else { return Ok(()) };
+        let has_lease = self.has_lease(process, &self.views[at]);
         let present = self.newest().records().get(&PARTITION).map(|record| record.generation);
-        let in_sync =
-            self.metadata[process.seen].records().get(&PARTITION).map_or(0, |record| record.in_sync.len());
-        let Some(process) = &mut self.processes[at] else { return Ok(()) };
+        let in_sync = self.metadata[self.views[at].seen]
+            .records()
+            .get(&PARTITION)
+            .map_or(0, |record| record.in_sync.len());
         let is_leader = process.replication.acked().is_some();
         self.reached.lease_missing += u64::from(is_leader && !has_lease);
-        while let Some(change) = process.replication.poll_commit(has_lease, self.now) {
-            let generation = process.replication.generation();
-            match change {
-                Committed::Reset(_) => process.state.clear(),
-                Committed::Restored(..) => unreachable!("the replicas are in memory"),
-                Committed::Snapshot(chunk) => {
-                    for Retained { offset, entry, .. } in chunk.retained {
-                        self.oracle.committed(generation, offset, &entry)?;
-                        process.state.push(entry);
-                    }
-                }
-                Committed::Entry(offset, entry) => {
-                    tell!(self, "{at} commits {} at {}:{}", entry.number, generation.0, offset.0);
-                    self.reached.committed += 1;
-                    self.oracle.committed(generation, offset, &entry)?;
-                    process.state.push(entry);
-                }
-            }
-        }
-        let Some(acked) = process.replication.acked() else { return Ok(()) };
-        let generation = process.replication.generation();
+        self.network.commit(at, has_lease)?;
+        let replication = self.network.replication(at);
+        let Some(acked) = replication.acked() else { return Ok(()) };
+        let generation = replication.generation();
         while let Some((offset, number)) =
-            process.waiting.first().copied().filter(|(offset, _)| *offset <= acked)
+            self.views[at].waiting.first().copied().filter(|(offset, _)| *offset <= acked)
         {
-            process.waiting.remove(0);
-            tell!(self, "{at} acknowledges {number}");
+            self.views[at].waiting.remove(0);
+            tell!(self.network, "{at} acknowledges {number}");
             self.reached.acked += 1;
-            self.oracle.acked(number, generation, offset)?;
+            self.network.oracle.acked(number, generation, offset)?;
             if present != Some(generation) {
                 return Err(format!(
                     "P1: {number} is acknowledged in generation {}, which has ended",
@@ -378,7 +272,7 @@ impl World {
     /// The node sees the next metadata, or the newest.
     fn learn(&mut self, at: usize) -> Result<(), String> {
         let newest = self.metadata.len() - 1;
-        let next = self.processes[at].as_ref().map_or(0, |process| process.seen + 1);
+        let next = self.network.processes[at].as_ref().map_or(0, |_| self.views[at].seen + 1);
         let seen = if self.random.below(3) == 0 { newest } else { next.min(newest) };
         self.learn_to(at, seen)
     }
@@ -388,12 +282,13 @@ impl World {
     }
 
     fn learn_to(&mut self, at: usize, seen: usize) -> Result<(), String> {
-        let (now, min_in_sync) = (self.now, self.min_in_sync);
+        let now = self.network.now;
+        let min_in_sync = self.min_in_sync;
         let metadata = Arc::clone(&self.metadata[seen]);
-        let Some(process) = self.processes[at].as_mut().filter(|process| process.seen < seen) else {
+        let Some(process) = self.network.processes[at].as_mut().filter(|_| self.views[at].seen < seen) else {
             return Ok(());
         };
-        process.seen = seen;
+        self.views[at].seen = seen;
         let Some(record) = metadata.records().get(&PARTITION) else { return Ok(()) };
         let current = |(node, member): (&NodeId, &multibeam_proto::cluster::metadata::Member)| Replica {
             node: *node,
@@ -411,29 +306,29 @@ impl World {
             is_outdated: false,
             ..PartitionInfo::default()
         };
-        tell!(self, "{at} sees epoch {}: {}", metadata.epoch(), record_text(&facts));
+        tell!(self.network, "{at} sees epoch {}: {}", metadata.epoch(), record_text(&facts));
         process.replication.update(facts, now);
         self.leadership_changed(at)
     }
 
     pub(crate) fn publish(&mut self, at: usize) {
-        let now = self.now;
-        let Some(process) = &mut self.processes[at] else { return };
+        let now = self.network.now;
+        let Some(process) = &mut self.network.processes[at] else { return };
         let number = self.published + 1;
         let entry = Entry { producer: ProducerId(1), number, ..Entry::default() };
         if let Ok(offset) = process.replication.append(Arc::new(entry), now) {
             self.published = number;
-            process.waiting.push((offset, number));
-            tell!(self, "{at} appends {number} at {}", offset.0);
+            self.views[at].waiting.push((offset, number));
+            tell!(self.network, "{at} appends {number} at {}", offset.0);
         }
     }
 
     pub(crate) fn propose(&mut self, at: usize) {
-        let now = self.now;
-        let Some(process) = &mut self.processes[at] else { return };
+        let now = self.network.now;
+        let Some(process) = &mut self.network.processes[at] else { return };
         // No verdict is kept: these histories drop replicas by stalls, which leads to the same proposals.
         if let Some(proposal) = process.replication.poll_proposal(true, &mut SlowReplicas::default(), now) {
-            tell!(self, "{at} proposes {proposal:?}");
+            tell!(self.network, "{at} proposes {proposal:?}");
             self.proposals.push((node(at), proposal));
         }
     }
@@ -446,7 +341,7 @@ impl World {
         let at = self.random.below(self.proposals.len() as u64) as usize;
         if self.random.below(8) == 0 {
             let (proposer, proposal) = self.proposals.swap_remove(at);
-            tell!(self, "the proposal of {} for {} is lost", proposer.0, proposal.if_epoch);
+            tell!(self.network, "the proposal of {} for {} is lost", proposer.0, proposal.if_epoch);
             return;
         }
         self.apply_proposal(at);
@@ -476,10 +371,10 @@ impl World {
     /// Applies an operation. Returns whether it changed the metadata.
     fn apply(&mut self, op: Op) -> bool {
         let mut next = self.newest().clone();
-        let what = self.story.is_some().then(|| format!("{op:?}"));
+        let what = self.network.story.is_some().then(|| format!("{op:?}"));
         let outcome = next.apply(&Batch { if_epoch: None, ops: vec![op] });
         if let Some(what) = what {
-            tell!(self, "epoch {}: {what} {:?}", outcome.epoch, outcome.refused);
+            tell!(self.network, "epoch {}: {what} {:?}", outcome.epoch, outcome.refused);
         }
         if outcome.changed {
             self.metadata.push(Arc::new(next));
@@ -488,7 +383,7 @@ impl World {
     }
 
     pub(crate) fn join(&mut self, at: usize) {
-        let Some(process) = &self.processes[at] else { return };
+        let Some(process) = &self.network.processes[at] else { return };
         let Replica { node, incarnation } = process.own;
         let (disk, weight) = (DiskId(node.0), 1);
         let address = format!("10.0.0.{}:1", node.0);
@@ -512,7 +407,7 @@ impl World {
         match member {
             None => self.join(at),
             Some(member)
-                if self.processes[at]
+                if self.network.processes[at]
                     .as_ref()
                     .is_some_and(|known| known.own.incarnation > member.incarnation) =>
             {
@@ -529,7 +424,7 @@ impl World {
         let Some(member) = self.newest().members().get(&node(at)) else { return };
         let (node, incarnation) = (node(at), member.incarnation);
         if self.fenced.insert((node, member.joined)) {
-            tell!(self, "the lease of {at} has ended");
+            tell!(self.network, "the lease of {at} has ended");
         } else {
             self.apply(Op::Remove { node, incarnation, reason: Departure::Failed });
         }
@@ -558,7 +453,7 @@ impl World {
         let members: Vec<NodeId> = self.newest().members().keys().copied().collect();
         if !members.is_empty() {
             let first = members[self.random.below(members.len() as u64) as usize];
-            self.renew(usize::try_from(first.0).unwrap() - 1);
+            self.renew(index(first));
         }
     }
 
@@ -577,7 +472,7 @@ impl World {
     /// P1: each living replica of the recorded set has everything that was committed.
     pub(crate) fn check(&self) -> Result<(), String> {
         let Some(record) = self.newest().records().get(&PARTITION) else { return Ok(()) };
-        for (at, process) in self.processes.iter().enumerate() {
+        for (at, process) in self.network.processes.iter().enumerate() {
             let Some(process) = process.as_ref().filter(|process| record.in_sync.contains(&process.own))
             else {
                 continue;
@@ -586,25 +481,25 @@ impl World {
             let entries: Vec<Arc<Entry>> =
                 process.state.iter().chain(process.replication.tail()).cloned().collect();
             let entries = if known { &entries[..] } else { &[] };
-            self.oracle.check_complete(&at.to_string(), record.generation, entries)?;
+            self.network.oracle.check_complete(&at.to_string(), record.generation, entries)?;
         }
         Ok(())
     }
 
     /// P10: without further faults, a new message reaches all nodes.
     fn recover(&mut self) -> Result<(), String> {
-        tell!(self, "end of faults");
-        for at in 0..self.processes.len() {
-            if self.processes[at].is_none() {
+        tell!(self.network, "end of faults");
+        for at in 0..self.network.processes.len() {
+            if self.network.processes[at].is_none() {
                 self.start(at);
             }
         }
-        let nodes = self.processes.len();
+        let nodes = self.network.processes.len();
         let mut published: Option<(Generation, Offset)> = None;
         for round in 0..60 {
-            self.now = self.now + Duration::from_millis(300);
+            self.network.wait(Duration::from_millis(300));
             for at in 0..nodes {
-                let own = self.processes[at].as_ref().unwrap().own;
+                let own = self.network.processes[at].as_ref().unwrap().own;
                 let member = self.newest().members().get(&own.node).cloned();
                 match member {
                     Some(member) if member.incarnation == own.incarnation => {
@@ -622,10 +517,8 @@ impl World {
             self.install_leader();
             for a in 0..nodes {
                 for b in a + 1..nodes {
-                    if !self.links.get(&(a, b)).is_some_and(|link| link.is_open)
-                        || !self.links.get(&(b, a)).is_some_and(|link| link.is_open)
-                    {
-                        self.link(a, b);
+                    if !self.network.is_open(a, b) || !self.network.is_open(b, a) {
+                        self.network.link(a, b);
                     }
                 }
             }
@@ -649,20 +542,20 @@ impl World {
             if round >= 30 && published.is_none() {
                 for at in 0..nodes {
                     // A node would publish the message again at the next leader, which this model does not.
-                    if self.processes[at].as_ref().unwrap().replication.is_handing_over() {
+                    if self.network.processes[at].as_ref().unwrap().replication.is_handing_over() {
                         continue;
                     }
                     let before = self.published;
                     self.publish(at);
                     if self.published > before {
-                        let replication = &self.processes[at].as_ref().unwrap().replication;
+                        let replication = &self.network.processes[at].as_ref().unwrap().replication;
                         published = Some((replication.generation(), replication.end()));
                     }
                 }
             }
         }
         let (generation, offset) = published.ok_or("P10: no node accepts a publish")?;
-        for (at, process) in self.processes.iter().enumerate() {
+        for (at, process) in self.network.processes.iter().enumerate() {
             let replication = &process.as_ref().unwrap().replication;
             if (replication.generation(), replication.applied()) != (generation, offset) {
                 return Err(format!(
@@ -678,7 +571,7 @@ impl World {
                 return Err(format!("P10: {at} does not acknowledge {}", offset.0));
             }
         }
-        if self.oracle.last(generation) != offset {
+        if self.network.oracle.last(generation) != offset {
             return Err("P10: the message is not committed".to_owned());
         }
         Ok(())
@@ -704,37 +597,9 @@ impl World {
     }
 
     pub(crate) fn hand_over(&mut self, from: usize, to: usize) {
-        if let Some(process) = &mut self.processes[from] {
+        if let Some(process) = &mut self.network.processes[from] {
             process.replication.hand_over(node(to));
         }
-    }
-
-    pub(crate) fn wait(&mut self, duration: Duration) {
-        self.now = self.now + duration;
-    }
-}
-
-fn numbers(entries: &[Arc<Entry>]) -> Vec<u64> {
-    entries.iter().map(|entry| entry.number).collect()
-}
-
-/// A message in the story of a failure.
-fn text(message: &ReplicaMessage) -> String {
-    match message {
-        ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {
-            let (generation, commit) = (generation.0, commit.0);
-            format!("OPEN({leader_epoch}) {generation}:{commit} + {:?}", numbers(entries))
-        }
-        ReplicaMessage::Entries { commit, entries } => {
-            format!("ENTRIES commit {} + {:?}", commit.0, numbers(entries))
-        }
-        ReplicaMessage::Snapshot { chunk, .. } => format!("SNAPSHOT to {}", chunk.to.0),
-        ReplicaMessage::Ask { .. }
-        | ReplicaMessage::Have { .. }
-        | ReplicaMessage::Leave { .. }
-        | ReplicaMessage::Drop { .. }
-        | ReplicaMessage::Ack { .. }
-        | ReplicaMessage::Refused { .. } => format!("{message:?}"),
     }
 }
 

@@ -161,11 +161,11 @@ impl KnownTopics {
 /// What a shard needs of a replica that the store had when the node started.
 #[derive(Clone, Debug)]
 pub struct RestoredReplica {
-    pub(crate) generation: Generation,
-    pub(crate) tail_epoch: u64,
+    pub generation: Generation,
+    pub tail_epoch: u64,
     /// The committed state without its messages, which stay on disk.
-    pub(crate) committed: SnapshotChunk,
-    pub(crate) tail: VecDeque<Arc<Entry>>,
+    pub committed: SnapshotChunk,
+    pub tail: VecDeque<Arc<Entry>>,
 }
 
 impl RestoredReplica {

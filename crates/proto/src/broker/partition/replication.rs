@@ -28,7 +28,7 @@ pub use crate::broker::base::entry::Entry;
 pub use crate::broker::base::routes::{PartitionInfo, Proposal};
 pub use crate::broker::mail::replica_message::{ReplicaMessage, Retained, SnapshotChunk};
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
-pub use pace::{PROBATION_MAX, SlowReplicas};
+pub use pace::{PROBATION_MAX, STEP as PROBE_STEP, SlowReplicas};
 
 use crate::broker::mail::store::Change;
 use crate::ids::Replica;

@@ -1,5 +1,6 @@
 //! Tests of owners that work together, and the rig that they share: home shards on several nodes with links between them.
 
+mod attempts;
 mod commit;
 mod peers;
 mod proxy;
@@ -45,6 +46,20 @@ fn alone(config: ShardConfig) -> Shard {
 /// The routes of a node, with the default classes.
 fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, PartitionInfo>>) -> Arc<Routes> {
     Arc::new(Routes::new(replica(own), epoch, Some(Arc::default()), records.into()))
+}
+
+/// A record in which the first of `in_sync` leads.
+fn partition_info(epoch: u64, generation: u64, in_sync: &[u64], placed: &[u64]) -> PartitionInfo {
+    PartitionInfo {
+        generation: Generation(generation),
+        partition_epoch: epoch,
+        leader_epoch: epoch,
+        leader: Some(NodeId(in_sync[0])),
+        placed: placed.iter().copied().map(replica).collect(),
+        in_sync: in_sync.iter().copied().map(replica).collect(),
+        min_in_sync: 1,
+        ..PartitionInfo::default()
+    }
 }
 
 /// A partition whose home is shard 0, and topics `a.N` in it.
@@ -185,17 +200,7 @@ impl Nodes {
 
     /// As [`Nodes::set_replicas`]. Those that are only placed have replicas that lag behind.
     fn set_in_sync(&mut self, epoch: u64, generation: u64, nodes: &[u64], placed: &[u64]) {
-        let in_sync: Vec<Replica> = nodes.iter().copied().map(replica).collect();
-        let info = PartitionInfo {
-            generation: Generation(generation),
-            partition_epoch: epoch,
-            leader_epoch: epoch,
-            leader: Some(NodeId(nodes[0])),
-            placed: placed.iter().copied().map(replica).collect(),
-            in_sync,
-            min_in_sync: 1,
-            ..PartitionInfo::default()
-        };
+        let info = partition_info(epoch, generation, nodes, placed);
         for node in 1..=self.shards.len() as u64 {
             self.command(
                 node,
@@ -270,11 +275,36 @@ impl Nodes {
     }
 
     fn transfer(&mut self, from: u64, messages: Box<PeerMessages>) {
+        self.command(from, LINKS, ShardCommand::SentToPeer(messages.clone()));
+        self.receive(from, messages);
+    }
+
+    fn receive(&mut self, from: u64, mut messages: Box<PeerMessages>) {
         self.sent.extend(decode(&messages).map(|message| (from, message)));
         let to = messages.peer.node.0;
-        let received = PeerMessages { peer: replica(from), ..(*messages).clone() };
-        self.command(from, LINKS, ShardCommand::SentToPeer(messages));
-        self.command(to, LINKS, ShardCommand::FromPeer(Box::new(received)));
+        messages.peer = replica(from);
+        self.command(to, LINKS, ShardCommand::FromPeer(messages));
+    }
+
+    /// Takes the held messages off their link, with their sender, which gets its buffers back. Later ones are held too.
+    fn take_held(&mut self) -> Vec<(u64, Box<PeerMessages>)> {
+        let mut taken = Vec::new();
+        while !self.late.is_empty() {
+            for (from, messages) in std::mem::take(&mut self.late) {
+                self.command(from, LINKS, ShardCommand::SentToPeer(messages.clone()));
+                taken.push((from, messages));
+            }
+            self.run();
+        }
+        taken
+    }
+
+    /// Lets messages arrive that [`Nodes::take_held`] has returned.
+    fn deliver(&mut self, taken: Vec<(u64, Box<PeerMessages>)>) {
+        for (from, messages) in taken {
+            self.receive(from, messages);
+        }
+        self.run();
     }
 
     /// Lets the messages arrive that were held.

@@ -14,15 +14,15 @@ use multibeam_wire::{Generation, Offset, Position};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-#[cfg(test)]
-mod tests;
-
 /// How far the log of a replica goes. Of two replicas, the one with the greater value has all that the other may have acknowledged (D9).
 pub(super) type LogEnd = (Generation, u64, Offset);
 
 impl Replication {
     /// Makes an empty replica one on disk. It continues with what the store had when the node started, if anything.
-    pub(crate) fn put_on_disk(&mut self, restored: Option<RestoredReplica>, clock: Clock) {
+    ///
+    /// # Panics
+    /// If the replica is not empty.
+    pub fn put_on_disk(&mut self, restored: Option<RestoredReplica>, clock: Clock) {
         assert_eq!(self.generation, Generation(0), "only an empty replica can move to the disk");
         let Some(RestoredReplica { generation, tail_epoch, mut committed, tail }) = restored else {
             self.disk = Some(Box::default());
@@ -138,7 +138,7 @@ impl Replication {
 
     /// While the disk is full, this replica takes no entries of other nodes. While it is stalled, this replica gives up leading,
     /// and tells its leader so.
-    pub(crate) fn set_store_status(&mut self, status: &StoreStatus) {
+    pub fn set_store_status(&mut self, status: &StoreStatus) {
         let Some(disk) = &mut self.disk else { return };
         disk.is_disk_full = status.space == Space::Full;
         if std::mem::replace(&mut disk.is_disk_stalled, status.is_stalled) != status.is_stalled

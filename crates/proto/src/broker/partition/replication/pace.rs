@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A leader checks a probe at least this often. A longer interval means that the leader itself was paused, and does not count.
-const STEP: Duration = Duration::from_millis(25);
+pub const STEP: Duration = Duration::from_millis(25);
 
 /// A probe that has waited this long needs no more timers.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -202,6 +202,3 @@ impl SlowReplicas {
         self.news.pop_first()
     }
 }
-
-#[cfg(test)]
-mod tests;

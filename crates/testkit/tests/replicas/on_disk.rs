@@ -1,12 +1,11 @@
 //! The histories that break the rules D1 to D5 and D8 to D11 when they are missing, played by three replicas.
 
-use super::super::{Committed, Entry, PartitionInfo, Replication, Retained, SlowReplicas, SnapshotChunk};
-use crate::broker::base::entry::Clock;
-use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus};
-use crate::ids::Replica;
-use crate::mutations::{Mutation, detects};
-use crate::time::Time;
-use multibeam_wire::link::{Incarnation, NodeId};
+use super::network::{Network, index, node};
+use multibeam_proto::Time;
+use multibeam_proto::mutations::Mutation;
+use multibeam_proto::replication::{Entry, PartitionInfo, SlowReplicas, SnapshotChunk};
+use multibeam_proto::store::{Change, Clock, RestoredReplica, Space, StoreStatus};
+use multibeam_testkit::detects;
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;
 
@@ -44,43 +43,28 @@ impl Disk {
     }
 }
 
-struct Node {
-    replication: Replication,
-    disk: Disk,
-}
-
-/// The replicas, their record, and the messages that any of them has ever committed.
+/// Three replicas, their disks and their record. Messages arrive at once, and the time stands still.
 struct Cluster {
-    nodes: Vec<Node>,
+    network: Network,
+    disks: [Disk; 3],
     record: PartitionInfo,
-    history: Vec<Arc<Entry>>,
 }
 
 impl Cluster {
     /// The first of these nodes leads, and all of them have accepted it.
     fn new(in_sync: &[usize]) -> Self {
         let record = PartitionInfo { generation: GENERATION, ..PartitionInfo::default() };
-        let mut cluster = Self { nodes: Vec::new(), record, history: Vec::new() };
-        for node in [A, B, C] {
-            let replication =
-                Replication::new(Replica { node: NodeId(node as u64), incarnation: Incarnation(0) });
-            cluster.nodes.push(Node { replication, disk: Disk::default() });
-        }
+        let mut cluster = Self { network: Network::new(3), disks: Default::default(), record };
+        cluster.network.now = NOW;
         [A, B, C].into_iter().for_each(|node| cluster.lose_power(node));
         cluster.elect(in_sync);
         cluster.settle();
         cluster
     }
 
-    fn replica(&self, node: usize) -> Replica {
-        self.nodes[node].replication.own()
-    }
-
     /// Starts the next process of a node with what its disk has synced.
     fn lose_power(&mut self, node: usize) {
-        let before = self.replica(node);
-        let Disk { tail_epoch, commit, entries } = self.nodes[node].disk.clone();
-        let own = Replica { incarnation: Incarnation(before.incarnation.0 + 1), ..before };
+        let Disk { tail_epoch, commit, entries } = self.disks[node].clone();
         let committed = SnapshotChunk { to: Offset(commit as u64), ..SnapshotChunk::default() };
         let restored = RestoredReplica {
             generation: GENERATION,
@@ -88,12 +72,12 @@ impl Cluster {
             committed,
             tail: entries[commit..].iter().cloned().collect(),
         };
-        self.nodes[node].replication = Replication::new(own);
-        self.nodes[node].replication.put_on_disk(Some(restored), Clock { now: NOW, wall_ms: 0 });
+        self.network.crash(node);
+        let process = self.network.start(node);
+        process.state = entries[..commit].to_vec();
+        process.replication.put_on_disk(Some(restored), Clock { now: NOW, wall_ms: 0 });
         for other in [A, B, C].into_iter().filter(|other| *other != node) {
-            let peer = self.replica(other);
-            self.nodes[other].replication.connected(own);
-            self.nodes[node].replication.connected(peer);
+            self.network.link(node, other);
         }
         self.commit(node);
     }
@@ -101,66 +85,51 @@ impl Cluster {
     /// The first of these nodes begins to lead them.
     fn elect(&mut self, in_sync: &[usize]) {
         self.record.leader_epoch += 1;
-        self.record.leader = Some(NodeId(in_sync[0] as u64));
+        self.record.leader = Some(node(in_sync[0]));
         self.record.min_in_sync = in_sync.len().min(2);
         self.set_in_sync(in_sync);
     }
 
     fn set_in_sync(&mut self, in_sync: &[usize]) {
         self.record.partition_epoch += 1;
-        self.record.in_sync = in_sync.iter().map(|node| self.replica(*node)).collect();
-        self.nodes.iter_mut().for_each(|node| node.replication.update(self.record.clone(), NOW));
+        self.record.in_sync = in_sync.iter().map(|node| self.network.process(*node).own).collect();
+        for node in [A, B, C] {
+            self.network.replication(node).update(self.record.clone(), NOW);
+        }
     }
 
     fn leader(&self) -> usize {
-        self.record.leader.unwrap().0 as usize
+        index(self.record.leader.unwrap())
     }
 
     fn publish(&mut self, number: u64) {
         let leader = self.leader();
-        self.nodes[leader].replication.append(Arc::new(Entry { number, ..Entry::default() }), NOW).unwrap();
+        self.network.replication(leader).append(Arc::new(Entry { number, ..Entry::default() }), NOW).unwrap();
         self.commit(leader);
     }
 
     /// Completes one write.
     fn sync(&mut self, node: usize) {
-        let Node { replication, disk } = &mut self.nodes[node];
-        replication.begin_write().into_iter().for_each(|change| disk.apply(change));
+        let replication = self.network.replication(node);
+        replication.begin_write().into_iter().for_each(|change| self.disks[node].apply(change));
         replication.end_write();
         self.commit(node);
     }
 
     fn send(&mut self, from: usize, to: usize) {
-        let applied = self.nodes[from].replication.applied();
-        let history = self.history.clone();
-        let chunk = |after: Offset| {
-            let retained = |offset| Retained {
-                offset: Offset(offset),
-                prev: Offset(0),
-                entry: Arc::clone(&history[offset as usize - 1]),
-            };
-            SnapshotChunk {
-                from: after,
-                to: applied,
-                retained: (after.0 + 1..=applied.0).map(retained).collect(),
-                ..SnapshotChunk::default()
-            }
-        };
-        while let Some(message) = self.nodes[from].replication.poll_message(NodeId(to as u64), chunk) {
-            let sender = self.replica(from);
-            self.nodes[to].replication.handle(sender, message, NOW);
+        while self.network.send(from, to) {
+            self.network.deliver(from, to);
             self.commit(to);
         }
     }
 
-    /// Takes the commits of a node. No two nodes may ever commit different messages at one offset.
     fn commit(&mut self, node: usize) {
-        while let Some(change) = self.nodes[node].replication.poll_commit(true, NOW) {
-            if let Committed::Entry(offset, entry) = change {
-                self.history.extend((offset.0 as usize > self.history.len()).then(|| Arc::clone(&entry)));
-                assert_eq!(self.history[offset.0 as usize - 1].number, entry.number, "at {offset:?}");
-            }
-        }
+        self.network.commit(node, true).unwrap();
+    }
+
+    /// The last offset that any replica has ever committed.
+    fn committed(&self) -> Offset {
+        self.network.oracle.last(GENERATION)
     }
 
     /// Lets all writes and messages complete, and follows a proposal of another leader.
@@ -172,9 +141,9 @@ impl Cluster {
             }
             let leader = self.leader();
             let proposal =
-                self.nodes[leader].replication.poll_proposal(false, &mut SlowReplicas::default(), NOW);
+                self.network.replication(leader).poll_proposal(false, &mut SlowReplicas::default(), NOW);
             if let Some(proposal) = proposal.filter(|proposal| Some(proposal.leader) != self.record.leader) {
-                self.elect(&[proposal.leader.0 as usize, leader]);
+                self.elect(&[index(proposal.leader), leader]);
             }
         }
     }
@@ -189,7 +158,7 @@ impl Cluster {
             self.sync(*follower);
             self.send(*follower, leader);
         }
-        assert_eq!(self.history.last().map(|entry| entry.number), Some(number));
+        assert_eq!(self.network.process(leader).state.last().map(|entry| entry.number), Some(number));
     }
 
     /// These nodes go on alone. They must have every message that was ever committed.
@@ -199,7 +168,7 @@ impl Cluster {
         self.publish(99);
         self.settle();
         for node in in_sync {
-            assert_eq!(self.nodes[*node].replication.applied().0 as usize, self.history.len());
+            assert_eq!(self.network.replication(*node).applied(), self.committed());
         }
     }
 }
@@ -279,9 +248,9 @@ fn stored_tail_is_kept_and_is_not_committed() {
 fn leader_whose_disk_went_back_hands_over() {
     detects(Mutation::LeadsUnproven, || {
         let mut cluster = Cluster::new(&[A, B]);
-        let earlier = cluster.nodes[A].disk.clone();
+        let earlier = cluster.disks[A].clone();
         cluster.acknowledge(1, &[B]);
-        cluster.nodes[A].disk = earlier;
+        cluster.disks[A] = earlier;
         cluster.lose_power(A);
         cluster.survive(&[A, B]);
     });
@@ -292,11 +261,11 @@ fn with_outdated_tail(numbers: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(&[A, B]);
     numbers.iter().for_each(|number| cluster.publish(*number));
     cluster.sync(A);
-    let earlier = cluster.nodes[A].disk.clone();
+    let earlier = cluster.disks[A].clone();
     cluster.elect(&[B, A]);
     cluster.settle();
     cluster.acknowledge(3, &[A]);
-    cluster.nodes[A].disk = earlier;
+    cluster.disks[A] = earlier;
     cluster.lose_power(A);
     cluster
 }
@@ -315,11 +284,15 @@ fn replica_that_has_just_started_does_not_commit_its_stored_tail() {
 fn with_leaving_replica(is_wanted: bool) -> Cluster {
     let mut cluster = Cluster::new(&[A, B]);
     cluster.acknowledge(1, &[B]);
-    cluster.record.placed = is_wanted.then(|| cluster.replica(B)).into_iter().collect();
+    cluster.record.placed = is_wanted.then(|| cluster.network.process(B).own).into_iter().collect();
     cluster.record.min_in_sync = 1;
     cluster.set_in_sync(&[A]);
-    cluster.nodes[B].replication.update(PartitionInfo { is_elsewhere: true, ..cluster.record.clone() }, NOW);
-    cluster.nodes[B].replication.ask_to_leave(NOW);
+    cluster
+        .network
+        .replication(B)
+        .update(PartitionInfo { is_elsewhere: true, ..cluster.record.clone() }, NOW);
+    // The replica asks its leader whether it may leave.
+    cluster.network.replication(B).poll_proposal(false, &mut SlowReplicas::default(), NOW);
     cluster.send(B, A);
     cluster.send(A, B);
     cluster.sync(B);
@@ -328,53 +301,58 @@ fn with_leaving_replica(is_wanted: bool) -> Cluster {
 
 #[test]
 fn replica_is_deleted_only_with_the_consent_of_its_leader() {
-    assert!(with_leaving_replica(false).nodes[B].disk.entries.is_empty());
+    assert!(with_leaving_replica(false).disks[B].entries.is_empty());
     detects(Mutation::DeletedWithoutDrop, || with_leaving_replica(true).survive(&[B]));
 }
 
 #[test]
 fn replica_with_a_full_disk_takes_no_entries_until_it_has_space() {
     let mut cluster = Cluster::new(&[A, B]);
-    cluster.nodes[B]
-        .replication
+    cluster
+        .network
+        .replication(B)
         .set_store_status(&StoreStatus { space: Space::Full, ..StoreStatus::default() });
     cluster.publish(1);
     cluster.settle();
-    assert!(cluster.history.is_empty() && cluster.nodes[B].disk.entries.is_empty());
-    cluster.nodes[B].replication.set_store_status(&StoreStatus::default());
+    assert!(cluster.committed() == Offset(0) && cluster.disks[B].entries.is_empty());
+    cluster.network.replication(B).set_store_status(&StoreStatus::default());
     cluster.settle();
-    assert_eq!(cluster.history.len(), 1);
+    assert_eq!(cluster.committed(), Offset(1));
 }
 
 #[test]
 fn leader_that_has_just_started_commits_its_tail_although_another_disk_is_full() {
     let mut cluster = Cluster::new(&[A, B]);
     cluster.acknowledge(1, &[B]);
-    cluster.nodes[B]
-        .replication
+    cluster
+        .network
+        .replication(B)
         .set_store_status(&StoreStatus { space: Space::Full, ..StoreStatus::default() });
     cluster.lose_power(A);
     cluster.elect(&[A, B]);
     cluster.settle();
-    assert_eq!(cluster.nodes[A].replication.applied(), Offset(1));
+    assert_eq!(cluster.network.replication(A).applied(), Offset(1));
 }
 
 #[test]
 fn idle_leader_whose_disk_is_stalled_hands_over() {
     let mut cluster = Cluster::new(&[A, B]);
-    let leader = &mut cluster.nodes[A].replication;
+    let leader = cluster.network.replication(A);
     leader.set_store_status(&StoreStatus { is_stalled: true, ..StoreStatus::default() });
     let proposal = leader.poll_proposal(true, &mut SlowReplicas::default(), NOW);
-    assert_eq!(proposal.map(|proposal| proposal.leader), Some(NodeId(B as u64)));
+    assert_eq!(proposal.map(|proposal| proposal.leader), Some(node(B)));
 }
 
 #[test]
 fn idle_follower_is_out_of_sync_while_its_disk_is_stalled() {
     let mut cluster = Cluster::new(&[A, B, C]);
     let mut wanted = |is_stalled| {
-        cluster.nodes[B].replication.set_store_status(&StoreStatus { is_stalled, ..StoreStatus::default() });
+        cluster
+            .network
+            .replication(B)
+            .set_store_status(&StoreStatus { is_stalled, ..StoreStatus::default() });
         cluster.send(B, A);
-        let proposal = cluster.nodes[A].replication.poll_proposal(false, &mut SlowReplicas::default(), NOW);
+        let proposal = cluster.network.replication(A).poll_proposal(false, &mut SlowReplicas::default(), NOW);
         proposal.map(|proposal| proposal.in_sync.len())
     };
     assert_eq!((wanted(false), wanted(true)), (None, Some(2)));

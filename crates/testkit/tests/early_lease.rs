@@ -12,29 +12,30 @@ use std::sync::Arc;
 #[test]
 fn lease_counts_once_all_shards_have_its_metadata() {
     detects(Mutation::LeaseBeforeRoutes, || {
-        let (node, disk, incarnation, now) = (NodeId(1), DiskId(1), Incarnation(7), Time(1_000_000));
-        let (address, clients, weight) = ("a:1", "", 1);
+        let node = NodeId(1);
+        let disk = DiskId(1);
+        let incarnation = Incarnation(7);
+        let now = Time(1_000_000);
         let own = NodeIdentity {
             cluster: ClusterId(1),
             node,
             disk,
             incarnation,
-            address: address.into(),
-            clients: clients.into(),
-            weight,
+            address: "a:1".into(),
+            clients: "".into(),
+            weight: 1,
             store: Default::default(),
             zone: "".into(),
         };
         let mut agent = Agent::new(own, ClusterConfig::default(), None, now).unwrap();
         let mut metadata = ClusterMetadata::default();
-        let (address, clients) = (address.into(), clients.into());
         let join = Op::Join {
             node,
             incarnation,
             disk,
-            address,
-            clients,
-            weight,
+            address: "a:1".into(),
+            clients: "".into(),
+            weight: 1,
             store: Default::default(),
             zone: "".into(),
             feature_level: 1,

@@ -1,30 +1,27 @@
 //! Slow replicas, with the state machines of three replicas and a publish every 10 ms.
 
-use super::SlowReplicas;
-use crate::broker::partition::replication::{PartitionInfo, ReplicaMessage, Replication, SnapshotChunk};
-use crate::ids::Replica;
-use crate::time::Time;
-use multibeam_wire::link::{Incarnation, NodeId};
+use super::network::{Network, node};
+use multibeam_proto::Replica;
+use multibeam_proto::replication::{PROBE_STEP, PartitionInfo, SlowReplicas};
+use multibeam_wire::Generation;
+use multibeam_wire::link::Incarnation;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 const LEADER: usize = 0;
 const HEALTHY: usize = 1;
 const SLOW: usize = 2;
 
-fn replica(node: usize) -> Replica {
-    Replica { node: NodeId(node as u64), incarnation: Incarnation(1) }
+/// The nodes start once each, in their order.
+fn replica(at: usize) -> Replica {
+    Replica { node: node(at), incarnation: Incarnation(at as u64 + 1) }
 }
 
 struct Group {
-    now_ms: u64,
+    network: Network,
     info: PartitionInfo,
-    replicas: [Replication; 3],
     slow: SlowReplicas,
-    /// Between the leader and each replica.
-    round_trip_ms: [u64; 3],
-    /// For each receiver and sender: messages with their time of arrival.
-    wires: [[VecDeque<(u64, ReplicaMessage)>; 3]; 3],
     /// When the entries of the leader's tail were appended.
     appended_ms: VecDeque<u64>,
     /// The longest time until a commit, in the last run.
@@ -40,43 +37,50 @@ impl Group {
 
     fn with(round_trip_ms: [u64; 3], change: impl FnOnce(&mut PartitionInfo)) -> Self {
         let all = vec![replica(LEADER), replica(HEALTHY), replica(SLOW)];
-        let info =
-            PartitionInfo { in_sync: all.clone(), placed: all, ..PartitionInfo::of_two([0, 1].map(replica)) };
+        let info = PartitionInfo {
+            generation: Generation(1),
+            partition_epoch: 1,
+            leader_epoch: 1,
+            leader: Some(node(LEADER)),
+            in_sync: all.clone(),
+            placed: all,
+            min_in_sync: 2,
+            ..PartitionInfo::default()
+        };
+        let mut network = Network::new(3);
+        network.round_trip_ms = round_trip_ms.into();
+        for at in [LEADER, HEALTHY, SLOW] {
+            assert_eq!(network.start(at).own, replica(at));
+        }
+        network.link(LEADER, HEALTHY);
+        network.link(LEADER, SLOW);
         let mut group = Self {
-            now_ms: 0,
+            network,
             info,
-            replicas: [0, 1, 2].map(|node| Replication::new(replica(node))),
             slow: SlowReplicas::default(),
-            round_trip_ms,
-            wires: Default::default(),
             appended_ms: VecDeque::new(),
             commit_ms_max: 0,
             changes: 0,
         };
-        group.replicas[LEADER].connected(replica(HEALTHY));
-        group.replicas[LEADER].connected(replica(SLOW));
         group.change(change);
         group.run(1_000, |_, _| false);
         group.changes = 0;
         group
     }
 
-    fn now(&self) -> Time {
-        Time(self.now_ms * 1000)
-    }
-
     fn change(&mut self, change: impl FnOnce(&mut PartitionInfo)) {
         change(&mut self.info);
         self.info.partition_epoch += 1;
         self.changes += 1;
-        self.replicas[LEADER].update(self.info.clone(), Time(self.now_ms * 1000));
+        let now = self.network.now;
+        self.network.replication(LEADER).update(self.info.clone(), now);
     }
 
     /// `stands_still` tells whether a node is paused at a time since the start of the run.
     fn run(&mut self, for_ms: u64, stands_still: impl Fn(usize, u64) -> bool) {
         self.commit_ms_max = 0;
         for ms in 0..for_ms {
-            self.now_ms += 1;
+            self.network.wait(Duration::from_millis(1));
             (0..3).filter(|node| !stands_still(*node, ms)).for_each(|node| self.turn(node));
         }
     }
@@ -87,30 +91,24 @@ impl Group {
     }
 
     fn turn(&mut self, node: usize) {
-        let now = self.now();
-        let now_ms = self.now_ms;
-        let own = &mut self.replicas[node];
+        let now = self.network.now;
+        let now_ms = now.0 / 1000;
         for from in 0..3 {
-            while let Some((_, message)) = self.wires[node][from].pop_front_if(|(at_ms, _)| *at_ms <= now_ms)
-            {
-                own.handle(replica(from), message, now);
-                while own.poll_commit(false, now).is_some() {}
+            while self.network.deliver(from, node) {
+                self.network.commit(node, false).unwrap();
             }
         }
-        if now_ms.is_multiple_of(10) && own.append(Arc::default(), now).is_ok() {
+        if now_ms.is_multiple_of(10) && self.network.replication(node).append(Arc::default(), now).is_ok() {
             self.appended_ms.push_back(now_ms);
         }
-        while own.poll_commit(true, now).is_some() {}
+        self.network.commit(node, true).unwrap();
+        let own = self.network.replication(node);
         while node == LEADER && self.appended_ms.len() > own.tail().count() {
             self.commit_ms_max = self.commit_ms_max.max(now_ms - self.appended_ms.pop_front().unwrap());
         }
         let proposal = own.poll_proposal(true, &mut self.slow, now);
-        let applied = own.applied();
         for to in 0..3 {
-            let state = |from| SnapshotChunk { from, to: applied, ..SnapshotChunk::default() };
-            while let Some(message) = own.poll_message(replica(to).node, state) {
-                self.wires[to][node].push_back((now_ms + self.round_trip_ms[to.max(node)] / 2, message));
-            }
+            while self.network.send(node, to) {}
         }
         if let Some(proposal) = proposal {
             self.change(|info| {
@@ -162,7 +160,7 @@ fn distant_replica_that_stutters_is_dropped() {
 #[test]
 fn replica_with_a_queue_of_a_second_is_dropped() {
     let mut group = Group::new(LOCAL);
-    group.round_trip_ms[SLOW] = 1_000;
+    group.network.round_trip_ms[SLOW] = 1_000;
     group.run(10_000, |_, _| false);
     group.run(30_000, |_, _| false);
     assert_eq!((group.is_in_sync(SLOW), group.changes), (false, 1));
@@ -186,17 +184,17 @@ fn slow_replica_returns_at_once_when_another_one_fails() {
     let mut group = Group::new(LOCAL);
     group.stutter(SLOW, 5);
     assert!(!group.is_in_sync(SLOW));
-    group.replicas[LEADER].disconnected(replica(HEALTHY).node);
+    group.network.replication(LEADER).disconnected(replica(HEALTHY).node);
     group.run(10, |node, _| node == HEALTHY);
     assert!(group.is_in_sync(SLOW));
     group.change(|info| {
         info.absent = vec![replica(HEALTHY)];
         info.placed = [LEADER, SLOW].map(replica).into();
     });
-    let before = group.replicas[LEADER].applied();
+    let before = group.network.replication(LEADER).applied();
     group.run(10_000, |node, ms| node == HEALTHY || (node == SLOW && ms % 1000 < 300));
     assert_eq!(group.info.in_sync, [LEADER, SLOW].map(replica));
-    assert!(group.replicas[LEADER].acked().unwrap().0 > before.0 + 990);
+    assert!(group.network.replication(LEADER).acked().unwrap().0 > before.0 + 990);
 }
 
 #[test]
@@ -219,7 +217,7 @@ fn distance_is_not_slowness() {
     for round_trip_ms in [[0, 150, 150], [0, 2, 200], [0, 900, 900]] {
         for at_start in [LOCAL, round_trip_ms] {
             let mut group = Group::new(at_start);
-            group.round_trip_ms = round_trip_ms;
+            group.network.round_trip_ms = round_trip_ms.into();
             group.run(20_000, |_, _| false);
             assert!(!group.slow.has_news(), "{at_start:?}, then {round_trip_ms:?}");
         }
@@ -230,7 +228,7 @@ fn distance_is_not_slowness() {
 fn replica_that_always_takes_longer_than_any_supported_round_trip_is_slow() {
     for at_start in [LOCAL, [0, 2, 500]] {
         let mut group = Group::new(at_start);
-        group.round_trip_ms = [0, 2, 500];
+        group.network.round_trip_ms = [0, 2, 500].into();
         group.run(20_000, |_, _| false);
         assert_eq!(group.info.in_sync, [LEADER, HEALTHY].map(replica), "{at_start:?}");
     }
@@ -286,9 +284,12 @@ fn leader_that_drains_does_not_wait_for_a_slow_replica() {
 fn leader_wakes_up_to_time_a_replica_and_to_take_it_back() {
     let mut group = Group::new(LOCAL);
     group.run(100, |node, _| node == SLOW);
-    assert!(group.replicas[LEADER].next_proposal() <= Some(group.now() + super::STEP));
+    assert!(group.network.replication(LEADER).next_proposal() <= Some(group.network.now + PROBE_STEP));
     group.stutter(SLOW, 5);
     // The entry of the last publish is acknowledged.
     group.run(5, |_, _| false);
-    assert_eq!(group.replicas[LEADER].next_proposal(), group.slow.poll_news().map(|(_, until)| until));
+    assert_eq!(
+        group.network.replication(LEADER).next_proposal(),
+        group.slow.poll_news().map(|(_, until)| until)
+    );
 }
