@@ -198,19 +198,25 @@ fn clients_do_not_publish_to_the_system_class() {
 #[test]
 fn request_to_follow_names_a_large_user() {
     let mut node = Node::with_idle_shards(1, ShardConfig::default(), LoopLimits::default(), Caps::default());
-    let topics = (0..).map(|number| format!("a.{number}"));
-    let topics = topics.filter(|topic| ClassSet::default().partition_of(topic).home(2).0 == 1);
+    let classes = ClassSet::default();
+    let home_of = |topic: &String| classes.partition_of(topic).home(2).0;
+    let topics = || (0..).map(|number| format!("a.{number}"));
+    let mut remote = topics().filter(|topic| home_of(topic) == 1);
+    // The local topics make the user large.
+    let local = topics().filter(|topic| home_of(topic) == 0).take(100);
+    let subscribed = remote.next().into_iter().chain(local).chain(remote.next());
     let mut client = node.client();
+    for (subscription, topic) in (1..).zip(subscribed) {
+        client.send(&mut node, &subscribe(subscription, &topic, Start::New));
+    }
     let mut home = node.mailbox_of(1);
     let mut is_named = Vec::new();
-    for (subscription, topic) in (1..=100).zip(topics) {
-        client.send(&mut node, &subscribe(subscription, &topic, Start::New));
-        while let Some((_, command)) = home.receive() {
-            if let ShardCommand::Follow { share, .. } = command {
-                is_named.push(share != multibeam_proto::UserKey::NONE);
-            }
+    while let Some((_, command)) = home.receive() {
+        if let ShardCommand::Follow { name, share, .. } = command
+            && !name.filter
+        {
+            is_named.push(share != multibeam_proto::UserKey::NONE);
         }
     }
-    is_named.dedup();
     assert_eq!(is_named, [false, true]);
 }
