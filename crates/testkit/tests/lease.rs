@@ -148,6 +148,27 @@ fn some_clients_are_asked_to_leave_for_the_sake_of_balance() {
 }
 
 #[test]
+fn client_is_not_blamed_for_an_acknowledgement_that_the_node_has_not_read() {
+    let config = ShardConfig {
+        ack_timeout: Duration::from_secs(3),
+        requests_in_flight_max: 1,
+        ..ShardConfig::default()
+    };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let mut client = node.client();
+    client.send(&mut node, &subscribe(1, "alarm.fire", Start::New));
+    client.send(&mut node, &publish(1, "alarm.fire", b"not acknowledged yet"));
+    node.lease.set(NEVER);
+    // The node stops reading at the second of these.
+    for number in [2, 3] {
+        client.send(&mut node, &publish(number, "alarm.smoke", b""));
+    }
+    node.advance(Duration::from_secs(4));
+    let received = client.receive(&mut node);
+    assert!(!received.iter().any(|frame| frame.starts_with("Bye")), "{received:?}");
+}
+
+#[test]
 fn stopping_node_spreads_its_clients() {
     let mut node = node();
     let mut clients: Vec<Peer> = (0..40).map(|_| node.client()).collect();

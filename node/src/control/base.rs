@@ -63,6 +63,11 @@ impl<P: Platform> Base<P> {
         self.agent.borrow().raft_state().is_controller
     }
 
+    /// Whether this node is the controller, and does not wait for a successor.
+    pub(super) fn accepts_changes(&self) -> bool {
+        self.agent.borrow().accepts_changes(self.now())
+    }
+
     /// Whether this node has metadata, and no majority of the voters in reach.
     pub(super) fn has_lost_quorum(&self) -> bool {
         let agent = self.agent.borrow();

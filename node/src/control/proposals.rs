@@ -60,7 +60,7 @@ impl<P: Platform> Proposer<P> {
 
     /// Asks the controller to propose operations. Only the metadata shows whether that succeeded.
     pub(super) async fn propose_changes(self: &Rc<Self>, ops: Vec<Op>) {
-        if self.base.is_controller() {
+        if self.base.accepts_changes() {
             return self.merge_changes(ops);
         }
         let bytes = requests::encode(&ops);
@@ -103,7 +103,7 @@ impl<P: Platform> Proposer<P> {
                 // With slow disks, leaders repeat a change before it is applied. Each repetition would be another slow entry.
                 let metadata = proposer.base.metadata();
                 ops.retain(|op| !metadata.is_obsolete(op));
-                if ops.is_empty() {
+                if ops.is_empty() || !proposer.base.accepts_changes() {
                     continue;
                 }
                 let _ = proposer.propose(Batch { if_epoch: None, ops }).await;

@@ -469,6 +469,13 @@ impl Agent {
         if leads { Some(self.own.disk) } else { self.peers.leader(now) }
     }
 
+    /// Whether this node is the controller, and takes changes from other parts of the cluster. One that has resigned does not, because no
+    /// other voter can win an election while its log keeps growing (section 3.10 of Ongaro's dissertation).
+    #[must_use]
+    pub fn accepts_changes(&self, now: Time) -> bool {
+        self.raft.is_controller && !self.controller.is_resigning(&self.input(), now)
+    }
+
     /// What this node tells others of its Raft.
     fn consensus_report(&self, now: Time) -> ConsensusReport {
         let leadership = match self.leader(now) {

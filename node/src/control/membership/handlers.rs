@@ -88,11 +88,11 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
             },
             requests::CHANGES => match requests::decode::<Vec<Op>>(bytes) {
                 Some(ops) if ops.iter().all(|op| may_propose(op, peer.node)) => {
-                    let is_controller = self.base.is_controller();
-                    if is_controller {
+                    let is_accepted = self.base.accepts_changes();
+                    if is_accepted {
                         self.parts.proposer.merge_changes(ops);
                     }
-                    Reply::Bytes(vec![u8::from(is_controller)])
+                    Reply::Bytes(vec![u8::from(is_accepted)])
                 }
                 Some(_) | None => Reply::Close,
             },

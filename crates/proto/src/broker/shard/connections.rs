@@ -15,6 +15,10 @@ use crate::broker::subscription::SubscriptionsState;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
+use std::time::Duration;
+
+/// Time after the deadline of a handshake in which input that has arrived is still read. A longer delay counts as a suspension.
+const READ_GRACE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Protocol {
@@ -211,7 +215,17 @@ impl Shard {
     ///
     /// Returns true if the client has ended its input and the time for answers is over, so that the connection can be dropped.
     pub fn timeout(&mut self, id: ConnectionId, unread: bool, now: Time) -> bool {
+        if unread && self.is_handshake_being_read(id, now) {
+            return false;
+        }
         self.exists(id) && with_protocol!(self, id, |protocol| protocol.handle_timeout(id, unread, now))
+    }
+
+    /// Whether a connection with unread input gets a moment longer for its handshake, because the shard itself may be late.
+    fn is_handshake_being_read(&self, id: ConnectionId, now: Time) -> bool {
+        let is_read =
+            |client: ClientView<'_>| client.phase() == Phase::Connecting && client.stalled().is_none();
+        self.view(id).is_some_and(is_read) && self.needs(id).deadline.is_some_and(|at| now < at + READ_GRACE)
     }
 
     /// Restarts the time-outs for the handshake, for heartbeats and for acknowledgements, because the process was suspended. The
