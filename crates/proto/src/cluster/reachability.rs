@@ -109,9 +109,11 @@ impl Reachability {
         let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= patience);
         let mut report =
             LinkReport { lacks_majority: has_lasted(self.lacks_majority_since), ..LinkReport::default() };
-        for ((node, _), outage) in &self.outages {
+        for ((node, _), outage) in &mut self.outages {
             if is_excluded || has_lasted(outage.down_since) {
                 report.broken.push(*node);
+                // A link that returns after one long outage is not unstable.
+                outage.began = now;
             } else if outage.last.since(outage.began) >= patience * 2 {
                 report.unstable.push(*node);
             }
