@@ -1,5 +1,5 @@
-//! P11 in a full ring: one client has 2,000 filters that match the same topic, and floods it. A neighbour on the same shard
-//! subscribes to a quiet topic with the same home shard.
+//! P11 in a full ring: one user has 2,000 filters that match the same topic, and floods it. A neighbour on the same shard
+//! subscribes to a quiet topic with the same home shard. They connect from different addresses, which makes them different users.
 //!
 //! Each turn of an event loop takes a millisecond here and the ring is small, so the neighbour's simulated latency shows how many
 //! commands are ahead of its messages.
@@ -13,9 +13,12 @@ use multibeam_testkit::core::Stat;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 const FILTERS: usize = 2_000;
+
+const QUIET: &str = "quiet";
 
 /// Commands that a shard handles in a turn, and places in a ring.
 const COMMANDS: usize = 16;
@@ -69,14 +72,18 @@ async fn subscribe(client: &Client, topics: impl IntoIterator<Item = String>) ->
     subscriptions
 }
 
+/// The home shard of both topics.
+fn home(world: &World) -> u16 {
+    world.plan.node.config().shard.classes.partition_of(QUIET).home(2).0
+}
+
 /// The neighbour's longest latency, without its first message.
-async fn attack(world: &World, attacker_is_first: bool) -> Duration {
-    sleep(Duration::from_millis(500)).await;
-    let (flooded, quiet) = (format!("flood{}", ".a".repeat(11)), "quiet".to_owned());
-    let home = world.plan.node.config().shard.classes.partition_of(&quiet).home(2).0;
-    let (other, random) = (1 - home, &mut Random::new(1, "clients"));
-    let publisher = connect(world, home, random).await;
-    let (attacker, neighbour) = (connect(world, other, random).await, connect(world, other, random).await);
+async fn attack(world: &World, attacker: Client, attacker_is_first: bool) -> Duration {
+    let flooded = format!("flood{}", ".a".repeat(11));
+    let quiet = QUIET.to_owned();
+    let random = &mut Random::new(1, "clients");
+    let publisher = connect(world, home(world), random).await;
+    let neighbour = connect(world, 1 - home(world), random).await;
     let _first = subscribe(&attacker, attacker_is_first.then(|| quiet.clone())).await;
     let mut messages = subscribe(&neighbour, [quiet.clone()]).await.remove(0);
     let filter = |number: usize| {
@@ -104,9 +111,20 @@ fn check(attacker_is_first: bool) {
     let mut config = world.plan.node.config();
     config.shard.subscriptions_max = 2 * FILTERS;
     add_node(&mut sim, &world, config);
+    let (hand_over, attacker) = oneshot::channel();
+    let (finish, finished) = oneshot::channel::<()>();
+    let shared = Rc::clone(&world);
+    sim.client("attacker", async move {
+        sleep(Duration::from_millis(500)).await;
+        _ = hand_over.send(connect(&shared, 1 - home(&shared), &mut Random::new(1, "attacker")).await);
+        // The connection runs on this host for as long as this task does.
+        _ = finished.await;
+        Ok(())
+    });
     let (shared, result) = (Rc::clone(&world), Rc::clone(&latency));
     sim.client("clients", async move {
-        result.set(attack(&shared, attacker_is_first).await);
+        result.set(attack(&shared, attacker.await?, attacker_is_first).await);
+        drop(finish);
         Ok(())
     });
     sim.run().expect("the neighbour gets all messages");
@@ -115,7 +133,7 @@ fn check(attacker_is_first: bool) {
 }
 
 #[test]
-fn neighbour_does_not_wait_for_the_filters_of_another_client() {
+fn neighbour_does_not_wait_for_the_filters_of_another_user() {
     check(false);
 }
 
