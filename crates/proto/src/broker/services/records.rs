@@ -117,6 +117,8 @@ pub(crate) struct Records<H: Holder> {
     news: VecDeque<(ClaimId, News)>,
     /// While all claims are verified: the last one that was queued for that.
     verified_to: Option<ClaimId>,
+    /// All claims have to be verified once more, when the pass that may be running has ended.
+    needs_verifying: bool,
     orphans: Orphans,
 }
 
@@ -145,6 +147,7 @@ impl<H: Holder> Records<H> {
             evictions: Evictions::new(H::NAME, mailbox),
             news: VecDeque::new(),
             verified_to: None,
+            needs_verifying: false,
             orphans: Orphans::default(),
         }
     }
@@ -207,7 +210,7 @@ impl<H: Holder> Records<H> {
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         let is_due = !self.news.is_empty()
             || (self.may_begin(turn) && self.queues.iter().any(|queue| !queue.is_empty()))
-            || (self.verified_to.is_some() && self.has_idle_capacity())
+            || ((self.verified_to.is_some() || self.needs_verifying) && self.has_idle_capacity())
             || self.evictions.has_inbox() == self.all.is_empty();
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
         let timer = self.timers.first().map(|timer| timer.0);
@@ -220,7 +223,7 @@ impl<H: Holder> Records<H> {
             self.orphans.handle_routes(before, after, now);
         }
         if !self.all.is_empty() && after.invalidates_values(before) {
-            self.verified_to = Some(ClaimId(0));
+            self.needs_verifying = true;
         }
     }
 
@@ -342,7 +345,7 @@ impl<H: Holder> Records<H> {
         let Some(read) = self.reads.get_mut(&watch) else {
             match self.evictions.handle_watched(watched) {
                 Some(Received::Evicted(id)) => self.update(id, Urgency::Urgent, Claim::handle_eviction),
-                Some(Received::Gap) => _ = self.verified_to.get_or_insert(ClaimId(0)),
+                Some(Received::Gap) => self.needs_verifying = true,
                 None => {}
             }
             return;
@@ -409,6 +412,9 @@ impl<H: Holder> Records<H> {
     }
 
     fn verify_next(&mut self) -> bool {
+        if self.verified_to.is_none() && std::mem::take(&mut self.needs_verifying) {
+            self.verified_to = Some(ClaimId(0));
+        }
         let has_capacity = self.has_idle_capacity();
         let Some(after) = self.verified_to.take_if(|_| has_capacity) else { return false };
         self.verified_to =

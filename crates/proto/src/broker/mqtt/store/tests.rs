@@ -4,7 +4,8 @@ use super::holder::StoredSession;
 use super::{Ending, Request, SessionKey, WILL_GRACE, Will};
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::records::tests::{
-    ADOPTER, Application, Steps, Stored, USERS, World, after_writes, explore, sample,
+    ADOPTER, Application, Steps, Stored, USERS, World, after_writes, check_membership_is_renewed, explore,
+    sample,
 };
 use crate::broker::services::records::{Holder, News};
 use crate::broker::services::topics::Message;
@@ -227,4 +228,9 @@ fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
 fn owner_whose_record_has_changed_does_not_report_a_takeover() {
     let session = Sessions::new(SCENARIOS[0]).holder(0);
     assert_eq!(after_writes(session, &[Ok(Generation(1)), Err(CHANGED)]), (true, Some(News::Lost)));
+}
+
+#[test]
+fn node_that_joins_anew_during_the_first_write_stores_its_new_membership() {
+    check_membership_is_renewed(Sessions::new(SCENARIOS[0]).holder(0), Ok(Generation(1)));
 }

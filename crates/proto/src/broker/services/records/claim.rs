@@ -341,8 +341,11 @@ impl<H: Holder> Claim<H> {
     }
 
     /// Writes the record again, which shows whether this claim still owns it, and stores the present membership of its node.
-    pub(crate) const fn verify(&mut self) {
-        self.is_dirty |= self.is_owner;
+    /// A first write that is still in progress may name an earlier membership, so it is followed by another one too.
+    pub(crate) fn verify(&mut self) {
+        let is_writing =
+            self.pending.as_ref().is_some_and(|pending| matches!(pending.operation, Operation::Write(_)));
+        self.is_dirty |= self.is_owner || is_writing;
     }
 
     /// Another claim wants the record, or has taken it.

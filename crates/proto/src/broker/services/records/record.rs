@@ -4,7 +4,7 @@
 //!  tag (8 bytes) │ state (1) │ owner: node (8), epoch of its membership (8), shard (2), claim (8) │ content
 //! ```
 //!
-//! The header has the same length with and without an owner, so that a full budget for values never refuses a change of the owner.
+//! The prefix has the same length with and without an owner, so that a full budget for values never refuses a change of the owner.
 
 use crate::broker::base::entry::{Properties, condition};
 use crate::broker::base::identity::UserId;
@@ -61,9 +61,9 @@ pub(crate) struct Owner {
     pub(crate) claim: u64,
 }
 
-/// The encoded header. Its numbers are arrays, because postcard would give an integer a variable length.
+/// The encoded prefix. Its numbers are arrays, because postcard would give an integer a variable length.
 #[derive(Default, Serialize, Deserialize)]
-struct Header {
+struct Prefix {
     tag: [u8; 8],
     state: State,
     node: [u8; 8],
@@ -97,7 +97,7 @@ impl Tag {
     }
 }
 
-impl Header {
+impl Prefix {
     fn owner(&self) -> Option<Owner> {
         let membership = Membership {
             node: NodeId(u64::from_be_bytes(self.node)),
@@ -115,21 +115,21 @@ impl Header {
 impl Owner {
     /// Decodes only the owner of a record.
     pub(crate) fn of_record(body: &[u8]) -> Option<Self> {
-        postcard::from_bytes::<Header>(body).ok()?.owner()
+        postcard::from_bytes::<Prefix>(body).ok()?.owner()
     }
 }
 
 impl<C: Content> Record<C> {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut header = Header { tag: self.tag.0.get().to_be_bytes(), ..Header::default() };
+        let mut prefix = Prefix { tag: self.tag.0.get().to_be_bytes(), ..Prefix::default() };
         if let Some(Owner { membership, shard, claim }) = self.owner {
-            header.state = if self.is_in_use { State::InUse } else { State::Closed };
-            header.node = membership.node.0.to_be_bytes();
-            header.joined = membership.joined.to_be_bytes();
-            header.shard = shard.to_be_bytes();
-            header.claim = claim.to_be_bytes();
+            prefix.state = if self.is_in_use { State::InUse } else { State::Closed };
+            prefix.node = membership.node.0.to_be_bytes();
+            prefix.joined = membership.joined.to_be_bytes();
+            prefix.shard = shard.to_be_bytes();
+            prefix.claim = claim.to_be_bytes();
         }
-        let mut body = postcard::to_allocvec(&header).expect("a header can be encoded");
+        let mut body = postcard::to_allocvec(&prefix).expect("a prefix can be encoded");
         self.content.encode(&mut body);
         body
     }
@@ -137,9 +137,9 @@ impl<C: Content> Record<C> {
     /// Returns `None` for a deleted record. A value that is invalid after its tag counts as empty, so that a claim can replace it.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let tag = Tag(NonZeroU64::new(u64::from_be_bytes(*body.first_chunk()?))?);
-        let (header, rest) = postcard::take_from_bytes::<Header>(body).unwrap_or_default();
+        let (prefix, rest) = postcard::take_from_bytes::<Prefix>(body).unwrap_or_default();
         let content = C::decode(rest).unwrap_or_default();
-        Some(Self { tag, owner: header.owner(), is_in_use: header.state == State::InUse, content })
+        Some(Self { tag, owner: prefix.owner(), is_in_use: prefix.state == State::InUse, content })
     }
 }
 

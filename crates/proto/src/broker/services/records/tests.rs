@@ -333,6 +333,19 @@ pub(crate) fn sample<A: Application>(application: A, seed: u64) {
     }
 }
 
+/// Checks that a node which joins anew during the first write of a claim stores its new membership.
+pub(crate) fn check_membership_is_renewed(holder: impl Holder, stored: SendResult) {
+    let mut claim = Claim::new(0, holder, 1);
+    assert!(claim.poll(membership(0), 0).is_some());
+    claim.verify();
+    claim.handle_result(stored, &mut Vec::new());
+    let renewed = Membership { joined: membership(0).joined + 1, ..membership(0) };
+    let Some(Operation::Write(write)) = claim.poll(renewed, 0) else {
+        panic!("the record is not written again")
+    };
+    assert_eq!(write.record.and_then(|record| record.owner).map(|owner| owner.membership), Some(renewed));
+}
+
 /// Gives the writes of a new claim these results, and returns whether it is done then, and its last event.
 pub(crate) fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool, Option<News>) {
     let mut claim = Claim::new(0, holder, 1);
