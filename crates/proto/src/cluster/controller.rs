@@ -192,6 +192,9 @@ impl Controller {
                 leadership.fencing.exclude(node, &input.metadata.members()[&node]);
             }
         }
+        if let Some(node) = self.exclusion.flapping(input, |node| leadership.fencing.is_leaving(node), now) {
+            leadership.fencing.exclude(node, &input.metadata.members()[&node]);
+        }
         for node in self.exclusion.choose(
             input,
             |node| leadership.fencing.is_leaving(node),

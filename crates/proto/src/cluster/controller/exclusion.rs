@@ -33,6 +33,9 @@ const PROBATION_MAX: Duration = Duration::from_secs(64);
 /// Exclusions of a node are no longer counted once it has had none for this long.
 const EXCLUSIONS_REMEMBERED: Duration = Duration::from_secs(600);
 
+/// A member is flapping if this many of its memberships in a row have been short.
+const SHORT_MEMBERSHIPS_MAX: u32 = 3;
+
 #[derive(Clone, Debug)]
 struct Received {
     report: LinkReport,
@@ -51,11 +54,24 @@ struct Exclusions {
     seen_at: Time,
 }
 
+/// The latest membership of a process. It is short if the next one begins within `exclude_after`, which is too soon for a broken link to
+/// be reported.
+#[derive(Clone, Copy, Debug)]
+struct Membership {
+    /// The epoch in which it began.
+    joined: u64,
+    /// When this node first saw it.
+    since: Time,
+    /// The number of short memberships directly before it.
+    short_before: u32,
+}
+
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Exclusion {
     reports: BTreeMap<Replica, Received>,
     history: BTreeMap<NodeId, Exclusions>,
+    memberships: BTreeMap<Replica, Membership>,
     /// Since when this controller has known of a broken link.
     broken_since: Option<Time>,
 }
@@ -79,9 +95,47 @@ impl Exclusion {
             *history =
                 Exclusions { count: history.count + u32::from(history.epoch != epoch), epoch, seen_at: now };
         }
+        self.observe_memberships(input, now);
         if !input.raft.is_controller {
             self.broken_since = None;
         }
+    }
+
+    fn observe_memberships(&mut self, input: &ControllerInput<'_>, now: Time) {
+        let is_recent = |membership: &Membership| now.since(membership.since) < input.config.exclude_after;
+        self.memberships.retain(|process, last| input.metadata.is_current(process) || is_recent(last));
+        for (node, member) in input.metadata.members() {
+            let new = Membership { joined: member.joined, since: now, short_before: 0 };
+            let last = self
+                .memberships
+                .entry(Replica { node: *node, incarnation: member.incarnation })
+                .or_insert(new);
+            if last.joined != member.joined {
+                let short_before = if is_recent(last) { last.short_before + 1 } else { 0 };
+                *last = Membership { short_before, ..new };
+            }
+        }
+    }
+
+    /// A member that is about to be removed soon after it has joined, as it was several times before. If it counted as failed again, it
+    /// would join again at once. As with unstable links, there is none while another node is excluded.
+    pub(super) fn flapping(
+        &self,
+        input: &ControllerInput<'_>,
+        is_leaving: impl Fn(NodeId) -> bool,
+        now: Time,
+    ) -> Option<NodeId> {
+        if self.reports.keys().any(|from| input.metadata.is_excluded(from.node)) {
+            return None;
+        }
+        let is_flapping = |(process, last): &(&Replica, &Membership)| {
+            last.short_before >= SHORT_MEMBERSHIPS_MAX
+                && now.since(last.since) < input.config.exclude_after
+                && input.metadata.is_current(process)
+                && is_leaving(process.node)
+                && process.node != input.own.node
+        };
+        self.memberships.iter().find(is_flapping).map(|(process, _)| process.node)
     }
 
     /// Whether a node may join: it is not excluded, or has reached all members for long enough.
