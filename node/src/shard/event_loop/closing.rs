@@ -37,7 +37,9 @@ impl<K: Kernel> Loop<K> {
                 && (!flags.has(Flags::DISPLACED) || flags.has(Flags::READABLE))
                 && !mutations::on(Mutation::NoLinger);
             // Other users need the memory now.
-            let is_costly = code == CloseCode::UsersBytesMax && self.holds_many_bytes(slot);
+            let is_costly = code == CloseCode::UsersBytesMax
+                && (self.holds_many_bytes(slot)
+                    || (self.shard.is_short_of_memory() && self.has_charged_buffers(slot)));
             // A smaller user has got its slot or its memory. Waiting for its client would keep the next user from being accepted.
             let is_full =
                 self.connections.open() > self.limits.connections_max || self.shard.is_short_of_memory();

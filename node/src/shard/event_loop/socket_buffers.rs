@@ -62,6 +62,11 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Whether the buffers of a connection were large enough for a charge when they were last measured.
+    pub(super) fn has_charged_buffers(&self, slot: u32) -> bool {
+        self.connections.at(slot).is_some_and(|connection| connection.buffered.charged() > 0)
+    }
+
     /// Whether the socket of a connection holds so much that it has to be reset if it is closed now.
     pub(super) fn holds_many_bytes(&self, slot: u32) -> bool {
         let Some((connection, sock)) = self.connections.at(slot).zip(self.connections.sock(slot)) else {
