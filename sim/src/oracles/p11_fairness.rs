@@ -32,7 +32,7 @@ const PAGE_WORK_PER_STEP: u64 = 2;
 /// connections are.
 const TOKEN_WORK_MAX: u64 = 2 * 4_100;
 
-/// Most work of listing the consumer groups for an operator, which is one step with a limited number of entries.
+/// Most work of listing the consumer groups for an operator or for `/metrics`, which is one step with a limited number of entries.
 const GROUP_LIST_WORK_MAX: u64 = 4 * 16 * 1024;
 
 /// Checks the work of all shards.
@@ -46,7 +46,7 @@ pub fn check_work(world: &World, node: &Node) {
         |it: &HostilePlan| matches!(it.kind, HostileKind::FilterFlood | HostileKind::Flood(Flood::Filters));
     let close = if world.plan.hostile.iter().any(has_filters) { CLOSE_WORK_MAX } else { 0 };
     let has_many_groups = world.plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Groups));
-    let list = if has_many_groups && !world.plan.operator.is_empty() { GROUP_LIST_WORK_MAX } else { 0 };
+    let list = if has_many_groups { GROUP_LIST_WORK_MAX } else { 0 };
     let limit =
         world.plan.node.turn_work_max + FRAME_WORK_MAX + close + list + state + transport + token + page;
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {

@@ -61,16 +61,11 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
     let own = shard.memory();
     charged.borrow_mut().insert(index, (own.charged + IN_TRANSIT_FACTOR * own.in_transit) as u64);
     charged_max.set(charged_max.get().max(charged.borrow().values().sum()));
-    let of_shard = if world.plan.cluster.nodes > 1 {
-        CLUSTER_OVERHEAD_BYTES
-    } else if world.plan.has_devices {
-        OVERHEAD_BYTES + MQTT_OVERHEAD_BYTES
-    } else {
-        OVERHEAD_BYTES
-    };
+    let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
+    let of_mqtt = if world.plan.has_devices { MQTT_OVERHEAD_BYTES } else { 0 };
     let held = account.bytes();
     let charged = charged_max.get();
-    let overhead = of_shard * stats.len() as u64;
+    let overhead = (of_shard + of_mqtt) * stats.len() as u64;
     if held > charged + overhead {
         let detail =
             format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");
