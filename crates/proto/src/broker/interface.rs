@@ -185,14 +185,14 @@ impl<'a> Broker<'a> {
         self.0.turn.stats.add(Stat::DeadlinePassed, if id.is_internal() { 0 } else { expired });
     }
 
-    /// Whether the input of a client has long been waiting for a publish. Its acknowledgements are not read meanwhile, through no fault
-    /// of its own.
+    /// Whether the input of a client has long been waiting for a publish, or waits for a subscription, which has no deadline but may need
+    /// another node. Its acknowledgements are not read meanwhile, through no fault of its own.
     fn is_held_up(&self, id: ConnectionId, now: Time) -> bool {
         let client = self.client(id);
         let config = client.config();
         let long = HELD_UP_AFTER.min(config.ack_timeout / 2);
         client.stalled() == Some(Stall::Requests)
-            && client.request_deadline().is_some_and(|at| at + long <= now + config.publish_deadline)
+            && client.request_deadline().is_none_or(|at| at + long <= now + config.publish_deadline)
     }
 
     /// Frees the memory that a client only needs while it publishes.
