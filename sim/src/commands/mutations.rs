@@ -31,7 +31,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::HeaderOfUnsent, 0),
     (Mutation::StalledFrameCounts, 3),
     (Mutation::FloorNotRaised, 6),
-    (Mutation::AgeTooEarly, 60),
+    (Mutation::AgeTooEarly, 9),
     (Mutation::ExpiredDelivered, 3),
     (Mutation::ExpiredWithoutGap, 3),
     (Mutation::SkippedNotSaid, 0),
@@ -94,16 +94,16 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::PageLossesHidden, 0),
     (Mutation::CaughtUpTooEarly, 1),
     (Mutation::ReplayOmitted, 1),
-    (Mutation::InterestNotRepeated, 1),
+    (Mutation::InterestNotRepeated, 10),
     (Mutation::ReadersMovedToStart, 4),
-    (Mutation::OtherMessageShared, 2),
+    (Mutation::OtherMessageShared, 25),
     (Mutation::LevelIgnored, 190),
 ];
 
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 15), (Mutation::DamageNotRepaired, 182)];
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 152)];
 
 const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
 
@@ -113,7 +113,7 @@ const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::OrphansKept, 15),
     (Mutation::InFlightForgotten, 14),
     (Mutation::RepeatedPublishStored, 11),
-    (Mutation::AnnouncementIgnored, 11),
+    (Mutation::AnnouncementIgnored, 4),
     (Mutation::MqttPublishOvertakes, 151),
 ];
 
