@@ -202,8 +202,8 @@ fn search_session_has_one_owner_and_its_will_is_sent_once_on_many_random_paths()
 }
 
 #[test]
-#[ignore = "takes minutes"]
-fn session_has_one_owner_and_its_will_is_sent_once_in_every_interleaving_with_a_fault() {
+#[ignore = "a long search; run it with `just searches`"]
+fn search_session_has_one_owner_and_its_will_is_sent_once_in_every_interleaving_with_a_fault() {
     explore_all(1);
 }
 
