@@ -56,7 +56,7 @@ pub(crate) enum News {
     Saved(u32),
     /// Another claim wants the record of this open claim, or has taken it.
     Wanted,
-    /// Another claim has won the race for the record.
+    /// Another claim has won the race for the record, or may have taken it after a write with an unknown outcome.
     Outrun,
     /// The record has changed. Another claim has taken it, or it was deleted or lost.
     Lost,
@@ -296,6 +296,9 @@ impl<H: Holder> Claim<H> {
         } else if is_full && self.holder.shrink() {
             self.is_dirty = true;
         } else {
+            if let (Operation::Write(write), true) = (&mut pending.operation, pending.is_in_doubt) {
+                write.forbid_creation();
+            }
             pending.is_sent = false;
             self.pending = Some(Box::new(pending));
         }

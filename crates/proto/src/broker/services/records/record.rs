@@ -144,6 +144,12 @@ impl<C: Content> Record<C> {
 }
 
 impl<C: Content> Write<C> {
+    /// Turns a write that creates a record into one that succeeds only if an earlier attempt has done so. Otherwise a repetition would
+    /// create the record a second time, after another claim has taken and deleted it.
+    pub(super) fn forbid_creation(&mut self) {
+        self.expected = self.expected.or(self.record.as_ref().map(|record| record.tag));
+    }
+
     /// The message that carries out the write. The record is stored in the share of `user`, and expires after `ttl`.
     pub(crate) fn message(&self, topic: SmolStr, user: UserId, ttl: Option<Duration>) -> Message {
         let properties = Properties {
