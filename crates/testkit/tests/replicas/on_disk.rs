@@ -280,6 +280,20 @@ fn replica_that_has_just_started_does_not_commit_its_stored_tail() {
     detects(Mutation::UnprovenTailTrusted, || with_outdated_tail(&[1]).survive(&[B, A]));
 }
 
+#[test]
+fn replica_that_has_just_started_commits_only_an_entry_that_another_one_has_committed() {
+    let mut cluster = Cluster::new(&[B, A]);
+    cluster.acknowledge(1, &[A]);
+    cluster.lose_power(A);
+    for (mut cluster, has_entry) in [(cluster, true), (with_outdated_tail(&[1]), false)] {
+        let committed = cluster.network.replication(B).last_committed().unwrap();
+        assert_eq!(cluster.network.replication(A).commit_up_to(committed), has_entry);
+        cluster.commit(A);
+        assert_eq!(cluster.network.replication(A).applied(), Offset(has_entry.into()));
+        cluster.survive(&[B, A]);
+    }
+}
+
 /// B has caught up with A, and then learns that it should have no replica. With `is_wanted`, A still thinks that it should.
 fn with_leaving_replica(is_wanted: bool) -> Cluster {
     let mut cluster = Cluster::new(&[A, B]);

@@ -83,7 +83,7 @@ impl Feeds<'_> {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
                 return is_possible && request.name.partition == partition;
             }
-            PeerMessage::ReadRepair(damage) | PeerMessage::Repair(damage, _) => {
+            PeerMessage::ReadRepair(damage, _) | PeerMessage::Repair(damage, _) => {
                 return damage.partition == partition && damage.from < damage.to;
             }
             // Any replica can answer, also one that is not the upstream node any more.

@@ -7,8 +7,7 @@
 //! The clocks of nodes differ, so the receiver interprets all times relative to the sender's time.
 
 use super::command::PEER_PREFIX_BYTES;
-use super::replica_message::SnapshotChunk;
-use super::replica_message::{ReceivedEntry, ReplicaMessage};
+use super::replica_message::{EntryId, ReceivedEntry, ReplicaMessage, SnapshotChunk};
 use super::store::Damage;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
@@ -62,9 +61,9 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     ReadPage(u64, Box<PageRequest>),
     /// As [`crate::broker::ShardCommand::Page`].
     Page(u64, Option<Box<Page<E>>>),
-    /// To another replica: the sender needs the messages of a block that is damaged on its disk.
-    ReadRepair(Damage),
-    /// The messages of that block, or `None` if the sender's copy is damaged too.
+    /// To another replica: the sender needs the messages of a block that is damaged on its disk. It also names its last committed entry.
+    ReadRepair(Damage, Option<EntryId>),
+    /// The messages of that block, or `None` if the sender has no intact copy either.
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
 }
 
@@ -164,7 +163,7 @@ impl PeerMessage {
             PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
-            PeerMessage::ReadRepair(damage) => Self::ReadRepair(damage),
+            PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {
                 Self::Repair(damage, chunk.map(|chunk| Box::new(chunk.with_entries(entry))))
             }

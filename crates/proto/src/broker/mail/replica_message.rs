@@ -33,6 +33,32 @@ pub struct Retained<E = Arc<Entry>> {
 /// Topics without messages in one chunk.
 pub(crate) const EMPTIED_MAX: usize = 1 << 10;
 
+/// Identifies an entry of a log. A leader gives an entry its time when it appends it, so two logs with the same `EntryId` have got that
+/// entry from the same leader, and agree up to its offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct EntryId {
+    offset: Offset,
+    time_ms: u64,
+    producer: ProducerId,
+    number: u64,
+}
+
+impl EntryId {
+    pub(crate) const fn new(offset: Offset, entry: &Entry) -> Self {
+        Self { offset, time_ms: entry.time_ms, producer: entry.producer, number: entry.number }
+    }
+
+    /// The last entry that a chunk covers, if the chunk has its sequence number.
+    pub(crate) fn last_of(chunk: &SnapshotChunk) -> Option<Self> {
+        let (producer, number, offset) = *chunk.numbers.last().filter(|(.., offset)| *offset == chunk.to)?;
+        Some(Self { offset, time_ms: chunk.time_ms, producer, number })
+    }
+
+    pub(crate) const fn offset(self) -> Offset {
+        self.offset
+    }
+}
+
 /// A chunk of a snapshot, for a replica that is catching up: the committed state of the partition after `from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotChunk<E = Arc<Entry>> {

@@ -1,12 +1,12 @@
 //! Repairs: a replica whose block is damaged gets the messages of that block from another replica (D16).
 //!
 //! Committed messages are the same on all replicas, so the replica stays in sync, and readers of the block wait. Its messages are
-//! given up only when all other in-sync replicas have said that their copies are damaged too.
+//! given up only when all other in-sync replicas have said that they have no intact copy either.
 
 use super::Partitions;
 use super::storage::{AT_ONCE, Reader};
 use crate::broker::mail::peer_message::PeerMessage;
-use crate::broker::mail::replica_message::SnapshotChunk;
+use crate::broker::mail::replica_message::{EntryId, SnapshotChunk};
 use crate::broker::mail::store::{Damage, ReadKind, ReadResult};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -25,7 +25,7 @@ pub(super) struct Repairs(BTreeMap<Damage, Repair>);
 #[derive(Debug, Default)]
 struct Repair {
     next_request: Time,
-    /// The nodes whose copies are damaged too.
+    /// The nodes that have no intact copy either.
     refused_by: Vec<NodeId>,
 }
 
@@ -73,27 +73,32 @@ impl Partitions<'_> {
                 state.storage.repairs.push((*damage, lost));
                 state.storage.write_by(AT_ONCE);
             }
+            let committed =
+                state.table.get(damage.partition).and_then(|known| known.replication.last_committed());
             for node in others {
-                self.outbox.answer(node, damage.partition, PeerMessage::ReadRepair(*damage));
+                self.outbox.answer(node, damage.partition, PeerMessage::ReadRepair(*damage, committed));
             }
         }
     }
 
-    /// Reads the messages of a block that is damaged on another node.
-    pub(crate) fn handle_read_repair(&mut self, from: NodeId, damage: Damage) {
-        let replication = &self.state.known(damage.partition).replication;
-        let needs = Position { generation: damage.generation, offset: damage.to };
-        if replication.is_on_disk()
-            && replication.generation() == damage.generation
-            && replication.applied() >= damage.to
-        {
-            self.state.storage.read(
-                Reader::Repair(from, damage),
-                damage.partition,
-                needs,
-                damage.to,
-                ReadKind::Repair(damage.from),
-            );
+    /// Reads the messages of a block that is damaged on another node. `committed` is the last entry that the other node has committed.
+    pub(crate) fn handle_read_repair(&mut self, from: NodeId, damage: Damage, committed: Option<EntryId>) {
+        let replication = &mut self.state.known(damage.partition).replication;
+        if !replication.is_on_disk() || replication.generation() != damage.generation {
+            return;
+        }
+        if replication.applied() >= damage.to {
+            let needs = Position { generation: damage.generation, offset: damage.to };
+            let kind = ReadKind::Repair(damage.from);
+            self.state.storage.read(Reader::Repair(from, damage), damage.partition, needs, damage.to, kind);
+        } else if !replication.is_proven() && replication.leader_epoch().is_none() {
+            // This replica has to copy the messages from its leader (D10), which can't read them if it is the one that asks.
+            // If they are in the stored tail, they can be read for the next request.
+            let has_messages = committed.is_some_and(|committed| replication.commit_up_to(committed));
+            let leader = self.turn.routes().record(damage.partition).and_then(|record| record.leader);
+            if !has_messages && leader == Some(from) {
+                self.outbox.answer(from, damage.partition, PeerMessage::Repair(damage, None));
+            }
         }
     }
 
@@ -106,7 +111,7 @@ impl Partitions<'_> {
         self.outbox.answer(to, damage.partition, PeerMessage::Repair(damage, chunk));
     }
 
-    /// Handles the answer of another replica. It has no chunk if its copy is damaged too.
+    /// Handles the answer of another replica. It has no chunk if it has no intact copy either.
     pub(crate) fn handle_repair(&mut self, from: NodeId, damage: Damage, chunk: Option<Box<SnapshotChunk>>) {
         let Some(repair) = self.state.repairs.0.get_mut(&damage) else { return };
         // That replica may have given the block up, while a third one still has it.

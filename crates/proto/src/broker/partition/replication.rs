@@ -26,7 +26,7 @@ mod proof;
 
 pub use crate::broker::base::entry::Entry;
 pub use crate::broker::base::routes::{PartitionInfo, Proposal};
-pub use crate::broker::mail::replica_message::{ReplicaMessage, Retained, SnapshotChunk};
+pub use crate::broker::mail::replica_message::{EntryId, ReplicaMessage, Retained, SnapshotChunk};
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
 pub use pace::{PROBATION_MAX, STEP as PROBE_STEP, SlowReplicas};
 
@@ -458,6 +458,9 @@ impl Replication {
         }
         let entry = self.pop_tail()?;
         self.applied.0 += 1;
+        if let Some(disk) = &mut self.disk {
+            disk.last_committed = Some(EntryId::new(self.applied, &entry));
+        }
         Some(Committed::Entry(self.applied, entry))
     }
 

@@ -125,7 +125,9 @@ impl Shard {
                 self.feeds.queue_page_request(Requester::Node(node), number, request)
             }
             PeerMessage::Page(number, page) => self.feeds().handle_forwarded_page(node, number, page),
-            PeerMessage::ReadRepair(damage) => self.partitions().handle_read_repair(node, damage),
+            PeerMessage::ReadRepair(damage, committed) => {
+                self.partitions().handle_read_repair(node, damage, committed)
+            }
             PeerMessage::Repair(damage, chunk) => self.partitions().handle_repair(node, damage, chunk),
         }
     }

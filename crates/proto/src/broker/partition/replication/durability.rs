@@ -2,6 +2,7 @@
 
 use super::TAIL_BYTES_MAX;
 use crate::broker::base::entry::Entry;
+use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::store::Change;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -30,6 +31,8 @@ pub(super) struct Durability {
     pub(super) tail_epoch: u64,
     /// Whether a leader has confirmed the log since this process started. Until then, the disk may have gone back to an earlier state.
     pub(super) is_proven: bool,
+    /// The last committed entry, if it is known.
+    pub(super) last_committed: Option<EntryId>,
     pub(super) is_disk_full: bool,
     pub(super) is_disk_stalled: bool,
     /// Whether it has refused the last entries of its leader.
@@ -62,8 +65,8 @@ fn bytes_of<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> usize {
 
 impl Durability {
     /// For a replica that the store has with this commit offset.
-    pub(super) fn restored(commit: Position, tail_epoch: u64) -> Self {
-        Self { commit: commit.offset, readable: commit, tail_epoch, ..Self::default() }
+    pub(super) fn restored(commit: Position, last_committed: Option<EntryId>, tail_epoch: u64) -> Self {
+        Self { commit: commit.offset, readable: commit, last_committed, tail_epoch, ..Self::default() }
     }
 
     /// Queues a change for the next write.
@@ -83,11 +86,13 @@ impl Durability {
                 self.changes_bytes +=
                     1 + bytes_of(retained.chain(chunk.values.iter().map(|(_, value)| value)));
                 self.commit = chunk.to;
+                self.last_committed = EntryId::last_of(chunk);
             }
             Change::Commit(to) => self.commit = *to,
             Change::Reset(_) | Change::Delete => {
                 self.commit = Offset(0);
                 self.tail_epoch = 0;
+                self.last_committed = None;
                 self.readable = Position::default();
                 if let Some(writing) = &mut self.writing {
                     writing.commit = Position::default();

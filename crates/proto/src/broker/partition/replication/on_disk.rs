@@ -3,7 +3,7 @@
 //! The rules D1 to D17 are in `docs/internals/storage.md`.
 
 use super::durability::{Durability, Leave};
-use super::{Committed, PROPOSAL_RETRY, ReplicaMessage, Replication};
+use super::{Committed, EntryId, PROPOSAL_RETRY, ReplicaMessage, Replication};
 use crate::broker::base::entry::Clock;
 use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus};
 use crate::ids::Replica;
@@ -29,7 +29,7 @@ impl Replication {
             return;
         };
         let commit = Position { generation, offset: committed.to };
-        self.disk = Some(Box::new(Durability::restored(commit, tail_epoch)));
+        self.disk = Some(Box::new(Durability::restored(commit, EntryId::last_of(&committed), tail_epoch)));
         self.generation = generation;
         self.applied = commit.offset;
         self.commit = commit.offset;
@@ -59,6 +59,25 @@ impl Replication {
     #[must_use]
     pub fn is_proven(&self) -> bool {
         self.disk.as_ref().is_none_or(|disk| disk.is_proven)
+    }
+
+    /// The last committed entry of a replica on disk, if it is known.
+    #[must_use]
+    pub fn last_committed(&self) -> Option<EntryId> {
+        self.disk.as_ref()?.last_committed
+    }
+
+    /// Commits the tail up to an entry that another replica of this generation has committed, if the tail has that entry. Returns whether
+    /// it has. That is safe for an unproven replica too (D10).
+    pub fn commit_up_to(&mut self, committed: EntryId) -> bool {
+        let offset = committed.offset();
+        let index = offset.0.checked_sub(self.applied.0 + 1).and_then(|index| usize::try_from(index).ok());
+        let entry = index.and_then(|index| self.tail.get(index));
+        let has_entry = entry.is_some_and(|entry| EntryId::new(offset, entry) == committed);
+        if has_entry {
+            self.commit = self.commit.max(offset);
+        }
+        has_entry
     }
 
     /// The offset up to which this replica counts for a commit (D1, D2). It is `None` while the tail of its leader is not synced.
