@@ -372,6 +372,12 @@ impl<'a> Broker<'a> {
         }
     }
 
+    /// Notes that a closed client keeps its memory for a while. Other clients are closed if that memory is needed.
+    pub(crate) fn linger(&mut self, id: ConnectionId) {
+        self.0.clients.ledger.begin_linger(id.slot);
+        self.displace();
+    }
+
     fn close_at_limit(&mut self, id: ConnectionId, limit: Exceeded) {
         self.0.turn.work += work::FRAME;
         self.0.turn.stats.add(Stat::Displaced, 1);

@@ -43,10 +43,11 @@ impl<K: Kernel> Loop<K> {
             // A smaller user has got its slot or its memory. Waiting for its client would keep the next user from being accepted.
             let is_full =
                 self.connections.open() > self.limits.connections_max || self.shard.is_short_of_memory();
+            let waits_for_client = bye_sent || !flags.has(Flags::WRITABLE);
             let is_in_the_way = matches!(code, CloseCode::ConnectionsMax | CloseCode::UsersBytesMax)
                 && is_full
                 && self.shard.was_admitted(id)
-                && (bye_sent || !flags.has(Flags::WRITABLE));
+                && waits_for_client;
             let overdue = now >= closing.deadline
                 || closing.discarded >= self.limits.linger_bytes_max
                 || is_costly
@@ -54,6 +55,9 @@ impl<K: Kernel> Loop<K> {
             if overdue || (bye_sent && !lingers && !self.holds_many_bytes(slot)) {
                 self.close(slot, CloseReason::Numbered(code), overdue);
                 return true;
+            }
+            if waits_for_client {
+                self.shard.linger(id);
             }
         } else if flushed && self.shard.finished(id) && !self.holds_many_bytes(slot) {
             self.close(slot, CloseReason::PeerEnded, false);

@@ -104,7 +104,8 @@ pub(crate) struct Link {
     account: AccountId,
     /// All that is charged for this connection.
     bytes: NonZeroU32,
-    /// Its neighbours in the list. A connection that is closing has left the list, and is its own neighbour.
+    /// Its neighbours in the list. A connection that is closing has left the list, and is its own older neighbour. It is also its own
+    /// newer one unless it lingers.
     newer: ClientSlot,
     older: ClientSlot,
 }
@@ -120,7 +121,7 @@ pub(crate) struct Ledger {
     bytes: usize,
     /// Connections that are not closing.
     connections: usize,
-    /// The part of `bytes` for connections that are closing, which will be free soon.
+    /// The part of `bytes` for connections that are closing and do not linger, which will be free at once.
     closing_bytes: usize,
     /// The part of `bytes` for groups, without their members.
     group_bytes: usize,
@@ -288,11 +289,21 @@ impl Ledger {
         self.count_connection(account, -i32::from(has_socket(slot)));
     }
 
+    /// A closing connection stays open until its client has read its output, so its bytes will not be free at once.
+    pub(crate) fn begin_linger(&mut self, slot: ClientSlot) {
+        if let Some(link) = self.links.at_mut(slot).filter(|link| link.newer == slot) {
+            link.newer = NONE;
+            self.closing_bytes -= link.bytes.get() as usize;
+        }
+    }
+
     /// Removes a connection, and releases all that is still charged for it.
     pub(super) fn remove(&mut self, slot: ClientSlot) {
         self.begin_close(slot);
-        if let Some(Link { account, bytes, .. }) = self.links.take(slot) {
-            self.closing_bytes -= bytes.get() as usize;
+        if let Some(Link { account, bytes, newer, .. }) = self.links.take(slot) {
+            if newer == slot {
+                self.closing_bytes -= bytes.get() as usize;
+            }
             self.book(account, bytes.get() as usize, 0);
         }
     }
@@ -325,8 +336,8 @@ impl Ledger {
     pub(crate) fn adjust(&mut self, slot: ClientSlot, released: usize, charged: usize) {
         let Some(link) = self.links.at_mut(slot).filter(|_| released != charged) else { return };
         link.bytes = link_bytes(link.bytes.get() as usize + charged - released);
-        let Link { account, older, .. } = *link;
-        if older == slot {
+        let Link { account, newer, .. } = *link;
+        if newer == slot {
             self.closing_bytes = self.closing_bytes + charged - released;
         }
         self.book(account, released, charged);
@@ -375,7 +386,7 @@ impl Ledger {
         budget(config.users_bytes_max).is_short(self.bytes)
     }
 
-    /// Whether half of the reserve is still taken once the closing connections are gone.
+    /// Whether half of the reserve is still taken once the closing connections that do not linger are gone.
     const fn stays_short(&self, config: &ShardConfig) -> bool {
         budget(config.users_bytes_max).is_short(self.bytes - self.closing_bytes)
     }
@@ -454,7 +465,7 @@ impl Ledger {
         assert_eq!(self.index.len(), self.accounts.len(), "an account is not in the index");
         assert_eq!(self.bytes, accounts().map(|(_, account)| account.bytes).sum::<usize>());
         assert_eq!(self.bytes, self.links.iter().map(bytes_of).sum::<usize>() + self.group_bytes);
-        let closing = self.links.iter().filter(|(slot, link)| link.older == *slot);
+        let closing = self.links.iter().filter(|(slot, link)| link.newer == *slot);
         assert_eq!(self.closing_bytes, closing.map(bytes_of).sum::<usize>());
         for (id, account) in accounts() {
             assert_eq!(

@@ -161,6 +161,13 @@ impl Shard {
         }
     }
 
+    /// Notes that a closing connection stays open for now, so that its client can read the rest of its output.
+    pub fn linger(&mut self, id: ConnectionId) {
+        if self.exists(id) {
+            self.broker().linger(id);
+        }
+    }
+
     /// Whether the memory charged to users, including connections that are closing, leaves little of the reserve for smaller users.
     #[must_use]
     pub fn is_short_of_memory(&self) -> bool {
