@@ -5,7 +5,9 @@
 use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{Change, Clock, Context, Read, ReadKind, ReadResult, Space, SweepLimits, Write};
-use multibeam_proto::{Class, ClassSet, PartitionId, Properties, Retention, Storage, Time, UserId, built_in};
+use multibeam_proto::{
+    Class, ClassSet, OWN_PATTERN, PartitionId, Properties, Retention, Storage, Time, UserId, built_in,
+};
 use multibeam_random::Random;
 use multibeam_store::{Disk, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 
@@ -28,6 +30,8 @@ struct Node {
     files: [MemoryDisk; 2],
     store: Option<MessageStore>,
     settings: StoreSettings,
+    /// The pattern of the partition's class.
+    pattern: &'static str,
     retention: Retention,
     now: Time,
     acknowledged: Vec<Arc<Entry>>,
@@ -52,6 +56,7 @@ impl Node {
             files: Default::default(),
             store: None,
             settings,
+            pattern: ">",
             retention,
             now: Time(0),
             acknowledged: Vec::new(),
@@ -74,14 +79,12 @@ impl Node {
     }
 
     fn context(&self) -> Context {
-        let class = Class {
-            storage: Storage::Disk,
-            partitions: 1,
-            retain: self.retention,
-            ..built_in().pop().unwrap()
-        };
+        let is_used = |class: &Class| [self.pattern, ">"].contains(&class.pattern.as_str());
+        let on_disk =
+            |class| Class { storage: Storage::Disk, partitions: 1, retain: self.retention, ..class };
+        let classes = built_in().into_iter().filter(is_used).map(on_disk).collect();
         let clock = Clock { now: self.now, wall_ms: START_MS + self.now.0 / 1000 };
-        Context { epoch: 1, origin: 1, classes: Arc::new(ClassSet::complete(vec![class]).unwrap()), clock }
+        Context { epoch: 1, origin: 1, classes: Arc::new(ClassSet::complete(classes).unwrap()), clock }
     }
 
     fn write(&self, changes: Vec<Change>) -> Result<(), StorageError> {
@@ -411,6 +414,29 @@ fn topics_without_messages_make_room_at_the_limit() {
     assert!(node.store().status().known_topics.is_none());
     node.start().unwrap();
     assert_eq!(node.store().metrics().topics, 0);
+}
+
+#[test]
+fn topics_of_ended_sessions_make_room_at_the_limit() {
+    let mut node = Node::new(KEEP_ALL);
+    node.pattern = OWN_PATTERN;
+    node.settings.topics_max = 100;
+    node.start().unwrap();
+    let now_ms = node.context().clock.wall_ms;
+    // The records are deleted, expired and in use.
+    let states = [(Vec::new(), 0), (vec![1], 1000), (vec![1], 0)];
+    let sessions = states.iter().cycle().take(99).enumerate().map(|(number, (body, ttl_ms))| Entry {
+        topic: format!("$.{number}.session").into(),
+        properties: Properties { is_last_value: true, ttl_ms: *ttl_ms, ..Properties::default() },
+        body: body.clone(),
+        time_ms: now_ms,
+        ..Entry::default()
+    });
+    node.write(vec![Change::Append(sessions.map(Arc::new).collect()), Change::Commit(Offset(99))]).unwrap();
+    node.settle();
+    // Topics without messages are evicted only near the limit, so some of them may be left.
+    assert!((33..=50).contains(&node.store().metrics().topics));
+    assert!(node.store().status().refused_topics.is_empty());
 }
 
 #[test]

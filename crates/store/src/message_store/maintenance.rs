@@ -19,6 +19,9 @@ const STEP_PAUSE: Duration = Duration::from_millis(50);
 /// Interval at which a full disk is checked for space.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// On average, sweeps that look for ended sessions read at most this much of one replica.
+const FREQUENT_SWEEP_BYTES_PER_SECOND: u64 = 256 << 10;
+
 /// Replacements for the blocks of the replica with a number.
 type Rewrites = Vec<(u64, Rewrite)>;
 
@@ -163,7 +166,8 @@ impl MessageStore {
         // While publishes are refused, the space of purged messages is freed at once.
         let is_scarce = !state.status.refused_bytes.is_empty();
         let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
-        let limits = &SweepLimits { purge_interval, ..self.settings.sweeps };
+        let limits = SweepLimits { purge_interval, ..self.settings.sweeps };
+        let has_many_topics = state.topics() > self.settings.topics_max / 2;
         let partitions =
             state.replicas.keys().filter(|id| context.classes.contains(**id) && !state.is_damaged(**id));
         let partitions: Vec<PartitionId> = partitions.copied().collect();
@@ -176,11 +180,16 @@ impl MessageStore {
             else {
                 continue;
             };
-            if !source.with_log(|log| log.needs_sweep(retention, horizon_ms, limits)).unwrap_or(false) {
+            let frees_topics = has_many_topics && context.classes.internal_class() == Some(partition.class);
+            let is_due = source.with_log(|log| {
+                let limits = if frees_topics { self.frequent_sweeps(limits, log.bytes()) } else { limits };
+                log.needs_sweep(retention, horizon_ms, &limits)
+            });
+            if !is_due.unwrap_or(false) {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            match store::sweep(&mut source, retention, horizon_ms, wall_ms, limits, &mut rewrite) {
+            match store::sweep(&mut source, retention, horizon_ms, wall_ms, &limits, &mut rewrite) {
                 Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {
                     rewrites.push((source.number, rewrite))
                 }
@@ -190,6 +199,13 @@ impl MessageStore {
             read_bytes += source.read_bytes;
         }
         Ok(read_bytes > 0)
+    }
+
+    /// The limits for a replica with this many bytes whose sweeps free the topics of ended sessions, while topics are scarce.
+    fn frequent_sweeps(&self, limits: SweepLimits, bytes: u64) -> SweepLimits {
+        let interval = Duration::from_secs(bytes / FREQUENT_SWEEP_BYTES_PER_SECOND);
+        let check_interval = interval.max(self.settings.flush_interval).min(limits.check_interval);
+        SweepLimits { check_interval, ..limits }
     }
 
     /// Merges the summaries of the replicas that have many, until it has read the bytes of one step.

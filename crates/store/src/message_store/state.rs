@@ -194,7 +194,7 @@ impl State {
             .is_none_or(|usage| usage.free_bytes >= FLUSH_BYTES_MIN + 2 * self.unflushed_bytes as u64)
     }
 
-    fn topics(&self) -> usize {
+    pub(super) fn topics(&self) -> usize {
         self.logs().map(|(_, log)| log.topics().len()).sum()
     }
 

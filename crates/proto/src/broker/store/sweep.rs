@@ -7,7 +7,7 @@ use super::block::{Block, Blocks, Record};
 use super::reader::{BLOCK_OVERHEAD, Rule, Source};
 use super::stored_log::StoredLog;
 use crate::broker::mail::store::UserCells;
-use crate::class::{Retention, is_internal};
+use crate::class::{Retention, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::sync::Arc;
@@ -53,9 +53,11 @@ pub struct Rewrite {
 }
 
 /// Whether a record only says that something has ended long ago: the marker of a purge, or the deleted or expired state of a consumer
-/// group. In a class without an age limit, such records would keep their topics for ever.
+/// group or an MQTT session. In a class without an age limit, such records would keep their topics for ever.
 fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
-    let earlier_ms = wall_ms.saturating_sub(OBSOLETE_AFTER_MS);
+    // Nothing subscribes to the topic of a session, and clients with random ids leave one behind with each connection.
+    let is_session = is_internal(record.topic) && record.topic.ends_with(SESSION_SUFFIX);
+    let earlier_ms = if is_session { wall_ms } else { wall_ms.saturating_sub(OBSOLETE_AFTER_MS) };
     let is_over = || record.body.is_empty() || record.has_expired(earlier_ms);
     record.time_ms < earlier_ms && (record.properties.is_purge() || (is_internal(record.topic) && is_over()))
 }
