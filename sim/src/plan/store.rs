@@ -26,7 +26,8 @@ pub struct StoreKnobs {
 /// Topics on disk in plans with a flood of topics. The flood reaches this limit, and the other users do not.
 const FLOODED_TOPICS_MAX: usize = 400;
 
-/// The same in plans with devices. The flood leaves an eighth of the limit, and each of the many client ids of the devices takes two topics.
+/// The same in plans with devices. The flood leaves an eighth of the limit, and the other users then need more than 50 topics: those of
+/// groups, those of the sessions that exist, and a status topic for each of the many client ids.
 const FLOODED_TOPICS_WITH_DEVICES_MAX: usize = 2_000;
 
 impl StoreKnobs {

@@ -4,8 +4,8 @@ use super::holder::StoredSession;
 use super::{Ending, Request, SessionKey, WILL_GRACE, Will};
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::records::tests::{
-    ADOPTER, Application, Steps, Stored, USERS, World, after_writes, check_membership_is_renewed, explore,
-    sample,
+    ADOPTER, Application, Steps, Stored, USERS, World, after_close, after_writes,
+    check_membership_is_renewed, explore, sample,
 };
 use crate::broker::services::records::{Holder, News};
 use crate::broker::services::topics::Message;
@@ -222,6 +222,20 @@ fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
     let unknown = PublishRefusal { code: ErrorCode::Offline, outcome: Outcome::Unknown };
     let session = Sessions::new(SCENARIOS[0]).holder(0);
     assert_eq!(after_writes(session, &[Err(unknown), Err(CHANGED)]), (true, Some(News::Outrun)));
+}
+
+#[test]
+fn will_waits_until_there_is_capacity_for_it() {
+    let stored = Ok(Generation(1));
+    for code in [ErrorCode::DiskFull, ErrorCode::DiskTopicsMax, ErrorCode::ValuesFull] {
+        let session = Sessions::new(SCENARIOS[0]).holder(0);
+        let ending = Ending { state: None, expiry_s: 60, will_after: Some(Duration::ZERO) };
+        let full = Err(PublishRefusal { code, outcome: Outcome::NotStored });
+        // The first write marks the will as due.
+        let news =
+            after_close(session, |session| session.close(ending, Time(0)), &[stored, full, full, stored]);
+        assert_eq!(news, [News::Published], "{code:?}");
+    }
 }
 
 #[test]

@@ -276,8 +276,8 @@ impl<H: Holder> Claim<H> {
         pending.is_in_doubt |= refusal.outcome == Outcome::Unknown;
         let is_closed = self.is_closed();
         let is_full = is_lack_of_capacity(code) && !pending.is_in_doubt;
-        // A message waits for space on the disk, unless it holds up a new claim.
-        let may_wait = is_closed && code == ErrorCode::DiskFull;
+        // A message waits until there is capacity for it, unless it holds up a new claim.
+        let may_wait = is_closed && code != ErrorCode::BodyTooLong;
         if pending.operation == Operation::Publish && is_full && !may_wait {
             self.drop_message(events);
         } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {

@@ -358,3 +358,24 @@ pub(crate) fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool
     let news = if let Some(Event::News(news)) = events.pop() { Some(news) } else { None };
     (claim.is_done(), news)
 }
+
+/// Closes an open claim with this change, and gives its next operations these results. Returns the news since it was closed.
+pub(crate) fn after_close<H: Holder>(
+    holder: H,
+    change: impl FnOnce(&mut H),
+    results: &[SendResult],
+) -> Vec<News> {
+    let mut claim = Claim::new(0, holder, 1);
+    assert!(claim.poll(membership(0), 0).is_some());
+    claim.handle_result(Ok(Generation(1)), &mut Vec::new());
+    claim.close(change);
+    let mut events = Vec::new();
+    for result in results {
+        assert!(claim.poll(membership(0), 0).is_some());
+        claim.handle_result(*result, &mut events);
+    }
+    events
+        .into_iter()
+        .filter_map(|event| if let Event::News(news) = event { Some(news) } else { None })
+        .collect()
+}
