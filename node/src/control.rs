@@ -203,7 +203,8 @@ impl<P: Platform> Cluster<P> {
             progress: Notify::new(),
         });
 
-        let reloader = Rc::new(Reloader::new(&base, threads.current, certificates));
+        let reloader =
+            Rc::new(Reloader::new(&base, threads.current, certificates, Weak::clone(&threads.store)));
         let clock = Rc::new(WallClock::new(&base));
         let proposer = Rc::new(Proposer::new(&base));
         let tickets = Rc::new(TicketKeys::new(&base, &reloader, &proposer));

@@ -320,4 +320,8 @@ fn new_topics_are_refused_at_the_limit_while_known_ones_go_on() {
     assert_eq!(post("user.0-0.msg").0, 200);
     let member = output(client("sub", node.clients(), &["user.0-0.msg", "--group", "new"]));
     assert!(member.code == Some(1) && member.stderr.contains("disk_topics_max"), "{member:?}");
+
+    fs::write(node.data_dir().join("node.toml"), "[limits]\ndisk_topics_max = 5000\n").unwrap();
+    command(&node, &["reload"]).good();
+    wait_until("a higher limit admits a new topic", || post("user.later.msg").0 == 200);
 }

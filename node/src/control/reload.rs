@@ -10,10 +10,11 @@ use crate::control::base::Base;
 use crate::control::certificates::Certificates;
 use crate::platform::Platform;
 use multibeam_proto::Access;
+use multibeam_store::MessageStore;
 use multibeam_token::Policy;
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
@@ -29,6 +30,7 @@ pub(super) struct Reloader<P: Platform> {
     base: Rc<Base<P>>,
     current: RefCell<CurrentPublisher>,
     certificates: RefCell<Certificates>,
+    messages: Weak<MessageStore>,
     /// Locked from the reading of files until their contents are in force.
     reloading: Arc<Mutex<()>>,
     /// Requests of the HTTP API whose tokens have named a key that this node does not have.
@@ -36,11 +38,17 @@ pub(super) struct Reloader<P: Platform> {
 }
 
 impl<P: Platform> Reloader<P> {
-    pub(super) fn new(base: &Rc<Base<P>>, current: CurrentPublisher, certificates: Certificates) -> Self {
+    pub(super) fn new(
+        base: &Rc<Base<P>>,
+        current: CurrentPublisher,
+        certificates: Certificates,
+        messages: Weak<MessageStore>,
+    ) -> Self {
         Self {
             base: Rc::clone(base),
             current: RefCell::new(current),
             certificates: RefCell::new(certificates),
+            messages,
             reloading: Arc::default(),
             unknown_keys_over_http: Cell::default(),
         }
@@ -78,6 +86,9 @@ impl<P: Platform> Reloader<P> {
         });
         let (read, _reloading) = read.await?;
         let (config, changes, policy, certificates) = read?;
+        if let Some(messages) = self.messages.upgrade() {
+            messages.set_limits(config.store.reserve_bytes, config.store.topics_max);
+        }
         self.install(Some(config), policy, certificates).await;
         Ok(changes)
     }

@@ -55,6 +55,15 @@ impl MessageStore {
         Ok(())
     }
 
+    /// Replaces [`StoreSettings::reserve_bytes`](crate::StoreSettings::reserve_bytes) and
+    /// [`StoreSettings::topics_max`](crate::StoreSettings::topics_max). They apply from the next step of maintenance on.
+    pub fn set_limits(&self, reserve_bytes: u64, topics_max: usize) {
+        let mut state = lock(&self.state);
+        state.reserve_bytes = reserve_bytes;
+        state.topics_max = topics_max;
+        state.next_topics_check = Time::default();
+    }
+
     /// Flushes the journal and empties it, so that the next start neither replays it nor stops for damage in its batches.
     ///
     /// # Errors
@@ -73,8 +82,8 @@ impl MessageStore {
     /// Near the limit of topics, evicts those without messages, and then lets leaders refuse new ones. That takes long, so it is done
     /// once in a flush interval, and the state is locked for one replica at a time.
     fn limit_topics(&self, now: Time) {
-        let topics_max = self.settings.topics_max;
         let mut state = lock(&self.state);
+        let topics_max = state.topics_max;
         let is_far_below = state.status.known_topics.is_none() && state.refused_topics(topics_max).is_empty();
         if is_far_below || now < state.next_topics_check {
             return;
@@ -167,7 +176,7 @@ impl MessageStore {
         let is_scarce = !state.status.refused_bytes.is_empty();
         let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
         let limits = SweepLimits { purge_interval, ..self.settings.sweeps };
-        let has_many_topics = state.topics() > self.settings.topics_max / 2;
+        let has_many_topics = state.topics() > state.topics_max / 2;
         let partitions =
             state.replicas.keys().filter(|id| context.classes.contains(**id) && !state.is_damaged(**id));
         let partitions: Vec<PartitionId> = partitions.copied().collect();

@@ -48,6 +48,9 @@ pub(super) struct State {
     /// The replicas, each with its number in the file.
     pub(super) replicas: BTreeMap<PartitionId, (u64, StoredLog)>,
     pub(super) last_number: u64,
+    /// These two settings can change while the store is open.
+    pub(super) reserve_bytes: u64,
+    pub(super) topics_max: usize,
     pub(super) origin: u64,
     /// The numbers of the last batch that was applied, and of the last one that was flushed.
     pub(super) applied: u64,
@@ -76,6 +79,8 @@ impl State {
             origin,
             applied: flushed,
             journal_bytes_max: settings.journal_bytes,
+            reserve_bytes: settings.reserve_bytes,
+            topics_max: settings.topics_max,
             flushed,
             horizon: Horizon::new(catalog.horizon_ms),
             ..Self::default()
@@ -144,7 +149,7 @@ impl State {
         // A node without classes on disk needs no space.
         if let Some(Usage { file_bytes, free_bytes, volume_bytes }) = usage.filter(|_| self.context.is_some())
         {
-            let reserve = settings.reserve_bytes.min(volume_bytes / RESERVE_PART);
+            let reserve = self.reserve_bytes.min(volume_bytes / RESERVE_PART);
             self.journal_bytes_max = settings.journal_bytes.min((reserve / JOURNAL_PART).max(1) as usize);
             // The file seldom shrinks, but the pages that sweeps have freed are used again. This is an estimate of them.
             let used_bytes = self.logs().map(|(_, log)| log.bytes()).sum::<u64>() + self.summary_bytes;
@@ -211,7 +216,7 @@ impl State {
         if self.status.refused_topics.is_empty() && !refused.is_empty() {
             tracing::warn!(
                 topics_max,
-                "the topics on disk are close to disk_topics_max, so new ones are refused, first for the users with the most; raise that setting"
+                "the topics on disk have reached disk_topics_max or a user's share of it, so new ones are refused, first for the users with the most; raise that setting"
             );
         }
         let status = Arc::make_mut(&mut self.status);
