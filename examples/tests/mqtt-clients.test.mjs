@@ -36,6 +36,7 @@ authenticated = "publish test.\${sub}, subscribe test.\${sub}"
 [[class]]
 pattern = "test.short"
 retain_messages = 2
+burst_seconds = 0
 `;
 
 describe("MQTT.js", { timeout: 240_000 }, () => {

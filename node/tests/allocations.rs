@@ -32,7 +32,7 @@ struct Case {
     evicted: Stat,
 }
 
-const KEPT: Retention = Retention { messages: 256, bytes: 4 << 20, age: None };
+const KEPT: Retention = Retention { messages: 256, bytes: 4 << 20, age: None, burst: Duration::ZERO };
 
 fn by_count() -> Case {
     Case {

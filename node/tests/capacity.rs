@@ -156,8 +156,12 @@ fn default_sizes_match_the_document() {
 fn reserved(messages: u64, body: usize) -> (u64, u64) {
     let mut config = ShardConfig::default();
     let mut classes = multibeam_proto::built_in();
-    classes.last_mut().unwrap().retain =
-        multibeam_proto::Retention { messages: messages as u32, bytes: 64 << 20, age: None };
+    classes.last_mut().unwrap().retain = multibeam_proto::Retention {
+        messages: messages as u32,
+        bytes: 64 << 20,
+        age: None,
+        burst: Duration::ZERO,
+    };
     config.classes = multibeam_proto::ClassSet::new(classes).unwrap().into();
     let mut node = Node::new(1, &config);
     let mut publisher = node.client(0, Features::COMPACT, 1 << 17);

@@ -28,8 +28,11 @@ struct Scene {
 impl Scene {
     /// Creates a node and publishes until its log and the staging buffers have their final size.
     fn new() -> Self {
-        let mut node =
-            Node::new(1, &ShardConfig { admissions_per_second: 1_000_000, ..ShardConfig::default() });
+        let classes = multibeam_testkit::classes_keeping(256);
+        let mut node = Node::new(
+            1,
+            &ShardConfig { admissions_per_second: 1_000_000, classes, ..ShardConfig::default() },
+        );
         let publisher = node.client(0, Features::COMPACT, 1 << 16);
         let mut scene = Self { node, publisher, published: 0 };
         for reader in scene.readers(WARM_UP_READERS, Features::NONE) {

@@ -5,6 +5,7 @@ pub mod p10_recovery;
 pub mod p11_fairness;
 pub(crate) mod p12_availability;
 pub(crate) mod p13_access;
+pub mod p14_ordinary_day;
 pub mod p2_order;
 pub mod p3_gaps;
 pub mod p4_duplicates;
@@ -26,6 +27,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
     failures.extend(mqtt::check(plan, history));
     failures.extend(p9_hostile_input::check(plan, history));
     failures.extend(p10_recovery::check(plan, history));
+    failures.extend(p14_ordinary_day::check(plan, history));
     failures
 }
 
@@ -50,6 +52,7 @@ mod fixture {
             messages: 1,
             bytes: 1 << 20,
             age_ms: None,
+            burst_ms: 0,
             is_on_disk: false,
             on_connect: false,
         }];

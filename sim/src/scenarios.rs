@@ -2,7 +2,7 @@
 //!
 //! One of 39 seeds has one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile. Another one of 39 has the story of the `neighbour`,
-//! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`.
+//! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`. One of 39 is an `ordinary_day`.
 //!
 //! The stories of the `journal` and the `devices` are different: they run in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
 
@@ -12,6 +12,7 @@ mod groups;
 mod journal;
 mod neighbour;
 pub(crate) mod operator;
+mod ordinary_day;
 mod readiness;
 mod reload;
 mod rooms;
@@ -65,6 +66,7 @@ pub enum Story {
     Stations,
     Neighbour,
     Broadcast,
+    OrdinaryDay,
 }
 
 impl Scenario {
@@ -75,6 +77,9 @@ impl Scenario {
         let number = seed / SEEDS_EACH;
         if seed % SEEDS_EACH == SEEDS_EACH / 2 {
             return Some(Self { story: Story::Neighbour, is_rough: number % 2 == 1 });
+        }
+        if seed % SEEDS_EACH == SEEDS_EACH / 4 {
+            return Some(Self { story: Story::OrdinaryDay, is_rough: number % 2 == 1 });
         }
         if seed % (3 * SEEDS_EACH) == 3 * SEEDS_EACH - 3 {
             return Some(Self { story: Story::Broadcast, is_rough: false });
@@ -121,6 +126,10 @@ impl Scenario {
         plan.network.tcp_capacity = plan.network.tcp_capacity.max(4 * CONNECTS_MAX);
         plan.network.latency_ms_max = plan.network.latency_ms_max.min(5);
         plan.network.latency_ms_min = plan.network.latency_ms_min.min(plan.network.latency_ms_max);
+        if self.story == Story::OrdinaryDay {
+            plan.scenario = Some(self);
+            return ordinary_day::adapt(plan, self.is_rough, &mut random);
+        }
         let node = &mut plan.node;
         node.keep_messages();
         node.connections_max = 1000;
@@ -134,6 +143,7 @@ impl Scenario {
             messages,
             bytes: 1 << 20,
             age_ms: None,
+            burst_ms: 0,
             is_on_disk: false,
             on_connect: false,
         };
@@ -159,6 +169,7 @@ impl Scenario {
             | Story::Rooms
             | Story::Reload
             | Story::Stations
+            | Story::OrdinaryDay
             | Story::Neighbour => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 },
         };
         plan.faults = vec![(BEGIN_MS + random.range(1_500..=2_500), FaultEvent::Node(fault))];
@@ -181,7 +192,12 @@ impl Scenario {
             Story::Storm => config.shard.admissions_per_second = storm::RATE,
             Story::Reload => reload::add_source(config),
             Story::Stations => config.shard.history_entries = 65_536,
-            Story::Groups | Story::Rooms | Story::Readiness | Story::Neighbour | Story::Broadcast => {}
+            Story::Groups
+            | Story::Rooms
+            | Story::Readiness
+            | Story::Neighbour
+            | Story::Broadcast
+            | Story::OrdinaryDay => {}
         }
     }
 }
@@ -210,6 +226,7 @@ pub(crate) async fn run_host(world: Rc<World>) {
         Story::Stations => ("stations", stations::run(stage).await),
         Story::Neighbour => (crate::oracles::p11_fairness::ORACLE, neighbour::run(stage).await),
         Story::Broadcast => (crate::oracles::p11_fairness::ORACLE, broadcast::run(stage).await),
+        Story::OrdinaryDay => (crate::oracles::p14_ordinary_day::ORACLE, Ok(())),
     };
     if let Err(detail) = result {
         world.fail(oracle, detail);

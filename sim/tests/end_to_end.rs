@@ -163,6 +163,7 @@ fn plan() -> Plan {
             messages: 65_536,
             bytes: 64 << 20,
             age_ms: None,
+            burst_ms: 0,
             is_on_disk: storage == "disk",
             on_connect: false,
         });

@@ -95,11 +95,10 @@ export interface SubscribedEvent {
     /** The newest position when the subscription started. Messages up to here are replayed, and later ones are live. */
     head: Position;
     /**
-     * An estimate of the number of messages that will be replayed. It is 0 for a filter, and when `start` is `"values"`
-     * or a date.
+     * An estimate of the number of messages that will be replayed. It is 0 if the node does not know, as for a filter.
      */
     replayCount: number;
-    /** Whether some of the requested messages are gone, so that a gap follows. A filter may get a gap without this. */
+    /** Whether some of the requested messages are gone, so that a gap follows. A gap may also come without this. */
     gap: boolean;
   }[];
   /** Returns the event in the form of the HTTP API, which has no `parts`. `JSON.stringify` calls this. */

@@ -13,7 +13,7 @@ import { WebSocket } from "ws";
 import { next, nextMessage, open, PATIENT, subscribed } from "./support/clients.js";
 import { pathOf, read } from "./support/files.js";
 import { balancer } from "./support/network.js";
-import { BINARY, cluster, configuredCluster, OPTIONS, serve } from "./support/processes.js";
+import { BINARY, cluster, configuredCluster, OPTIONS, serve, serveWithoutBursts } from "./support/processes.js";
 import { type Claims, Issuer, revoke, serveWithKeys } from "./support/tokens.js";
 
 const run = promisify(execFile);
@@ -109,7 +109,7 @@ test("single node", OPTIONS, async (t) => {
   });
 
   await t.test("evicted messages are reported as a gap", async (t) => {
-    const client = open(t, node.clients);
+    const client = open(t, (await serveWithoutBursts(t)).clients);
     const from = String((await client.publish("old.topic", ""))?.position);
     await Promise.all(Array.from({ length: 300 }, () => client.publish("old.topic", "")));
     const gap = await next(await subscribed(client, "old.topic", { after: from }));

@@ -113,8 +113,8 @@ class Part:
     """Where a subscription starts in one partition.
 
     The first message comes after `from_`. Messages up to `head` are replayed, and later ones are live. `replay_count`
-    estimates how many are replayed; it is 0 for a filter, and when `start` is "values" or a time. `gap` tells whether
-    some of the requested messages are gone, so that a `Gap` follows.
+    estimates how many are replayed; it is 0 if the node does not know, as for a filter. `gap` tells whether
+    some of the requested messages are gone, so that a `Gap` follows. A `Gap` may also come without it.
     """
 
     partition: str

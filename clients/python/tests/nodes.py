@@ -24,6 +24,7 @@ anonymous = "subscribe open.> $group.*, publish open.>"
 [[class]]
 pattern = "open.short.*"
 retain_messages = 2
+burst_seconds = 0
 
 [[class]]
 pattern = "open.>"

@@ -11,8 +11,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-const ORDERS: &str =
-    "[[class]]\npattern = 'order.*'\nstorage = 'disk'\npartitions = 4\nretain_messages = 100\n";
+const ORDERS: &str = "[[class]]\npattern = 'order.*'\nstorage = 'disk'\npartitions = 4\nretain_messages = 100\nburst_seconds = 0\n";
 
 fn single_node() -> NodeProcess {
     NodeProcess::start(Command::new(PROGRAM), ORDERS)

@@ -40,9 +40,20 @@ fn history_of_empty_topic_says_so() {
     }
 }
 
+fn node_without_bursts() -> NodeProcess {
+    NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = '>'\nburst_seconds = 0\n")
+}
+
+#[test]
+fn history_has_all_of_a_burst() {
+    let node = node();
+    publish(&node, &["a.b", "x", "--count", "3000"]);
+    assert_eq!(history(&node, &["a.b", "--json"]).messages().len(), 3000);
+}
+
 #[test]
 fn history_reports_evicted_messages() {
-    let node = node();
+    let node = node_without_bursts();
     let generation = node.generation();
     // The class of other topics keeps 256.
     publish(&node, &["a.b", "x", "--count", "300"]);
@@ -61,7 +72,7 @@ fn history_reports_evicted_messages() {
 
 #[test]
 fn history_ends_while_messages_arrive() {
-    let node = node();
+    let node = node_without_bursts();
     publish(&node, &["a.b", "x"]);
     let args = ["a.b", "y", "--count", "100000", "--rate", "2000"];
     let mut publisher = client("pub", node.clients(), &args).spawn().unwrap();
@@ -88,7 +99,7 @@ fn history_of_a_filter_covers_all_its_topics() {
 
 #[test]
 fn retention_of_a_class_applies() {
-    let config = "[[class]]\npattern = 'price.*'\nretain_messages = 2\n";
+    let config = "[[class]]\npattern = 'price.*'\nretain_messages = 2\nburst_seconds = 0\n";
     let node = NodeProcess::start(Command::new(PROGRAM), config);
     publish(&node, &["price.oil", "x", "--count", "5"]);
     let ended = history(&node, &["price.oil"]);

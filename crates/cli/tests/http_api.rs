@@ -200,7 +200,7 @@ fn headers_and_time_are_the_same_at_every_node() {
 
 #[test]
 fn last_values_outlive_the_retention_until_they_are_deleted() {
-    let class = "[[class]]\npattern = 'door.*'\npartitions = 1\nretain_messages = 1\n";
+    let class = "[[class]]\npattern = 'door.*'\npartitions = 1\nretain_messages = 1\nburst_seconds = 0\n";
     let node = NodeProcess::start(Command::new(PROGRAM), class);
     for (door, text) in [(1, "open"), (2, "open"), (3, "open"), (1, "locked"), (2, "")] {
         publish(&node, &format!("door.{door}?last_value=true"), "", text);

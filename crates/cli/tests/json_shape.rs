@@ -8,7 +8,10 @@ use std::process::Command;
 
 #[test]
 fn events_are_the_same_in_sub_history_and_both_http_interfaces() {
-    let node = NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = 'a.b'\nretain_messages = 2\n");
+    let node = NodeProcess::start(
+        Command::new(PROGRAM),
+        "[[class]]\npattern = 'a.b'\nretain_messages = 2\nburst_seconds = 0\n",
+    );
     publish(&node, &["a.b", "evicted"]);
     publish(&node, &["a.b", "two\nlines", "--header", "trace:7", "--last-value"]);
     output_of(client("pub", node.clients(), &["a.b", "-"]), b"\xff\n").good();

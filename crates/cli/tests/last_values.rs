@@ -8,7 +8,8 @@ use serde_json::json;
 use std::process::Command;
 
 /// A class that retains one message of each topic.
-const CLASS: &str = "[[class]]\npattern = 'price.*'\npartitions = 4\nretain_messages = 1\n";
+const CLASS: &str =
+    "[[class]]\npattern = 'price.*'\npartitions = 4\nretain_messages = 1\nburst_seconds = 0\n";
 
 /// The bodies of the first `count` messages that a subscriber from the values gets, sorted.
 #[track_caller]

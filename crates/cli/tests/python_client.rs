@@ -20,6 +20,7 @@ ack_timeout_ms = 1000
 [[class]]
 pattern = \"alarm.*\"
 retain_messages = 1
+burst_seconds = 0
 
 [[class]]
 pattern = \"log.*\"

@@ -10,7 +10,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
 
-const CLASSES: &str = "[[class]]\npattern = 'short.*'\nretain_messages = 1\n";
+const CLASSES: &str = "[[class]]\npattern = 'short.*'\nretain_messages = 1\nburst_seconds = 0\n";
 
 /// All clients of a test have this address, so only one of them may be connected when it asks.
 const CLIENT: &str = "127.0.0.1";

@@ -66,11 +66,11 @@ pub struct Part {
     /// Position of the newest message when the subscription began. Messages up to here are replayed, later
     /// ones are live.
     pub head: Position,
-    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 for a filter, for
-    /// [`Values`](crate::Start::Values) and for [`Since`](crate::Start::Since): the node finds their messages only as it reads them.
+    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 if the node finds the
+    /// messages only as it reads them, as it does for a filter.
     pub replay_count: u64,
-    /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows. A filter
-    /// may get a gap without this notice.
+    /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows. A gap
+    /// may also come without this notice.
     pub gap: bool,
 }
 

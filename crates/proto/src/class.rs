@@ -86,6 +86,9 @@ impl Storage {
 }
 
 /// Retention limits of a topic. The last message is only evicted because of its age.
+///
+/// A topic keeps a message that is within `messages` and `bytes`. It also keeps one that is younger than `burst` and within its last
+/// [`BURST_BYTES_MAX`]. Such a message beyond the other two limits is *surplus*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Retention {
     /// Number of messages.
@@ -94,6 +97,8 @@ pub struct Retention {
     pub bytes: u32,
     /// Maximum age of a message; `None` for no limit.
     pub age: Option<Duration>,
+    /// The limits of `messages` and `bytes` do not evict a message that is younger than this. It is zero for a class that conflates.
+    pub burst: Duration,
 }
 
 /// Policy for all topics that match a pattern.
@@ -140,13 +145,14 @@ pub const CLASSES_MAX: usize = 64;
 /// Highest limit of retained messages of a topic. An index entry takes 32 bytes.
 pub const RETAIN_MESSAGES_MAX: u32 = 65_536;
 
-/// Highest limit of retained bytes of a topic. They are compacted from time to time, which takes 0.1 ms per
-/// MiB.
+/// Highest limit of retained bytes of a topic.
 pub const RETAIN_BYTES_MAX: u32 = 64 << 20;
 
-/// Minimum number of messages in the log of a filter. A topic may retain a single message, while the filter covers many topics, and
-/// its subscribers should not need a page for each burst.
-const FILTER_MESSAGES_MIN: u32 = 256;
+/// A topic keeps young messages beyond its other limits only while it has at most this many bytes.
+pub const BURST_BYTES_MAX: u32 = 64 << 20;
+
+/// The default of [`Retention::burst`]. It outlasts a keep-alive timeout and a reconnect of an MQTT client.
+pub const BURST_DEFAULT: Duration = Duration::from_secs(300);
 
 /// Pattern of the class for the topics through which nodes run consumer groups.
 pub const OWN_PATTERN: &str = "$.{key}.>";
@@ -170,13 +176,6 @@ impl Class {
     /// The index of the partition for the topics with this key.
     fn index_of(&self, key: &str) -> u16 {
         (stable_hash(key.as_bytes()) % u64::from(self.partitions)) as u16
-    }
-
-    /// The limits of a topic log in memory. For a class on disk, that log only has the latest messages.
-    pub(crate) fn retain_in_memory(&self, is_filter: bool) -> Retention {
-        let Retention { messages, bytes, age } = self.retain;
-        let messages = messages.clamp(if is_filter { FILTER_MESSAGES_MIN } else { 1 }, RETAIN_MESSAGES_MAX);
-        Retention { messages, bytes: bytes.min(RETAIN_BYTES_MAX), age }
     }
 }
 
@@ -324,6 +323,11 @@ impl ClassSet {
             range("retain_bytes", class.retain.bytes.into(), bytes_max.into())?;
             range("replicas", class.replicas.into(), REPLICAS_MAX.into())?;
             range("min_in_sync", class.min_in_sync.into(), class.replicas.into())?;
+            if class.overflow == Overflow::Conflate && !class.retain.burst.is_zero() {
+                let pattern = class.pattern.to_string();
+                let range = "0 in a class that conflates".to_owned();
+                return Err(ClassError::Range { pattern, what: "burst_seconds", range });
+            }
             if class.on_connect {
                 on_connect += 1;
                 if on_connect > 1 || class.partitions != 1 || class.pattern.as_str().starts_with('$') {
@@ -480,6 +484,12 @@ fn takes_topics_of_groups(class: &Class) -> bool {
     class.pattern.overlaps("$.*.>") && class.pattern.as_str() != LIVE_PATTERN
 }
 
+/// The [`Retention::burst`] of a class that does not set it. Classes that conflate and internal classes want only the latest messages.
+#[must_use]
+pub fn default_burst(pattern: &str, overflow: Overflow) -> Duration {
+    if overflow == Overflow::Conflate || is_internal(pattern) { Duration::ZERO } else { BURST_DEFAULT }
+}
+
 /// The classes of a node without configuration: those of [`built_in`], with the messages of users and the progress of groups on disk.
 #[must_use]
 pub fn built_in_with_disk() -> Vec<Class> {
@@ -494,11 +504,11 @@ pub fn built_in_with_disk() -> Vec<Class> {
 #[must_use]
 pub fn built_in() -> Vec<Class> {
     const MINUTE: Duration = Duration::from_secs(60);
-    let class = |pattern, partitions, overflow, messages, age: Option<Duration>| Class {
+    let class = |pattern: &str, partitions, overflow, messages, age: Option<Duration>| Class {
         pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
         partitions,
         overflow,
-        retain: Retention { messages, bytes: 4 << 20, age },
+        retain: Retention { messages, bytes: 4 << 20, age, burst: default_burst(pattern, overflow) },
         on_connect: false,
         clients_publish: true,
         hide_sender: false,

@@ -32,10 +32,10 @@ pub use broker::{
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{
-    CLASSES_MAX, Class, ClassError, ClassId, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX,
-    LIVE_PATTERN, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId, Pattern, PatternError, REPLICAS_MAX,
-    RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, USER_PATTERN, built_in, built_in_with_disk,
-    stable_hash,
+    BURST_BYTES_MAX, BURST_DEFAULT, CLASSES_MAX, Class, ClassError, ClassId, ClassSet, DISK_RETAIN_BYTES_MAX,
+    DISK_RETAIN_MESSAGES_MAX, LIVE_PATTERN, OWN_PATTERN, Overflow, PARTITIONS_MAX, PartitionId, Pattern,
+    PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, USER_PATTERN,
+    built_in, built_in_with_disk, default_burst, stable_hash,
 };
 pub use ids::{ConnectionId, Replica, ShardId, TopicLogId};
 pub use multibeam_wire::link::NodeId;

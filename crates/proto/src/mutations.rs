@@ -70,6 +70,8 @@ mutations! {
     FloorNotRaised "floor-not-raised",
     /// Messages are evicted at half their age limit.
     AgeTooEarly "age-too-early",
+    /// The limits for the number and the bytes of a topic's messages also evict young ones.
+    BurstEvicted "burst-evicted",
     /// A message is delivered after its time to live.
     ExpiredDelivered "expired-delivered",
     /// An expired message is skipped without a GAP.

@@ -20,7 +20,7 @@ use std::time::Duration;
 const PARTITION: PartitionId = PartitionId::from_number(0);
 const GENERATION: Generation = Generation(7);
 const START_MS: u64 = 1_700_000_000_000;
-const KEEP_ALL: Retention = Retention { messages: 1 << 20, bytes: 1 << 30, age: None };
+const KEEP_ALL: Retention = Retention { messages: 1 << 20, bytes: 1 << 30, age: None, burst: Duration::ZERO };
 
 /// Offsets and bodies.
 type Messages = Vec<(u64, Vec<u8>)>;

@@ -26,13 +26,15 @@ pub use multibeam_proto::mutations::detects;
 
 /// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
 pub mod core {
-    pub use multibeam_proto::{Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, footprint};
+    pub use multibeam_proto::{
+        Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, footprint,
+    };
     pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
     pub use multibeam_proto::{LIVE_PATTERN, ShardSetup, Storage, monitoring, mutations, store};
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
 }
 
-/// The built-in classes, with a retention of `messages` per topic.
+/// The built-in classes, with a retention of `messages` per topic, also in a burst.
 ///
 /// # Panics
 /// If `messages` is out of range.
@@ -40,6 +42,7 @@ pub mod core {
 pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_proto::ClassSet> {
     let classes = multibeam_proto::built_in().into_iter().map(|mut class| {
         class.retain.messages = messages;
+        class.retain.burst = std::time::Duration::ZERO;
         class
     });
     match multibeam_proto::ClassSet::new(classes.collect()) {

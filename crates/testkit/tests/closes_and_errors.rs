@@ -138,6 +138,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::TooSlow, |node| {
         let classes = built_in().into_iter().map(|mut class| {
             (class.overflow, class.retain.messages) = (Overflow::Disconnect, 1);
+            class.retain.burst = Duration::ZERO;
             class
         });
         let classes = Arc::new(ClassSet::new(classes.collect()).unwrap());

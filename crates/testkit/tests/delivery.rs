@@ -207,10 +207,10 @@ fn eviction_makes_gap_certain_for_followers() {
     };
     assert_eq!(
         state_after(&mut node, &mut publisher, 6, 2),
-        (1, 1),
+        (6, 1),
         "the topic was evicted with its first message"
     );
-    assert_eq!(state_after(&mut node, &mut publisher, 8, 2), (7, 1));
+    assert_eq!(state_after(&mut node, &mut publisher, 8, 2), (8, 1));
 }
 
 #[test]

@@ -219,8 +219,11 @@ fn slow_reader_is_treated_as_its_class_says() {
         (Overflow::Conflate, &["conflated", "last"]),
         (Overflow::Disconnect, &["TOO_SLOW"]),
     ] {
-        let mut node =
-            narrow_node(classes_with(">", |class| (class.overflow, class.retain.messages) = (overflow, 1)));
+        let mut node = narrow_node(classes_with(">", |class| {
+            class.overflow = overflow;
+            class.retain.messages = 1;
+            class.retain.burst = Duration::ZERO;
+        }));
         let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, "topic=a", ""));
         for body in [&"x".repeat(3_000), "missed", "last"] {
             publisher.publish(&mut node, "a", body);

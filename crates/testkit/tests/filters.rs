@@ -1,5 +1,6 @@
 //! R14: a filter delivers exactly what subscriptions to its topics would deliver.
 
+mod bursts;
 mod replays;
 
 use crate::support::{Node, Peer, publish, subscribe};
@@ -11,9 +12,10 @@ use multibeam_wire::limits::PARTS_MAX;
 use multibeam_wire::{Cursor, Cursors, ErrorCode, GapReason, Payload, Position, Publish, Start};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 fn class(pattern: &str, partitions: u16, overflow: Overflow, messages: u32) -> Class {
-    let retain = Retention { messages, bytes: 4 << 20, age: None };
+    let retain = Retention { messages, bytes: 4 << 20, age: None, burst: Duration::ZERO };
     Class { pattern: Pattern::new(pattern).unwrap(), partitions, overflow, retain, ..built_in().remove(0) }
 }
 
@@ -231,7 +233,7 @@ fn topics_do_not_conflate_each_other() {
 
 #[test]
 fn busy_topic_does_not_displace_a_quiet_one() {
-    let mut world = World::new(Vec::new(), 4096);
+    let mut world = World::new(vec![class("alarm.*", 1, Overflow::Gap, 1024)], 4096);
     let away = world.read("alarm.*", Start::New);
     world.publish(std::iter::once("alarm.fire").chain(["alarm.test"; 1_100]));
     let first = world.read("alarm.*", Start::First);

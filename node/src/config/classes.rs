@@ -11,6 +11,7 @@ use super::{ConfigError, KeyHelp};
 use multibeam_proto::{
     Class, ClassError, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, Overflow, PARTITIONS_MAX,
     Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, built_in_with_disk,
+    default_burst,
 };
 use serde::Deserialize;
 use std::ops::RangeInclusive;
@@ -19,6 +20,9 @@ use toml::Spanned;
 
 /// Valid age limits: up to a year. A class without a limit keeps messages longer.
 const RETAIN_SECONDS: RangeInclusive<u64> = 1..=365 * 24 * 60 * 60;
+
+/// The highest `burst_seconds`: one day.
+const BURST_SECONDS_MAX: u64 = 24 * 60 * 60;
 
 /// One `[[class]]` table.
 #[derive(Clone, Debug, Deserialize)]
@@ -31,6 +35,7 @@ pub(super) struct ClassTable {
     retain_messages: Option<Spanned<u64>>,
     retain_bytes: Option<Spanned<u64>>,
     retain_seconds: Option<Spanned<u64>>,
+    burst_seconds: Option<Spanned<u64>>,
     on_connect: Option<Spanned<bool>>,
     clients_publish: Option<bool>,
     hide_sender: Option<bool>,
@@ -123,15 +128,18 @@ impl ClassTable {
             ..everything.clone()
         });
         let replicas = number(self.replicas.as_ref(), base.replicas);
+        let overflow = self.overflow.map_or(base.overflow, Overflow::from);
+        let burst = self.burst(&base, overflow, source)?;
         Ok(Class {
             pattern: base.pattern,
             partitions: number(self.partitions.as_ref(), base.partitions),
             storage: self.storage.unwrap_or(base.storage),
-            overflow: self.overflow.map_or(base.overflow, Overflow::from),
+            overflow,
             retain: Retention {
                 messages: number(self.retain_messages.as_ref(), base.retain.messages),
                 bytes: number(self.retain_bytes.as_ref(), base.retain.bytes),
                 age: self.age(source)?,
+                burst,
             },
             on_connect: self.on_connect.as_ref().map_or(base.on_connect, |word| *word.get_ref()),
             clients_publish: self.clients_publish.unwrap_or(base.clients_publish),
@@ -155,6 +163,21 @@ impl ClassTable {
         Err(source.error(seconds.span().start, detail))
     }
 
+    /// A class inherits the time for bursts only if both it and its `base` can have one.
+    fn burst(&self, base: &Class, overflow: Overflow, source: Source<'_>) -> Result<Duration, ConfigError> {
+        let pattern = self.pattern.get_ref();
+        let Some(seconds) = &self.burst_seconds else {
+            let default = default_burst(pattern, overflow);
+            let inherits = !default.is_zero() && base.overflow != Overflow::Conflate;
+            return Ok(if inherits { base.retain.burst } else { default });
+        };
+        if *seconds.get_ref() <= BURST_SECONDS_MAX {
+            return Ok(Duration::from_secs(*seconds.get_ref()));
+        }
+        let detail = format!("{pattern}: burst_seconds must be from 0 to {BURST_SECONDS_MAX}");
+        Err(source.error(seconds.span().start, detail))
+    }
+
     /// Position of a key, or of the pattern if the key is missing.
     fn key_at(&self, key: &str) -> usize {
         let number = |number: &Option<Spanned<u64>>| number.as_ref().map(|number| number.span().start);
@@ -162,6 +185,7 @@ impl ClassTable {
             "partitions" => number(&self.partitions),
             "retain_messages" => number(&self.retain_messages),
             "retain_bytes" => number(&self.retain_bytes),
+            "burst_seconds" => number(&self.burst_seconds),
             "replicas" => number(&self.replicas),
             "min_in_sync" => number(&self.min_in_sync),
             "on_connect" => self.on_connect.as_ref().map(|word| word.span().start),
@@ -246,14 +270,15 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "retain_messages",
             &everything.retain.messages.to_string(),
             retained(RETAIN_MESSAGES_MAX, DISK_RETAIN_MESSAGES_MAX),
-            "Maximum number of messages that are retained per topic. The oldest are evicted first.",
+            "Maximum number of messages that are retained per topic. The oldest are evicted first, once they are \
+             older than `burst_seconds`.",
         ),
         setting(
             "retain_bytes",
             &everything.retain.bytes.to_string(),
             retained(RETAIN_BYTES_MAX, DISK_RETAIN_BYTES_MAX),
             "Maximum size in bytes of the messages that are retained per topic. The oldest are evicted \
-             first.",
+             first, once they are older than `burst_seconds`.",
         ),
         setting(
             "retain_seconds",
@@ -261,6 +286,13 @@ pub fn class_settings() -> Vec<KeyHelp> {
             format!("{low} to {high}"),
             "Maximum age of retained messages, in seconds. A `[[class]]` table without this key keeps \
              messages of any age, even if the built-in class with the same pattern has a limit.",
+        ),
+        setting(
+            "burst_seconds",
+            &everything.retain.burst.as_secs().to_string(),
+            format!("0 to {BURST_SECONDS_MAX}"),
+            "For this long, a topic keeps messages beyond `retain_messages` and `retain_bytes`, up to 64 MiB \
+             in all, so that subscribers can catch up after a burst. It is 0 in a class that conflates.",
         ),
         setting(
             "on_connect",

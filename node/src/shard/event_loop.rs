@@ -250,7 +250,7 @@ impl<K: Kernel> Loop<K> {
         self.limit_handshakes(now);
         self.run_timers(now);
         self.log_denials(now);
-        self.peaks.record(self.connections.open().max(self.shard.topics()), self.partial.reserved());
+        self.peaks.record(self.connections.open().max(self.shard.topics()), self.peak_bytes());
     }
 
     /// Second half of a turn: commits publishes and sends output. The driver reads the clock again for it, because a

@@ -18,6 +18,8 @@ pub(super) const CASES: &[Case] = cases![
     address_that_floods_a_node_does_not_harm_its_neighbour,
     subject_that_floods_from_many_addresses_does_not_harm_its_neighbour,
     neighbour_does_not_wait_for_a_broadcast,
+    ordinary_day_has_no_gap,
+    rolling_restart_on_an_ordinary_day_has_no_gap,
 ];
 
 /// Seeds that are tried for a mutation.
@@ -93,4 +95,12 @@ fn subject_that_floods_from_many_addresses_does_not_harm_its_neighbour() {
 
 fn neighbour_does_not_wait_for_a_broadcast() {
     check(Story::Broadcast, false, &[Mutation::SingleOutputQueue]);
+}
+
+fn ordinary_day_has_no_gap() {
+    check(Story::OrdinaryDay, false, &[Mutation::BurstEvicted]);
+}
+
+fn rolling_restart_on_an_ordinary_day_has_no_gap() {
+    check(Story::OrdinaryDay, true, &[]);
 }

@@ -32,6 +32,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::StalledFrameCounts, 3),
     (Mutation::FloorNotRaised, 6),
     (Mutation::AgeTooEarly, 9),
+    (Mutation::BurstEvicted, 0),
     (Mutation::ExpiredDelivered, 3),
     (Mutation::ExpiredWithoutGap, 3),
     (Mutation::SkippedNotSaid, 0),

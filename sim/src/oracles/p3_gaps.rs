@@ -220,9 +220,8 @@ impl SubscriptionLog {
                             continue;
                         }
                         self.begins(known, *partition, *from, *start, *time_us)?;
-                        // A subscription to a topic in memory is told at once where its first message is.
-                        if !matches!(self.target, Target::Topic(topic) if !known.plan.class(topic).is_on_disk)
-                        {
+                        // A subscription to a topic that is told at once where its first message is has no replay.
+                        if !matches!(self.target, Target::Topic(_)) || from.offset.0 == 0 {
                             replays.of_partition.insert(*partition, (head[partition], *start));
                         }
                         last.insert(*partition, *from);

@@ -18,6 +18,9 @@ pub struct ClassPlan {
     pub bytes: u32,
     /// Longest retention.
     pub age_ms: Option<u64>,
+    /// For this long, a topic keeps messages beyond `messages` and `bytes`.
+    #[serde(default)]
+    pub burst_ms: u64,
     /// Every session receives its messages.
     pub on_connect: bool,
     pub is_on_disk: bool,
@@ -32,12 +35,38 @@ pub enum OverflowPlan {
 }
 
 impl ClassPlan {
+    /// The plan for a class of the node.
+    pub(crate) fn of(class: &Class) -> Self {
+        let Retention { messages, bytes, age, burst } = class.retain;
+        Self {
+            pattern: class.pattern.to_string(),
+            partitions: class.partitions,
+            overflow: match class.overflow {
+                Overflow::Gap => OverflowPlan::Gap,
+                Overflow::Conflate => OverflowPlan::Conflate,
+                Overflow::Disconnect => OverflowPlan::Disconnect,
+            },
+            messages,
+            bytes,
+            age_ms: age.map(|age| age.as_millis() as u64),
+            burst_ms: burst.as_millis() as u64,
+            on_connect: class.on_connect,
+            is_on_disk: class.storage == Storage::Disk,
+        }
+    }
+
     pub(crate) fn hides_sender(&self) -> bool {
         self.pattern == "alarm.*"
     }
 
+    /// A class that conflates keeps no bursts.
+    pub(crate) fn effective_burst_ms(&self) -> u64 {
+        if self.overflow == OverflowPlan::Conflate { 0 } else { self.burst_ms }
+    }
+
     fn class(&self) -> Class {
-        let Self { pattern, partitions, overflow, messages, bytes, age_ms, on_connect, is_on_disk } = self;
+        let Self { pattern, partitions, overflow, messages, bytes, age_ms, on_connect, is_on_disk, .. } =
+            self;
         Class {
             pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
             partitions: *partitions,
@@ -46,7 +75,12 @@ impl ClassPlan {
                 OverflowPlan::Conflate => Overflow::Conflate,
                 OverflowPlan::Disconnect => Overflow::Disconnect,
             },
-            retain: Retention { messages: *messages, bytes: *bytes, age: age_ms.map(Duration::from_millis) },
+            retain: Retention {
+                messages: *messages,
+                bytes: *bytes,
+                age: age_ms.map(Duration::from_millis),
+                burst: Duration::from_millis(self.effective_burst_ms()),
+            },
             on_connect: *on_connect,
             clients_publish: true,
             storage: if *is_on_disk { Storage::Disk } else { Storage::Memory },

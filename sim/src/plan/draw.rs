@@ -53,6 +53,7 @@ impl Plan {
         }
         // The smaller one has room for all well-behaved clients on one shard.
         plan.node.users_bytes_max = Random::new(seed, "users").pick(&[USERS_BYTES_SCARCE, 1 << 30]);
+        plan.add_bursts(&mut Random::new(seed, "bursts"));
         if Self::has_journal(seed) {
             plan.add_journal(&mut Random::new(seed, "ledger"));
         }
@@ -86,6 +87,21 @@ impl Plan {
             plan.adapt_to_slow_cluster();
         }
         plan
+    }
+
+    /// In half of the plans, some classes keep bursts. The others keep none, or no topic would overflow.
+    fn add_bursts(&mut self, random: &mut Random) {
+        self.node.cache_messages_max = random.pick(&[Some(1), Some(4), Some(32), None]);
+        if random.chance(50) {
+            return;
+        }
+        for class in &mut self.node.classes {
+            class.burst_ms = random.pick(&[0, 300, 2_000, 300_000]);
+        }
+        for subscriber in &mut self.workload.subscribers {
+            // A subscriber that is slower than the publishers would run late, and not get to their new messages.
+            subscriber.client.window_bytes = subscriber.client.window_bytes.max(4096);
+        }
     }
 
     /// In a third of the plans, a proxy in front of the nodes restarts once or twice.
@@ -235,6 +251,7 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         requests_in_flight_max: random.pick(&[1, 2, 4, 16, 256]),
         dedup_bytes_max: random.pick(&[3_000, 20_000, 1 << 26]),
         scan_step: random.pick(&[16, 64, 4096]),
+        cache_messages_max: None,
         connection_work_max: random.pick(&[20, 100, 16_384]),
         turn_work_max: random.pick(&[50, 500, 98_304]),
         topics_max: random.pick(&[96, 1 << 20]),

@@ -55,10 +55,7 @@ impl Plan {
                 _ => random.pick(&[Interface::Sdk, Interface::EventStream]),
             };
             if interface != Interface::Sdk {
-                let subscriptions = self.distinct_subscriptions(index, random);
-                let subscriber = &mut self.workload.subscribers[index];
-                subscriber.client.interface = interface;
-                subscriber.subscriptions = subscriptions;
+                self.subscribe_with_http(index, interface, random);
             }
         }
         // If a shard reads a filter in steps of a few bytes, a page of history takes longer than its caller waits.
@@ -77,6 +74,13 @@ impl Plan {
                 |start_ms| HostilePlan { start_ms, kind: HostileKind::HttpTokenAbuse, seed: random.number() };
             self.hostile.extend(starts.into_iter().map(abuser));
         }
+    }
+
+    pub(crate) fn subscribe_with_http(&mut self, index: usize, interface: Interface, random: &mut Random) {
+        let subscriptions = self.distinct_subscriptions(index, random);
+        let subscriber = &mut self.workload.subscribers[index];
+        subscriber.client.interface = interface;
+        subscriber.subscriptions = subscriptions;
     }
 
     /// Subscriptions of a subscriber that can share a stream. An event does not name its subscription, so no two of them match the same

@@ -123,11 +123,19 @@ impl Plan {
         }
     }
 
+    /// Lets a subscriber use a persistent MQTT session at QoS 1.
+    pub(crate) fn subscribe_with_mqtt_session(&mut self, index: usize, random: &mut Random) {
+        self.subscribe_with_mqtt(index, random);
+        if let Interface::Mqtt(knobs) = &mut self.workload.subscribers[index].client.interface {
+            *knobs = MqttKnobs { qos: 1, is_persistent: true, packet_bytes_max: None, ..*knobs };
+        }
+    }
+
     fn subscribe_with_mqtt(&mut self, index: usize, random: &mut Random) {
         // A subscriber has to be faster than the publishers if it is to catch up with a class that evicts nothing. It takes a round trip for
         // each window of messages, and at QoS 2 two writes of its session as well.
         let is_slow = self.cluster.slack_ms() > 0;
-        let evicts = self.node.classes.iter().all(|class| class.messages <= 32);
+        let evicts = self.node.classes.iter().all(|class| class.messages <= 32 && class.burst_ms == 0);
         let knobs = MqttKnobs {
             is_version_5: random.chance(50),
             qos: random.pick(&[0, 1, 1, 2, 2]).min(if is_slow { 1 } else { 2 }),

@@ -31,6 +31,9 @@ pub struct NodeKnobs {
     pub requests_in_flight_max: usize,
     pub dedup_bytes_max: usize,
     pub scan_step: u32,
+    /// `None` for the default.
+    #[serde(default)]
+    pub cache_messages_max: Option<usize>,
     pub small_fan_out_max: usize,
     pub connection_work_max: u64,
     pub turn_work_max: u64,
@@ -61,6 +64,46 @@ pub struct NodeKnobs {
 const ALL_MESSAGES: u32 = 60_000;
 
 impl NodeKnobs {
+    /// The default settings of a node with these shards and classes.
+    pub(crate) fn with_defaults(shards: usize, classes: Vec<ClassPlan>) -> Self {
+        let NodeConfig { shard, limits, ring_commands, .. } = NodeConfig::with_data_dir(PathBuf::new());
+        Self {
+            shards,
+            ring_commands,
+            ring_replies: shard.ring_replies,
+            heartbeat_ms: shard.heartbeat_interval.as_millis() as u64,
+            hello_timeout_ms: shard.hello_timeout.as_millis() as u64,
+            ack_timeout_ms: shard.ack_timeout.as_millis() as u64,
+            publish_deadline_ms: shard.publish_deadline.as_millis() as u64,
+            publish_window_bytes: shard.publish_window_bytes,
+            requests_in_flight_max: shard.requests_in_flight_max,
+            dedup_bytes_max: shard.dedup_bytes_max,
+            scan_step: shard.scan_step,
+            cache_messages_max: None,
+            small_fan_out_max: shard.small_fan_out_max,
+            connection_work_max: shard.connection_work_max,
+            turn_work_max: shard.turn_work_max,
+            topics_max: 1 << 20,
+            messages_bytes_max: 1 << 30,
+            users_bytes_max: 1 << 30,
+            classes,
+            command_batch: shard.command_batch,
+            read_budget: limits.read_budget,
+            read_chunk: limits.read_chunk,
+            accept_budget: limits.accept_budget,
+            send_budget: limits.send_budget,
+            send_bytes: limits.send_bytes,
+            stage_bytes: limits.stage_bytes,
+            command_budget: limits.command_budget,
+            connections_max: 1000,
+            refusals_max: limits.refusals_max,
+            linger_bytes_max: limits.linger_bytes_max,
+            store: None,
+            tls: None,
+            tokens: None,
+        }
+    }
+
     /// Lets the node evict and replace no messages.
     pub(crate) fn keep_messages(&mut self) {
         self.messages_bytes_max = 1 << 30;
@@ -105,6 +148,7 @@ impl NodeKnobs {
         shard.requests_in_flight_max = self.requests_in_flight_max;
         shard.dedup_bytes_max = self.dedup_bytes_max;
         shard.scan_step = self.scan_step;
+        shard.cache_messages_max = self.cache_messages_max.unwrap_or(shard.cache_messages_max);
         shard.small_fan_out_max = self.small_fan_out_max;
         shard.connection_work_max = self.connection_work_max;
         shard.turn_work_max = self.turn_work_max;

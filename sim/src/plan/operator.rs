@@ -81,6 +81,7 @@ impl Plan {
             bytes: 1 << 20,
             age_ms: None,
             on_connect: false,
+            burst_ms: 0,
             is_on_disk: false,
         };
         classes.insert(index, class);

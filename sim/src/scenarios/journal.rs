@@ -190,6 +190,7 @@ impl Plan {
             messages,
             bytes: 1 << 20,
             age_ms: None,
+            burst_ms: 0,
             is_on_disk: false,
             on_connect: false,
         };

@@ -12,7 +12,7 @@ import type { Browser, BrowserContextOptions, Page } from "playwright-core";
 import { read } from "../support/files.js";
 import { network } from "../support/network.js";
 import { newPage, open, runScenarios, type Scenarios } from "../support/pages.js";
-import { cluster, type Node, serve, temporaryFile } from "../support/processes.js";
+import { cluster, type Node, serve, serveWithoutBursts, temporaryFile } from "../support/processes.js";
 import { Issuer, keyOptions, removeFromTopic, revoke, serveWithKeys } from "../support/tokens.js";
 
 const TOPIC = "user.42.msg";
@@ -85,7 +85,7 @@ const SCENARIOS: Scenarios = {
   },
 
   async "page shows evicted messages as a gap, and keeps 200 rows"(t, browser) {
-    const [node, { proxy, cut, restore }] = [await serve(t), await network(t)];
+    const [node, { proxy, cut, restore }] = [await serveWithoutBursts(t), await network(t)];
     const page = await follow(await openPage(t, browser, node, { proxy }), TOPIC);
     const publisher = open(t, node);
     cut();

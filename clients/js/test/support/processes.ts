@@ -38,6 +38,13 @@ export async function serve(t: TestContext, ...options: string[]): Promise<Singl
   return { clients, admin: /http:\/\/([\d.:]+)/.exec(output)![1]!, ...rest };
 }
 
+/** As `serve`, for a node whose topics evict their messages also during a burst. */
+export async function serveWithoutBursts(t: TestContext): Promise<SingleNode> {
+  const classes = ["user.{id}.msg", ">"].map((pattern) => `[[class]]\npattern = "${pattern}"\nburst_seconds = 0\n`);
+  const config = temporaryFile(t, "multibeam.toml", classes.join(""));
+  return serve(t, "--config", config);
+}
+
 /** Starts a cluster of three nodes, until the end of the test. */
 export async function cluster(t: TestContext): Promise<(Node & { pid: number })[]> {
   const { output } = await start(

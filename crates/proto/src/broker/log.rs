@@ -6,11 +6,13 @@ pub(crate) mod blocks;
 mod filters;
 pub(crate) mod frames;
 pub(crate) mod idle;
+mod limits;
 pub(crate) mod losses;
 mod memory;
 pub(crate) mod pages;
 mod retention;
 pub(crate) mod seek;
+mod segment;
 pub(crate) mod topic_log;
 pub(crate) mod values;
 
@@ -19,6 +21,7 @@ pub use topic_log::{TopicLogName, TopicLogState};
 
 use crate::broker::base::LogSlot;
 use crate::broker::base::columns::Table;
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
 use crate::class::{ClassSet, PartitionId};
@@ -62,6 +65,8 @@ pub(crate) struct Logs {
     pools: Pools,
     /// Memory budget for messages and their indexes.
     bytes_max: usize,
+    /// As in [`crate::ShardConfig`].
+    cache_messages_max: usize,
     /// Logs with messages that will expire, ordered by the tick of their next expiry.
     expiry: BTreeSet<(u32, LogSlot)>,
     /// Number of stored messages.
@@ -122,7 +127,7 @@ impl IndexMut<LogSlot> for Logs {
 }
 
 impl Logs {
-    pub(crate) fn new(secret: u64, classes: Arc<ClassSet>, bytes_max: usize) -> Self {
+    pub(crate) fn new(secret: u64, config: &ShardConfig) -> Self {
         Self {
             names: SlotIndex::default(),
             recent: Cell::new(0),
@@ -135,7 +140,8 @@ impl Logs {
             matching: Vec::new(),
             values: Values::default(),
             pools: Pools::default(),
-            bytes_max,
+            bytes_max: config.messages_bytes_max,
+            cache_messages_max: config.cache_messages_max,
             expiry: BTreeSet::new(),
             messages: 0,
             removed: Vec::new(),
@@ -144,7 +150,7 @@ impl Logs {
             bytes_for_nodes: 0,
             evictions: Evictions::default(),
             has_moved_topics: false,
-            classes,
+            classes: Arc::clone(&config.classes),
         }
     }
 
@@ -523,7 +529,6 @@ fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&LogSlot) -> u64 + '_
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::base::config::ShardConfig;
     use std::collections::HashSet;
 
     #[test]
@@ -543,7 +548,7 @@ mod tests {
     #[test]
     fn unused_topics_leave_no_entries() {
         let config = ShardConfig::default();
-        let mut logs = Logs::new(1, Arc::clone(&config.classes), 1 << 20);
+        let mut logs = Logs::new(1, &config);
         let stays = "a.that.stays";
         for topic in std::iter::once(stays.to_owned()).chain((0..10_000).map(|n| format!("user.{n}.msg"))) {
             let partition = config.classes.partition_of(&topic);

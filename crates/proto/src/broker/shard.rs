@@ -55,7 +55,6 @@ use crate::time::Time;
 use connections::Protocol;
 use multibeam_wire::Position;
 use multibeam_wire::{Offset, ProducerId};
-use std::sync::Arc;
 
 /// See the module's documentation for the contract.
 #[derive(Debug)]
@@ -146,7 +145,7 @@ impl Shard {
         let mqtt = MqttState::new(services.topics_mut());
         Self {
             trace: Trace::new(config.history_entries),
-            logs: Logs::new(turn.setup.seed, Arc::clone(&config.classes), config.messages_bytes_max),
+            logs: Logs::new(turn.setup.seed, config),
             outbox: Outbox::new(&turn.setup, config.ring_replies),
             inbox: Inbox::default(),
             partitions: PartitionsState::new(&turn),
@@ -500,6 +499,12 @@ impl Shard {
                 + config.values_bytes_max / 8
                 + config.dedup_bytes_max,
         }
+    }
+
+    /// Bytes allocated for the messages of the topic logs.
+    #[must_use]
+    pub fn message_bytes(&self) -> usize {
+        self.logs.message_bytes()
     }
 
     /// Number of topic logs.

@@ -29,6 +29,7 @@ mod summary;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::mail::store::{

@@ -10,8 +10,8 @@ use crate::sockets::SocketId;
 use multibeam_proto::Time;
 use multibeam_wire::{
     Bye, CloseCode, ErrorCode, Features, Frame, FrameType, Gap, Generation, GoAwayReason, Hello, Offset,
-    Outcome, Payload, Position, Publish, Receipt, Reject, Seq, Start, Subscribe, Subscribed, SubscriptionId,
-    SystemStart, flow,
+    Outcome, Payload, Position, Progress, Publish, Receipt, Reject, Seq, Start, Subscribe, Subscribed,
+    SubscriptionId, SystemStart, flow,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -67,6 +67,19 @@ struct Subscription {
     /// SUBSCRIBED was received on this connection.
     live: bool,
     received: BTreeSet<MessageId>,
+}
+
+impl Subscription {
+    /// Checks that no known message lies between the cursor and a position.
+    fn check_nothing_before(&self, position: Position, history: &History) -> Result<(), String> {
+        let Some(cursor) = self.cursor else { return Err("a frame before SUBSCRIBED".to_owned()) };
+        // The node may have to look for the last message, and then begins at offset 0.
+        let is_seeking = matches!(self.start, Start::Last) && cursor.offset == Offset(0);
+        match history.first_between(self.topic, cursor, position).filter(|_| !is_seeking) {
+            Some(missing) => Err(format!("P3: {missing} was skipped between {cursor} and {position}")),
+            None => Ok(()),
+        }
+    }
 }
 
 impl Client {
@@ -316,6 +329,7 @@ impl Client {
             Payload::GoAway(go_away) => {
                 connection.redirected = go_away.reason == GoAwayReason::Isolated as u16
             }
+            Payload::Progress(progress) => self.progress(progress, history)?,
             Payload::Publish(_)
             | Payload::Hello(_)
             | Payload::Subscribe(_)
@@ -329,7 +343,6 @@ impl Client {
             | Payload::SubscriptionToken(_)
             | Payload::SubscriptionAuthorized(_)
             | Payload::Unsubscribed(_)
-            | Payload::Progress(_)
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
         }
@@ -435,6 +448,18 @@ impl Client {
         Ok(())
     }
 
+    fn progress(&mut self, progress: Progress, history: &History) -> Result<(), String> {
+        let subscription_id =
+            self.connection.as_ref().and_then(|it| it.channels.get(&progress.channel)).copied();
+        let Some(subscription) = subscription_id.and_then(|id| self.subscriptions.get_mut(&id)) else {
+            return Err("progress for an unknown subscription".to_owned());
+        };
+        let after = Position { offset: Offset(progress.to.offset.0 + 1), ..progress.to };
+        subscription.check_nothing_before(after, history)?;
+        subscription.cursor = Some(progress.to);
+        Ok(())
+    }
+
     fn delivery(
         &mut self,
         subscription: SubscriptionId,
@@ -453,9 +478,7 @@ impl Client {
         if position.generation != cursor.generation || prev > cursor.offset {
             return Err(format!("P3: {position} with prev {prev:?} at {cursor} without a gap"));
         }
-        if let Some(missing) = history.first_between(subscription.topic, cursor, position) {
-            return Err(format!("P3: {missing} was skipped between {cursor} and {position}"));
-        }
+        subscription.check_nothing_before(position, history)?;
         if !subscription.received.insert(id) {
             return Err(format!("P4: {id:?} was delivered twice"));
         }

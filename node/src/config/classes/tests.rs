@@ -12,15 +12,24 @@ fn file_without_classes_has_the_built_in_ones() {
 }
 
 #[test]
+fn time_for_bursts_is_inherited_unless_the_class_conflates() {
+    let text = "[[class]]\npattern = 'a.*'\n[[class]]\npattern = 'b.*'\noverflow = 'conflate'\n\
+                [[class]]\npattern = '>'\nburst_seconds = 7\n";
+    let found = classes(text);
+    assert_eq!([found[0].retain.burst, found[1].retain.burst], [Duration::from_secs(7), Duration::ZERO]);
+}
+
+#[test]
 fn all_keys_of_a_class_are_applied() {
     let text = "[[class]]\npattern = 'chat.{room}.>'\npartitions = 3\noverflow = 'disconnect'\n\
-                retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\non_connect = false\nclients_publish = false\n\
+                retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\nburst_seconds = 7\non_connect = false\nclients_publish = false\n\
                 hide_sender = true\nreplicas = 5\nmin_in_sync = 4\n\
                 [[class]]\npattern = 'sys.>'\non_connect = false\n\
                 [[class]]\npattern = 'news'\npartitions = 1\noverflow = 'conflate'\n\
                 on_connect = true\n";
     let found = classes(text);
-    let retain = Retention { messages: 4, bytes: 5, age: Some(Duration::from_secs(6)) };
+    let retain =
+        Retention { messages: 4, bytes: 5, age: Some(Duration::from_secs(6)), burst: Duration::from_secs(7) };
     let chat = Class {
         pattern: Pattern::new("chat.{room}.>").unwrap(),
         partitions: 3,

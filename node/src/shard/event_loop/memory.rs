@@ -1,4 +1,4 @@
-//! Returns memory to the system after a peak of connections, topics or partial frames.
+//! Returns memory to the system after a peak of connections, topics, messages or partial frames.
 //!
 //! The allocator keeps much of it, so the driver has to trim the heap. That takes time in proportion to the heap, and
 //! other threads wait for it when they allocate. A client can cause a peak, so it is done at intervals.
@@ -8,8 +8,8 @@ use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
 use std::time::Duration;
 
-/// The heap is trimmed only after the bytes of partial frames have fallen by this much, and to less than half.
-const PARTIAL_BYTES_MIN: usize = 4 << 20;
+/// The heap is trimmed only after the bytes of messages and partial frames have fallen by this much, and to less than half.
+const FREED_BYTES_MIN: usize = 4 << 20;
 
 /// Least time between two requests to trim the heap.
 const TRIM_INTERVAL: Duration = Duration::from_secs(10);
@@ -18,8 +18,8 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct Peaks {
     /// Most connections or topics since the shard was last empty.
     items: usize,
-    /// The most bytes of partial frames since they last fell.
-    partial_bytes: usize,
+    /// The most bytes of messages and partial frames since they last fell.
+    bytes: usize,
     /// A peak is over, and the heap was not trimmed since.
     trim_due: bool,
     /// Earliest time to trim the heap again.
@@ -27,15 +27,15 @@ pub(super) struct Peaks {
 }
 
 impl Peaks {
-    pub(super) fn record(&mut self, items: usize, partial_bytes: usize) {
+    pub(super) fn record(&mut self, items: usize, bytes: usize) {
         self.items = self.items.max(items);
-        self.partial_bytes = self.partial_bytes.max(partial_bytes);
+        self.bytes = self.bytes.max(bytes);
     }
 
-    /// Checks whether a peak is over, when the loop is about to sleep with this many bytes of partial frames.
-    fn compare_partial(&mut self, partial_bytes: usize) {
-        if self.partial_bytes - partial_bytes >= PARTIAL_BYTES_MIN && partial_bytes < self.partial_bytes / 2 {
-            self.partial_bytes = partial_bytes;
+    /// Checks whether a peak is over, when the loop is about to sleep with this many bytes of messages and partial frames.
+    fn compare_bytes(&mut self, bytes: usize) {
+        if self.bytes.saturating_sub(bytes) >= FREED_BYTES_MIN && bytes < self.bytes / 2 {
+            self.bytes = bytes;
             self.trim_due = true;
         }
     }
@@ -57,10 +57,15 @@ impl Peaks {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Whether a peak of connections, topics or partial frames is over, so that the driver should trim the heap. True
+    /// Whether a peak of connections, topics or bytes is over, so that the driver should trim the heap. True
     /// only once for each call of [`Loop::release`].
     pub fn should_trim_heap(&mut self) -> bool {
         std::mem::take(&mut self.trim_heap)
+    }
+
+    /// The memory that comes and goes with bursts.
+    pub(super) fn peak_bytes(&self) -> usize {
+        self.partial.reserved() + self.shard.message_bytes()
     }
 
     /// Frees memory that was sized for a peak. Runs before the loop goes to sleep.
@@ -68,7 +73,7 @@ impl<K: Kernel> Loop<K> {
         if self.connections.open() == 0 {
             self.free_items();
         }
-        self.peaks.compare_partial(self.partial.reserved());
+        self.peaks.compare_bytes(self.peak_bytes());
         self.trim_heap |= self.peaks.take_trim(now);
     }
 
@@ -99,18 +104,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heap_is_trimmed_after_a_peak_of_partial_frames_at_most_once_per_interval() {
+    fn heap_is_trimmed_after_a_peak_of_bytes_at_most_once_per_interval() {
         let mut peaks = Peaks::default();
         let mut fill_and_drain = |now: Time, bytes: usize| {
             peaks.record(0, bytes);
-            peaks.compare_partial(bytes);
-            peaks.compare_partial(bytes / 4);
+            peaks.compare_bytes(bytes);
+            peaks.compare_bytes(bytes / 4);
             (peaks.take_trim(now), peaks.next_trim())
         };
-        assert_eq!(fill_and_drain(Time(5), PARTIAL_BYTES_MIN), (false, None), "too small");
-        assert_eq!(fill_and_drain(Time(5), 2 * PARTIAL_BYTES_MIN), (true, None));
+        assert_eq!(fill_and_drain(Time(5), FREED_BYTES_MIN), (false, None), "too small");
+        assert_eq!(fill_and_drain(Time(5), 2 * FREED_BYTES_MIN), (true, None));
         let next = Time(5) + TRIM_INTERVAL;
-        assert_eq!(fill_and_drain(Time(6), 2 * PARTIAL_BYTES_MIN), (false, Some(next)));
+        assert_eq!(fill_and_drain(Time(6), 2 * FREED_BYTES_MIN), (false, Some(next)));
         assert_eq!(fill_and_drain(next, 0), (true, None));
     }
 }

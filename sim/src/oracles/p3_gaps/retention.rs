@@ -13,6 +13,9 @@ const BUDGET_WIDE: usize = 1 << 30;
 /// A limit of topics that no plan reaches.
 const TOPICS_WIDE: usize = 1 << 20;
 
+/// The bytes of young messages that a topic keeps.
+const BURST_BYTES: usize = 64 << 20;
+
 /// Upper bound of the bytes that a stored message takes beside body and topic.
 const OVERHEAD: usize = 64;
 
@@ -22,9 +25,9 @@ impl Known<'_> {
         let knobs = &self.plan.node;
         let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
-        let is_old = class.age_ms.is_some_and(|age_ms| {
-            own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US
-        });
+        let may_have_age =
+            |age_ms| own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US;
+        let is_old = class.age_ms.is_some_and(may_have_age);
         let lacks_memory = knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE;
         if (lacks_memory && !class.is_on_disk) || is_old {
             return false;
@@ -32,6 +35,7 @@ impl Known<'_> {
         let sizes: Vec<usize> =
             self.later(message, now_us).chain([own]).map(|asked| size(self, message.1, asked)).collect();
         sizes.len() == 1
+            || (!may_have_age(class.effective_burst_ms()) && sizes.iter().sum::<usize>() <= BURST_BYTES)
             || (sizes.len() <= class.messages as usize && sizes.iter().sum::<usize>() <= class.bytes as usize)
     }
 

@@ -52,6 +52,7 @@ pub(super) fn classes(random: &mut Random, retain: &[u32]) -> Vec<ClassPlan> {
         messages: random.pick(retain),
         bytes: random.pick(&[200, 1000, 4096, 1 << 20, 1 << 20]),
         age_ms: random.pick(&[None, None, None, Some(400), Some(1_000), Some(4_000)]),
+        burst_ms: 0,
         is_on_disk: false,
         on_connect: pattern == "sys.>",
     };

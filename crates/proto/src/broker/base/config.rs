@@ -55,6 +55,8 @@ pub struct ShardConfig {
     /// Number of topics that are examined in one step of a long task, such as reading a page for a filter. A page has 16 bytes of
     /// messages for each.
     pub scan_step: u32,
+    /// The most messages in a topic log that only caches the latest ones. A subscriber that lags by more reads pages.
+    pub cache_messages_max: usize,
     /// A message for more subscribers of this shard is a *broadcast*: they are woken over several turns, and other output goes first.
     pub small_fan_out_max: usize,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
@@ -124,6 +126,7 @@ impl Default for ShardConfig {
             connection_work_max: 16 * 1024,
             turn_work_max: 96 * 1024,
             scan_step: 4096,
+            cache_messages_max: 1024,
             small_fan_out_max: 16,
             ring_replies: 256,
             command_batch: 16,

@@ -44,21 +44,10 @@ pub(crate) enum SubState {
         /// Index of the next message in the topic log. It is not used while the subscription reads pages.
         next_index: u64,
         has_delivered: bool,
-        reads: Reads,
+        reads_pages: bool,
         /// It has asked for a replay of values.
         wants_values: bool,
     },
-}
-
-/// Where a subscription gets its messages from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reads {
-    /// The log of its topic. Messages that are missing there are lost.
-    Topic,
-    /// The log of its filter, or of its topic on disk. Messages that are missing there may still be retained.
-    Latest,
-    /// Pages of retained messages, until it has caught up with that log.
-    Pages,
 }
 
 /// A subscription that waits for the state of its topic log.
@@ -118,7 +107,7 @@ impl Sub {
     }
 
     pub(crate) const fn reads_pages(&self) -> bool {
-        matches!(self.state, SubState::Active { reads: Reads::Pages, .. })
+        matches!(self.state, SubState::Active { reads_pages: true, .. })
     }
 
     pub(crate) const fn is_pending(&self) -> bool {
@@ -229,12 +218,11 @@ impl Cursors {
         channel: ChannelId,
         cursor: Position,
         next_index: u64,
-        reads: Reads,
         wants_values: bool,
     ) {
         self[index].cursor = cursor;
         self[index].state =
-            SubState::Active { channel, next_index, has_delivered: false, reads, wants_values };
+            SubState::Active { channel, next_index, has_delivered: false, reads_pages: false, wants_values };
     }
 
     pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {
@@ -322,7 +310,7 @@ mod tests {
                         let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, is_hidden: false, replies_needed: 0 };
                         let at = subs.add(0, Sub::new(SubscriptionId(1), index, 0, Position::default(), waiting));
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
-                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reads::Topic, false);
+                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, false);
                         taken.insert(at);
                     }
                     _ if !taken.contains(&index) => prop_assert!(subs.at(index).is_none()),

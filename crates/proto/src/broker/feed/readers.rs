@@ -12,6 +12,7 @@ use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
+use crate::class::Overflow;
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{ErrorCode, Generation, Position};
@@ -88,9 +89,12 @@ impl Feeds<'_> {
         if !self.logs[slot].has_state() {
             return self.state.unanswered.push(follow);
         }
-        self.add_reader(slot, &follow);
+        let log = &self.logs[slot];
+        let is_cache = self.turn.config.classes.class(name.partition.class).overflow != Overflow::Conflate;
+        let start = if is_cache && !continues { log.start_of_cache() } else { log.first_prev() };
         let newest = self.partitions.newest(name.partition, self.turn);
-        let state = TopicLogState { newest, ..self.logs[slot].state() };
+        let state = TopicLogState { start: start.offset, newest, ..log.state() };
+        self.add_reader(slot, &follow, start, is_cache);
         self.answer(&follow, Ok(state));
         self.send_to(follow.reader);
     }
@@ -106,7 +110,8 @@ impl Feeds<'_> {
         }
     }
 
-    fn add_reader(&mut self, slot: LogSlot, follow: &Follow) {
+    /// A new copy gets the messages after `start`.
+    fn add_reader(&mut self, slot: LogSlot, follow: &Follow, start: Position, is_cache: bool) {
         let Follow { reader, copy, share, after, .. } = *follow;
         let is_new = after.generation == Generation(0);
         let is_node = matches!(reader, Reader::Node(_));
@@ -121,18 +126,15 @@ impl Feeds<'_> {
             debug_assert!(is_node, "{reader:?} follows {} twice", follow.name.text);
             log.remove_reader(at);
         }
+        let after = if is_new { start } else { after };
         let begins_late = if is_new { Mutation::ReplayOmitted } else { Mutation::FollowedFromEnd };
         let after = if is_node && mutations::on(begins_late) { log.last() } else { after };
         // The state in the answer tells a new reader what was evicted before.
-        let sent = if is_new { log.lost().max(log.first_prev()) } else { after };
-        let cursor = ReaderCursor {
-            reader,
-            topic_log: copy,
-            share,
-            sent,
-            next_index: log.index_after(after),
-            queued: false,
-        };
+        let sent = if is_new { log.lost().max(start) } else { after };
+        // A cache would evict any earlier messages at once.
+        let wanted = if is_cache { self.turn.config.cache_messages_max as u64 } else { u64::MAX };
+        let next_index = log.index_after(after).max(log.next_index().saturating_sub(wanted));
+        let cursor = ReaderCursor { reader, topic_log: copy, share, sent, next_index, queued: false };
         log.add_reader(cursor);
         if log.next_sent(&cursor).is_some() {
             let at = log.readers().len() - 1;

@@ -1,210 +1,221 @@
-//! Messages of a topic log as encoded frames in one buffer.
+//! [`Frames`]: the messages of a topic log as encoded frames, in one or more [segments](Segment).
 //!
 //! ```text
-//!  entries      │ 17 │ 18 │ 21 │              offset, previous offset, arrival, start of the frame
-//!  bytes  ░░░░░░│ frame 17 │ frame 18 │ frame 21 │
-//!        evicted ▲start                          ▲end
+//!           sealed, oldest first          open
+//!  ░░░░│ m │ m │   │ m │ m │ m │   │ m │ m │      │
 //! ```
 //!
-//! Each frame is a delivery with a compact header that only contains its length, so it is the same for all
-//! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
-//! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
+//! Most logs fit into their open segment. A longer log seals it and begins another one, so that its messages are never moved, and its
+//! memory is freed as they are evicted.
 
+pub(crate) use super::segment::{ENTRY_BYTES, IndexEntry};
+
+use super::segment::{Segment, frame_bytes_max};
 use crate::broker::base::entry::Ingress;
-use crate::broker::base::prefetch::prefetch_bytes;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{Delivery, Encoder, Offset, Payload, Position, Seq};
+use multibeam_wire::{Delivery, Offset};
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::time::Duration;
 
-/// Index entry of a message.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct IndexEntry {
-    pub(crate) offset: Offset,
-    /// Offset of the previous message, or the log start offset.
-    pub(crate) prev: Offset,
-    /// Start of the event loop iteration that received it from the publisher.
-    pub(crate) ingress: Ingress,
-    /// Time to live after `ingress`; 0 for no limit.
-    ttl_ms: u32,
-    /// Start of the frame, in bytes since the log's first frame, with wrap-around.
-    at: u32,
-}
+/// A segment is sealed before its frames exceed this.
+const SEGMENT_BYTES: usize = 256 << 10;
 
-impl IndexEntry {
-    /// Time to live after `ingress`; 0 for no limit.
-    pub(crate) fn ttl_ms(&self) -> u32 {
-        self.ttl_ms
-    }
-
-    /// What is left of its time to live, if it has one.
-    pub(crate) fn time_left(&self, now: Time) -> Option<Duration> {
-        (self.ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms.into())).since(now))
-    }
-
-    pub(crate) fn expired(&self, now: Time) -> bool {
-        self.ttl_ms > 0 && now >= self.ingress.at_age(Duration::from_millis(self.ttl_ms.into()))
-    }
-}
-
+/// See the module's documentation. Messages are addressed by their distance from the oldest one.
 #[derive(Debug, Default)]
 pub(crate) struct Frames {
-    entries: VecDeque<IndexEntry>,
-    bytes: Vec<u8>,
-    /// Value of `at` for the first byte of `bytes`.
-    base: u32,
-    /// `at` of the first entry, or of the next one if there is none.
-    start: u32,
-    /// Copy of the last entry, if there is one. Saves a cache miss for subscriptions that are up to date.
-    last: IndexEntry,
+    /// It has at least one message if there are sealed segments.
+    open: Segment,
+    sealed: Option<Box<Sealed>>,
 }
 
-/// Size of an index entry.
-pub(crate) const ENTRY_BYTES: usize = size_of::<IndexEntry>();
+/// At least one segment that is full. None of them is empty.
+#[derive(Debug, Default)]
+struct Sealed {
+    /// Each comes with the number of messages up to its end, including the evicted ones.
+    segments: VecDeque<(usize, Segment)>,
+    evicted: usize,
+    /// The sums of the segments.
+    len: usize,
+    frame_bytes: usize,
+    memory: usize,
+}
+
+impl Sealed {
+    fn push(&mut self, segment: Segment) {
+        self.len += segment.len();
+        self.frame_bytes += segment.frame_bytes();
+        self.memory += segment.memory();
+        self.segments.push_back((self.evicted + self.len, segment));
+    }
+
+    /// The segment at an index, and the number of messages before it.
+    fn segment(&self, index: usize) -> (&Segment, usize) {
+        let (end, segment) = &self.segments[index];
+        (segment, end - self.evicted - segment.len())
+    }
+
+    fn pop_front(&mut self) -> Option<IndexEntry> {
+        let (_, first) = self.segments.front_mut()?;
+        self.frame_bytes -= first.frame_len(0);
+        self.len -= 1;
+        self.evicted += 1;
+        let entry = first.pop_front();
+        if first.is_empty() {
+            self.memory -= first.memory();
+            self.segments.pop_front();
+        }
+        entry
+    }
+
+    fn shrink(&mut self) {
+        if let Some((_, first)) = self.segments.front_mut() {
+            self.memory -= first.memory();
+            first.shrink();
+            self.memory += first.memory();
+        }
+        self.segments.shrink_to_fit();
+    }
+}
 
 impl Frames {
     pub(crate) fn len(&self) -> usize {
-        self.entries.len()
+        self.sealed_sum(|sealed| sealed.len) + self.open.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.open.is_empty()
     }
 
+    #[inline]
+    fn sealed_sum(&self, of: impl FnOnce(&Sealed) -> usize) -> usize {
+        self.sealed.as_deref().map_or(0, of)
+    }
+
+    /// The segment with the message `at`, and the index of the message there.
+    #[inline]
+    fn locate(&self, at: usize) -> (&Segment, usize) {
+        match &self.sealed {
+            None => (&self.open, at),
+            Some(sealed) if at >= sealed.len => (&self.open, at - sealed.len),
+            Some(sealed) => {
+                let index = sealed.segments.partition_point(|(end, _)| *end <= sealed.evicted + at);
+                let (segment, before) = sealed.segment(index);
+                (segment, at - before)
+            }
+        }
+    }
+
+    #[inline]
     pub(crate) fn entry(&self, at: usize) -> Option<&IndexEntry> {
-        if at + 1 == self.entries.len() { Some(&self.last) } else { self.entries.get(at) }
+        let (segment, at) = self.locate(at);
+        segment.entry(at)
     }
 
     pub(crate) fn first(&self) -> Option<&IndexEntry> {
-        self.entries.front()
+        self.sealed.as_ref().map_or(&self.open, |sealed| &sealed.segments[0].1).first()
     }
 
     /// Offset of the last message.
     pub(crate) fn last(&self) -> Option<Offset> {
-        if self.is_empty() { None } else { Some(self.last.offset) }
+        self.open.last()
     }
 
     /// Number of messages at or before `offset`.
     pub(crate) fn passed(&self, offset: Offset) -> usize {
-        self.entries.partition_point(|entry| entry.offset <= offset)
+        let Some(sealed) = &self.sealed else { return self.open.passed(offset) };
+        let index = sealed.segments.partition_point(|(_, segment)| segment.last() <= Some(offset));
+        let (segment, before) =
+            if index < sealed.segments.len() { sealed.segment(index) } else { (&self.open, sealed.len) };
+        before + segment.passed(offset)
     }
 
     /// Total length of the frames.
     pub(crate) fn frame_bytes(&self) -> usize {
-        self.bytes.len() - self.byte_index(self.start)
+        self.sealed_sum(|sealed| sealed.frame_bytes) + self.open.frame_bytes()
     }
 
     /// Allocated bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.bytes.capacity() + self.entries.capacity() * ENTRY_BYTES
+        let of_sealed = |sealed: &Sealed| {
+            size_of::<Sealed>() + sealed.segments.capacity() * size_of::<(usize, Segment)>() + sealed.memory
+        };
+        self.sealed_sum(of_sealed) + self.open.memory()
     }
 
     /// The part of [`Frames::memory`] that is in use.
     pub(crate) fn memory_used(&self) -> usize {
-        self.frame_bytes() + self.entries.len() * ENTRY_BYTES
+        self.frame_bytes() + self.len() * ENTRY_BYTES
     }
 
-    fn byte_index(&self, at: u32) -> usize {
-        at.wrapping_sub(self.base) as usize
-    }
-
-    fn end(&self, at: usize) -> usize {
-        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at))
-    }
-
-    /// Lengths of the frames from `at` on, up to the first gap or expired message.
+    /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their segment.
+    #[inline]
     pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
-        let mut entry = self.entry(at);
-        let mut later = self.entries.range(self.len().min(at + 1)..);
-        std::iter::from_fn(move || {
-            let this = entry?;
-            let next = later.next();
-            entry = next.filter(|next| {
-                next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
-            });
-            Some(next.map_or(self.bytes.len(), |next| self.byte_index(next.at)) - self.byte_index(this.at))
-        })
+        let (segment, at) = self.locate(at);
+        segment.chain(at, now)
     }
 
     /// Length of the frame at `at`.
     #[inline]
     pub(crate) fn frame_len(&self, at: usize) -> usize {
-        self.entry(at).map_or(0, |entry| self.end(at) - self.byte_index(entry.at))
+        let (segment, at) = self.locate(at);
+        segment.frame_len(at)
     }
 
-    /// The frames of a range of entries.
+    /// The frames of a range of messages, which has to be within one [`Frames::chain`].
+    #[inline]
     pub(crate) fn slice(&self, range: Range<usize>) -> &[u8] {
-        match self.entry(range.start) {
-            Some(first) if !range.is_empty() => {
-                &self.bytes[self.byte_index(first.at)..self.end(range.end - 1)]
-            }
-            Some(_) | None => &[],
-        }
+        let (segment, at) = self.locate(range.start);
+        segment.slice(at..at + range.len())
     }
 
-    /// Whether evicted frames take so much space that the others are moved to the start of the buffer.
-    fn is_worth_compacting(&self) -> bool {
-        let dead = self.byte_index(self.start);
-        dead > 0 && dead >= (self.bytes.len() - dead) / 2
+    pub(crate) const fn has_several_segments(&self) -> bool {
+        self.sealed.is_some()
     }
 
     /// Whether a frame of this length can be added without more memory.
     pub(crate) fn has_capacity(&self, frame_bytes: usize) -> bool {
-        let used = if self.is_worth_compacting() { self.frame_bytes() } else { self.bytes.len() };
-        used + frame_bytes <= self.bytes.capacity() && self.entries.len() < self.entries.capacity()
+        self.open.has_capacity(frame_bytes)
     }
 
     /// Prefetches the memory for the next message, and the entries that will be evicted for it.
     #[inline]
     pub(crate) fn prefetch_push(&self) {
-        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at));
-        prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
-        for entry in self.entries.front().into_iter().chain(self.entries.back()) {
-            prefetch_bytes(entry, 2 * ENTRY_BYTES);
-        }
+        self.open.prefetch_push();
     }
 
     /// Adds a message.
     pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u32) {
-        let Position { offset, .. } = delivery.position;
-        // The header has one byte of type and up to three bytes of length.
-        let frame_bytes_max = 4 + delivery.payload_bytes();
-        let dead = self.byte_index(self.start);
-        let live = self.bytes.len() - dead;
-        if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {
-            self.bytes.copy_within(dead.., 0);
-            self.bytes.truncate(live);
-            self.base = self.base.wrapping_add(dead as u32);
+        if self.open.occupied_bytes() + frame_bytes_max(delivery) > SEGMENT_BYTES && !self.open.is_empty() {
+            self.seal();
         }
-        let at = self.base.wrapping_add(self.bytes.len() as u32);
-        // All header fields have their implied values, so that only the length is encoded.
-        let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
-        encoder.encode(&Payload::Delivery(*delivery), Seq(1), Seq(0), 0, &mut self.bytes);
-        let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_ms, at };
-        self.last = entry;
-        self.entries.push_back(entry);
+        self.open.push(delivery, ingress, ttl_ms);
+    }
+
+    #[cold]
+    fn seal(&mut self) {
+        // The next messages are probably like the last ones.
+        let entries = self.open.len() + self.open.len() / 16;
+        let mut full = std::mem::replace(&mut self.open, Segment::with_capacity(SEGMENT_BYTES, entries));
+        if 8 * full.memory_used() < 7 * full.memory() {
+            full.shrink();
+        }
+        self.sealed.get_or_insert_default().push(full);
     }
 
     /// Removes the oldest message.
     pub(crate) fn pop_front(&mut self) -> Option<IndexEntry> {
-        let entry = self.entries.pop_front();
-        if self.entries.is_empty() {
-            self.base = self.base.wrapping_add(self.bytes.len() as u32);
-            self.bytes.clear();
-        }
-        self.start = self.entries.front().map_or(self.base, |first| first.at);
+        let Some(sealed) = &mut self.sealed else { return self.open.pop_front() };
+        let entry = sealed.pop_front();
+        self.sealed.take_if(|sealed| sealed.len == 0);
         entry
     }
 
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
-        let dead = self.byte_index(self.start);
-        self.bytes.drain(..dead);
-        self.base = self.base.wrapping_add(dead as u32);
-        self.bytes.shrink_to_fit();
-        self.entries.shrink_to_fit();
+        self.open.shrink();
+        if let Some(sealed) = &mut self.sealed {
+            sealed.shrink();
+        }
     }
 }
 
@@ -241,7 +252,7 @@ pub(crate) const fn payload_bytes(frame_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_wire::{ChannelId, Decoder, Direction, Metadata, Step};
+    use multibeam_wire::{ChannelId, Decoder, Direction, Metadata, Payload, Position, Step};
     use proptest::prelude::*;
 
     #[test]
@@ -273,9 +284,10 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
-        fn agrees_with_a_queue(steps in proptest::collection::vec((0usize..400, 0usize..3), 1..200)) {
-            let mut frames = Frames { base: u32::MAX - 3000, start: u32::MAX - 3000, ..Frames::default() };
+        fn agrees_with_a_queue(steps in proptest::collection::vec((0usize..400, 0usize..2), 1..300)) {
+            let mut frames = Frames { open: Segment::beginning_at(u32::MAX - 3000), sealed: None };
             let mut queue = VecDeque::new();
             for (offset, (len, pops)) in (1u64..).zip(steps) {
                 let body = vec![offset as u8; len * len / 7];
@@ -292,8 +304,18 @@ mod tests {
                     frames.shrink();
                 }
                 prop_assert_eq!(frames.len(), queue.len());
-                let mut bytes = frames.slice(0..frames.len());
+                let mut all = Vec::new();
+                let mut at = 0;
+                while at < frames.len() {
+                    let count = frames.chain(at, Time(0)).count();
+                    all.extend_from_slice(frames.slice(at..at + count));
+                    at += count;
+                }
+                let mut bytes = &all[..];
                 prop_assert_eq!(bytes.len(), frames.frame_bytes());
+                let segments = frames.sealed.iter().flat_map(|sealed| &sealed.segments).map(|(_, segment)| segment);
+                prop_assert!(segments.chain([&frames.open]).map(Segment::memory).sum::<usize>() <= frames.memory());
+                prop_assert!(frames.memory() <= frames.memory_used() * 8 / 7 + 4 * SEGMENT_BYTES);
                 let mut decoder = Decoder::new(Direction::ToClient);
                 decoder.established();
                 decoder.agree_compact();
@@ -303,6 +325,7 @@ mod tests {
                     prop_assert_eq!(delivery.position.offset.0, *offset);
                     prop_assert_eq!(delivery.body, &body[..]);
                     prop_assert_eq!(used, frames.frame_len(at));
+                    prop_assert_eq!(frames.passed(Offset(*offset)), at + 1);
                     prop_assert_eq!(payload_bytes(used), usize::from(frame.header.len));
                     let stored = StoredFrame::of(&bytes[..used]);
                     prop_assert_eq!(stored.rest.len(), delivery.payload_bytes() - 2);

@@ -9,7 +9,7 @@
 //! So a subscription can't take the space of stored topics, and a publish never has to be refused for lack of it.
 
 use super::Logs;
-use super::memory::{Item, Owner};
+use super::memory::{Item, Owner, PoolKind};
 use super::topic_log::{Source, TopicLog};
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Usage};
@@ -59,7 +59,12 @@ impl TopicLog {
     /// Its charge as an idle topic. The one that was queued first has the highest rank.
     fn idle_item(&self) -> Item {
         let bytes = if matches!(self.kept, Kept::Idle | Kept::IdleAndUsed) { self.home_bytes() } else { 0 };
-        Item { pool: Some(self.partition.class), owner: self.owner, rank: u64::MAX - self.queued, bytes }
+        Item {
+            pool: (PoolKind::Retained, self.partition.class),
+            owner: self.owner,
+            rank: u64::MAX - self.queued,
+            bytes,
+        }
     }
 
     /// Whether another node has asked to follow it since it was last idle.

@@ -1,7 +1,7 @@
 //! Losses of a filter: up to which offsets the topics that it matches have evicted messages.
 
 use crate::broker::log::topic_log::TopicLog;
-use multibeam_wire::Offset;
+use multibeam_wire::{Offset, Position};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -23,6 +23,14 @@ impl Losses {
     pub(super) fn of_topic(topic: &TopicLog) -> Self {
         let to = topic.first_prev().offset;
         Self { to, unreplaced_to: if topic.len() == 0 { to } else { Offset(0) }, uncertain_to: Offset(0) }
+    }
+
+    /// What a topic has lost before its first message after a position.
+    pub(super) fn of_topic_after(topic: &TopicLog, after: Position) -> Self {
+        let next = topic.prev(topic.index_after(after));
+        let to = next.unwrap_or_else(|| topic.first_prev().offset);
+        let unreplaced_to = if next.is_none() { to } else { Offset(0) };
+        Self { to, unreplaced_to, uncertain_to: topic.lost().offset.min(to) }
     }
 
     pub(crate) const fn uncertain(to: Offset) -> Self {

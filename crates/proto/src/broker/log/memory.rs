@@ -1,11 +1,11 @@
 //! Memory accounting for topic logs: decides which log has to free memory when a budget is used up.
 //!
 //! There is one budget for messages, and one for the topics that only stay for their messages. Both are shared by class, then by user.
-//! Each class has a pool, which is guaranteed an equal share of the budget and may use what the others do not. Within a pool, the
+//! Each class has a pool of each kind, which is guaranteed an equal share of the budget and may use what the others do not. Within a pool, the
 //! user with the most bytes gives way. A topic belongs to one of its publishers, see [`takes_over`].
 //!
-//! The logs of filters have a pool too. They only repeat what the topics have, so they free their memory first, down to a small part
-//! of the budget.
+//! Messages give way in this order, see [`PoolKind`]: caches down to a small part of the budget, then bursts down to a quarter of it,
+//! and then retained messages.
 
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Shares};
@@ -14,11 +14,25 @@ use crate::class::ClassId;
 use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The pool of a class, or that of the logs of filters.
-pub(crate) type PoolId = Option<ClassId>;
+/// When the budget is used up, caches keep one part in this many of it.
+const CACHES_SHARE: usize = 16;
 
-/// When the budget is used up, the logs of filters keep one part in this many of it.
-const FILTERS_SHARE: usize = 16;
+/// The same for bursts. A full budget is normal, and bursts would otherwise lose messages then.
+const BURSTS_SHARE: usize = 4;
+
+/// What the messages of a log are kept for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PoolKind {
+    /// They only repeat what is retained elsewhere.
+    Cache,
+    /// All of them are young. The log has surplus, or it would have had to give way as one with retained messages.
+    Burst,
+    #[default]
+    Retained,
+}
+
+/// Each class has a pool of each kind.
+pub(super) type PoolId = (PoolKind, ClassId);
 
 /// The user that a topic log belongs to. It is shorter than a [`UserId`], and depends on a secret, so that no user can choose to
 /// share it with another one.
@@ -88,7 +102,7 @@ pub(super) struct Pools {
     pools: BTreeMap<PoolId, Pool>,
     bytes: usize,
     /// The pool that has grown last.
-    grown: PoolId,
+    grown: Option<PoolId>,
 }
 
 impl Pools {
@@ -106,6 +120,10 @@ impl Pools {
     }
 
     fn replace(&mut self, slot: LogSlot, before: Item, after: Item) {
+        if before.pool != after.pool {
+            self.update(slot, before, Item { bytes: 0, ..before });
+            return self.update(slot, Item { bytes: 0, ..after }, after);
+        }
         let pool = self.pools.entry(after.pool).or_default();
         if before.owner == after.owner {
             pool.owners.adjust(after.owner, before.bytes, after.bytes);
@@ -123,7 +141,7 @@ impl Pools {
         }
         self.bytes = self.bytes + after.bytes - before.bytes;
         if after.bytes > before.bytes {
-            self.grown = after.pool;
+            self.grown = Some(after.pool);
         }
     }
 
@@ -132,28 +150,42 @@ impl Pools {
         Budget::evictable(bytes_max).is_short(self.bytes + more)
     }
 
-    /// All shares are equal, so the largest pool exceeds its share most.
-    fn largest_pool(&self) -> Option<&Pool> {
-        self.pools.values().max_by_key(|pool| pool.owners.total())
+    fn of_kind(&self, kind: PoolKind) -> impl Iterator<Item = &Pool> {
+        self.pools.range((kind, ClassId(0))..=(kind, ClassId(u16::MAX))).map(|(_, pool)| pool)
     }
 
-    /// The log that has to give back the memory of messages first: the largest one of the largest user in the largest pool. `None`
-    /// while the messages are within `bytes_max`.
+    fn bytes_of(&self, kind: PoolKind) -> usize {
+        self.of_kind(kind).map(|pool| pool.owners.total()).sum()
+    }
+
+    /// All shares are equal, so the largest pool exceeds its share most.
+    fn largest_pool(&self, kind: PoolKind) -> Option<&Pool> {
+        self.of_kind(kind).max_by_key(|pool| pool.owners.total())
+    }
+
+    /// The log that has to give back the memory of messages first: the largest one of the largest user in the largest pool of the kind
+    /// whose turn it is. `None` while the messages are within `bytes_max`.
     #[inline]
     pub(super) fn next_to_shrink(&self, bytes_max: usize) -> Option<LogSlot> {
         if !self.is_short(0, bytes_max) {
             return None;
         }
-        let of_filters = self.pools.get(&None).filter(|pool| pool.owners.total() > bytes_max / FILTERS_SHARE);
-        of_filters.or_else(|| self.largest_pool())?.first_of_largest()
+        let shares = [(PoolKind::Cache, CACHES_SHARE), (PoolKind::Burst, BURSTS_SHARE)];
+        let beyond_share = shares.into_iter().find(|(kind, share)| self.bytes_of(*kind) > bytes_max / share);
+        self.largest_pool(beyond_share.map_or(PoolKind::Retained, |(kind, _)| kind))?.first_of_largest()
+    }
+
+    /// Whether bursts stay within their part of the budget if they grow by `more`.
+    pub(super) fn has_room_for_burst(&self, more: usize, bytes_max: usize) -> bool {
+        self.bytes_of(PoolKind::Burst) + more <= bytes_max / BURSTS_SHARE
     }
 
     /// The idle topic that is evicted first. A class that has its `share` makes space for its new topics itself, unless the largest
     /// class has topics without messages.
     pub(super) fn next_to_evict(&self, share: usize) -> Option<LogSlot> {
-        let largest = self.largest_pool()?;
+        let largest = self.largest_pool(PoolKind::Retained)?;
         let has_share = |pool: &&Pool| pool.owners.total() > share;
-        let pool = self.pools.get(&self.grown).filter(has_share).unwrap_or(largest);
+        let pool = self.grown.and_then(|id| self.pools.get(&id)).filter(has_share).unwrap_or(largest);
         let empty = [pool, largest].into_iter().find_map(|pool| pool.first_of(Owner::NOBODY));
         empty.map(|(_, slot)| slot).or_else(|| pool.first_of_largest())
     }
@@ -162,7 +194,7 @@ impl Pools {
     /// half of its memory, so that it does not grow again at once.
     pub(super) fn is_largest(&self, item: Item) -> bool {
         let Some(pool) = self.pools.get(&item.pool) else { return false };
-        self.pools.values().all(|other| other.owners.total() <= pool.owners.total())
+        self.of_kind(item.pool.0).all(|other| other.owners.total() <= pool.owners.total())
             && !pool.owners.usage(item.owner).is_smaller()
             && pool.first_of(item.owner).is_some_and(|(rank, _)| rank <= item.rank + 1)
     }

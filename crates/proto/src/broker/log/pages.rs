@@ -2,7 +2,8 @@
 //!
 //! A filter has no history of its own (R14). A subscription that starts before the filter's log, or falls behind it, reads what the
 //! topics retain, one page at a time. A request contains all that is needed to answer it, so any replica can, and each answer takes a
-//! limited amount of work. A subscription to a topic reads pages too if it begins with the last value, or has to seek its start.
+//! limited amount of work. A subscription to a topic reads pages too if it is behind a cache, begins with the last value, or has to seek
+//! its start.
 //!
 //! The matching topics are found in one of two ways. If few topics have the literal beginning of the filter, the ordered index of
 //! names lists them. Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the cursor.
@@ -111,6 +112,14 @@ pub(crate) fn with_prefix_of<'a, T>(
     names.take_while(move |(name, _)| name.starts_with(prefix))
 }
 
+/// The last of the messages of a topic after a position that follow each other, unless that is the last one of the log. It looks at
+/// `step` messages at most. A page for the topic has to end there, because it can only report losses before its first message.
+fn end_of_chain(log: &TopicLog, after: Position, step: usize) -> Option<Offset> {
+    let first = log.index_after(after);
+    let is_last = |index: &u64| *index >= first + step as u64 || log.prev(index + 1) != log.offset(*index);
+    log.offset((first..log.next_index().saturating_sub(1)).find(is_last)?)
+}
+
 /// A page whose messages are given by their topic log and their index in it.
 type FoundPage = Page<(LogSlot, u64)>;
 
@@ -196,7 +205,9 @@ impl Logs {
 
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
-        let to = replay.map_or(end, |replay| replay.to.min(end));
+        let mut to = replay.map_or(end, |replay| replay.to.min(end));
+        let evicted_to = self.evicted_to(name.partition, after.generation);
+        let own_log = self.find_topic(&name.text).filter(|_| !name.filter).map(|slot| &self[slot]);
         let since_start = match replay.map(|replay| replay.kind) {
             Some(ReplayKind::Seek(seek)) => {
                 let replay_to = replay.map(|replay| replay.to).filter(|to| *to <= end)?;
@@ -207,6 +218,15 @@ impl Logs {
             }
             Some(ReplayKind::Skip) => return Some((Page { to: to.max(after.offset), ..page }, examined)),
             Some(ReplayKind::Values) => unreachable!("values are read by read_values"),
+            // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss is a new one.
+            Some(ReplayKind::All(_)) if !name.filter => {
+                page.replay = None;
+                let start = own_log.map_or(evicted_to, |log| log.first_prev().offset).min(to);
+                if start > after.offset {
+                    return Some((Page { to: start, ..page }, examined));
+                }
+                None
+            }
             _ if mutations::on(Mutation::PageLossesHidden) => Some(Losses::default()),
             Some(ReplayKind::Last | ReplayKind::All(None)) => Some(Losses::default()),
             // On another replica than before, the losses since the start can't be told from earlier ones.
@@ -215,9 +235,15 @@ impl Logs {
             }
             None => None,
         };
-        let uncertain = Losses::uncertain(self.evicted_to(name.partition, after.generation).max(missed_to));
+        let uncertain = Losses::uncertain(evicted_to.max(missed_to));
+        if let Some(log) = own_log.filter(|_| after.offset < missed_to) {
+            to = to.min(end_of_chain(log, *after, step).unwrap_or(to));
+        }
         page.losses = match since_start {
             Some(losses) => losses,
+            None if !name.filter => {
+                own_log.map_or(Losses::uncertain(evicted_to), |log| Losses::of_topic_after(log, *after))
+            }
             None if is_wide => match self.examine_topics(name, step)? {
                 LossTracker { unexamined: Some(_), .. } => return Some((page, step)),
                 tracker => tracker.all.including(uncertain),

@@ -1,12 +1,11 @@
 //! Retention: evicts messages by the limits of their topic, by age, and by the memory budget of the shard.
 
-use super::frames::ENTRY_BYTES;
-use super::memory::{Item, Owner, takes_over};
+use super::frames::{ENTRY_BYTES, Frames};
+use super::limits::Limits;
+use super::memory::{Item, Owner, PoolKind, takes_over};
 use super::{Evictions, Logs};
 use crate::broker::base::LogSlot;
 use crate::broker::log::topic_log::{Arrival, TopicLog};
-use crate::class::Retention;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use std::time::Duration;
@@ -20,15 +19,19 @@ const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 10 + 3 + 2 + 2;
 /// Its usual length.
 const FRAME_OVERHEAD: usize = 20;
 
+/// Logs that become bursts before one gives memory back, so that this takes a bounded time.
+const SPARED_MAX: usize = 64;
+
 impl Logs {
-    /// The charge for the messages of a log, in the pool of its class or in that for all filters.
+    /// The charge for the messages of a log.
     #[inline]
     pub(super) fn messages_of(topic_log: &TopicLog) -> Item {
-        Item::of_messages(
-            (!topic_log.filter).then_some(topic_log.partition.class),
-            topic_log.owner,
-            topic_log.memory(),
-        )
+        Item::of_messages((topic_log.pool, topic_log.partition.class), topic_log.owner, topic_log.memory())
+    }
+
+    #[inline]
+    fn limits_of(&self, slot: LogSlot) -> Limits {
+        Limits::of(&self[slot], self.classes.class(self[slot].partition.class), self.cache_messages_max)
     }
 
     /// Appends a message to a log, and evicts older ones beyond the limits of its class.
@@ -45,7 +48,7 @@ impl Logs {
         if self[slot].is_original_topic() {
             self.index_message(slot, arrival.position.offset, arrival.prev);
         }
-        self.change(slot, 1, |topic_log, retain| add(topic_log, retain, arrival));
+        self.change(slot, 1, |topic_log, limits| add(topic_log, limits, arrival));
         if publisher != self[slot].owner {
             let bytes = ENTRY_BYTES + FRAME_OVERHEAD + arrival.entry.content_bytes();
             let random = mix(mix(self.secret ^ arrival.position.offset.0) ^ u64::from(slot));
@@ -66,18 +69,33 @@ impl Logs {
             |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_capacity(bytes));
         if has_capacity(topic_log)
             || !self.pools.is_short(topic_log.memory().max(bytes), self.bytes_max)
+            || topic_log.pool != PoolKind::Retained
+            || topic_log.frames().is_some_and(Frames::has_several_segments)
             || !self.pools.is_largest(Self::messages_of(topic_log))
+            || self.spare(slot, arrival.entry.ingress.at_age(Duration::ZERO))
         {
             return;
         }
-        let evicted = self.change(slot, 0, |topic_log, _| {
-            let mut evicted = 0;
-            while !has_capacity(topic_log) && topic_log.evict() {
-                evicted += 1;
-            }
-            evicted
-        });
+        let evicted = self.change(slot, 0, |topic_log, _| topic_log.evict_while(|log| !has_capacity(log)));
         self.evictions.by_budget += evicted as u64;
+    }
+
+    /// Lets a log with retained messages count as a burst instead of evicting them, if they are all young and bursts have room for them.
+    /// Returns whether it has done so.
+    fn spare(&mut self, slot: LogSlot, now: Time) -> bool {
+        let is_spared = self.limits_of(slot).is_young(&self[slot], now)
+            && self.pools.has_room_for_burst(self[slot].memory(), self.bytes_max);
+        if is_spared {
+            self.move_to_pool(slot, PoolKind::Burst);
+        }
+        is_spared
+    }
+
+    fn move_to_pool(&mut self, slot: LogSlot, kind: PoolKind) {
+        self.change(slot, 0, |topic_log, _| {
+            topic_log.pool = kind;
+            0
+        });
     }
 
     /// Applies `change` to a log, and updates the totals of memory and messages. `change` adds `added` messages, and returns the
@@ -86,17 +104,24 @@ impl Logs {
         &mut self,
         slot: LogSlot,
         added: usize,
-        change: impl FnOnce(&mut TopicLog, &Retention) -> usize,
+        change: impl FnOnce(&mut TopicLog, &Limits) -> usize,
     ) -> usize {
+        let limits = self.limits_of(slot);
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
-        let class = topic_log.partition.class;
         let before = Self::messages_of(topic_log);
+        let was_burst = topic_log.pool == PoolKind::Burst || limits.has_surplus(topic_log);
         let stored = topic_log.len();
         let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
-        let class = self.classes.class(class);
-        let evicted = change(topic_log, &class.retain_in_memory(topic_log.filter));
+        let evicted = change(topic_log, &limits);
         debug_assert!(added > 0 || evicted > 0 || stored == topic_log.len());
         self.messages = self.messages + topic_log.len() - stored;
+        let is_burst = topic_log.pool == PoolKind::Burst || limits.has_surplus(topic_log);
+        topic_log.pool = match (limits.is_cache, is_burst) {
+            (true, _) => PoolKind::Cache,
+            (false, true) => PoolKind::Burst,
+            (false, false) => PoolKind::Retained,
+        };
+        let needs_timer = topic_log.expires == 0 || (is_burst && !was_burst);
         let after = Self::messages_of(topic_log);
         self.pools.update(slot, before, after);
         if floor.is_some_and(|floor| floor != topic_log.first_prev()) {
@@ -105,23 +130,21 @@ impl Logs {
         if after.bytes == 0 && after.owner != Owner::NOBODY {
             self.set_owner(slot, Owner::NOBODY);
         }
-        self.schedule_expiry(slot);
+        if needs_timer && let Some(at) = limits.next_change(&self[slot], is_burst) {
+            self.schedule_expiry(slot, at);
+        }
         evicted
     }
 
-    /// Schedules the expiry of a log's first message.
-    fn schedule_expiry(&mut self, slot: LogSlot) {
-        let Some(topic_log) = self.table.at_mut(slot).filter(|topic_log| topic_log.expires == 0) else {
-            return;
-        };
-        let Some(first) = topic_log.frames().and_then(|frames| frames.first()) else { return };
-        let Some(age) = age(&self.classes.class(topic_log.partition.class).retain) else { return };
-        let tick = first.ingress.at_age(age).0.div_ceil(TICK_US);
-        topic_log.expires = u32::try_from(tick).unwrap_or(u32::MAX).max(1);
-        self.expiry.insert((topic_log.expires, slot));
+    /// Lets [`Logs::expire`] look at a log at this time, instead of any other.
+    fn schedule_expiry(&mut self, slot: LogSlot, at: Time) {
+        let tick = u32::try_from(at.0.div_ceil(TICK_US)).unwrap_or(u32::MAX).max(1);
+        let before = std::mem::replace(&mut self[slot].expires, tick);
+        self.expiry.remove(&(before, slot));
+        self.expiry.insert((tick, slot));
     }
 
-    /// Evicts messages that exceed the age limit of their class, and values whose time to live is over.
+    /// Evicts messages that exceed the age limit of their class, surplus that is not young any more, and values whose time to live is over.
     pub(crate) fn expire(&mut self, now: Time) {
         self.values.expire(now);
         while let Some((tick, slot)) = self.expiry.first().copied()
@@ -129,19 +152,18 @@ impl Logs {
         {
             self.expiry.pop_first();
             self[slot].expires = 0;
-            let evicted = self.change(slot, 0, |topic_log, retain| {
-                let Some(age) = age(retain) else { return 0 };
-                let mut evicted = 0;
-                while let Some(first) = topic_log.frames().and_then(|frames| frames.first())
-                    && first.ingress.at_age(age) <= now
-                    && topic_log.evict()
-                {
-                    evicted += 1;
-                }
+            let mut too_old = 0;
+            self.change(slot, 0, |topic_log, limits| {
+                let surplus = topic_log.evict_while(|log| limits.is_first_displaced(log, 0, now));
+                too_old =
+                    topic_log.evict_while(|log| log.first().is_some_and(|it| limits.is_too_old(it, now)));
                 topic_log.tidy();
-                evicted
+                if !limits.is_young(topic_log, now) {
+                    topic_log.pool = PoolKind::Retained;
+                }
+                surplus + too_old
             });
-            self.evictions.by_age += evicted as u64;
+            self.evictions.by_age += if self[slot].pool == PoolKind::Cache { 0 } else { too_old as u64 };
         }
     }
 
@@ -154,9 +176,29 @@ impl Logs {
     }
 
     /// Evicts messages until their memory is within the budget, see [`super::memory`].
-    pub(crate) fn keep_within_budget(&mut self) {
+    pub(crate) fn keep_within_budget(&mut self, now: Time) {
+        let mut spared = 0;
         while let Some(slot) = self.pools.next_to_shrink(self.bytes_max) {
-            let evicted = self.change(slot, 0, |topic_log, _| topic_log.give_back());
+            let pool = self[slot].pool;
+            let evicted = match pool {
+                PoolKind::Burst if self.limits_of(slot).has_surplus(&self[slot]) => {
+                    self.change(slot, 0, |log, limits| log.give_back(|log| limits.has_surplus(log)))
+                }
+                PoolKind::Burst => {
+                    self.move_to_pool(slot, PoolKind::Retained);
+                    0
+                }
+                PoolKind::Retained if spared < SPARED_MAX && self.spare(slot, now) => {
+                    spared += 1;
+                    0
+                }
+                PoolKind::Retained => self.change(slot, 0, |log, _| log.give_back(|_| true)),
+                // The messages of a cache are not lost.
+                PoolKind::Cache => {
+                    self.change(slot, 0, |log, _| log.give_back(|_| true));
+                    0
+                }
+            };
             self.evictions.by_budget += evicted as u64;
         }
     }
@@ -177,22 +219,13 @@ impl Logs {
 }
 
 /// Adds a message, and evicts older ones that exceed the limits. Returns the number of evicted messages.
-fn add(topic_log: &mut TopicLog, retain: &Retention, arrival: &Arrival<'_>) -> usize {
-    let mut evicted = 0;
+fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) -> usize {
+    // The message was received a moment ago. If it is older, a timer evicts what this leaves.
+    let now = arrival.entry.ingress.at_age(Duration::ZERO);
     // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics by pages.
-    let messages_max = if arrival.entry.is_purge() { 1 } else { retain.messages as usize };
+    let is_purge = arrival.entry.is_purge();
     // Evict first, because one message above the limit would double the memory of the index.
-    while topic_log.len() >= messages_max && topic_log.evict() {
-        evicted += 1;
-    }
+    let evicted = topic_log.evict_while(|log| is_purge || limits.is_first_displaced(log, 1, now));
     topic_log.append(arrival);
-    while topic_log.exceeds(retain.bytes) && topic_log.evict() {
-        evicted += 1;
-    }
-    evicted
-}
-
-fn age(retain: &Retention) -> Option<Duration> {
-    let age = retain.age?;
-    Some(if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age })
+    evicted + topic_log.evict_while(|log| limits.is_first_displaced(log, 0, now))
 }

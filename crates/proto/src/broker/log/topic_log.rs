@@ -11,11 +11,11 @@
 //!                         ▲cursor of a session
 //! ```
 //!
-//! The log of a topic has its history. The log of a filter only has copies of the latest messages that it has matched, which all its
-//! subscribers share. They read earlier ones from the topics, see [`super::pages`].
+//! The original log of a topic in memory has its history. Other logs only have copies of the latest messages, which all their
+//! subscribers share, see [`super::limits`]. They read earlier ones from the topics, see [`super::pages`].
 
 use super::idle::Kept;
-use super::memory::Owner;
+use super::memory::{Owner, PoolKind};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
@@ -136,6 +136,9 @@ pub(crate) enum Waking {
 /// Logs with up to this much memory keep it when messages expire.
 const KEPT_BYTES: usize = 1024;
 
+/// A large log gives memory back in steps of this size, so that it does not lose more messages than the budget requires.
+const GIVEN_BACK_BYTES_MAX: usize = 1 << 20;
+
 /// One topic, or one filter in one partition, on this shard.
 #[derive(Debug)]
 pub(crate) struct TopicLog {
@@ -150,6 +153,8 @@ pub(crate) struct TopicLog {
     pub(super) kept: Kept,
     /// The user that its messages are charged to, and the log itself while it is idle.
     pub(super) owner: Owner,
+    /// The kind of pool that its messages are charged to.
+    pub(super) pool: PoolKind,
     /// Whether it is in its partition's index of topic names.
     pub(super) is_indexed: bool,
     pub(crate) waking: Waking,
@@ -210,6 +215,7 @@ impl TopicLog {
             filter: name.filter,
             kept: Kept::ForUsers,
             owner: Owner::NOBODY,
+            pool: PoolKind::Retained,
             is_indexed: false,
             waking: Waking::Done,
             pending_replies: 0,
@@ -335,24 +341,37 @@ impl TopicLog {
         true
     }
 
-    /// Whether the log has more than one message and more than `bytes` of frames.
-    pub(crate) fn exceeds(&self, bytes: u32) -> bool {
-        self.frames().is_some_and(|frames| frames.len() > 1 && frames.frame_bytes() > bytes as usize)
+    /// Evicts the oldest messages for as long as a condition holds. Returns their number.
+    #[inline]
+    pub(super) fn evict_while(&mut self, condition: impl Fn(&Self) -> bool) -> usize {
+        let mut evicted = 0;
+        while condition(self) && self.evict() {
+            evicted += 1;
+        }
+        evicted
     }
 
-    /// Frees the unused memory if that is at least a quarter, and otherwise evicts the older half of the messages. Returns the
-    /// number of evicted messages.
-    pub(crate) fn give_back(&mut self) -> usize {
+    /// The total length of the stored frames.
+    pub(super) fn frame_bytes(&self) -> usize {
+        self.frames().map_or(0, Frames::frame_bytes)
+    }
+
+    /// The oldest message.
+    pub(super) fn first(&self) -> Option<&IndexEntry> {
+        self.frames()?.first()
+    }
+
+    /// Frees the unused memory if that is at least a quarter. Otherwise it evicts the older half of the messages, but no more than
+    /// [`GIVEN_BACK_BYTES_MAX`], and only while `may_evict` holds. Returns the number of evicted messages.
+    pub(super) fn give_back(&mut self, may_evict: impl Fn(&Self) -> bool) -> usize {
         let memory = self.memory();
         self.shrink();
         if 4 * self.memory() <= 3 * memory {
             return 0;
         }
         let used = self.memory_used();
-        let mut evicted = 0;
-        while 2 * self.memory_used() > used && self.evict() {
-            evicted += 1;
-        }
+        let kept = used - used.div_ceil(2).min(GIVEN_BACK_BYTES_MAX);
+        let evicted = self.evict_while(|log| log.memory_used() > kept && may_evict(log));
         self.shrink();
         evicted
     }
@@ -414,6 +433,13 @@ impl TopicLog {
     /// The position before the last message; the head if there is none.
     pub(crate) fn before_last(&self) -> Position {
         self.position(if self.head > self.start { self.head_prev } else { self.head })
+    }
+
+    /// The position after which a new cache of this log begins. Its subscribers read earlier messages by pages. The cache of a topic
+    /// gets the last message, so that a subscription that starts with that one needs no page.
+    pub(crate) fn start_of_cache(&self) -> Position {
+        let last = self.next_index().checked_sub(1).filter(|_| !self.filter);
+        last.and_then(|last| self.prev(last)).map_or_else(|| self.last(), |prev| self.position(prev))
     }
 
     /// The position before the first message: everything up to here is evicted.

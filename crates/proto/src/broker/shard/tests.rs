@@ -21,6 +21,7 @@ use crate::ids::{Replica, TopicLogId};
 use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{ErrorCode, Generation, Position};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 const NOW: Time = Time(1_000_000);

@@ -1,12 +1,13 @@
 //! Pages from the disk: the same answers that `log/pages.rs` gives from memory.
 //!
-//! If only a few matching topics have messages after the cursor, their records are followed backwards from their heads. If none has,
-//! no block is read. Otherwise the blocks are scanned forwards from the cursor.
+//! If only a few matching topics have messages after the cursor, their records are followed backwards from their heads, or from
+//! [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks are scanned forwards from the cursor.
 
 use super::block::{Block, Record};
 use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Rule, Scanned, Source};
 use super::stored_log::StoredLog;
 use super::summary::Head;
+use crate::broker::base::entry::Entry;
 use crate::broker::log::losses::{Baseline, Losses};
 use crate::broker::log::pages::{Replay, ReplayKind, with_prefix_of};
 use crate::broker::log::seek::Seek;
@@ -29,6 +30,14 @@ fn matching<'a>(log: &'a StoredLog, name: &'a TopicLogName) -> impl Iterator<Ite
     candidates.filter(|(topic, _)| TopicFilter::selects(&name.text, topic))
 }
 
+/// What was found by following the records of a topic back from an offset.
+struct Walk {
+    from: Offset,
+    /// The offset and the size in a page of each retained message, oldest first.
+    records: Vec<(Offset, usize)>,
+    end: ChainEnd,
+}
+
 /// Collects the losses of a page.
 struct LossCounter {
     rule: Rule,
@@ -39,10 +48,10 @@ struct LossCounter {
 
 impl LossCounter {
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
-    fn add(&mut self, head: &Head, to: Offset, removed_ms: u64) {
+    /// `time_ms` is the time of the last one, if that is known.
+    fn add(&mut self, head: &Head, to: Offset, time_ms: Option<u64>, removed_ms: u64) {
         let has_changed = |(end, began_ms): (Offset, u64)| {
-            let has_aged =
-                self.rule.retention.age.is_some() && self.rule.wall_ms > began_ms && to > head.start;
+            let has_aged = to > head.start && self.rule.has_aged_since(began_ms, time_ms);
             head.last > end || removed_ms >= began_ms || has_aged
         };
         if self.replay.is_none_or(has_changed) {
@@ -63,7 +72,7 @@ impl LossCounter {
             Rule { wall_ms, ..self.rule }.retains(&earlier, record)
         };
         if self.replay.is_none_or(was_retained) {
-            self.add(head, record.offset, u64::MAX);
+            self.add(head, record.offset, None, u64::MAX);
         }
     }
 
@@ -102,7 +111,7 @@ impl<S: Source> Reader<'_, S> {
             }
         }
         let mut page = match self.follow_topics(name, after, to, &mut counter)? {
-            Some(offsets) => self.fill_counting(page, offsets, &mut counter)?,
+            Some((offsets, to)) => self.fill_counting(Page { to, ..page }, offsets, &mut counter)?,
             None => self.scan_page(name, after, page, &mut counter)?,
         };
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
@@ -135,14 +144,15 @@ impl<S: Source> Reader<'_, S> {
         Ok((heads.len() <= FOLLOWED_TOPICS_MAX).then_some(heads))
     }
 
-    /// The offsets of the retained messages in a range. `None` if the blocks have to be scanned for them.
+    /// The offsets of the retained messages in a range, or in a first part of it, and the end of that part. `None` if the blocks have to
+    /// be scanned for them.
     fn follow_topics(
         &mut self,
         name: &TopicLogName,
         after: Offset,
-        to: Offset,
+        mut to: Offset,
         counter: &mut LossCounter,
-    ) -> Result<Option<Vec<Offset>>, S::Error> {
+    ) -> Result<Option<(Vec<Offset>, Offset)>, S::Error> {
         let Some(heads) = self.few_heads(name, after)? else { return Ok(None) };
         let mut offsets = Vec::new();
         for (topic, head) in heads {
@@ -150,19 +160,39 @@ impl<S: Source> Reader<'_, S> {
                 counter.add_uncertain(head.last);
                 continue;
             }
-            let end = self.follow(&head, after, false, |record| {
-                offsets.extend((record.offset <= to).then_some(record.offset));
-                Continue(())
-            })?;
-            match end {
+            let waypoint = self.source.with_log(|log| log.waypoints.next(&topic, after))?;
+            let mut walk = self.follow_topic(&head, after, waypoint.unwrap_or(head.last))?;
+            if waypoint.is_some() && walk.records.is_empty() {
+                // The waypoint is not retained any more, and only the head leads to the end of what is lost.
+                walk = self.follow_topic(&head, after, head.last)?;
+            }
+            match walk.end {
                 ChainEnd::Done => {}
-                ChainEnd::Removed(to) => {
-                    counter.add(&head, to, self.source.with_log(|log| log.header.sweeps.removed.1)?)
+                ChainEnd::Removed(to, time_ms) => {
+                    counter.add(&head, to, time_ms, self.source.with_log(|log| log.header.sweeps.removed.1)?)
                 }
                 ChainEnd::Abandoned => return Ok(None),
             }
+            if walk.from < head.last {
+                to = to.min(walk.from);
+            }
+            let page_bytes = self.page_bytes_max();
+            self.source.with_log(|log| log.waypoints.record(&topic, &walk.records, page_bytes))?;
+            offsets.extend(walk.records.into_iter().map(|(offset, _)| offset));
         }
-        Ok(Some(offsets))
+        offsets.retain(|offset| *offset <= to);
+        Ok(Some((offsets, to)))
+    }
+
+    /// Follows a topic back from its record at `from` to an offset.
+    fn follow_topic(&mut self, head: &Head, after: Offset, from: Offset) -> Result<Walk, S::Error> {
+        let mut records = Vec::new();
+        let end = self.follow(head, after, from, false, |record| {
+            records.push((record.offset, size_of::<Entry>() + record.bytes() as usize));
+            Continue(())
+        })?;
+        records.reverse();
+        Ok(Walk { from, records, end })
     }
 
     /// The offsets of the last messages of the matching topics, as far as they are in a range.
@@ -267,7 +297,7 @@ impl<S: Source> Reader<'_, S> {
             let (removed_to, removed_ms) = log.header.sweeps.removed;
             if removed_to > after {
                 let heads = matching(log, name).filter(|(_, head)| head.start > after);
-                heads.for_each(|(_, head)| counter.add(head, head.start, removed_ms));
+                heads.for_each(|(_, head)| counter.add(head, head.start, None, removed_ms));
             }
         })?;
         Ok(page)
@@ -314,7 +344,7 @@ impl<S: Source> Reader<'_, S> {
         let wall_ms = self.rule.wall_ms;
         for (_, head) in heads {
             let enough = offsets.len() + count as usize;
-            let end = self.follow(&head, Offset(0), true, |record| {
+            let end = self.follow(&head, Offset(0), head.last, true, |record| {
                 offsets
                     .extend((record.offset <= to && !record.has_expired(wall_ms)).then_some(record.offset));
                 if offsets.len() < enough { Continue(()) } else { Break(()) }

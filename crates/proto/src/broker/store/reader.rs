@@ -4,7 +4,8 @@ use super::block::{Block, Record};
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::mail::store::{Read, ReadKind, ReadResult};
-use crate::class::Retention;
+use crate::class::{BURST_BYTES_MAX, Retention};
+use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -14,6 +15,9 @@ const CHAIN_STEPS_MAX: u64 = 2048;
 
 /// After this many steps, their average length tells how many it will take in all.
 const CHAIN_STEPS_SAMPLED: u64 = 64;
+
+/// The sample ends earlier if its records have this many bytes, so that it does not cost much more than the page.
+const CHAIN_BYTES_SAMPLED: u64 = 64 << 10;
 
 /// Bytes of blocks that one read scans, for each unit of [`Read::step`]. That is 1 MiB by default.
 const SCAN_BYTES_PER_STEP: usize = 256;
@@ -75,12 +79,43 @@ impl Rule {
 
     /// The messages that a topic does not retain all come before those that it does.
     pub(super) fn retains(self, head: &Head, record: &Record<'_>) -> bool {
-        let later = head.totals.messages.saturating_sub(record.totals.messages);
-        let bytes = head.totals.bytes.saturating_sub(record.totals.bytes) + record.bytes();
-        let fits =
-            later == 0 || (later < self.retention.messages.into() && bytes <= self.retention.bytes.into());
-        fits && record.offset > head.start && !self.is_too_old(record.time_ms)
+        let is_in_burst =
+            || self.is_young(record.time_ms) && bytes_from(head, record) <= BURST_BYTES_MAX.into();
+        (self.fits(head, record) || is_in_burst())
+            && record.offset > head.start
+            && !self.is_too_old(record.time_ms)
     }
+
+    /// Whether a record is within the limits of its topic for the number and the bytes of messages.
+    pub(super) fn fits(self, head: &Head, record: &Record<'_>) -> bool {
+        let later = head.totals.messages.saturating_sub(record.totals.messages);
+        later == 0
+            || (later < self.retention.messages.into()
+                && bytes_from(head, record) <= self.retention.bytes.into())
+    }
+
+    fn is_young(self, time_ms: u64) -> bool {
+        let burst = self.retention.burst;
+        !burst.is_zero()
+            && u128::from(self.wall_ms) < u128::from(time_ms) + burst.as_millis()
+            && !mutations::on(Mutation::BurstEvicted)
+    }
+
+    /// Whether a message may have got too old, or have stopped being young, since an earlier time. Its own time may be unknown.
+    pub(super) fn has_aged_since(self, wall_ms: u64, time_ms: Option<u64>) -> bool {
+        let earlier = Self { wall_ms, ..self };
+        match time_ms {
+            Some(ms) => {
+                (earlier.is_too_old(ms), earlier.is_young(ms)) != (self.is_too_old(ms), self.is_young(ms))
+            }
+            None => self.retention.age.is_some() && self.wall_ms > wall_ms,
+        }
+    }
+}
+
+/// The bytes of a record and of the later ones of its topic.
+fn bytes_from(head: &Head, record: &Record<'_>) -> u64 {
+    head.totals.bytes.saturating_sub(record.totals.bytes) + record.bytes()
 }
 
 /// One read.
@@ -104,37 +139,41 @@ pub(super) enum Scanned<'a> {
 pub(super) enum ChainEnd {
     /// The visitor has seen enough, or has seen all.
     Done,
-    /// The message at this offset and those before it are not retained.
-    Removed(Offset),
+    /// The message at this offset and those before it are not retained. It comes with its time, if that is still known.
+    Removed(Offset, Option<u64>),
     /// There are too many records, or one of them is lost, so the blocks have to be scanned.
     Abandoned,
 }
 
 impl<S: Source> Reader<'_, S> {
-    /// Visits the retained records of a topic that come after an offset, newest first.
+    /// Visits the retained records of a topic that come after an offset, newest first. It begins with its record at `from`.
     pub(super) fn follow(
         &mut self,
         head: &Head,
         after: Offset,
+        from: Offset,
         is_bounded: bool,
         mut visit: impl FnMut(&Record<'_>) -> ControlFlow<()>,
     ) -> Result<ChainEnd, S::Error> {
-        let mut offset = head.last;
+        let mut offset = from;
         let mut block = Arc::new(Block::default());
         let mut steps = 0;
-        let is_short = is_bounded || u64::from(self.rule.retention.messages) < CHAIN_STEPS_MAX;
+        let Retention { messages, burst, .. } = self.rule.retention;
+        let is_short = is_bounded || (u64::from(messages) < CHAIN_STEPS_MAX && burst.is_zero());
+        let mut sampled_bytes = 0;
+        let mut is_sampled = is_short;
         while offset > after {
             if offset <= head.start || self.rule.is_empty(head) {
-                return Ok(ChainEnd::Removed(offset));
+                return Ok(ChainEnd::Removed(offset, None));
             }
-            steps += 1;
-            let expected =
-                || (head.last.0 - after.max(head.start).0).saturating_mul(steps) / (head.last.0 - offset.0);
-            if steps > CHAIN_STEPS_MAX
-                || (steps == CHAIN_STEPS_SAMPLED && !is_short && expected() > CHAIN_STEPS_MAX)
+            let expected = || (from.0 - after.max(head.start).0).saturating_mul(steps) / (from.0 - offset.0);
+            let has_sample = steps == CHAIN_STEPS_SAMPLED || sampled_bytes > CHAIN_BYTES_SAMPLED;
+            if steps == CHAIN_STEPS_MAX
+                || (has_sample && !std::mem::replace(&mut is_sampled, true) && expected() > CHAIN_STEPS_MAX)
             {
                 return Ok(ChainEnd::Abandoned);
             }
+            steps += 1;
             if offset <= block.from || offset > block.to {
                 block = self.source.block(offset)?;
             }
@@ -144,10 +183,11 @@ impl<S: Source> Reader<'_, S> {
                     if visit(&record).is_break() {
                         break;
                     }
+                    sampled_bytes += record.bytes();
                     offset = record.prev;
                 }
                 // A sweep has removed it since the head was read, or will do so.
-                None | Some(_) => return Ok(ChainEnd::Removed(offset)),
+                record => return Ok(ChainEnd::Removed(offset, record.map(|record| record.time_ms))),
             }
         }
         Ok(ChainEnd::Done)

@@ -3,6 +3,7 @@
 use super::block::{Block, Blocks, Record, Totals};
 use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
+use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::mail::store::{Change, UserAmounts, UserCells};
@@ -25,6 +26,7 @@ pub struct StoredLog {
     /// What has changed since the last flush began. Its header is filled in by the next one.
     changes: Option<Summary>,
     pub(super) sweep: Option<Sweep>,
+    pub(super) waypoints: Waypoints,
 }
 
 /// What a flush has to store for one replica.
@@ -45,6 +47,7 @@ impl StoredLog {
             unflushed: Blocks::new(Offset(0), block_bytes),
             changes: Some(Summary::default()),
             sweep: None,
+            waypoints: Waypoints::default(),
         }
     }
 
@@ -63,6 +66,7 @@ impl StoredLog {
             topics_by_user,
             changes: None,
             sweep: None,
+            waypoints: Waypoints::default(),
         }
     }
 

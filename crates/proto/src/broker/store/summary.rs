@@ -65,6 +65,8 @@ pub(super) struct Sweeps {
     pub(super) bytes: u64,
     /// An estimate of how much of that newer messages have displaced.
     pub(super) displaced_bytes: u64,
+    /// What the last complete sweep has left only because it was young.
+    pub(super) surplus_bytes: u64,
     /// The last purged record that no sweep has begun to remove.
     pub(super) purged_to: Option<Offset>,
     /// The time of the oldest record, if there is one.

@@ -7,7 +7,7 @@ use super::block::{Block, Blocks, Record};
 use super::reader::{BLOCK_OVERHEAD, Rule, Source};
 use super::stored_log::StoredLog;
 use crate::broker::mail::store::UserCells;
-use crate::class::{Retention, SESSION_SUFFIX, is_internal};
+use crate::class::{BURST_BYTES_MAX, Retention, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::sync::Arc;
@@ -72,16 +72,22 @@ impl StoredLog {
         }
         let (checked_ms, applied) = *sweeps.complete.get_or_insert((wall_ms, retention));
         let interval = if sweeps.purged_to.is_some() { limits.purge_interval } else { limits.check_interval };
-        let is_complete = sweeps.displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2)
+        let since_checked = Duration::from_millis(wall_ms.saturating_sub(checked_ms));
+        // Displaced records stay while they are young, unless their topic has more than a burst may have.
+        let are_free = since_checked >= retention.burst
+            || sweeps.displaced_bytes >= sweeps.surplus_bytes.max(BURST_BYTES_MAX.into());
+        let displaced_bytes = sweeps.displaced_bytes + sweeps.surplus_bytes;
+        let is_complete = (are_free && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
             || retention.messages < applied.messages
             || retention.bytes < applied.bytes
-            || u128::from(wall_ms.saturating_sub(checked_ms)) >= interval.as_millis();
+            || since_checked >= interval;
         let overdue = Retention { age: retention.age.map(|age| age + age / AGE_SLACK_PART), ..retention };
         let has_aged =
             sweeps.oldest_ms.is_some_and(|time_ms| Rule { retention: overdue, wall_ms }.is_too_old(time_ms));
         if is_complete {
             sweeps.complete = Some((wall_ms, retention));
             sweeps.displaced_bytes = 0;
+            sweeps.surplus_bytes = 0;
             // Purged messages that are not flushed yet are left for the next sweep.
             sweeps.purged_to.take_if(|to| *to <= flushed_to);
         }
@@ -107,6 +113,10 @@ impl StoredLog {
             }
             if !is_retained && head.is_some() {
                 self.remove_up_to(record.topic, record.offset, wall_ms);
+            }
+            let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
+            if is_complete && is_retained && head.is_some_and(|head| !rule.fits(&head, &record)) {
+                self.header.sweeps.surplus_bytes += record.share_bytes();
             }
             if rule.is_too_old(record.time_ms) {
                 self.header.sweeps.aged = (record.offset, record.time_ms).max(self.header.sweeps.aged);

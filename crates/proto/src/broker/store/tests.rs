@@ -4,6 +4,7 @@
 
 use super::{Block, Change, Clock, Context, Read, ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary};
 use super::{SweepLimits, read, sweep};
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::identity::UserId;
 use crate::broker::log::pages::{Replay, ReplayKind};
@@ -108,12 +109,14 @@ struct Disk {
     /// All summaries that were flushed.
     summary: Summary,
     block_bytes: usize,
+    blocks_read: usize,
 }
 
 impl Source for Disk {
     type Error = Infallible;
 
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Infallible> {
+        self.blocks_read += 1;
         let flushed = || Arc::clone(self.blocks.range(offset..).next().unwrap().1);
         Ok(self.log.unflushed_block(offset).unwrap_or_else(flushed))
     }
@@ -148,6 +151,10 @@ impl Disk {
     }
 }
 
+fn memory_config(classes: &Arc<ClassSet>) -> ShardConfig {
+    ShardConfig { classes: Arc::clone(classes), messages_bytes_max: usize::MAX / 2, ..ShardConfig::default() }
+}
+
 /// The two replicas.
 struct Replicas {
     classes: Arc<ClassSet>,
@@ -166,8 +173,14 @@ impl Replicas {
         let classes = Arc::new(ClassSet::complete(vec![class]).unwrap());
         let log = StoredLog::new(GENERATION, block_bytes);
         Self {
-            memory: Logs::new(1, Arc::clone(&classes), usize::MAX / 2),
-            disk: Disk { log, blocks: BTreeMap::new(), summary: Summary::default(), block_bytes },
+            memory: Logs::new(1, &memory_config(&classes)),
+            disk: Disk {
+                log,
+                blocks: BTreeMap::new(),
+                summary: Summary::default(),
+                block_bytes,
+                blocks_read: 0,
+            },
             classes,
             retention,
             published: Vec::new(),
@@ -290,7 +303,7 @@ impl Replicas {
         let mut summary = self.disk.summary.clone();
         self.disk.log.add_unflushed_values(&mut summary);
         summary.trim(self.wall_ms(), usize::MAX);
-        let mut logs = Logs::new(1, Arc::clone(&self.classes), 0);
+        let mut logs = Logs::new(1, &memory_config(&self.classes));
         for (offset, value) in summary.take_values() {
             logs.values.apply(PARTITION, offset, &value);
         }
@@ -511,14 +524,12 @@ fn any_event() -> impl Strategy<Value = Event> {
 
 fn any_retention() -> impl Strategy<Value = Retention> {
     let age = || select(vec![None, Some(Duration::from_secs(1)), Some(Duration::from_secs(4))]);
-    let by_count = (select(vec![1, 2, 5, 1000]), age()).prop_map(|(messages, age)| Retention {
-        messages,
-        bytes: 1 << 20,
-        age,
-    });
-    let by_bytes = (0..5u32, age()).prop_map(|(bodies, age)| {
+    let burst = || select(vec![0, 0, 500, 2000]).prop_map(Duration::from_millis);
+    let by_count = (select(vec![1, 2, 5, 1000]), age(), burst())
+        .prop_map(|(messages, age, burst)| Retention { messages, bytes: 1 << 20, age, burst });
+    let by_bytes = (0..5u32, age(), burst()).prop_map(|(bodies, age, burst)| {
         let bytes = bodies * BODY_BYTES as u32 + 300;
-        Retention { messages: 8, bytes, age }
+        Retention { messages: 8, bytes, age, burst }
     });
     prop_oneof![3 => by_count, 1 => by_bytes]
 }
@@ -574,7 +585,12 @@ proptest! {
 fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
     let publish = Event::Publish { topic: 0, size: 1, ttl_ticks: 0, is_last_value: false };
     let case = Case {
-        retention: Retention { messages: 1, bytes: 1 << 20, age: Some(Duration::from_secs(1)) },
+        retention: Retention {
+            messages: 1,
+            bytes: 1 << 20,
+            age: Some(Duration::from_secs(1)),
+            burst: Duration::ZERO,
+        },
         block_bytes: 100,
         step: 100,
         filter: "b.0",
@@ -584,4 +600,25 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
         after_first_page: Vec::new(),
     };
     case.run().unwrap();
+}
+
+/// The store follows the records of the shorter backlog, and scans the blocks for the longer one.
+#[test]
+fn backlog_is_read_in_linear_time() {
+    for count in [1_000, 4_000] {
+        let retention = Retention { messages: 1, bytes: 1, age: None, burst: Duration::from_secs(1) };
+        let mut replicas = Replicas::new(retention, 4_000);
+        (0..count).for_each(|_| replicas.publish(0, Properties::default(), vec![0; 8_000]));
+        replicas.disk.flush();
+        let mut request =
+            PageRequest { name: name_of(&topic_name(0)), after: position(Offset(0)), replay: None };
+        let mut messages = 0;
+        while request.after.offset < replicas.end() {
+            let page = replicas.read_disk(&request, 4096);
+            messages += page.messages.len();
+            request.after.offset = page.to;
+        }
+        assert_eq!(messages, count);
+        assert!(replicas.disk.blocks_read < 4 * count, "{} blocks were read", replicas.disk.blocks_read);
+    }
 }

@@ -1,5 +1,5 @@
-//! Catch-up: a subscription to a filter reads pages while it is before the log of the filter (R14). So does a subscription to a
-//! topic on disk. One to a topic in memory only reads pages during a replay.
+//! Catch-up: a subscription reads pages while it is before a log that only caches the latest messages, such as that of a filter (R14).
+//! A subscription to a log that has the history of its topic only reads pages during a replay.
 //!
 //! ```text
 //!             ┌── no replica can serve it ◄──┐
@@ -12,13 +12,14 @@
 //! to the same filter that are at the same position share a request and its page.
 
 use super::Subscriptions;
+use super::lookahead::Reads;
 use crate::broker::base::Turn;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, SubIndex, work};
-use crate::broker::clients::cursors::{Reads, SubState};
+use crate::broker::clients::cursors::SubState;
 use crate::broker::log::losses::Losses;
 use crate::broker::log::pages::Replay;
 use crate::broker::log::topic_log::{Arrival, SubscriberRef, TopicLog};
@@ -278,9 +279,10 @@ impl CatchUps {
     }
 }
 
-/// How a subscription reads this log. The log of a filter only has the latest messages, and so has that of a topic on disk.
+/// How a subscription reads this log.
+#[inline]
 pub(super) fn reads_of(log: &TopicLog, turn: &Turn) -> Reads {
-    if log.filter || turn.is_on_disk(log.partition.class) { Reads::Latest } else { Reads::Topic }
+    Reads::of(log, turn.config.classes.class(log.partition.class))
 }
 
 /// Whether a subscription to a log with only the latest messages has to read a page next, because the log does not continue at its cursor.
@@ -293,10 +295,10 @@ impl Subscriptions<'_> {
     /// Lets a subscription read pages from its cursor on.
     pub(super) fn begin_catch_up(&mut self, subscriber: SubscriberRef, replay: Option<Replay>) {
         let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
-        let SubState::Active { reads, has_delivered, .. } = &mut sub.state else {
+        let SubState::Active { reads_pages, has_delivered, .. } = &mut sub.state else {
             unreachable!("a waiting subscription catches up")
         };
-        *reads = Reads::Pages;
+        *reads_pages = true;
         let head = self.logs[sub.log].head().offset;
         let began_at = if *has_delivered { Offset(0) } else { head };
         let reads_to = replay.map(|replay| replay.to).filter(|to| *to > head).unwrap_or_default();
@@ -364,17 +366,12 @@ impl Subscriptions<'_> {
     /// Decides where a subscription that may read pages gets its next messages from. It may have ended, or got a page, since it ran out.
     fn continue_reading(&mut self, subscriber: SubscriberRef) {
         self.turn.work += work::SUBSCRIPTION;
-        let Some(sub) = self.clients.sub(subscriber).filter(|sub| {
-            sub.reads_pages()
-                || (!sub.is_waiting() && reads_of(&self.logs[sub.log], self.turn) == Reads::Latest)
-        }) else {
-            return;
-        };
+        let Some(sub) = self.clients.sub(subscriber).filter(|sub| !sub.is_waiting()) else { return };
         let log = &self.logs[sub.log];
         let cursor = sub.cursor;
         let index = log.index_after(cursor);
-        let own_reads = reads_of(log, self.turn);
-        let is_before = own_reads == Reads::Latest && is_before(log, cursor, index, self.turn.now);
+        let is_before =
+            reads_of(log, self.turn) == Reads::Latest && is_before(log, cursor, index, self.turn.now);
         let Some(catch_up) = self.state.catch_ups.all.get_mut(&subscriber) else {
             if is_before {
                 return self.begin_catch_up(subscriber, None);
@@ -395,10 +392,10 @@ impl Subscriptions<'_> {
             return self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
         }
         self.state.catch_ups.remove(subscriber);
-        if let SubState::Active { reads, next_index, .. } =
+        if let SubState::Active { reads_pages, next_index, .. } =
             &mut self.clients[subscriber.client].cursors[subscriber.sub].state
         {
-            *reads = own_reads;
+            *reads_pages = false;
             *next_index = index;
         }
         self.clients.wake_subscriber(subscriber);

@@ -48,7 +48,7 @@ impl Subscriptions<'_> {
             self.begin_sample(slot, entry, self.turn.now);
             self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
             self.logs.evict_idle(self.turn.config.topics_bytes_max);
-            self.logs.keep_within_budget();
+            self.logs.keep_within_budget(self.turn.now);
         }
     }
 
@@ -140,7 +140,7 @@ impl Subscriptions<'_> {
             && self.feeds().append(slot, position, prev, entry)
         {
             self.begin_sample(slot, entry, stored_at);
-            self.logs.keep_within_budget();
+            self.logs.keep_within_budget(self.turn.now);
             self.notify(slot, entry);
         }
     }

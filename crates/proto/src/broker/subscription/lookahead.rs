@@ -4,12 +4,30 @@
 //! or conflated.
 
 use super::catch_up::HeldPage;
-use crate::broker::clients::cursors::Reads;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
-use crate::class::{Overflow, PartitionId};
+use crate::class::{Class, Overflow, PartitionId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{GapReason, Offset, Position};
+
+/// Where a subscription gets its messages from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reads {
+    /// The log of its topic. Messages that are missing there are lost.
+    Topic,
+    /// A cache of the latest messages. Messages that are missing there may still be retained.
+    Latest,
+    /// Pages of retained messages, until it has caught up with that log.
+    Pages,
+}
+
+impl Reads {
+    /// How a subscription reads a log of this class, unless it reads pages.
+    #[inline]
+    pub(super) fn of(log: &TopicLog, class: &Class) -> Self {
+        if log.is_cache(class) { Self::Latest } else { Self::Topic }
+    }
+}
 
 /// A copy of a cursor, which runs ahead of what was sent.
 #[derive(Clone, Copy)]

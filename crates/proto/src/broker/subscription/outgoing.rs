@@ -4,11 +4,11 @@
 //! ahead and moves the cursors itself, because it does so only after its socket has accepted the frames.
 
 use super::Subscriptions;
-use super::catch_up::{CatchUps, is_before};
-use super::lookahead::{Batch, Lookahead};
+use super::catch_up::{CatchUps, is_before, reads_of};
+use super::lookahead::{Batch, Lookahead, Reads};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn};
-use crate::broker::clients::cursors::{Reads, Sub, SubState};
+use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::window::Runs;
 use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
@@ -217,24 +217,24 @@ impl<'a> Outgoing<'a> {
     #[inline]
     pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
         let sub = &self.client.cursors[index];
-        let SubState::Active { mut next_index, mut has_delivered, reads, .. } = sub.state else {
+        let SubState::Active { mut next_index, mut has_delivered, reads_pages, .. } = sub.state else {
             return None;
         };
         let log = self.log(index);
         let cursor = sub.cursor;
         let mut page = None;
-        if reads == Reads::Pages {
+        if reads_pages {
             let catch_up = self.catch_ups.get(self.subscriber(index));
             page = catch_up.page();
             next_index = log.index_after(cursor);
             has_delivered &= cursor.offset >= catch_up.began_at;
         }
-        let overflow = self.turn.config.classes.class(log.partition.class).overflow;
+        let class = self.turn.config.classes.class(log.partition.class);
         Some(Lookahead {
             log,
-            reads,
+            reads: if reads_pages { Reads::Pages } else { Reads::of(log, class) },
             page,
-            overflow,
+            overflow: class.overflow,
             has_delivered,
             sent: cursor,
             cursor,
@@ -255,9 +255,8 @@ impl<'a> Outgoing<'a> {
         let count = if !is_known { 0 } else { log.next_index() - log.index_after(from) };
         // A client tells values from later messages by the head, so that must not include what was stored since the start.
         let head = match self.client.cursors[index].state {
-            SubState::Active { wants_values: true, reads, .. } => {
-                let replay =
-                    (reads == Reads::Pages).then(|| self.catch_ups.get(self.subscriber(index)).replay);
+            SubState::Active { wants_values: true, reads_pages, .. } => {
+                let replay = reads_pages.then(|| self.catch_ups.get(self.subscriber(index)).replay);
                 replay.flatten().map_or(from, |replay| Position { offset: replay.to, ..from })
             }
             SubState::Active { .. } | SubState::Waiting(_) => log.head(),
@@ -334,8 +333,10 @@ impl<'a> Outgoing<'a> {
         self.count(Stat::Gaps, 1);
         self.charge_one(sub, to, 0);
         self.move_cursor(sub, to, self.log(sub).index_after(to));
-        if let SubState::Active { has_delivered, reads: Reads::Latest, .. } =
-            &mut self.client.cursors[sub].state
+        let reads_cache = reads_of(self.log(sub), self.turn) == Reads::Latest;
+        if reads_cache
+            && let SubState::Active { has_delivered, reads_pages: false, .. } =
+                &mut self.client.cursors[sub].state
         {
             // The subscription begins anew in another generation. What that has evicted so far does not show that the client is slow.
             *has_delivered &= reason != GapReason::Generation;
@@ -386,11 +387,12 @@ impl<'a> Outgoing<'a> {
     fn may_need_page(&self, index: SubIndex) -> bool {
         let sub = &self.client.cursors[index];
         match sub.state {
-            SubState::Waiting(_) | SubState::Active { reads: Reads::Topic, .. } => false,
-            SubState::Active { reads: Reads::Latest, next_index, .. } => {
-                is_before(&self.logs[sub.log], sub.cursor, next_index, self.now)
+            SubState::Waiting(_) => false,
+            SubState::Active { reads_pages: false, next_index, .. } => {
+                let log = &self.logs[sub.log];
+                is_before(log, sub.cursor, next_index, self.now) && reads_of(log, self.turn) == Reads::Latest
             }
-            SubState::Active { reads: Reads::Pages, .. } => true,
+            SubState::Active { reads_pages: true, .. } => true,
         }
     }
 }

@@ -4,11 +4,12 @@
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
 
 use super::catch_up::reads_of;
+use super::lookahead::Reads;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
-use crate::broker::clients::cursors::{Reads, StartKind, Sub, SubState, Waiting};
+use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
 use crate::broker::feed::Opener;
 use crate::broker::feed::scans::{SCANS_SHARE, Visited};
@@ -312,7 +313,7 @@ impl Subscriptions<'_> {
         let head = log.head();
         let after = sub.resumes_at().unwrap_or(log.position(Offset(0)));
         let reads = reads_of(log, self.turn);
-        // The log of a topic on disk may know where the subscription starts, which saves a read.
+        // The cache of a topic may know where the subscription starts, which saves a read.
         let has_start = reads == Reads::Topic
             || (!log.filter
                 && match start {
@@ -348,7 +349,6 @@ impl Subscriptions<'_> {
             channel,
             cursor,
             log.index_after(cursor),
-            reads,
             matches!(requested, Some(multibeam_wire::Replay::Values)),
         );
         cursors.push_pending(index);

@@ -68,12 +68,10 @@ fn results(nodes: &Nodes, node: u64) -> Vec<Result<Stored, PublishRefusal>> {
 
 /// Bodies of the messages that a node has committed.
 fn history(nodes: &mut Nodes, node: u64) -> Vec<String> {
-    nodes.follow(node, 0, &topic());
-    let bodies = nodes.read.get(&node).into_iter().flatten().filter_map(|command| {
-        let ShardCommand::Append { entry, .. } = command else { return None };
-        Some(String::from_utf8(entry.body.clone()).unwrap())
-    });
-    bodies.collect()
+    let logs = &nodes.shard(node).logs;
+    let Some(log) = logs.find_topic(&topic()).map(|slot| &logs[slot]) else { return Vec::new() };
+    let messages = (log.index_after(Position::default())..).map_while(|index| log.message(index));
+    messages.map(|(_, delivery)| String::from_utf8(delivery.body.to_vec()).unwrap()).collect()
 }
 
 /// B gets the tail of A on two connections, that of the first one last. Both have acknowledged a message that the

@@ -173,17 +173,34 @@ fn message_that_another_replica_commits_later_is_not_repeated() {
     check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::OldMessagePassedOn);
 }
 
-/// A node that begins to follow a topic gets its history over several turns, so that clients of this one don't wait.
+/// Node 2 follows a topic, and can't reach node 1 while that stores this many messages.
+fn with_backlog(messages: u64) -> Nodes {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.follow(2, 0, &topic());
+    nodes.set_link(1, 2, None);
+    (1..=messages).for_each(|number| nodes.publish(1, number));
+    nodes
+}
+
 #[test]
-fn history_for_another_node_is_sent_over_several_turns() {
+fn new_cache_gets_only_the_last_message() {
+    let mut nodes = Nodes::new(2);
+    nodes.set_replicas(1, 1, &[1]);
+    (1..=3).for_each(|number| nodes.publish(1, number));
+    nodes.follow(2, 0, &topic());
+    assert_eq!(nodes.positions(2, 0), [(1, 3)]);
+}
+
+/// A node gets what it has missed over several turns, so that clients of this one don't wait.
+#[test]
+fn backlog_for_another_node_is_sent_over_several_turns() {
     const MESSAGES: u64 = 200;
     let history = || {
-        let mut nodes = Nodes::new(2);
-        nodes.set_replicas(1, 1, &[1]);
-        (1..=MESSAGES).for_each(|number| nodes.publish(1, number));
+        let mut nodes = with_backlog(MESSAGES);
         nodes.shard(1).turn.config.turn_work_max = 100;
-        let topic = topic();
-        nodes.follow(2, 0, &topic);
+        nodes.set_link(1, 2, Some(2));
+        nodes.run();
         let work = nodes.shard(1).stats().load(Stat::TurnWorkMax);
         (nodes.positions(2, 0).len() as u64, work < 200)
     };
@@ -193,10 +210,9 @@ fn history_for_another_node_is_sent_over_several_turns() {
 #[test]
 fn node_that_lags_gets_all_messages() {
     let history = || {
-        let mut nodes = Nodes::new(2);
-        nodes.set_replicas(1, 1, &[1]);
-        (1..=3).for_each(|number| nodes.publish(1, number));
-        nodes.follow(2, 0, &topic());
+        let mut nodes = with_backlog(3);
+        nodes.set_link(1, 2, Some(2));
+        nodes.run();
         nodes.positions(2, 0)
     };
     check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::CaughtUpTooEarly);

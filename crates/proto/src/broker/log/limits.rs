@@ -1,0 +1,112 @@
+//! [`Limits`]: which messages one topic log keeps.
+//!
+//! Only the log of a topic in a replica in memory has history. Other logs are *caches* of the latest messages: the copies on other
+//! shards and nodes, the logs of filters, and the logs of topics on disk. A subscriber that is behind a cache reads pages. The logs of a
+//! topic that conflates are all alike instead, so that conflation needs no page.
+
+use super::frames::IndexEntry;
+use super::topic_log::{Source, TopicLog};
+use crate::class::{BURST_BYTES_MAX, Class, Overflow, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Storage};
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use std::time::Duration;
+
+/// The most bytes in a cache.
+const CACHE_BYTES_MAX: u32 = 4 << 20;
+
+/// The oldest message in a cache.
+const CACHE_AGE_MAX: Duration = Duration::from_secs(300);
+
+/// The log of a filter retains at least this many messages. A topic may retain a single one, while the filter covers many topics, and
+/// its subscribers should not need a page for each burst.
+const FILTER_MESSAGES_MIN: u32 = 256;
+
+/// A number of messages, and the bytes of their frames.
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    messages: usize,
+    bytes: usize,
+}
+
+impl Size {
+    /// Whether a log is larger, after `added` further messages. A single message is never too large.
+    #[inline]
+    fn is_exceeded(self, log: &TopicLog, added: usize) -> bool {
+        let len = log.len();
+        len + added > self.messages || (len > 1 && log.frame_bytes() > self.bytes)
+    }
+}
+
+/// The [`crate::class::Retention`] of a class, as it applies to one of its logs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) is_cache: bool,
+    retained: Size,
+    /// Replaces `retained` for messages that are younger than `burst`.
+    young: Size,
+    burst: Duration,
+    age: Option<Duration>,
+}
+
+impl TopicLog {
+    /// Whether the log has only the latest messages, so that earlier ones may still be retained elsewhere.
+    #[inline]
+    pub(crate) fn is_cache(&self, class: &Class) -> bool {
+        self.filter
+            || class.storage == Storage::Disk
+            || (self.source != Source::Replica && class.overflow != Overflow::Conflate)
+    }
+}
+
+impl Limits {
+    #[inline]
+    pub(super) fn of(log: &TopicLog, class: &Class, cache_messages_max: usize) -> Self {
+        let is_cache = log.is_cache(class);
+        let retain = &class.retain;
+        let messages = retain.messages.max(if log.filter { FILTER_MESSAGES_MIN } else { 1 });
+        let retained = Size {
+            messages: messages.min(RETAIN_MESSAGES_MAX) as usize,
+            bytes: retain.bytes.min(RETAIN_BYTES_MAX) as usize,
+        };
+        let young = Size { messages: usize::MAX, bytes: BURST_BYTES_MAX as usize };
+        let age = retain.age.map(|age| if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age });
+        let burst = if mutations::on(Mutation::BurstEvicted) { Duration::ZERO } else { retain.burst };
+        if !is_cache || class.overflow == Overflow::Conflate {
+            return Self { is_cache, retained, young, burst, age };
+        }
+        let cached = |size: Size| Size {
+            messages: size.messages.min(cache_messages_max),
+            bytes: size.bytes.min(CACHE_BYTES_MAX as usize),
+        };
+        let age = Some(age.map_or(CACHE_AGE_MAX, |age| age.min(CACHE_AGE_MAX)));
+        Self { is_cache, retained: cached(retained), young: cached(young), burst, age }
+    }
+
+    /// Whether a log has messages that it keeps only because they are young.
+    #[inline]
+    pub(super) fn has_surplus(&self, log: &TopicLog) -> bool {
+        self.retained.is_exceeded(log, 0)
+    }
+
+    /// Whether a log has messages, and all of them are young.
+    pub(super) fn is_young(&self, log: &TopicLog, now: Time) -> bool {
+        !self.burst.is_zero() && log.first().is_some_and(|first| now < first.ingress.at_age(self.burst))
+    }
+
+    /// Whether the first message of a log has to make room, after `added` further messages.
+    #[inline]
+    pub(super) fn is_first_displaced(&self, log: &TopicLog, added: usize, now: Time) -> bool {
+        self.retained.is_exceeded(log, added)
+            && (self.young.is_exceeded(log, added) || !self.is_young(log, now))
+    }
+
+    pub(super) fn is_too_old(&self, message: &IndexEntry, now: Time) -> bool {
+        self.age.is_some_and(|age| message.ingress.at_age(age) <= now)
+    }
+
+    /// When the first message of a log gets too old. With `is_burst`, also when it stops being young.
+    pub(super) fn next_change(&self, log: &TopicLog, is_burst: bool) -> Option<Time> {
+        let age = self.age.into_iter().chain(is_burst.then_some(self.burst)).min()?;
+        Some(log.first()?.ingress.at_age(age))
+    }
+}

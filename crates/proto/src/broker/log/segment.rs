@@ -1,0 +1,234 @@
+//! [`Segment`]: consecutive messages of a topic log as encoded frames in one buffer.
+//!
+//! ```text
+//!  entries      │ 17 │ 18 │ 21 │              offset, previous offset, arrival, start of the frame
+//!  bytes  ░░░░░░│ frame 17 │ frame 18 │ frame 21 │
+//!        evicted ▲start                          ▲end
+//! ```
+//!
+//! Each frame is a delivery with a compact header that only contains its length, so it is the same for all
+//! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
+//! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
+
+use crate::broker::base::entry::Ingress;
+use crate::broker::base::prefetch::prefetch_bytes;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{Delivery, Encoder, Offset, Payload, Position, Seq};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+/// Index entry of a message.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IndexEntry {
+    pub(crate) offset: Offset,
+    /// Offset of the previous message, or the log start offset.
+    pub(crate) prev: Offset,
+    /// Start of the event loop iteration that received it from the publisher.
+    pub(crate) ingress: Ingress,
+    /// Time to live after `ingress`; 0 for no limit.
+    ttl_ms: u32,
+    /// Start of the frame, in bytes since the log's first frame, with wrap-around.
+    at: u32,
+}
+
+impl IndexEntry {
+    /// Time to live after `ingress`; 0 for no limit.
+    pub(crate) fn ttl_ms(&self) -> u32 {
+        self.ttl_ms
+    }
+
+    /// What is left of its time to live, if it has one.
+    pub(crate) fn time_left(&self, now: Time) -> Option<Duration> {
+        (self.ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms.into())).since(now))
+    }
+
+    pub(crate) fn expired(&self, now: Time) -> bool {
+        self.ttl_ms > 0 && now >= self.ingress.at_age(Duration::from_millis(self.ttl_ms.into()))
+    }
+}
+
+/// Size of an index entry.
+pub(crate) const ENTRY_BYTES: usize = size_of::<IndexEntry>();
+
+#[derive(Debug, Default)]
+pub(super) struct Segment {
+    entries: VecDeque<IndexEntry>,
+    bytes: Vec<u8>,
+    /// Value of `at` for the first byte of `bytes`.
+    base: u32,
+    /// `at` of the first entry, or of the next one if there is none.
+    start: u32,
+    /// Copy of the last entry, if there is one. Saves a cache miss for subscriptions that are up to date.
+    last: IndexEntry,
+}
+
+impl Segment {
+    /// An empty segment with memory for these bytes of frames and this many entries.
+    pub(super) fn with_capacity(bytes: usize, entries: usize) -> Self {
+        Self {
+            entries: VecDeque::with_capacity(entries),
+            bytes: Vec::with_capacity(bytes),
+            ..Self::default()
+        }
+    }
+
+    /// An empty segment whose frames begin at this value of [`IndexEntry::at`].
+    #[cfg(test)]
+    pub(super) fn beginning_at(at: u32) -> Self {
+        Self { base: at, start: at, ..Self::default() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn entry(&self, at: usize) -> Option<&IndexEntry> {
+        if at + 1 == self.entries.len() { Some(&self.last) } else { self.entries.get(at) }
+    }
+
+    pub(super) fn first(&self) -> Option<&IndexEntry> {
+        self.entries.front()
+    }
+
+    /// Offset of the last message.
+    pub(super) fn last(&self) -> Option<Offset> {
+        if self.is_empty() { None } else { Some(self.last.offset) }
+    }
+
+    /// Number of messages at or before `offset`.
+    pub(super) fn passed(&self, offset: Offset) -> usize {
+        self.entries.partition_point(|entry| entry.offset <= offset)
+    }
+
+    /// Total length of the frames.
+    pub(super) fn frame_bytes(&self) -> usize {
+        self.bytes.len() - self.byte_index(self.start)
+    }
+
+    /// Allocated bytes.
+    pub(super) fn memory(&self) -> usize {
+        self.bytes.capacity() + self.entries.capacity() * ENTRY_BYTES
+    }
+
+    /// The part of [`Segment::memory`] that is in use.
+    pub(super) fn memory_used(&self) -> usize {
+        self.frame_bytes() + self.entries.len() * ENTRY_BYTES
+    }
+
+    fn byte_index(&self, at: u32) -> usize {
+        at.wrapping_sub(self.base) as usize
+    }
+
+    fn end(&self, at: usize) -> usize {
+        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at))
+    }
+
+    /// Lengths of the frames from `at` on, up to the first gap or expired message.
+    pub(super) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
+        let mut entry = self.entry(at);
+        let mut later = self.entries.range(self.len().min(at + 1)..);
+        std::iter::from_fn(move || {
+            let this = entry?;
+            let next = later.next();
+            entry = next.filter(|next| {
+                next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
+            });
+            Some(next.map_or(self.bytes.len(), |next| self.byte_index(next.at)) - self.byte_index(this.at))
+        })
+    }
+
+    /// Length of the frame at `at`.
+    #[inline]
+    pub(super) fn frame_len(&self, at: usize) -> usize {
+        self.entry(at).map_or(0, |entry| self.end(at) - self.byte_index(entry.at))
+    }
+
+    /// The frames of a range of entries.
+    pub(super) fn slice(&self, range: Range<usize>) -> &[u8] {
+        match self.entry(range.start) {
+            Some(first) if !range.is_empty() => {
+                &self.bytes[self.byte_index(first.at)..self.end(range.end - 1)]
+            }
+            Some(_) | None => &[],
+        }
+    }
+
+    /// Whether evicted frames take so much space that the others are moved to the start of the buffer.
+    fn is_worth_compacting(&self) -> bool {
+        let dead = self.byte_index(self.start);
+        dead > 0 && dead >= (self.bytes.len() - dead) / 2
+    }
+
+    /// The bytes of the buffer that a further frame can't use.
+    pub(super) fn occupied_bytes(&self) -> usize {
+        if self.is_worth_compacting() { self.frame_bytes() } else { self.bytes.len() }
+    }
+
+    /// Whether a frame of this length can be added without more memory.
+    pub(super) fn has_capacity(&self, frame_bytes: usize) -> bool {
+        self.occupied_bytes() + frame_bytes <= self.bytes.capacity()
+            && self.entries.len() < self.entries.capacity()
+    }
+
+    /// Prefetches the memory for the next message, and the entries that will be evicted for it.
+    #[inline]
+    pub(super) fn prefetch_push(&self) {
+        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at));
+        prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
+        for entry in self.entries.front().into_iter().chain(self.entries.back()) {
+            prefetch_bytes(entry, 2 * ENTRY_BYTES);
+        }
+    }
+
+    /// Adds a message.
+    pub(super) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u32) {
+        let Position { offset, .. } = delivery.position;
+        let frame_bytes_max = frame_bytes_max(delivery);
+        let dead = self.byte_index(self.start);
+        let live = self.bytes.len() - dead;
+        if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {
+            self.bytes.copy_within(dead.., 0);
+            self.bytes.truncate(live);
+            self.base = self.base.wrapping_add(dead as u32);
+        }
+        let at = self.base.wrapping_add(self.bytes.len() as u32);
+        // All header fields have their implied values, so that only the length is encoded.
+        let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
+        encoder.encode(&Payload::Delivery(*delivery), Seq(1), Seq(0), 0, &mut self.bytes);
+        let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_ms, at };
+        self.last = entry;
+        self.entries.push_back(entry);
+    }
+
+    /// Removes the oldest message.
+    pub(super) fn pop_front(&mut self) -> Option<IndexEntry> {
+        let entry = self.entries.pop_front();
+        if self.entries.is_empty() {
+            self.base = self.base.wrapping_add(self.bytes.len() as u32);
+            self.bytes.clear();
+        }
+        self.start = self.entries.front().map_or(self.base, |first| first.at);
+        entry
+    }
+
+    /// Frees unused memory.
+    pub(super) fn shrink(&mut self) {
+        let dead = self.byte_index(self.start);
+        self.bytes.drain(..dead);
+        self.base = self.base.wrapping_add(dead as u32);
+        self.bytes.shrink_to_fit();
+        self.entries.shrink_to_fit();
+    }
+}
+
+/// The length of the stored frame of a message, or up to two bytes more.
+pub(super) fn frame_bytes_max(delivery: &Delivery<'_>) -> usize {
+    // The header has one byte of type and up to three bytes of length.
+    4 + delivery.payload_bytes()
+}
