@@ -90,11 +90,12 @@ impl Feeds<'_> {
             return self.state.unanswered.push(follow);
         }
         let log = &self.logs[slot];
-        let is_cache = self.turn.config.classes.class(name.partition.class).overflow != Overflow::Conflate;
-        let start = if is_cache && !continues { log.start_of_cache() } else { log.first_prev() };
+        let wants_latest =
+            self.turn.config.classes.class(name.partition.class).overflow != Overflow::Conflate;
+        let start = if wants_latest && !continues { log.start_of_cache() } else { log.first_prev() };
         let newest = self.partitions.newest(name.partition, self.turn);
         let state = TopicLogState { start: start.offset, newest, ..log.state() };
-        self.add_reader(slot, &follow, start, is_cache);
+        self.add_reader(slot, &follow, start, wants_latest);
         self.answer(&follow, Ok(state));
         self.send_to(follow.reader);
     }
@@ -111,7 +112,7 @@ impl Feeds<'_> {
     }
 
     /// A new copy gets the messages after `start`.
-    fn add_reader(&mut self, slot: LogSlot, follow: &Follow, start: Position, is_cache: bool) {
+    fn add_reader(&mut self, slot: LogSlot, follow: &Follow, start: Position, wants_latest: bool) {
         let Follow { reader, copy, share, after, .. } = *follow;
         let is_new = after.generation == Generation(0);
         let is_node = matches!(reader, Reader::Node(_));
@@ -132,7 +133,7 @@ impl Feeds<'_> {
         // The state in the answer tells a new reader what was evicted before.
         let sent = if is_new { log.lost().max(start) } else { after };
         // A cache would evict any earlier messages at once.
-        let wanted = if is_cache { self.turn.config.cache_messages_max as u64 } else { u64::MAX };
+        let wanted = if wants_latest { self.turn.config.cache_messages_max as u64 } else { u64::MAX };
         let next_index = log.index_after(after).max(log.next_index().saturating_sub(wanted));
         let cursor = ReaderCursor { reader, topic_log: copy, share, sent, next_index, queued: false };
         log.add_reader(cursor);

@@ -5,6 +5,7 @@
 //! topic that conflates are all alike instead, so that conflation needs no page.
 
 use super::frames::IndexEntry;
+use super::memory::PoolKind;
 use super::topic_log::{Source, TopicLog};
 use crate::class::{BURST_BYTES_MAX, Class, Overflow, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Storage};
 use crate::mutations::{self, Mutation};
@@ -49,10 +50,12 @@ pub(super) struct Limits {
 }
 
 impl TopicLog {
-    /// Whether the log has only the latest messages, so that earlier ones may still be retained elsewhere.
+    /// Whether the log has only the latest messages, so that earlier ones may still be retained elsewhere. A copy stays a cache
+    /// if its class begins to conflate.
     #[inline]
     pub(crate) fn is_cache(&self, class: &Class) -> bool {
         self.filter
+            || self.pool == PoolKind::Cache
             || class.storage == Storage::Disk
             || (self.source != Source::Replica && class.overflow != Overflow::Conflate)
     }

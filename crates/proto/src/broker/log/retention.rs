@@ -19,7 +19,7 @@ const FRAME_OVERHEAD_MAX: usize = 4 + 5 + 1 + 10 + 10 + 10 + 10 + 3 + 2 + 2;
 /// Its usual length.
 const FRAME_OVERHEAD: usize = 20;
 
-/// Logs that become bursts before one gives memory back, so that this takes a bounded time.
+/// The most logs that one call of [`Logs::keep_within_budget`] moves to the pools of bursts, so that it takes a bounded time.
 const SPARED_MAX: usize = 64;
 
 impl Logs {
@@ -109,7 +109,8 @@ impl Logs {
         let limits = self.limits_of(slot);
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
         let before = Self::messages_of(topic_log);
-        let was_burst = topic_log.pool == PoolKind::Burst || limits.has_surplus(topic_log);
+        let was_burst =
+            topic_log.pool == PoolKind::Burst || (limits.is_cache && limits.has_surplus(topic_log));
         let stored = topic_log.len();
         let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
         let evicted = change(topic_log, &limits);

@@ -8,7 +8,7 @@
 //!
 //! Each frame is a delivery with a compact header that only contains its length, so it is the same for all
 //! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
-//! a third of it, the others are moved to its start. So appending does not allocate after warm-up.
+//! a third of it, the others are moved to its start. So a log with one segment does not allocate after warm-up.
 
 use crate::broker::base::entry::Ingress;
 use crate::broker::base::prefetch::prefetch_bytes;

@@ -166,6 +166,9 @@ impl<S: Source> Reader<'_, S> {
                 // The waypoint is not retained any more, and only the head leads to the end of what is lost.
                 walk = self.follow_topic(&head, after, head.last)?;
             }
+            // An abandoned walk leaves waypoints too, so that the next one gets further back.
+            let page_bytes = self.page_bytes_max();
+            self.source.with_log(|log| log.waypoints.record(&topic, &walk.records, page_bytes))?;
             match walk.end {
                 ChainEnd::Done => {}
                 ChainEnd::Removed(to, time_ms) => {
@@ -176,8 +179,6 @@ impl<S: Source> Reader<'_, S> {
             if walk.from < head.last {
                 to = to.min(walk.from);
             }
-            let page_bytes = self.page_bytes_max();
-            self.source.with_log(|log| log.waypoints.record(&topic, &walk.records, page_bytes))?;
             offsets.extend(walk.records.into_iter().map(|(offset, _)| offset));
         }
         offsets.retain(|offset| *offset <= to);

@@ -158,10 +158,9 @@ impl<S: Source> Reader<'_, S> {
         let mut offset = from;
         let mut block = Arc::new(Block::default());
         let mut steps = 0;
-        let Retention { messages, burst, .. } = self.rule.retention;
-        let is_short = is_bounded || (u64::from(messages) < CHAIN_STEPS_MAX && burst.is_zero());
         let mut sampled_bytes = 0;
-        let mut is_sampled = is_short;
+        // A topic that retains few messages has a long chain only after a burst, and the density of a burst says nothing about the rest.
+        let mut needs_sample = !is_bounded && u64::from(self.rule.retention.messages) >= CHAIN_STEPS_MAX;
         while offset > after {
             if offset <= head.start || self.rule.is_empty(head) {
                 return Ok(ChainEnd::Removed(offset, None));
@@ -169,7 +168,7 @@ impl<S: Source> Reader<'_, S> {
             let expected = || (from.0 - after.max(head.start).0).saturating_mul(steps) / (from.0 - offset.0);
             let has_sample = steps == CHAIN_STEPS_SAMPLED || sampled_bytes > CHAIN_BYTES_SAMPLED;
             if steps == CHAIN_STEPS_MAX
-                || (has_sample && !std::mem::replace(&mut is_sampled, true) && expected() > CHAIN_STEPS_MAX)
+                || (has_sample && std::mem::take(&mut needs_sample) && expected() > CHAIN_STEPS_MAX)
             {
                 return Ok(ChainEnd::Abandoned);
             }

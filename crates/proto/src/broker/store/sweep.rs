@@ -1,7 +1,8 @@
 //! Sweeps: remove the records that are no longer retained, and so free their space.
 //!
 //! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message that is young enough. A
-//! complete one runs when about half of the records have been displaced by newer ones, and once a week to find damaged blocks.
+//! complete one runs when about half of the records have been displaced by newer ones and may no longer be young, and
+//! once a week to find damaged blocks.
 
 use super::block::{Block, Blocks, Record};
 use super::reader::{BLOCK_OVERHEAD, Rule, Source};

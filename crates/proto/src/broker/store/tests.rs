@@ -602,11 +602,11 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
     case.run().unwrap();
 }
 
-/// The store follows the records of the shorter backlog, and scans the blocks for the longer one.
+/// The longer backlogs exceed what one read follows. One of them is a burst, and the other is within the retention.
 #[test]
 fn backlog_is_read_in_linear_time() {
-    for count in [1_000, 4_000] {
-        let retention = Retention { messages: 1, bytes: 1, age: None, burst: Duration::from_secs(1) };
+    for (count, messages) in [(1_000, 1), (5_000, 1), (5_000, 5_000)] {
+        let retention = Retention { messages, bytes: 1, age: None, burst: Duration::from_secs(1) };
         let mut replicas = Replicas::new(retention, 4_000);
         (0..count).for_each(|_| replicas.publish(0, Properties::default(), vec![0; 8_000]));
         replicas.disk.flush();
