@@ -111,7 +111,7 @@ stats! {
     MqttSessionWrites "mqtt_session_writes" Count,
     /// Wills of MQTT clients that were published.
     MqttWills "mqtt_wills" Count,
-    /// Wills that were not published, because the token was revoked or the client returned while there was no space for the message.
+    /// Wills that were not published, because the token was revoked or no space for the message became free in time.
     MqttWillsDropped "mqtt_wills_dropped" Count,
     /// Logins that the node has passed on to auth.url or has answered from its cache.
     Logins "logins" Count,

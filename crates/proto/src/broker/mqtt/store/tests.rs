@@ -239,6 +239,15 @@ fn will_waits_until_there_is_capacity_for_it() {
 }
 
 #[test]
+fn will_does_not_wait_for_a_topic_for_ever() {
+    let session = Sessions::new(SCENARIOS[0]).holder(0);
+    let ending = Ending { state: None, expiry_s: 60, will_after: Some(Duration::ZERO) };
+    let full = Err(PublishRefusal { code: ErrorCode::DiskTopicsMax, outcome: Outcome::NotStored });
+    let results: Vec<_> = std::iter::once(Ok(Generation(1))).chain([full; 3_600]).collect();
+    assert_eq!(after_close(session, |session| session.close(ending, Time(0)), &results), [News::Dropped]);
+}
+
+#[test]
 fn owner_whose_record_has_changed_does_not_report_a_takeover() {
     let session = Sessions::new(SCENARIOS[0]).holder(0);
     assert_eq!(after_writes(session, &[Ok(Generation(1)), Err(CHANGED)]), (true, Some(News::Lost)));

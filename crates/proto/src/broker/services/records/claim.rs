@@ -25,6 +25,10 @@ use crate::broker::services::topics::SendResult;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
+/// A due message is given up after so many refusals for lack of topics or of memory for values, which take about an hour. Its own record
+/// takes some of that capacity, so the messages of many records could otherwise wait for each other for ever.
+const REFUSALS_MAX: u16 = 3_600;
+
 /// An operation that a claim requests. Only one is in progress at a time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Operation<C> {
@@ -87,6 +91,8 @@ struct Pending<C> {
     is_sent: bool,
     /// An attempt has had an unknown outcome, so the operation has to be repeated until its result is known.
     is_in_doubt: bool,
+    /// The attempts that were refused for lack of capacity.
+    refusals: u16,
 }
 
 #[derive(Clone, Debug, Hash)]
@@ -171,7 +177,8 @@ impl<H: Holder> Claim<H> {
     pub(crate) fn poll(&mut self, membership: Membership, shard: u16) -> Option<Operation<H::Content>> {
         if self.pending.is_none() {
             let operation = self.next_operation(Owner { membership, shard, claim: self.id })?;
-            let pending = Pending { operation, version: self.version, is_sent: false, is_in_doubt: false };
+            let pending =
+                Pending { operation, version: self.version, is_sent: false, is_in_doubt: false, refusals: 0 };
             self.pending = Some(Box::new(pending));
         }
         let pending = self.pending.as_mut().filter(|pending| !pending.is_sent)?;
@@ -277,7 +284,10 @@ impl<H: Holder> Claim<H> {
         let is_closed = self.is_closed();
         let is_full = is_lack_of_capacity(code) && !pending.is_in_doubt;
         // A message waits until there is capacity for it, unless it holds up a new claim.
-        let may_wait = is_closed && code != ErrorCode::BodyTooLong;
+        pending.refusals = pending.refusals.saturating_add(is_full.into());
+        let is_worth_waiting = code == ErrorCode::DiskFull
+            || (code != ErrorCode::BodyTooLong && pending.refusals < REFUSALS_MAX);
+        let may_wait = is_closed && is_worth_waiting;
         if pending.operation == Operation::Publish && is_full && !may_wait {
             self.drop_message(events);
         } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {
