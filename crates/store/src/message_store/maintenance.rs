@@ -205,6 +205,10 @@ impl MessageStore {
                 Ok(()) | Err(Unreadable::Damaged | Unreadable::Gone) => {}
                 Err(Unreadable::Failed(error)) => return Err(error),
             }
+            if frees_topics && lock(&self.state).status.known_topics.is_some() {
+                // New topics are refused, so the count must not wait for its next interval.
+                lock(&self.state).next_topics_check = Time::default();
+            }
             read_bytes += source.read_bytes;
         }
         Ok(read_bytes > 0)
@@ -213,7 +217,7 @@ impl MessageStore {
     /// The limits for a replica with this many bytes whose sweeps free the topics of ended sessions, while topics are scarce.
     fn frequent_sweeps(&self, limits: SweepLimits, bytes: u64) -> SweepLimits {
         let interval = Duration::from_secs(bytes / FREQUENT_SWEEP_BYTES_PER_SECOND);
-        let check_interval = interval.max(self.settings.flush_interval).min(limits.check_interval);
+        let check_interval = interval.max(self.settings.flush_interval / 2).min(limits.check_interval);
         SweepLimits { check_interval, ..limits }
     }
 
