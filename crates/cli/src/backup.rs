@@ -99,6 +99,7 @@ fn download(admin: &AdminArgs, output: &mut impl Write) -> io::Result<Counts> {
             let parameters = vec![
                 ("partition", partition.number().to_string()),
                 ("generation", commit.generation.0.to_string()),
+                ("commit", commit.offset.0.to_string()),
                 ("is_in_messages", is_in_messages.to_string()),
                 ("after", after.0.to_string()),
             ];

@@ -45,6 +45,8 @@ pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Prob
 pub(super) struct PageQuery {
     partition: u32,
     generation: u64,
+    /// The commit offset of the partition in the manifest.
+    commit: u64,
     is_in_messages: bool,
     after: u64,
 }
@@ -53,15 +55,18 @@ pub(super) async fn page(
     State(admin): State<Admin>,
     parameters: Result<Query<PageQuery>, QueryRejection>,
 ) -> Result<Vec<u8>, Problem> {
-    let PageQuery { partition, generation, is_in_messages, after } = query(parameters)?;
+    let PageQuery { partition, generation, commit, is_in_messages, after } = query(parameters)?;
     let partition = PartitionId::from_number(partition);
     let generation = Generation(generation);
     let store = admin.exposition.storage.store().ok_or_else(is_stopping)?;
     let export = move || {
-        store.commit(partition, generation).filter(|commit| after <= commit.0).ok_or(ExportError::Gone)?;
-        store
-            .export(partition, generation, Cursor { is_in_messages, after: Offset(after) })
-            .map(|page| frame(&page))
+        // A replica that is no longer needed here is emptied, and keeps its generation.
+        let has_all = || store.commit(partition, generation) >= Some(Offset(commit.max(after)));
+        if !has_all() {
+            return Err(ExportError::Gone);
+        }
+        let page = store.export(partition, generation, Cursor { is_in_messages, after: Offset(after) })?;
+        if has_all() { Ok(frame(&page)) } else { Err(ExportError::Gone) }
     };
     admin.in_background(export).await?.map_err(Problem::unavailable)
 }

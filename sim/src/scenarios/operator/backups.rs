@@ -62,9 +62,10 @@ async fn download(operator: &Operator, node: usize) -> Result<(Manifest, Vec<u8>
         let mut next = Some(Cursor::default());
         while let Some(Cursor { is_in_messages, after }) = next {
             let target = format!(
-                "GET /backup/page?partition={}&generation={}&is_in_messages={is_in_messages}&after={}",
+                "GET /backup/page?partition={}&generation={}&commit={}&is_in_messages={is_in_messages}&after={}",
                 partition.number(),
                 commit.generation.0,
+                commit.offset.0,
                 after.0
             );
             let frame = operator.call(node, &target, Value::Null).await?.body;
