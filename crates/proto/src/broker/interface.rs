@@ -186,12 +186,12 @@ impl<'a> Broker<'a> {
     }
 
     /// Whether the input of a client has long been waiting for a publish, or waits for a subscription, which has no deadline but may need
-    /// another node. Its acknowledgements are not read meanwhile, through no fault of its own.
+    /// another node. Such requests may also take all slots of a ring. Its acknowledgements are not read meanwhile, through no fault of its own.
     fn is_held_up(&self, id: ConnectionId, now: Time) -> bool {
         let client = self.client(id);
         let config = client.config();
         let long = HELD_UP_AFTER.min(config.ack_timeout / 2);
-        client.stalled() == Some(Stall::Requests)
+        matches!(client.stalled(), Some(Stall::Requests | Stall::RingFull(_)))
             && client.request_deadline().is_none_or(|at| at + long <= now + config.publish_deadline)
     }
 
