@@ -215,7 +215,7 @@ impl State {
         let refused = self.refused_topics(topics_max);
         if self.status.refused_topics.is_empty() && !refused.is_empty() {
             tracing::warn!(
-                topics_max,
+                disk_topics_max = topics_max,
                 "the topics on disk have reached disk_topics_max or a user's share of it, so new ones are refused, first for the users with the most; raise that setting"
             );
         }
