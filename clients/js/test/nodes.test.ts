@@ -13,7 +13,14 @@ import { WebSocket } from "ws";
 import { next, nextMessage, open, PATIENT, subscribed } from "./support/clients.js";
 import { pathOf, read } from "./support/files.js";
 import { balancer } from "./support/network.js";
-import { BINARY, cluster, configuredCluster, OPTIONS, serve, serveWithoutBursts } from "./support/processes.js";
+import {
+  BINARY,
+  cluster,
+  configuredCluster,
+  OPTIONS,
+  serve,
+  serveWithoutBursts,
+} from "./support/processes.js";
 import { type Claims, Issuer, revoke, serveWithKeys } from "./support/tokens.js";
 
 const run = promisify(execFile);
@@ -118,6 +125,7 @@ test("single node", OPTIONS, async (t) => {
   });
 
   await t.test("messages, gaps and receipts have the JSON of the HTTP API", async (t) => {
+    const node = await serveWithoutBursts(t);
     const client = open(t, node.clients);
     const api = async (path: string, init?: RequestInit) =>
       (await fetch(`http://${node.admin}/v1/${path}`, init)).json();

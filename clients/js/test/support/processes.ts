@@ -40,7 +40,9 @@ export async function serve(t: TestContext, ...options: string[]): Promise<Singl
 
 /** As `serve`, for a node whose topics evict their messages also during a burst. */
 export async function serveWithoutBursts(t: TestContext): Promise<SingleNode> {
-  const classes = ["user.{id}.msg", ">"].map((pattern) => `[[class]]\npattern = "${pattern}"\nburst_seconds = 0\n`);
+  const classes = ["user.{id}.msg", ">"].map(
+    (pattern) => `[[class]]\npattern = "${pattern}"\nburst_seconds = 0\n`,
+  );
   const config = temporaryFile(t, "multibeam.toml", classes.join(""));
   return serve(t, "--config", config);
 }
