@@ -240,8 +240,6 @@ mutations! {
     LostProgressLooksNew "lost-progress-looks-new",
     /// A node counts as up to date with the first message that it gets.
     CaughtUpTooEarly "caught-up-too-early",
-    /// A proxy gets no messages from before its request.
-    ReplayOmitted "replay-omitted",
     /// A proxy does not request its topic logs from the next node that it follows.
     InterestNotRepeated "interest-not-repeated",
     /// Readers that change to another topic log begin at its start.

@@ -94,7 +94,6 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::OldMessagePassedOn, 1),
     (Mutation::PageLossesHidden, 0),
     (Mutation::CaughtUpTooEarly, 1),
-    (Mutation::ReplayOmitted, 1),
     (Mutation::InterestNotRepeated, 10),
     (Mutation::ReadersMovedToStart, 4),
     (Mutation::OtherMessageShared, 25),

@@ -128,8 +128,8 @@ impl Feeds<'_> {
             log.remove_reader(at);
         }
         let after = if is_new { start } else { after };
-        let begins_late = if is_new { Mutation::ReplayOmitted } else { Mutation::FollowedFromEnd };
-        let after = if is_node && mutations::on(begins_late) { log.last() } else { after };
+        let begins_late = is_node && !is_new && mutations::on(Mutation::FollowedFromEnd);
+        let after = if begins_late { log.last() } else { after };
         // The state in the answer tells a new reader what was evicted before.
         let sent = if is_new { log.lost().max(start) } else { after };
         // A cache would evict any earlier messages at once.
