@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Format of both files. Increase it with any change.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
 const FORMAT_KEY: Key = (0, 0);
