@@ -103,7 +103,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 10), (Mutation::DamageNotRepaired, 152)];
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 15), (Mutation::DamageNotRepaired, 152)];
 
 const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
 
