@@ -89,7 +89,6 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::GenerationWithoutGap, 5),
     (Mutation::RetryRefusedAsDefinite, 2),
     (Mutation::AttemptForgotten, 7),
-    (Mutation::FollowedFromEnd, 4),
     (Mutation::ProxyChainIgnored, 2),
     (Mutation::OldMessagePassedOn, 1),
     (Mutation::PageLossesHidden, 0),

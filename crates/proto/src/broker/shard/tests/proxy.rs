@@ -215,7 +215,9 @@ fn node_that_lags_gets_all_messages() {
         nodes.run();
         nodes.positions(2, 0)
     };
-    check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::CaughtUpTooEarly);
+    for bug in [Mutation::CaughtUpTooEarly, Mutation::FollowedFromEnd] {
+        check(history, &vec![(1, 1), (1, 2), (1, 3)], bug);
+    }
 }
 
 /// Requests that wait would hold the reply slots that publishes to other partitions need.
