@@ -274,7 +274,7 @@ export class Client extends EventTarget {
     const { credentials } = this.#session;
     this.#session.refreshToken();
     this.#driver.wake();
-    await this.#until(() => credentials.isIdle, undefined);
+    await this.#until(() => !credentials.isRefreshing, undefined);
     if (this.#session.isClosed) throw new ConnectionError("closed", "client is closed");
     if (credentials.failure) throw credentials.failure;
   }

@@ -137,6 +137,17 @@ test("refreshToken resolves after a new token, and rejects if the function fails
   await pending;
 });
 
+test("refreshToken rejects also if the next attempt is already due", OPTIONS, async (t) => {
+  let nowMs = 0;
+  t.mock.method(performance, "now", () => (nowMs += 2));
+  const calls = [() => "one", () => assert.fail("backend is down")];
+  const token = async () => (calls.shift() ?? (() => new Promise<string>(() => {})))();
+  const { client, socket } = scripted(t, undefined, { token });
+  await (await socket(0)).answer("WELCOME features=15");
+  const outcome = await Promise.race([client.refreshToken().catch((error) => error.message), settled()]);
+  assert.match(outcome ?? "still pending", /backend is down/);
+});
+
 test("call of the token function of a subscription is aborted when that ends", OPTIONS, async (t) => {
   const { client } = scripted(t, undefined, { tokenTimeoutMs: Infinity });
   assert.throws(() => client.subscribe("a", { token: 42 as never }), RangeError);

@@ -25,6 +25,8 @@ export class Credentials {
   nextDeadlineMs = Infinity;
   /** Why the last call has failed, if it has. */
   failure: ConnectionError | undefined;
+  /** Whether the call that `refresh` has asked for has not ended yet. The retries after a failure do not count. */
+  isRefreshing = false;
   readonly #context: Context;
   readonly #backoff: Backoff;
   #isFetching = false;
@@ -55,6 +57,7 @@ export class Credentials {
 
   /** Asks for a new token now. The present one stays in use meanwhile. */
   refresh(): void {
+    this.isRefreshing = this.isRenewable;
     this.#isCallOutdated = this.#isFetching;
     this.refreshBy(0);
   }
@@ -99,6 +102,7 @@ export class Credentials {
     this.tokenNumber++;
     this.isUsable = true;
     this.#isFetching = false;
+    this.isRefreshing &&= this.#isCallOutdated;
     this.failure = undefined;
     this.#usableUntilMs = Infinity;
     this.nextDeadlineMs = this.#isCallOutdated ? 0 : Infinity;
@@ -110,6 +114,7 @@ export class Credentials {
   handleFailure(cause: unknown, nowMs: number): void {
     if (!this.#isFetching) return;
     this.#isFetching = false;
+    this.isRefreshing = false;
     this.nextDeadlineMs = nowMs + this.#backoff.nextMs();
     this.failure = new ConnectionError("token", `token function failed: ${cause}`, { cause });
     this.report(this.failure);
