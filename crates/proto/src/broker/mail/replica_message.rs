@@ -48,12 +48,6 @@ impl EntryId {
         Self { offset, time_ms: entry.time_ms, producer: entry.producer, number: entry.number }
     }
 
-    /// The last entry that a chunk covers, if the chunk has its sequence number.
-    pub(crate) fn last_of(chunk: &SnapshotChunk) -> Option<Self> {
-        let (producer, number, offset) = *chunk.numbers.last().filter(|(.., offset)| *offset == chunk.to)?;
-        Some(Self { offset, time_ms: chunk.time_ms, producer, number })
-    }
-
     pub(crate) const fn offset(self) -> Offset {
         self.offset
     }
@@ -81,6 +75,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub kept_values: Option<Vec<u64>>,
     /// The time of the leader's last committed message.
     pub time_ms: u64,
+    /// The entry at `to`, if that is the last one that a leader on disk has committed.
+    pub last_entry: Option<EntryId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -150,6 +146,7 @@ impl<E> SnapshotChunk<E> {
             values,
             kept_values,
             time_ms,
+            last_entry,
         } = self;
         let retained = retained
             .into_iter()
@@ -167,6 +164,7 @@ impl<E> SnapshotChunk<E> {
             values,
             kept_values,
             time_ms,
+            last_entry,
         }
     }
 

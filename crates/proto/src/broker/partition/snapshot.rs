@@ -122,6 +122,7 @@ impl Partitions<'_> {
         let mut to = known.last();
         let history = known.history(partition);
         let time_ms = known.times.last_ms();
+        let last_entry = known.replication.last_committed();
         let mut evicted_to = self.logs.evicted_to(partition, known.generation());
         let mut looked_at = self.state.producers.len();
         let mut found = Vec::new();
@@ -196,6 +197,7 @@ impl Partitions<'_> {
             values,
             kept_values,
             time_ms,
+            last_entry: last_entry.filter(|entry| entry.offset() == to),
         }
     }
 

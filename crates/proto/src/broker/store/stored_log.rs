@@ -5,6 +5,7 @@ use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
 use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
+use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::mail::store::{Change, UserAmounts, UserCells};
 use crate::class::Retention;
@@ -148,6 +149,7 @@ impl StoredLog {
                     let entry = self.header.tail.pop_front().expect("the tail has the committed entries");
                     self.header.commit.0 += 1;
                     let offset = self.header.commit;
+                    self.header.last_entry = Some(EntryId::new(offset, &entry));
                     self.add_message(offset, Offset(0), &entry, retention);
                     self.changes().numbers.push((entry.producer, entry.number, offset));
                     if entry.properties.is_last_value {
@@ -178,6 +180,7 @@ impl StoredLog {
             self.add_message(retained.offset, retained.prev, &retained.entry, retention);
         }
         self.header.commit = chunk.to;
+        self.header.last_entry = chunk.last_entry;
         self.unflushed.open.to = chunk.to;
         self.header.time_ms = self.header.time_ms.max(chunk.time_ms);
         chunk.values.iter().for_each(|(offset, value)| self.set_value(*offset, value));

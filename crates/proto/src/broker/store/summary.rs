@@ -4,6 +4,7 @@
 
 use super::block::Totals;
 use crate::broker::base::entry::Entry;
+use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::mail::store::{RestoredReplica, UserAmounts, UserCells};
 use crate::class::Retention;
@@ -51,6 +52,8 @@ pub(super) struct ReplicaState {
     pub(super) tail_epoch: u64,
     /// The time of the last committed message.
     pub(super) time_ms: u64,
+    /// The entry at the commit offset. It is unknown only in the middle of a snapshot, and after a restore from a backup.
+    pub(super) last_entry: Option<EntryId>,
     /// Up to here, topics may have had messages of which no head tells.
     pub(super) evicted_to: Offset,
     pub(super) sweeps: Sweeps,
@@ -156,7 +159,7 @@ impl Summary {
     /// What the shard needs of a merged summary.
     #[must_use]
     pub fn into_restored(mut self) -> RestoredReplica {
-        let ReplicaState { generation, commit, tail_epoch, time_ms, .. } = self.header;
+        let ReplicaState { generation, commit, tail_epoch, time_ms, last_entry, .. } = self.header;
         let values = self.take_values();
         if mutations::on(Mutation::NumbersNotRestored) {
             self.numbers.clear();
@@ -170,6 +173,7 @@ impl Summary {
             // Any value may have been deleted, so the snapshots of this replica have to list those that are left.
             kept_values: Some(Vec::new()),
             time_ms,
+            last_entry,
             ..SnapshotChunk::default()
         };
         RestoredReplica { generation, tail_epoch, committed, tail: self.header.tail }

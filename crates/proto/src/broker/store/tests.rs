@@ -622,3 +622,17 @@ fn backlog_is_read_in_linear_time() {
         assert!(replicas.disk.blocks_read < 4 * count, "{} blocks were read", replicas.disk.blocks_read);
     }
 }
+
+/// Another replica needs that entry to repair a block from its tail.
+#[test]
+fn restored_replica_knows_its_last_entry_without_the_sequence_numbers() {
+    let entry = Arc::new(Entry { topic: "a".into(), number: 7, time_ms: START_MS, ..Entry::default() });
+    let mut log = StoredLog::new(GENERATION, 4096);
+    log.apply(&Change::Append(vec![Arc::clone(&entry)]), None);
+    log.apply(&Change::Commit(Offset(1)), None);
+    let mut summary = log.begin_flush().unwrap().summary;
+    summary.trim(START_MS, 0);
+    let committed = summary.into_restored().committed;
+    assert!(committed.numbers.is_empty());
+    assert_eq!(committed.last_entry, Some(crate::replication::EntryId::new(Offset(1), &entry)));
+}

@@ -86,7 +86,7 @@ impl Durability {
                 self.changes_bytes +=
                     1 + bytes_of(retained.chain(chunk.values.iter().map(|(_, value)| value)));
                 self.commit = chunk.to;
-                self.last_committed = EntryId::last_of(chunk);
+                self.last_committed = chunk.last_entry;
             }
             Change::Commit(to) => self.commit = *to,
             Change::Reset(_) | Change::Delete => {

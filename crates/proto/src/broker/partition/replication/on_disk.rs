@@ -29,7 +29,7 @@ impl Replication {
             return;
         };
         let commit = Position { generation, offset: committed.to };
-        self.disk = Some(Box::new(Durability::restored(commit, EntryId::last_of(&committed), tail_epoch)));
+        self.disk = Some(Box::new(Durability::restored(commit, committed.last_entry, tail_epoch)));
         self.generation = generation;
         self.applied = commit.offset;
         self.commit = commit.offset;
