@@ -16,7 +16,7 @@ use crate::broker::clients::{ClientView, ClientsState, Stall};
 use crate::broker::interface::{Author, Broker, Halted};
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::mail::self_checks::{PendingCheck, SelfChecks};
-use crate::broker::services::topics::{Lane, Message, SendResult, Task, Watched};
+use crate::broker::services::topics::{Message, Priority, SendResult, Task, Watched};
 use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
 use crate::broker::subscription::lookahead::Gap;
@@ -73,10 +73,11 @@ impl InternalState {
         config: &ShardConfig,
     ) -> Wake {
         let client = clients.view(self.id(), config);
-        let may_send =
-            |lane| services.queued(lane) > 0 && client.is_none_or(|client| takes_tasks(client, lane));
+        let may_send = |priority| {
+            services.queued(priority) > 0 && client.is_none_or(|client| takes_tasks(client, priority))
+        };
         Wake::earliest([
-            Wake::now_if(self.is_due || may_send(Lane::Probes) || may_send(Lane::Services)),
+            Wake::now_if(self.is_due || may_send(Priority::Probes) || may_send(Priority::Services)),
             Wake::at(client.and_then(ClientView::request_deadline)),
         ])
     }
@@ -247,12 +248,12 @@ impl Internal<'_> {
                 );
             }
         }
-        for lane in [Lane::Probes, Lane::Services] {
-            while let Some(task) = self.services.state.topics_mut().next_task(lane, now)
-                && self.broker().find_client(id).is_some_and(|client| takes_tasks(client, lane))
-                && self.send_task(id, lane, task, now).is_ok()
+        for priority in [Priority::Probes, Priority::Services] {
+            while let Some(task) = self.services.state.topics_mut().next_task(priority, now)
+                && self.broker().find_client(id).is_some_and(|client| takes_tasks(client, priority))
+                && self.send_task(id, priority, task, now).is_ok()
             {
-                self.services.state.topics_mut().begin_task(lane);
+                self.services.state.topics_mut().begin_task(priority);
             }
         }
     }
@@ -279,15 +280,21 @@ impl Internal<'_> {
         PendingCheck::Waits(format!(
             "its internal client is {}, with {} probes and {} other tasks queued and {} publishes in progress",
             stall.map_or_else(|| "not stalled".to_owned(), |stall| format!("stalled ({stall:?})")),
-            self.services.state.queued(Lane::Probes),
-            self.services.state.queued(Lane::Services),
+            self.services.state.queued(Priority::Probes),
+            self.services.state.queued(Priority::Services),
             self.state.publishes.len(),
         ))
     }
 
-    fn send_task(&mut self, id: ConnectionId, lane: Lane, task: Task, now: Time) -> Result<(), Halted> {
+    fn send_task(
+        &mut self,
+        id: ConnectionId,
+        priority: Priority,
+        task: Task,
+        now: Time,
+    ) -> Result<(), Halted> {
         self.broker().check_share(id, true)?;
-        if lane == Lane::Services {
+        if priority == Priority::Services {
             self.broker().check_request(id, now)?;
         }
         self.services.turn.work += work::FRAME;
@@ -395,8 +402,9 @@ impl Sink for Inbox {
     }
 }
 
-/// Whether the internal client can send a task of this lane now. Probes do not wait for its window.
-fn takes_tasks(client: ClientView<'_>, lane: Lane) -> bool {
-    let is_stalled = client.stalled().is_some_and(|stall| stall != Stall::Requests || lane != Lane::Probes);
+/// Whether the internal client can send a task of this priority now. Probes do not wait for its window.
+fn takes_tasks(client: ClientView<'_>, priority: Priority) -> bool {
+    let is_stalled =
+        client.stalled().is_some_and(|stall| stall != Stall::Requests || priority != Priority::Probes);
     client.accepts_input() && !is_stalled
 }

@@ -38,7 +38,7 @@ use multibeam_wire::SubscriptionId;
 use presence::Presence;
 use probe::Probe;
 use records::Payer;
-use topics::{Lane, Mailbox, ServiceTopics, Task};
+use topics::{Mailbox, Priority, ServiceTopics, Task};
 
 /// The state that [`Services`] works on.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl ServicesState {
             presence: Presence::default(),
             connection_events: ConnectionEvents::default(),
             probe: None,
-            probe_mailbox: topics.open_mailbox(Lane::Probes),
+            probe_mailbox: topics.open_mailbox(Priority::Probes),
             topics,
         }
     }
@@ -123,8 +123,8 @@ impl ServicesState {
     }
 
     /// The number of tasks that wait for the internal client.
-    pub(crate) fn queued(&self, lane: Lane) -> usize {
-        self.topics.queued(lane)
+    pub(crate) fn queued(&self, priority: Priority) -> usize {
+        self.topics.queued(priority)
     }
 
     /// The routes of the shard are about to be replaced by these.

@@ -29,7 +29,7 @@ use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::services::topics::{
-    Event, Lane, Mailbox, Message, SendId, ServiceTopics, WatchStart, Watched,
+    Event, Mailbox, Message, Priority, SendId, ServiceTopics, WatchStart, Watched,
 };
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
@@ -101,7 +101,7 @@ impl Watch {
 impl ClientIds {
     pub(super) fn new(topics: &mut ServiceTopics) -> Self {
         Self {
-            mailbox: topics.open_mailbox(Lane::Services),
+            mailbox: topics.open_mailbox(Priority::Services),
             sessions: Column::default(),
             holders: SlotIndex::default(),
             outgoing: Outgoing::default(),

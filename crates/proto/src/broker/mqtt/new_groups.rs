@@ -2,7 +2,7 @@
 
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
-use crate::broker::services::topics::{Event, Lane, Mailbox, Message, SendId, ServiceTopics};
+use crate::broker::services::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics};
 use crate::ids::ConnectionId;
 use multibeam_wire::ErrorCode;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ struct Writer {
 impl NewGroups {
     pub(super) fn new(topics: &mut ServiceTopics) -> Self {
         Self {
-            mailbox: topics.open_mailbox(Lane::Services),
+            mailbox: topics.open_mailbox(Priority::Services),
             writes: BTreeMap::new(),
             counts: Shares::default(),
         }

@@ -29,7 +29,7 @@ mod report;
 pub use names::{move_progress, progress_topics};
 
 use super::records::{Payer, Record, Records, Tag, Write};
-use super::topics::{Event, Kind, Lane, Mailbox, Message, ServiceTopics, WatchStart, Watched};
+use super::topics::{Event, Kind, Mailbox, Message, Priority, ServiceTopics, WatchStart, Watched};
 use super::{ServiceContext, Services, ServicesState, Users};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
@@ -145,7 +145,7 @@ impl Groups {
         Self {
             all: BTreeMap::new(),
             records: Records::new(topics),
-            mailbox: topics.open_mailbox(Lane::Services),
+            mailbox: topics.open_mailbox(Priority::Services),
             watches: BTreeMap::new(),
             memberships: BTreeMap::new(),
             due: BTreeSet::new(),

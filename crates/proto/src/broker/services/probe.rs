@@ -162,7 +162,7 @@ impl Services<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::services::topics::Lane;
+    use crate::broker::services::topics::Priority;
 
     #[test]
     fn gap_counts_for_the_message_once_that_is_stored() {
@@ -184,7 +184,7 @@ mod tests {
         probe.handle_watched(watch, &Watched::Current, &mut topics);
         probe.handle_watched(watch, &Watched::Skipped, &mut topics);
         assert!(probe.has_failed(true, &topics));
-        topics.begin_task(Lane::Probes);
+        topics.begin_task(Priority::Probes);
         topics.handle_stored(topic);
         assert!(!probe.has_failed(true, &topics));
     }

@@ -26,7 +26,7 @@ pub(crate) use record::{Content, Owner, Record, Tag, Write};
 
 use super::ServiceContext;
 use super::orphans::{Orphans, Scanned};
-use super::topics::{self, Lane, Mailbox, SendId, SendResult, ServiceTopics, WatchStart, Watched};
+use super::topics::{self, Mailbox, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched};
 use crate::broker::base::budget::{Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -134,7 +134,7 @@ impl<H: Holder> Records<H> {
     pub(crate) const CLAIM_BYTES: usize = 2 * size_of::<(ClaimId, Claimed<H>)>();
 
     pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
-        let mailbox = topics.open_mailbox(Lane::Services);
+        let mailbox = topics.open_mailbox(Priority::Services);
         Self {
             mailbox,
             all: BTreeMap::new(),

@@ -95,7 +95,7 @@ pub(crate) enum Task {
 
 /// One of the two queues of tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub(crate) enum Priority {
     /// The readiness probe and the self-check. At most one of each is pending, so they skip the window.
     Probes,
     Services,
@@ -113,8 +113,8 @@ struct Watch {
 
 #[derive(Debug)]
 struct Events {
-    /// The lane for the watches of this mailbox.
-    lane: Lane,
+    /// The priority for the watches of this mailbox.
+    priority: Priority,
     queue: VecDeque<Event>,
 }
 
@@ -160,7 +160,7 @@ pub(crate) struct ServiceTopics {
     sends: BTreeMap<SendId, (Mailbox, Message)>,
     last_send: u64,
     mailboxes: Vec<Events>,
-    /// The tasks of each [`Lane`].
+    /// The tasks of each [`Priority`].
     queued: [VecDeque<Task>; 2],
     retries: VecDeque<(Time, Task)>,
     is_self_check_pending: bool,
@@ -185,8 +185,8 @@ impl ServiceTopics {
         id
     }
 
-    pub(crate) fn open_mailbox(&mut self, lane: Lane) -> Mailbox {
-        self.mailboxes.push(Events { lane, queue: VecDeque::new() });
+    pub(crate) fn open_mailbox(&mut self, priority: Priority) -> Mailbox {
+        self.mailboxes.push(Events { priority, queue: VecDeque::new() });
         Mailbox(self.mailboxes.len() - 1)
     }
 
@@ -266,13 +266,14 @@ impl ServiceTopics {
         let is_probe = match &task {
             Task::Publish(topic) => self.values[topic].kind == Kind::Probe,
             Task::Send(_) => false,
-            Task::Subscribe(id) | Task::Unsubscribe(id) => {
-                self.watches.get(id).is_some_and(|watch| self.mailboxes[watch.mailbox.0].lane == Lane::Probes)
-            }
+            Task::Subscribe(id) | Task::Unsubscribe(id) => self
+                .watches
+                .get(id)
+                .is_some_and(|watch| self.mailboxes[watch.mailbox.0].priority == Priority::Probes),
             Task::SelfCheck => true,
         };
-        let lane = if is_probe { Lane::Probes } else { Lane::Services };
-        self.queued[lane as usize].push_back(task);
+        let priority = if is_probe { Priority::Probes } else { Priority::Services };
+        self.queued[priority as usize].push_back(task);
     }
 }
 
@@ -286,21 +287,21 @@ impl ServiceTopics {
             && !self.is_self_check_pending
     }
 
-    /// The number of tasks in a lane. Those that are left when nothing is put or watched any more are not needed.
-    pub(crate) fn queued(&self, lane: Lane) -> usize {
-        if self.is_idle() { 0 } else { self.queued[lane as usize].len() }
+    /// The number of tasks of a priority. Those that are left when nothing is put or watched any more are not needed.
+    pub(crate) fn queued(&self, priority: Priority) -> usize {
+        if self.is_idle() { 0 } else { self.queued[priority as usize].len() }
     }
 
-    /// The next task of a lane. It stays the next one until [`ServiceTopics::begin_task`] is called.
-    pub(crate) fn next_task(&mut self, lane: Lane, now: Time) -> Option<Task> {
+    /// The next task of a priority. It stays the next one until [`ServiceTopics::begin_task`] is called.
+    pub(crate) fn next_task(&mut self, priority: Priority, now: Time) -> Option<Task> {
         while let Some((_, task)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
             self.enqueue(task);
         }
-        self.queued[lane as usize].front().cloned()
+        self.queued[priority as usize].front().cloned()
     }
 
-    pub(crate) fn begin_task(&mut self, lane: Lane) {
-        if let Some(Task::Publish(topic)) = self.queued[lane as usize].pop_front()
+    pub(crate) fn begin_task(&mut self, priority: Priority) {
+        if let Some(Task::Publish(topic)) = self.queued[priority as usize].pop_front()
             && let Some(value) = self.values.get_mut(&topic)
         {
             value.is_newer = false;

@@ -109,8 +109,8 @@ impl Model {
     /// Carries out the next task of a shard. A send may have no effect, and may be reported as failed although it had one.
     fn run_task(&mut self, at: usize, is_run: bool, is_confirmed: bool) {
         let shard = &mut self.shards[at];
-        let Some(task) = shard.topics.next_task(Lane::Services, self.now) else { return };
-        shard.topics.begin_task(Lane::Services);
+        let Some(task) = shard.topics.next_task(Priority::Services, self.now) else { return };
+        shard.topics.begin_task(Priority::Services);
         match task {
             Task::Subscribe(id) if shard.topics.watched(id).is_some() => {
                 shard.topics.handle_started(id, Position::default());
