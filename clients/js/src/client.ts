@@ -87,6 +87,11 @@ export interface SubscribeOptions extends ReadOptions, TokenOptions {
    * group, so you can't use `start` or `after`, and the subscription has no cursor.
    */
   group?: string;
+  /**
+   * Lets the members of the `group` also share the messages of a single topic, as workers share a queue of jobs. They
+   * then get the messages in no particular order. Otherwise each topic goes to one member, in order.
+   */
+  unordered?: boolean;
 }
 
 /** The options of `history`. */
@@ -192,11 +197,9 @@ export class Client extends EventTarget {
    * `SubscribeError` if an argument is invalid. If the node refuses the subscription, the loop throws instead.
    */
   subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
-    return new Subscription(
-      this.#owner,
-      this.#session.subscribe(topic, options.after ?? options.start, options.group, options.token),
-      options,
-    );
+    const stream = this.#session.subscribe(topic, options.after ?? options.start, options.group, options.token);
+    stream.isUnordered = !!options.unordered;
+    return new Subscription(this.#owner, stream, options);
   }
 
   /**

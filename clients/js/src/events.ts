@@ -79,8 +79,8 @@ export interface GapEvent {
  * Reports that the subscription has started. The event is not repeated after a reconnect. Another one follows when
  * unreachable partitions come back, and when a filter starts to cover new partitions.
  *
- * A member of a consumer group gets this event whenever its partitions change, and after a reconnect. It then lists
- * all reachable partitions of the member, which may be none. Unacknowledged messages may be repeated after it.
+ * A member of a consumer group gets this event whenever its lanes change, and after a reconnect. It then has a part
+ * for each reachable lane of the member, which may be none. Unacknowledged messages may be repeated after it.
  */
 export interface SubscribedEvent {
   type: "subscribed";

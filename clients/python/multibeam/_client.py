@@ -119,13 +119,17 @@ class Client:
         return Subscription(self._dispatcher, stream, topic)
 
     def subscribe_group(
-        self, topic: str, group: str, *, manual_acks: bool = False, token: Token | None = None
+        self, topic: str, group: str, *, unordered: bool = False, manual_acks: bool = False, token: Token | None = None
     ) -> Subscription:
         """Joins the consumer group named `group`, whose members share the messages of a topic or filter.
 
+        Each topic goes to one member, in order. With `unordered`, the members also share the messages of a single
+        topic, and get them in no particular order.
+
         The cluster stores the progress of the group. `manual_acks`, `token` and the errors are those of `subscribe`.
         """
-        member = Subscription(self._dispatcher, self._native.subscribe_group(topic, group, manual_acks, token), topic)
+        stream = self._native.subscribe_group(topic, group, unordered, manual_acks, token)
+        member = Subscription(self._dispatcher, stream, topic)
         self._members.add(member)
         return member
 

@@ -128,7 +128,7 @@ class Part:
 class Subscribed:
     """Reports that the subscription to the topic or filter `topic` has started in the partitions in `parts`.
 
-    A member of a consumer group gets this event whenever its partitions change.
+    A member of a consumer group gets this event whenever its lanes change, with one part for each lane.
     """
 
     type: ClassVar[str] = "subscribed"

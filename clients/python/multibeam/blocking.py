@@ -178,11 +178,13 @@ class Client:
         return Subscription(self._thread, subscription)
 
     def subscribe_group(
-        self, topic: str, group: str, *, manual_acks: bool = False, token: Token | None = None
+        self, topic: str, group: str, *, unordered: bool = False, manual_acks: bool = False, token: Token | None = None
     ) -> Subscription:
         # The set of members that the client keeps may be used only by the event loop.
         async def join() -> _streams.Subscription:
-            return self._client.subscribe_group(topic, group, manual_acks=manual_acks, token=_in_thread(token))
+            return self._client.subscribe_group(
+                topic, group, unordered=unordered, manual_acks=manual_acks, token=_in_thread(token)
+            )
 
         return Subscription(self._thread, self._thread.run(join()))
 

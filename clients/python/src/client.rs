@@ -133,10 +133,12 @@ let outbox = Arc::clone(&mailbox);
         &self,
         topic: &str,
         group: &str,
+        unordered: bool,
         manual_acks: bool,
         token: Token<'_>,
     ) -> PyResult<Stream> {
-        let subscription = self.with_token(token).subscribe_group(topic, group).map_err(errors::subscribe)?;
+        let join = if unordered { sdk::Client::subscribe_unordered_group } else { sdk::Client::subscribe_group };
+let subscription = join(&self.with_token(token), topic, group).map_err(errors::subscribe)?;
         Ok(self.stream(subscription, manual_acks))
     }
 

@@ -69,11 +69,9 @@ const fn cause(reason: GapReason) -> &'static str {
     }
 }
 
-/// The partitions that a member of a group has now.
+/// The share that a member of a group has now.
 pub(super) fn assigned(name: &str, group: &str, parts: &[Part]) -> String {
-    let partitions: Vec<_> = parts.iter().map(|part| part.partition.to_string()).collect();
-    let list = if partitions.is_empty() { "none".to_owned() } else { partitions.join(", ") };
-    format!("subscribed to {name} in group {group}; partitions of this member: {list}")
+    format!("subscribed to {name} in group {group}; lanes of this member: {}", parts.len())
 }
 
 /// The start of a subscription.
@@ -141,6 +139,7 @@ mod tests {
     fn subscribed_line_shows_start_position_and_replay() {
         let part = |offset: u64, count: u64, gap: bool| Part {
             partition: PartitionId(0),
+            lane: 0,
             from: Position::new(1, 4),
             head: Position::new(1, offset),
             replay_count: count,

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 const LIST_EXAMPLES: &str =
     "The lag is the number of messages that a group has not acknowledged. A lag with '<=' is an upper bound,
-because it may also count messages of other topics in the same partitions. This is the case for a group without members.
+because it may also count messages of other topics, and some that were acknowledged. This is the case for a group without members.
 
 Examples:
   multibeam groups
@@ -74,17 +74,18 @@ pub(super) fn groups(args: &GroupsArgs) -> Result<(), Failure> {
 }
 
 fn describe(answer: &Value, lists_members: bool) -> String {
-    let mut groups = vec![["group", "topic", "members", "lag"].map(str::to_owned)];
-    let mut members = vec![["client", "sub", "address", "node", "partitions", "topic"].map(str::to_owned)];
+    let mut groups = vec![["group", "topic", "order", "members", "lag"].map(str::to_owned)];
+    let mut members = vec![["client", "sub", "address", "node", "lanes", "topic"].map(str::to_owned)];
     for group in items(&answer["groups"]) {
         let topic = text(&group["topic"]);
         let own = items(&group["members"]);
         let lag = format!("{}{}", if group["lag_is_upper_bound"] == true { "<= " } else { "" }, group["lag"]);
-        groups.push([text(&group["group"]), topic.clone(), own.len().to_string(), lag]);
+        let order = if group["unordered"] == true { "none" } else { "by key" };
+        groups.push([text(&group["group"]), topic.clone(), order.to_owned(), own.len().to_string(), lag]);
         members.extend(own.iter().map(|member| {
             let [client, sub, address, node] =
                 ["client", "sub", "address", "node"].map(|key| text(&member[key]));
-            [client, sub, address, node, member["partitions"].to_string(), topic.clone()]
+            [client, sub, address, node, member["lanes"].to_string(), topic.clone()]
         }));
     }
     let none =

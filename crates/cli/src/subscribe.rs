@@ -20,6 +20,7 @@ const EXAMPLES: &str = "Examples:
   multibeam sub alarm.fire --since 10m
   multibeam sub 'alarm.*' --cursor-file alarms.cursor
   multibeam sub 'device.*.telem' --group archive
+  multibeam sub jobs --group workers --unordered
 
 Each message is printed as TOPIC POSITION BODY. If messages are missing, a line that begins with '--- gap' appears in
 their place. With --json, each line is an event in the same form as in the HTTP API.
@@ -60,6 +61,9 @@ pub(super) struct SubscribeArgs {
     /// The members of a group share the messages, so that each message goes to one of them. The cluster stores their progress.
     #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["start", "after", "since", "cursor_file"])]
     group: Option<String>,
+    /// Let the group also share the messages of a single topic. They then arrive in no particular order.
+    #[arg(long, requires = "group")]
+    unordered: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -127,9 +131,11 @@ async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Fo
     let start = after.or(args.since.map(Start::Since)).unwrap_or_else(|| args.start.clone());
     let stream = match (&args.group, &args.cursor_file) {
         // With manual acks, so that the group gets a message again if it could not be printed.
-        (Some(group), _) => Stream::Plain(
-            client.subscribe_group(topic, group).map_err(|error| failed(&error))?.with_manual_acks(),
-        ),
+        (Some(group), _) => {
+            let join =
+                if args.unordered { Client::subscribe_unordered_group } else { Client::subscribe_group };
+            Stream::Plain(join(client, topic, group).map_err(|error| failed(&error))?.with_manual_acks())
+        }
         (None, None) => Stream::Plain(client.subscribe(topic, start).map_err(|error| failed(&error))?),
         (None, Some(file)) => {
             let store = FileCursorStore::open(&file.folder).map_err(|error| failed(&error))?;

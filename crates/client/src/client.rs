@@ -153,8 +153,9 @@ impl Client {
         self.subscriber().open(topic, |session| session.subscribe(topic, start.into()))
     }
 
-    /// Joins the consumer group `group` of a topic or filter. Its members, on any nodes, divide the partitions among
-    /// themselves; each [`Event::Subscribed`](crate::Event::Subscribed) lists all that this member has now.
+    /// Joins the consumer group `group` of a topic or filter. Its members, on any nodes, divide the topics among
+    /// themselves, and each topic stays in order. The unit of work is a lane, which is a part of a partition. Each
+    /// [`Event::Subscribed`](crate::Event::Subscribed) lists all lanes that this member has now.
     ///
     /// The cluster keeps the progress of the group, so the subscription has no cursor. Delivery is at-least-once: the
     /// group gets a message again if it was not acknowledged when its member left or lost the connection. To leave without
@@ -174,6 +175,19 @@ impl Client {
     /// As for [`Self::subscribe`], and [`SubscribeError::GroupInvalid`].
     pub fn subscribe_group(&self, topic: &str, group: &str) -> Result<Subscription, SubscribeError> {
         self.subscriber().open(topic, |session| session.subscribe_group(topic, group))
+    }
+
+    /// As [`Self::subscribe_group`], but the members also share the messages of a single topic, as workers share a queue of jobs. They get
+    /// the messages in no particular order. An ordered group with the same name is a different group.
+    ///
+    /// # Errors
+    /// As for [`Self::subscribe_group`].
+    pub fn subscribe_unordered_group(
+        &self,
+        topic: &str,
+        group: &str,
+    ) -> Result<Subscription, SubscribeError> {
+        self.subscriber().open(topic, |session| session.subscribe_unordered_group(topic, group))
     }
 
     /// Subscribes to a topic or filter after the cursor that `store` has under `name`, or from

@@ -17,8 +17,8 @@ pub enum Event {
     /// partitions that were [unreachable](Self::Unreachable), and for those that are new to a filter.
     /// [`crate::Client::subscribe_system`] gets it only if called before the client first connects.
     ///
-    /// A member of a [group](crate::Client::subscribe_group) gets one whenever its partitions change, and after a reconnect.
-    /// It lists all reachable partitions that the member has now, possibly none. Positions may go back after it.
+    /// A member of a [group](crate::Client::subscribe_group) gets one whenever its lanes change, and after a reconnect.
+    /// It lists all reachable lanes that the member has now, possibly none. Positions may go back after it.
     Subscribed {
         /// Where the subscription begins: one entry for a topic, one for each partition of a filter.
         parts: Vec<Part>,
@@ -61,6 +61,8 @@ pub enum Event {
 pub struct Part {
     /// The partition.
     pub partition: PartitionId,
+    /// For a member of a group, the number of its lane in the partition. It is 0 for other subscriptions.
+    pub lane: u8,
     /// The first message comes after this position.
     pub from: Position,
     /// Position of the newest message when the subscription began. Messages up to here are replayed, later
@@ -77,7 +79,14 @@ pub struct Part {
 impl From<wire::Part> for Part {
     fn from(part: wire::Part) -> Self {
         let wire::Part { partition, from, head, count, gap, .. } = part;
-        Self { partition: PartitionId(partition), from, head, replay_count: count, gap }
+        Self { partition: PartitionId(partition), lane: 0, from, head, replay_count: count, gap }
+    }
+}
+
+impl Part {
+    pub(crate) fn of_member(part: wire::Part) -> Self {
+        let (partition, lane) = PartitionId(part.partition).split_lane();
+        Self { partition, lane, ..part.into() }
     }
 }
 

@@ -4,6 +4,13 @@ use crate::error::SubscribeError;
 use multibeam_wire::TopicName;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 
+/// The consumer group that a subscription is a member of.
+#[derive(Clone, Debug)]
+pub(crate) struct Group {
+    pub(crate) name: String,
+    pub(crate) is_unordered: bool,
+}
+
 /// Checks a name for [`crate::Client::subscribe_group`].
 ///
 /// # Errors

@@ -221,7 +221,12 @@ impl Runner {
         let id = if line.flag_or("system", false) {
             session.subscribe_system().ok()
         } else if let Some(group) = line.field("group") {
-            session.subscribe_group(line.field("topic").unwrap_or("a.b"), group).ok()
+            let topic = line.field("topic").unwrap_or("a.b");
+            if line.flag_or("unordered", false) {
+                session.subscribe_unordered_group(topic, group).ok()
+            } else {
+                session.subscribe_group(topic, group).ok()
+            }
         } else {
             start.and_then(|start| session.subscribe(line.field("topic").unwrap_or("a.b"), start).ok())
         };

@@ -8,9 +8,11 @@
 //! or partitions it did not have: its partitions begin anew, so a topic that moves gets a later generation.
 
 mod hash;
+mod lane;
 mod pattern;
 
 pub use hash::stable_hash;
+pub use lane::{GroupOrder, Lane, LaneId};
 pub use pattern::{Pattern, PatternError};
 
 use crate::ids::ShardId;

@@ -181,7 +181,7 @@ fn eviction_makes_gap_certain_for_followers() {
     let mut follower = node.mailbox_of(1);
     let mut state_after = |node: &mut Node, publisher: &mut Peer, first, count| {
         fill(node, publisher, &topics[0], first, count);
-        let name = TopicLogName { text: topics[0].as_str().into(), partition, filter: false };
+        let name = TopicLogName::of_topic(topics[0].as_str().into(), partition);
         follower.send_to_shard(
             0,
             ShardCommand::Follow {

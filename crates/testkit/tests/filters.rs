@@ -1,6 +1,7 @@
 //! R14: a filter delivers exactly what subscriptions to its topics would deliver.
 
 mod bursts;
+mod lanes;
 mod replays;
 
 use crate::support::{Node, Peer, publish, subscribe};

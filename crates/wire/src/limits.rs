@@ -157,3 +157,6 @@ const LINK_HELLO_MAX: usize =
     3 + 16 + 8 + 10 + 10 + 10 + 1 + 2 * (2 + ADDRESS_BYTES_MAX) + 3 + 1 + ZONE_BYTES_MAX + 10;
 const _: () = assert!(LINK_HELLO_MAX <= LINK_HELLO_BYTES_MAX);
 const _: () = assert!(LINK_PART_BYTES_MAX + 5 * 10 <= PAYLOAD_BYTES_MAX);
+
+/// In the number of a partition, the bits from this one up to the class are 0. For a member of a group they have the lane.
+pub const LANE_SHIFT: u32 = 10;

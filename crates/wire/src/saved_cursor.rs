@@ -7,6 +7,7 @@
 //! ```
 
 use crate::ids::{Generation, Offset, Position};
+use crate::limits::LANE_SHIFT;
 use crate::limits::PARTITIONS_MAX;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,6 +20,15 @@ const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 /// in the lower 16.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PartitionId(pub u32);
+
+impl PartitionId {
+    /// Splits the number of a part of a consumer group into its partition and its lane.
+    #[must_use]
+    pub const fn split_lane(self) -> (Self, u8) {
+        let lane = (self.0 & 0xFFFF) >> LANE_SHIFT;
+        (Self(self.0 ^ lane << LANE_SHIFT), lane as u8)
+    }
+}
 
 impl fmt::Display for PartitionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

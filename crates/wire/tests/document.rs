@@ -117,6 +117,7 @@ fn subscription_starts_match() {
         (Start::AfterEach(Cursors::new(&[])), "after a position in each partition"),
         (Start::Group(""), "group"),
         (Start::Replay(Replay::Values, Cursors::new(&[])), "replay"),
+        (Start::UnorderedGroup(""), "unordered group"),
     ];
     assert_eq!(table(&["start", "name"], "Deliveries and gaps"), expected.map(row));
 }

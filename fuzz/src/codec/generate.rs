@@ -308,12 +308,13 @@ impl<'a> Bytes<'a> {
         let subscription = SubscriptionId(self.number_u32());
         let topic = self.text(TOPIC_BYTES_MAX);
         let cursors;
-        let start = match self.byte() % 7 {
+        let start = match self.byte() % 8 {
             0 => Start::New,
             1 => Start::Last,
             2 => Start::After(self.position()),
             3 => Start::First,
             4 => Start::Group(self.text(GROUP_BYTES_MAX)),
+            7 => Start::UnorderedGroup(self.text(GROUP_BYTES_MAX)),
             5 => {
                 cursors = self.cursors();
                 Start::Replay(self.replay(), Cursors::new(&cursors))

@@ -11,7 +11,7 @@ use crate::shard::metrics::ShardMetrics;
 use crate::storage::StorageWatch;
 use multibeam_proto::latency::{LatencyReport, Stage};
 use multibeam_proto::store::Space;
-use multibeam_proto::{ClassSet, GroupList, Stat, StatKind};
+use multibeam_proto::{ClassSet, GroupList, GroupName, GroupOrder, Stat, StatKind};
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -147,14 +147,19 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
     .histogram(&[], seconds(times.sum_us), &buckets);
 }
 
+fn labels_of(group: &GroupName) -> [(&str, &str); 3] {
+    let unordered = if group.order == GroupOrder::Unordered { "true" } else { "false" };
+    [("group", &group.name), ("topic", &group.topic), ("unordered", unordered)]
+}
+
 fn write_groups(out: &mut Writer, list: &GroupList) {
     out.family(
         "group_members",
         GAUGE,
         "Members of each consumer group, across the cluster. Only the controller reports this metric.",
     );
-    for ((group, topic), row) in &list.groups {
-        out.series("", &[("group", group), ("topic", topic)], &row.members.len());
+    for (group, row) in &list.groups {
+        out.series("", &labels_of(group), &row.members.len());
     }
     out.family(
         "group_lag",
@@ -162,8 +167,8 @@ fn write_groups(out: &mut Writer, list: &GroupList) {
         "Messages that each consumer group has not yet acknowledged. Only the controller reports this \
          metric.",
     );
-    for ((group, topic), row) in &list.groups {
-        out.series("", &[("group", group), ("topic", topic)], &list.lag(row).messages);
+    for (group, row) in &list.groups {
+        out.series("", &labels_of(group), &list.lag(row).messages);
     }
 }
 

@@ -1,4 +1,4 @@
-//! `/groups`: lists the consumer groups, and deletes the progress of one, which is a last value for each partition that it reads.
+//! `/groups`: lists the consumer groups, and deletes the progress of one, which is a last value for each of its lanes.
 
 use super::api::query;
 use super::caller::Caller;
@@ -12,13 +12,14 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::{CallMessage, GroupList, GroupRow, MemberRow, NodeId, QueryResult, progress_topics};
+use multibeam_proto::{GroupName, GroupOrder};
 use multibeam_wire::limits::DEDUP_WINDOW;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use smol_str::SmolStr;
 use std::time::Duration;
 
-/// Time to delete the progress of all partitions.
+/// Time to delete the progress of all lanes.
 const DELETE_MAX: Duration = Duration::from_secs(8);
 
 /// Time for which the metrics wait for the groups. A node that does not answer takes 2 s.
@@ -46,7 +47,7 @@ pub(super) async fn delete(
         .ok_or_else(|| Problem::unavailable("this node has not joined a cluster yet; try again later"))?;
     let topics =
         progress_topics(&classes, &group, &topic).map_err(|code| Problem::refused(code, code.sentence()))?;
-    let partitions = topics.len();
+    let records = topics.len();
     let deadline = tokio::time::Instant::now() + DELETE_MAX;
     let mut deleted = 0;
     for topics in topics.chunks(DEDUP_WINDOW) {
@@ -61,11 +62,11 @@ pub(super) async fn delete(
         };
         if let Some(why) = failure {
             return Err(Problem::unavailable(format!(
-                "the progress was deleted in only {deleted} of {partitions} partitions ({why}); repeat the command"
+                "only {deleted} of {records} records of the progress were deleted ({why}); repeat the command"
             )));
         }
     }
-    Ok(json(StatusCode::OK, &json!({ "group": group, "topic": topic, "partitions": partitions })))
+    Ok(json(StatusCode::OK, &json!({ "group": group, "topic": topic })))
 }
 
 #[derive(Deserialize)]
@@ -79,16 +80,19 @@ pub(super) async fn list(
     parameters: Result<Query<Selection>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let (list, silent) = ask(&admin, query(parameters)?.group).await?;
-    let member = |MemberRow { client, node, partitions }: &MemberRow| {
+    let member = |MemberRow { client, node, lanes }: &MemberRow| {
         json!({
             "client": client.id.to_string(), "sub": client.subject, "address": client.address.to_string(),
-            "node": hex(node.node), "partitions": partitions,
+            "node": hex(node.node), "lanes": lanes,
         })
     };
-    let group = |((name, topic), row): (&(SmolStr, SmolStr), &GroupRow)| {
+    let group = |(GroupName { name, topic, order }, row): (&GroupName, &GroupRow)| {
         let members = row.members.iter().map(member).collect::<Value>();
         let lag = list.lag(row);
-        json!({ "group": name, "topic": topic, "members": members, "lag": lag.messages, "lag_is_upper_bound": lag.is_upper_bound })
+        json!({
+            "group": name, "topic": topic, "unordered": *order == GroupOrder::Unordered, "members": members,
+            "lag": lag.messages, "lag_is_upper_bound": lag.is_upper_bound,
+        })
     };
     let groups: Value = list.groups.iter().map(group).collect();
     let silent: Value = silent.into_iter().map(hex).collect();

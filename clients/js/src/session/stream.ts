@@ -38,6 +38,8 @@ export class Stream {
   hasRetried = false;
   /** Channels on the current connection. */
   channels = new Set<number>();
+  /** Its group keeps no order. */
+  isUnordered = false;
   readonly isFilter: boolean;
   readonly #context: Context;
   #from: From;
@@ -71,7 +73,7 @@ export class Stream {
 
   /** Where to begin on a new connection. */
   get start(): Start {
-    if (this.group) return { group: this.group };
+    if (this.group) return { group: this.group, unordered: this.isUnordered };
     const from = this.#from;
     if (!Array.isArray(from)) return this.received?.toStart() ?? (from as Start);
     const cursors = (this.received?.parts() ?? []).map(([partition, position]): PartCursor => {
@@ -126,7 +128,7 @@ export class Stream {
     const lost = this.#unreachable.filter((partition) => !wasUnreachable.includes(partition));
     const { topic } = this;
     if (lost.length > 0)
-      this.#push({ event: { type: "unreachable", topic, partitions: lost.map(partitionName) } });
+      this.#push({ event: { type: "unreachable", topic, partitions: [...new Set(lost.map(partitionName))] } });
     if (added.length === 0 && !this.group) return this.notify();
     this.#hasBegun = true;
     const reported = added.map(({ partition, from, head, count, gap }) => {

@@ -12,6 +12,7 @@ const AFTER = 2;
 const AFTER_EACH = 4;
 const GROUP = 5;
 const REPLAY = 6;
+const UNORDERED_GROUP = 7;
 
 /** A bundler inlines an enum. */
 export enum ReplayKind {
@@ -32,7 +33,7 @@ export type Start =
   | Position
   | PartCursor[]
   | { replay: Replay; cursors: PartCursor[] }
-  | { group: string };
+  | { group: string; unordered?: boolean };
 
 export interface Hello {
   type: FrameType.HELLO;
@@ -105,7 +106,7 @@ function fieldsOf(frame: ClientFrame): Field[] {
     case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
       if (typeof start === "string") return [subscription, topic, STARTS.indexOf(start)];
-      if ("group" in start) return [subscription, topic, GROUP, start.group];
+      if ("group" in start) return [subscription, topic, start.unordered ? UNORDERED_GROUP : GROUP, start.group];
       if ("replay" in start)
         return [subscription, topic, REPLAY, ...start.replay, cursorFields(start.cursors)];
       if (start instanceof Position) return [subscription, topic, AFTER, start];

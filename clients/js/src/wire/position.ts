@@ -26,8 +26,9 @@ export class Position {
 }
 
 /** The name that applications see for the number of a partition: `CLASS/INDEX`. */
+// For a member of a group, the number also has a lane above the ten bits of the index.
 export function partitionName(number: number): string {
-  return `${number >>> 16}/${number & 0xffff}`;
+  return `${number >>> 16}/${number & 0x3ff}`;
 }
 
 export function partitionNumber(name: string): number {

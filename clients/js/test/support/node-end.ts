@@ -300,7 +300,7 @@ function readStart(reader: Reader): Start {
       cursors: readCursors(reader),
     };
   }
-  if (kind === 5) return { group: reader.string(64) };
+  if (kind === 5 || kind === 7) return { group: reader.string(64), unordered: kind === 7 };
   if (kind === 4) return readCursors(reader);
   return (["new", "last", undefined, "first"] as const)[kind] ?? reader.position();
 }
@@ -334,7 +334,7 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
     case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
       if (typeof start === "object" && "group" in start)
-        return line({ subscription, topic, start: "group", ...start });
+        return line({ subscription, topic, start: start.unordered ? "unordered_group" : "group", group: start.group });
       if (typeof start === "object" && "replay" in start) {
         const [kind, ...argument] = start.replay;
         const replay = [ReplayKind[kind].toLowerCase(), ...argument].join(" ");

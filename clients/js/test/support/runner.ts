@@ -211,6 +211,7 @@ export class Runner {
           line.field("group"),
           parseToken(line),
         );
+    stream.isUnordered = line.flag("unordered");
     const inbox = stream.inbox!;
     inbox.manualAcks = line.flag("manual");
     this.#subscriptions.set(name, { stream, inbox, entries: new Map() });

@@ -5,6 +5,7 @@ use super::selector::Selector;
 use super::{Link, Session};
 use crate::cursor::{Cursor, Start};
 use crate::error::{ConnectionError, PublishError, SubscribeError};
+use crate::group::Group;
 use crate::ids::{AckId, PublishId};
 use crate::publish::{Publish, QueueFull};
 use crate::status::{ClientStats, Status};
@@ -73,6 +74,22 @@ impl Session {
     /// # Errors
     /// [`SubscribeError`].
     pub fn subscribe_group(&mut self, topic: &str, group: &str) -> Result<SubscriptionId, SubscribeError> {
+        self.join(topic, Group { name: group.to_owned(), is_unordered: false })
+    }
+
+    /// As [`Self::subscribe_group`], for a group that keeps no order.
+    ///
+    /// # Errors
+    /// [`SubscribeError`].
+    pub fn subscribe_unordered_group(
+        &mut self,
+        topic: &str,
+        group: &str,
+    ) -> Result<SubscriptionId, SubscribeError> {
+        self.join(topic, Group { name: group.to_owned(), is_unordered: true })
+    }
+
+    fn join(&mut self, topic: &str, group: Group) -> Result<SubscriptionId, SubscribeError> {
         let id = self.state.subscriptions.add_member(Selector::parse(topic)?, group)?;
         self.wake = true;
         Ok(id)

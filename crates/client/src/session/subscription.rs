@@ -7,7 +7,8 @@
 //! Events between `acked` and `returned` are with the application, those between `returned` and `received` in
 //! the queue. Frames are checked against `received`, and a new connection resumes after it.
 //!
-//! A member of a consumer group has only `received`, which each SUBSCRIBED resets. The node keeps its progress.
+//! A member of a consumer group has only `received`, which each SUBSCRIBED resets. The node keeps its progress. That cursor has
+//! a position for each lane, while its events name only the partition.
 
 use super::queued_event::{CursorUpdate, QueuedEvent, ReceivedFrame};
 use super::replay::Replay;
@@ -15,6 +16,7 @@ use super::selector::Selector;
 use super::unacked::Unacked;
 use crate::cursor::{Cursor, Start};
 use crate::event::{Event, GapReason, Message, Part};
+use crate::group::Group;
 use crate::headers::Headers;
 use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
@@ -30,8 +32,8 @@ pub(super) struct Subscription {
     start: Start,
     /// Takes precedence over `start` until it is complete.
     pub(super) replay: Option<Replay>,
-    /// Name of the consumer group. `start` is unused then.
-    pub(super) group: Option<String>,
+    /// The consumer group. `start` is unused then.
+    pub(super) group: Option<Group>,
     /// The application has left the group. Events stay unacknowledged until UNSUBSCRIBE is sent.
     pub(super) is_leaving: bool,
     received: Option<Cursor>,
@@ -100,8 +102,11 @@ impl Subscription {
         &'a self,
         cursors: &'a mut Vec<wire::Cursor>,
     ) -> (&'a [wire::Cursor], wire::Start<'a>) {
-        if let Some(name) = &self.group {
-            return (&[], wire::Start::Group(name));
+        if let Some(Group { name, is_unordered }) = &self.group {
+            return (
+                &[],
+                if *is_unordered { wire::Start::UnorderedGroup(name) } else { wire::Start::Group(name) },
+            );
         }
         let replay = self.replay.as_ref().filter(|_| self.is_replaying());
         cursors.extend(self.received.iter().flat_map(Cursor::positions).map(|(partition, position)| {
@@ -221,7 +226,7 @@ impl Subscription {
         is_news
     }
 
-    /// Processes the SUBSCRIBED of a group, which lists all partitions that the member has now.
+    /// Processes the SUBSCRIBED of a group, which lists all lanes that the member has now.
     fn handle_assignment(&mut self, parts: &[wire::Part]) {
         // To bound the queue, replace an unread assignment if no message follows it.
         let is_assignment = |queued: &QueuedEvent| {
@@ -230,13 +235,15 @@ impl Subscription {
         while self.queue.back().is_some_and(is_assignment) {
             self.queue.pop_back();
         }
-        let partitions: Vec<_> =
-            parts.iter().copied().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
+        let waiting =
+            parts.iter().filter(|part| part.waits).map(|part| self.shown(PartitionId(part.partition)));
+        let partitions = Vec::from_iter(waiting.collect::<BTreeSet<_>>());
         if !partitions.is_empty() {
             self.push(Event::Unreachable { partitions }, ReceivedFrame::NONE, CursorUpdate::Keep);
         }
-        let parts: Vec<_> = parts.iter().copied().filter(|part| !part.waits).map(Part::from).collect();
-        self.received = Cursor::of_filter(parts.iter().map(|part| (part.partition, part.from))).ok();
+        let begun = || parts.iter().copied().filter(|part| !part.waits);
+        self.received = Cursor::of_filter(begun().map(|part| (PartitionId(part.partition), part.from))).ok();
+        let parts = begun().map(Part::of_member).collect();
         self.push(Event::Subscribed { parts }, ReceivedFrame::NONE, CursorUpdate::Keep);
     }
 
@@ -266,14 +273,15 @@ impl Subscription {
                     stats.silent_gaps += 1;
                     GapReason::Silent
                 };
-                let event = Event::Gap { partition, from: cursor, to: previous, reason };
+                let event =
+                    Event::Gap { partition: self.shown(partition), from: cursor, to: previous, reason };
                 self.receive(event, ReceivedFrame::NONE, partition, previous);
             }
         }
         let wire::Metadata { time_ms, sender, headers, is_last_value: last_value } = delivery.metadata;
         let message = Message {
             topic,
-            partition,
+            partition: self.shown(partition),
             position,
             prev: delivery.prev,
             skipped: delivery.skipped,
@@ -315,7 +323,12 @@ impl Subscription {
         let is_rest =
             gap.reason == multibeam_wire::GapReason::Generation && from.generation == gap.to.generation;
         let reason = if is_rest { multibeam_wire::GapReason::Uncertain } else { gap.reason };
-        let event = Event::Gap { partition, from, to: gap.to, reason: GapReason::Reported(reason) };
+        let event = Event::Gap {
+            partition: self.shown(partition),
+            from,
+            to: gap.to,
+            reason: GapReason::Reported(reason),
+        };
         self.receive(event, frame, partition, gap.to)
     }
 
@@ -328,11 +341,12 @@ impl Subscription {
         // To bound the queue, replace unread progress of the partition if only other progress follows it.
         let trailing =
             self.queue.iter().rev().take_while(|queued| matches!(queued.event, Event::Progress { .. }));
-        let is_same = |queued: &QueuedEvent| matches!(queued.event, Event::Progress { partition: of, .. } if of == partition);
+        let shown = self.shown(partition);
+        let is_same = |queued: &QueuedEvent| matches!(queued.event, Event::Progress { partition: of, .. } if of == shown);
         if let Some(back) = trailing.take(PARTS_MAX).position(is_same) {
             self.queue.remove(self.queue.len() - 1 - back);
         }
-        self.receive(Event::Progress { partition, to }, ReceivedFrame::NONE, partition, to)
+        self.receive(Event::Progress { partition: shown, to }, ReceivedFrame::NONE, partition, to)
     }
 
     /// Queues the last event.
@@ -358,6 +372,11 @@ impl Subscription {
     pub(super) fn clear(&mut self, acked_frames: &mut Vec<ReceivedFrame>) {
         acked_frames.extend(self.queue.drain(..).map(|queued| queued.frame));
         self.unacked.clear(acked_frames);
+    }
+
+    /// The partition for an event. The number that a member of a group gets also has the lane.
+    const fn shown(&self, partition: PartitionId) -> PartitionId {
+        if self.group.is_some() { partition.split_lane().0 } else { partition }
     }
 
     fn received_in(&self, partition: PartitionId) -> Option<Position> {

@@ -8,7 +8,7 @@ use super::subscription::Subscription;
 use crate::cursor::{Cursor, Start};
 use crate::error::{RefusalError, SubscribeError};
 use crate::event::Event;
-use crate::group::check_group_name;
+use crate::group::{Group, check_group_name};
 use crate::ids::{AckId, PartitionId};
 use crate::status::ClientStats;
 use multibeam_wire::limits::PARTITIONS_MAX;
@@ -86,12 +86,12 @@ impl Subscriptions {
     pub(super) fn add_member(
         &mut self,
         selector: Selector,
-        group: &str,
+        group: Group,
     ) -> Result<SubscriptionId, SubscribeError> {
-        check_group_name(group)?;
+        check_group_name(&group.name)?;
         let id = self.add(selector, Start::First)?;
         if let Some(member) = self.subscriptions.get_mut(&id) {
-            member.group = Some(group.to_owned());
+            member.group = Some(group);
         }
         Ok(id)
     }

@@ -254,6 +254,7 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
                 Start::First => line.with("start", "first"),
                 Start::After(position) => line.with("start", format!("after {position}")),
                 Start::Group(name) => line.with("start", "group").with("group", name),
+                Start::UnorderedGroup(name) => line.with("start", "unordered_group").with("group", name),
                 Start::AfterEach(cursors) => with_cursors(line.with("start", "after each"), &cursors),
                 Start::Replay(replay, cursors) => {
                     let start = match replay {

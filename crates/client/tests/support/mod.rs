@@ -51,6 +51,7 @@ pub fn after_each(parts: &[(u32, u64)]) -> Cursor {
 pub fn subscribed_event(from: u64, head: u64) -> Event {
     let partition = PartitionId(TOPIC_PARTITION);
     let part = multibeam_client::Part {
+        lane: 0,
         partition,
         from: at(from),
         head: at(head),

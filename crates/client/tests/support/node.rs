@@ -278,7 +278,9 @@ fn start(start: &wire::Start<'_>) -> Start {
         wire::Start::Last => Start::Last,
         wire::Start::First => Start::First,
         wire::Start::After(position) => Start::from(*position),
-        wire::Start::Group(_) | wire::Start::Replay(..) => unreachable!("{start:?} has a frame of its own"),
+        wire::Start::Group(_) | wire::Start::UnorderedGroup(_) | wire::Start::Replay(..) => {
+            unreachable!("{start:?} has a frame of its own")
+        }
         wire::Start::AfterEach(cursors) => {
             let parts = cursors.iter().map(|it| (PartitionId(it.partition), it.position));
             Start::After(Cursor::of_filter(parts).expect("a cursor of a filter"))

@@ -44,6 +44,7 @@ use crate::broker::services::is_without_presence;
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
+use crate::class::GroupOrder;
 use crate::class::is_internal;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -220,7 +221,9 @@ impl<'a> Broker<'a> {
         } else if is_without_presence(&self.0.turn.config.presence, topic) {
             self.0.clients().check_subscribe(id, subscription, topic).and(Err(ErrorCode::PresenceUnavailable))
         } else if let Start::Group(name) = start {
-            self.0.join_group(id, subscription, request, name, topic)
+            self.0.join_group(id, subscription, request, name, topic, GroupOrder::ByKey)
+        } else if let Start::UnorderedGroup(name) = start {
+            self.0.join_group(id, subscription, request, name, topic, GroupOrder::Unordered)
         } else {
             self.0.subscriptions().parts(subscribe, cursors).and_then(|parts| {
                 self.0.clients().check_subscribe(id, subscription, topic)?;

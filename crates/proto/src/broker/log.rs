@@ -24,6 +24,7 @@ use crate::broker::base::columns::Table;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
+use crate::class::LaneId;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
@@ -163,13 +164,13 @@ impl Logs {
         self.table.end()
     }
 
-    fn find(&self, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> Option<LogSlot> {
+    fn find(&self, text: &str, filter: Option<LaneId>, is_proxied: bool) -> Option<LogSlot> {
         let same = |slot: &LogSlot| {
             self.table.at(*slot).is_some_and(|topic_log| {
                 topic_log.text.as_str() == text
                     && topic_log.filter == filter.is_some()
                     && topic_log.is_proxied() == is_proxied
-                    && filter.map_or_else(|| !self.has_moved(topic_log), |at| at == topic_log.partition)
+                    && filter.map_or_else(|| !self.has_moved(topic_log), |at| at == topic_log.lane_id())
             })
         };
         if same(&self.recent.get()) {
@@ -209,12 +210,12 @@ impl Logs {
     }
 
     pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<LogSlot> {
-        self.find(&name.text, name.filter.then_some(name.partition), false)
+        self.find(&name.text, name.key(), false)
     }
 
     /// As [`Logs::find_name`], for a log of this home shard that follows one of another node.
     pub(crate) fn find_proxied(&self, name: &TopicLogName) -> Option<LogSlot> {
-        self.find(&name.text, name.filter.then_some(name.partition), true)
+        self.find(&name.text, name.key(), true)
     }
 
     pub(crate) fn id(&self, slot: LogSlot) -> TopicLogId {
@@ -342,12 +343,7 @@ impl Logs {
         let channel = ChannelId(self.table.vacancy().0);
         let topic_log = TopicLog::new(name, channel, home, source, state);
         let (slot, _) = self.table.insert(topic_log);
-        let own = name_hash(
-            self.secret,
-            &name.text,
-            name.filter.then_some(name.partition),
-            source == Source::Upstream,
-        );
+        let own = name_hash(self.secret, &name.text, name.key(), source == Source::Upstream);
         self.names.insert(own, slot, rehash(self.secret, &self.table));
         slot
     }
@@ -371,7 +367,7 @@ impl Logs {
             }
         }
         if topic_log.filter && topic_log.source == Source::Replica {
-            self.filters.remove(&topic_log.text, topic_log.partition);
+            self.filters.remove(&topic_log.text, topic_log.partition, slot);
             self.trackers.remove(&slot);
         }
         if messages.bytes >= FREED_LATER_BYTES {
@@ -423,7 +419,7 @@ impl Logs {
         });
     }
 
-    /// Appends the logs of all filters that match a topic to `found`. Returns the work it took.
+    /// Appends the logs of all filters that match a topic to `found`, with all their lanes. Returns the work it took.
     pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u64 {
         self.filters.find(topic, partition, found).into()
     }
@@ -478,19 +474,15 @@ impl Logs {
     }
 }
 
-fn key(topic_log: &TopicLog) -> Option<PartitionId> {
-    topic_log.filter.then_some(topic_log.partition)
+fn key(topic_log: &TopicLog) -> Option<LaneId> {
+    topic_log.filter.then_some(topic_log.lane_id())
 }
 
 /// Order of the field in which names are hashed, a Mersenne prime.
 const FIELD: u64 = (1 << 61) - 1;
 
-fn name_hash(secret: u64, text: &str, filter: Option<PartitionId>, is_proxied: bool) -> u64 {
-    hash(
-        secret,
-        text,
-        filter.map_or(0, |partition| 1 + u64::from(partition.number())) << 1 | u64::from(is_proxied),
-    )
+fn name_hash(secret: u64, text: &str, filter: Option<LaneId>, is_proxied: bool) -> u64 {
+    hash(secret, text, filter.map_or(0, |lane| 1 + u64::from(lane.number())) << 1 | u64::from(is_proxied))
 }
 
 /// Hash of a text and a number of up to 40 bits: the value of a polynomial at a secret point, with their words as coefficients.
@@ -534,7 +526,8 @@ mod tests {
     #[test]
     fn different_names_have_different_hashes() {
         let topics = (0..10_000).map(|n| format!("user.{n}.msg")).chain((0..250).map(|n| "a".repeat(n)));
-        let partitions = [0, 1, 1 << 16].map(|number| Some(PartitionId::from_number(number)));
+        let partitions = [0, 1, 1 << 16]
+            .map(|number| Some(LaneId { partition: PartitionId::from_number(number), ..LaneId::default() }));
         let kinds = partitions.into_iter().chain([None]);
         let kinds: Vec<_> = kinds.flat_map(|filter| [(filter, false), (filter, true)]).collect();
         let mut seen = HashSet::new();
@@ -552,7 +545,7 @@ mod tests {
         let stays = "a.that.stays";
         for topic in std::iter::once(stays.to_owned()).chain((0..10_000).map(|n| format!("user.{n}.msg"))) {
             let partition = config.classes.partition_of(&topic);
-            let name = TopicLogName { text: (&*topic).into(), partition, filter: false };
+            let name = TopicLogName::of_topic((&*topic).into(), partition);
             let slot = logs.open_home(&name, ShardId(0), Position::new(1, 0));
             if topic != stays {
                 // The log is queued as idle, and then removed.

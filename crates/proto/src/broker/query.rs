@@ -162,7 +162,7 @@ impl Queries<'_> {
     /// The logs of a topic on this shard. There are two while a replica begins or ends.
     fn logs_of(&self, topic: &SmolStr) -> impl Iterator<Item = LogSlot> + use<> {
         let partition = self.shard.turn.config.classes.partition_of(topic);
-        self.shard.logs.find_both(&TopicLogName { text: topic.clone(), partition, filter: false })
+        self.shard.logs.find_both(&TopicLogName::of_topic(topic.clone(), partition))
     }
 
     fn find_subscribers(&mut self, topic: &SmolStr, listed: usize) -> QueryResult {

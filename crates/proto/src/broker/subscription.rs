@@ -38,6 +38,7 @@ use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
+use crate::class::LaneId;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use broadcasts::Broadcasts;
@@ -279,14 +280,9 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Takes one partition from the subscription of a member of a group, if it has that partition.
-    pub(crate) fn end_partition(
-        &mut self,
-        id: ConnectionId,
-        subscription: SubscriptionId,
-        partition: PartitionId,
-    ) {
-        let is_there = |(_, sub): &(SubIndex, &Sub)| self.logs[sub.log].partition == partition;
+    /// Takes one lane from the subscription of a member of a group, if it has that lane.
+    pub(crate) fn end_lane(&mut self, id: ConnectionId, subscription: SubscriptionId, lane: LaneId) {
+        let is_there = |(_, sub): &(SubIndex, &Sub)| self.logs[sub.log].lane_id() == lane;
         if let Some(index) =
             { self.clients[id.slot].cursors.with_id(subscription).find(is_there).map(|(index, _)| index) }
         {
@@ -336,12 +332,12 @@ impl Subscriptions<'_> {
         self.turn.stats.sub(Stat::Subscriptions, u64::from(!id.is_internal()));
         if self.state.waiting.remove(&(sub.log, subscriber)).is_none() {
             let text = log.text.clone();
-            let partition = log.partition;
+            let lane = log.lane_id();
             let last_sent = client.window.sent();
             self.trace.record_event(
                 id,
                 self.turn.now,
-                Event::Left { sub: index, text, partition, to: sub.cursor, last_sent, is_by_close },
+                Event::Left { sub: index, text, lane, to: sub.cursor, last_sent, is_by_close },
             );
         }
         assert_eq!(

@@ -71,6 +71,12 @@ impl Pattern {
         &self.filter
     }
 
+    /// The index of the segment that is the key, if there is one.
+    #[must_use]
+    pub const fn key_segment(&self) -> Option<usize> {
+        self.key
+    }
+
     /// Whether it matches every topic.
     #[must_use]
     pub fn is_everything(&self) -> bool {

@@ -14,6 +14,7 @@ const START_FIRST: u64 = 3;
 const START_AFTER_EACH: u64 = 4;
 const START_GROUP: u64 = 5;
 const START_REPLAY: u64 = 6;
+const START_UNORDERED_GROUP: u64 = 7;
 const REPLAY_VALUES: u64 = 0;
 const REPLAY_SINCE: u64 = 1;
 const REPLAY_RECENT: u64 = 2;
@@ -36,8 +37,10 @@ pub enum Start<'a> {
     /// Filters only: in each partition with the first message after its cursor. A partition without a cursor
     /// starts with the oldest retained message, preceded by a GAP if older ones were evicted.
     AfterEach(Cursors<'a>),
-    /// As a member of the consumer group of this name: in the partitions that the group assigns, after its progress.
+    /// As a member of the consumer group of this name: in the lanes that the group assigns, after its progress.
     Group(&'a str),
+    /// As [`Start::Group`], for a group that also spreads the messages of one topic over its members, and keeps no order.
+    UnorderedGroup(&'a str),
     /// With some of the stored messages, and then with all later ones. In a partition that has a cursor, the subscription resumes after
     /// it, and the replay applies up to [`Cursor::replay_to`]. A topic has at most one cursor, whose partition is ignored.
     Replay(Replay, Cursors<'a>),
@@ -169,6 +172,10 @@ impl<'a> Subscribe<'a> {
                 sink.varint(START_GROUP);
                 sink.str(name, GROUP_BYTES_MAX);
             }
+            Start::UnorderedGroup(name) => {
+                sink.varint(START_UNORDERED_GROUP);
+                sink.str(name, GROUP_BYTES_MAX);
+            }
             Start::Replay(replay, cursors) => {
                 sink.varint(START_REPLAY);
                 replay.put(sink);
@@ -181,13 +188,16 @@ impl<'a> Subscribe<'a> {
         Ok(Self {
             subscription: subscription_id(reader)?,
             topic: reader.str("topic", TOPIC_BYTES_MAX)?,
-            start: match reader.choice("start", |number| (number <= START_REPLAY).then_some(number))? {
+            start: match reader
+                .choice("start", |number| (number <= START_UNORDERED_GROUP).then_some(number))?
+            {
                 START_NEW => Start::New,
                 START_LAST => Start::Last,
                 START_FIRST => Start::First,
                 START_AFTER => Start::After(position(reader, "position")?),
                 START_AFTER_EACH => Start::AfterEach(Cursors::decode(reader)?),
                 START_GROUP => Start::Group(reader.str("group", GROUP_BYTES_MAX)?),
+                START_UNORDERED_GROUP => Start::UnorderedGroup(reader.str("group", GROUP_BYTES_MAX)?),
                 _ => Start::Replay(Replay::decode(reader)?, Cursors::decode(reader)?),
             },
         })
@@ -199,7 +209,7 @@ impl<'a> Subscribe<'a> {
 pub struct Subscribed<'a> {
     /// As in SUBSCRIBE; [`SubscriptionId::SYSTEM`] for the system subscription.
     pub subscription: SubscriptionId,
-    /// One part for a topic, one per partition for a filter; for a member of a group, those that it has now.
+    /// One part for a topic, one per partition for a filter; for a member of a group, the lanes that it has now.
     pub parts: Parts<'a>,
 }
 
@@ -219,7 +229,8 @@ impl<'a> Subscribed<'a> {
 pub struct Part {
     /// Names this part in deliveries and gaps from now on.
     pub channel: ChannelId,
-    /// Number of the partition, used in cursors: class in the upper 16 bits, index in the lower 16.
+    /// Number of the partition, used in cursors: class in the upper 16 bits, index in the lower 10. For a member of a group,
+    /// the bits between them are the lane.
     pub partition: u32,
     /// Deliveries start after this position.
     pub from: Position,

@@ -116,6 +116,7 @@ impl Drawn {
                     Start::AfterEach(_) => Start::AfterEach(Cursors::new(&self.cursors)),
                     Start::Replay(replay, _) => Start::Replay(replay, Cursors::new(&self.cursors)),
                     Start::Group(_) => Start::Group(texts[0]),
+                    Start::UnorderedGroup(_) => Start::UnorderedGroup(texts[0]),
                     bare @ (Start::New | Start::Last | Start::First | Start::After(_)) => bare,
                 };
                 Payload::Subscribe(Subscribe { topic: text, start, ..subscribe })
@@ -421,6 +422,7 @@ fn subscribe() -> BoxedStrategy<Drawn> {
         position().prop_map(Start::After),
         Just(Start::AfterEach(Cursors::new(&[]))),
         Just(Start::Group("")),
+        Just(Start::UnorderedGroup("")),
         replay.prop_map(|replay| Start::Replay(replay, Cursors::new(&[]))),
     ];
     (number_u32(), text(TOPIC_BYTES_MAX), start, cursors(), text(GROUP_BYTES_MAX))

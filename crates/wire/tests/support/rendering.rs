@@ -110,6 +110,10 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
                     line.plain("start", "group");
                     line.text("group", name);
                 }
+                Start::UnorderedGroup(name) => {
+                    line.plain("start", "unordered_group");
+                    line.text("group", name);
+                }
                 Start::Replay(replay, cursors) => {
                     match replay {
                         Replay::Values => line.plain("start", "values"),

@@ -95,7 +95,7 @@ stats! {
     /// Connections that were closed to free memory or connection slots for other users. They belong to the user that
     /// was using the most.
     Displaced "displaced" Count,
-    /// Times that the partitions of a consumer group were assigned to its members.
+    /// Times that the lanes of a consumer group were assigned to its members.
     GroupAssignments "group_assignments" Count,
     /// TCP connections accepted on the client port.
     Accepted "accepted" Count,

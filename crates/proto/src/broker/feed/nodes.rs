@@ -192,12 +192,12 @@ impl Feeds<'_> {
             return;
         }
         let reader = self.state.nodes.open(node);
-        for FollowChange { topic_log: copy, text, filter, after, user_bytes } in changes {
+        for FollowChange { topic_log: copy, text, filter, lane, after, user_bytes } in changes {
             // Nothing that another node sends may make this one panic.
             if TopicFilter::check(&text).is_err() {
                 continue;
             }
-            let name = TopicLogName { text: text.into(), partition, filter };
+            let name = TopicLogName { text: text.into(), partition, filter, lane };
             match after {
                 Some(after) => self.state.unanswered.push(Follow {
                     reader,

@@ -231,6 +231,7 @@ impl Feeds<'_> {
                 topic_log,
                 text: name.text.into(),
                 filter: name.filter,
+                lane: name.lane,
                 after,
                 user_bytes,
             });

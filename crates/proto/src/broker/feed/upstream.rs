@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn changes_that_cancel_out_are_not_kept() {
         let mut upstream = upstream();
-        let name = TopicLogName { text: "a".into(), partition: PartitionId::default(), filter: false };
+        let name = TopicLogName::of_topic("a".into(), PartitionId::default());
         assert!(upstream.follow(id(0)) && !upstream.follow(id(0)));
         assert_eq!(upstream.pop(), Some(Interest::Follow(id(0))));
         for slot in 1..1000 {

@@ -7,7 +7,6 @@
 use super::Broker;
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::{ClientSlot, LogSlot, work};
-use crate::broker::subscription::partitions_of;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ConnectionId;
 use multibeam_wire::{CloseCode, SubscriptionId};
@@ -29,8 +28,8 @@ impl Broker<'_> {
             .0
             .state
             .members()
-            .filter(|(_, text)| partitions_of(before, text) != partitions_of(after, text));
-        for slot in members.map(|(slot, _)| slot).collect::<Vec<_>>() {
+            .filter(|(_, text, order)| before.lanes_of(text, *order) != after.lanes_of(text, *order));
+        for slot in members.map(|(slot, ..)| slot).collect::<Vec<_>>() {
             self.close(self.0.clients.id(slot), CloseCode::TopicsMoved);
         }
         let internal = self.0.clients.at(EXTRA_SLOT).map(|(id, _)| id);

@@ -14,6 +14,7 @@ use crate::broker::base::LogSlot;
 use crate::broker::base::columns::Table;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::class::PartitionId;
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 /// The topic logs of filters, by text and partition.
@@ -33,8 +34,8 @@ struct Node {
     segment: SmolStr,
     /// Number of filters that end here or below.
     filters: u32,
-    /// The log of the filter that ends here.
-    log: Option<LogSlot>,
+    /// The logs of the filter that ends here. There are several if groups divide it into lanes.
+    logs: SmallVec<[LogSlot; 2]>,
 }
 
 impl FilterIndex {
@@ -57,8 +58,12 @@ impl FilterIndex {
         let mut parent = partition.number();
         for segment in path(filter) {
             parent = self.child(parent, segment).unwrap_or_else(|| {
-                let (slot, _) =
-                    self.nodes.insert(Node { parent, segment: segment.into(), filters: 0, log: None });
+                let (slot, _) = self.nodes.insert(Node {
+                    parent,
+                    segment: segment.into(),
+                    filters: 0,
+                    logs: SmallVec::new(),
+                });
                 self.children.insert(
                     hash(self.secret, segment, parent.into()),
                     slot,
@@ -68,10 +73,10 @@ impl FilterIndex {
             });
             self.node(parent).filters += 1;
         }
-        assert!(self.node(parent).log.replace(log).is_none(), "{filter} has two logs in {partition:?}");
+        self.node(parent).logs.push(log);
     }
 
-    pub(crate) fn remove(&mut self, filter: &str, partition: PartitionId) {
+    pub(crate) fn remove(&mut self, filter: &str, partition: PartitionId, log: LogSlot) {
         let mut parent = partition.number();
         for segment in path(filter) {
             let slot = self.child(parent, segment).expect("the filter is in the index");
@@ -87,7 +92,7 @@ impl FilterIndex {
             parent = slot;
         }
         if let Some(node) = self.nodes.at_mut(parent) {
-            node.log = None;
+            node.logs.retain(|other| *other != log);
         }
     }
 
@@ -110,7 +115,7 @@ impl FilterIndex {
             let Some(child) = self.child(parent, wanted) else { continue };
             match rest.filter(|_| wanted != ">") {
                 Some(rest) => visited += self.find_below(child, rest, true, found),
-                None => found.extend(self.nodes.at(child).and_then(|node| node.log)),
+                None => found.extend_from_slice(self.nodes.at(child).map_or(&[], |node| &node.logs)),
             }
         }
         visited
@@ -153,8 +158,8 @@ mod tests {
             for (slot, (filter, partition)) in (0..).zip(&filters) {
                 index.insert(filter, *partition, slot);
             }
-            for ((filter, partition), _) in filters.iter().zip(&removed).filter(|(_, removed)| **removed) {
-                index.remove(filter, *partition);
+            for (slot, (filter, partition)) in (0..).zip(&filters).filter(|(slot, _)| removed[*slot as usize]) {
+                index.remove(filter, *partition, slot);
             }
             for topic in topics {
                 let mut found = Vec::new();
@@ -167,8 +172,8 @@ mod tests {
                 let expected: Vec<u32> = filters.iter().enumerate().filter_map(matches).collect();
                 prop_assert_eq!(found, expected);
             }
-            for ((filter, partition), _) in filters.iter().zip(&removed).filter(|(_, removed)| !**removed) {
-                index.remove(filter, *partition);
+            for (slot, (filter, partition)) in (0..).zip(&filters).filter(|(slot, _)| !removed[*slot as usize]) {
+                index.remove(filter, *partition, slot);
             }
             prop_assert!(index.nodes.is_empty());
         }

@@ -18,7 +18,7 @@ use crate::broker::log::topic_log::{TopicLog, TopicLogName};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
-use multibeam_wire::{Offset, Position, TopicFilter};
+use multibeam_wire::{Offset, Position};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::cmp::Reverse;
@@ -26,6 +26,9 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
+
+/// Bytes of messages in a page, for each unit of the step. A message of another lane counts as one unit.
+pub(crate) const PAGE_BYTES_PER_STEP: usize = 16;
 
 /// Asks for the messages of a filter after a position.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -151,9 +154,12 @@ impl Collector<'_> {
             if self.bytes_left == 0 {
                 return false;
             }
-            let bytes = size_of::<Entry>() + logs[slot].text.len() + logs[slot].frame_len(index);
+            let mut bytes = PAGE_BYTES_PER_STEP;
+            if self.request.name.lane.has_offset(offset) {
+                bytes = size_of::<Entry>() + logs[slot].text.len() + logs[slot].frame_len(index);
+                self.page.messages.push((offset, (slot, index)));
+            }
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
-            self.page.messages.push((offset, (slot, index)));
             self.page.to = offset;
             heap.extend(next(slot, index + 1));
         }
@@ -193,21 +199,22 @@ impl Logs {
         let index = &self.partitions.entry(name.partition).or_default().topics;
         let missed_to = index.missed_to;
         let narrow_max = step / 16;
-        let candidates: Vec<LogSlot> = if name.filter {
+        let has_one_topic = name.has_one_topic();
+        let candidates: Vec<LogSlot> = if !has_one_topic {
             with_prefix_of(&index.names, &name.text, "").map(|(_, slot)| *slot).take(narrow_max + 1).collect()
         } else {
             index.names.get(&name.text).copied().into_iter().collect()
         };
         let mut examined = candidates.len();
-        let is_wide = name.filter && candidates.len() > narrow_max;
-        let is_match = |slot: &LogSlot| !is_wide && TopicFilter::selects(&name.text, &self[*slot].text);
+        let is_wide = !has_one_topic && candidates.len() > narrow_max;
+        let is_match = |slot: &LogSlot| !is_wide && name.selects(&self[*slot].text);
         let topics: Vec<LogSlot> = candidates.into_iter().filter(is_match).collect();
 
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
         let mut to = replay.map_or(end, |replay| replay.to.min(end));
         let evicted_to = self.evicted_to(name.partition, after.generation);
-        let own_log = self.find_topic(&name.text).filter(|_| !name.filter).map(|slot| &self[slot]);
+        let own_log = self.find_topic(&name.text).filter(|_| has_one_topic).map(|slot| &self[slot]);
         let since_start = match replay.map(|replay| replay.kind) {
             Some(ReplayKind::Seek(seek)) => {
                 let replay_to = replay.map(|replay| replay.to).filter(|to| *to <= end)?;
@@ -219,7 +226,7 @@ impl Logs {
             Some(ReplayKind::Skip) => return Some((Page { to: to.max(after.offset), ..page }, examined)),
             Some(ReplayKind::Values) => unreachable!("values are read by read_values"),
             // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss is a new one.
-            Some(ReplayKind::All(_)) if !name.filter => {
+            Some(ReplayKind::All(_)) if has_one_topic => {
                 page.replay = None;
                 let start = own_log.map_or(evicted_to, |log| log.first_prev().offset).min(to);
                 if start > after.offset {
@@ -241,7 +248,7 @@ impl Logs {
         }
         page.losses = match since_start {
             Some(losses) => losses,
-            None if !name.filter => {
+            None if has_one_topic => {
                 own_log.map_or(Losses::uncertain(evicted_to), |log| Losses::of_topic_after(log, *after))
             }
             None if is_wide => match self.examine_topics(name, step)? {
@@ -253,13 +260,16 @@ impl Logs {
             }
         };
 
-        let mut collector = Collector { logs: self, request, page, bytes_left: 16 * step };
+        let mut collector = Collector { logs: self, request, page, bytes_left: PAGE_BYTES_PER_STEP * step };
         if is_wide {
             examined += collector.scan(&self.partitions[&name.partition].topics, to, step);
         } else {
             collector.merge(&topics, to);
         }
         let mut page = collector.page;
+        if !name.lane.is_whole() {
+            examined += step - collector.bytes_left / PAGE_BYTES_PER_STEP;
+        }
         if let Some(Replay { to, kind: ReplayKind::All(baseline @ None) }) = &mut page.replay
             && page.to < *to
         {
@@ -296,9 +306,8 @@ impl Logs {
         topics.clear();
         topics.extend(std::iter::from_fn(|| entries.next_if(|(of, _)| *of == block)).map(|(_, slot)| slot));
         let count = topics.len();
-        let is_match = |log: &TopicLog| {
-            log.is_indexed && log.partition == name.partition && TopicFilter::selects(&name.text, &log.text)
-        };
+        let is_match =
+            |log: &TopicLog| log.is_indexed && log.partition == name.partition && name.selects(&log.text);
         topics.retain(|slot| self.at(*slot).is_some_and(is_match));
         topics.sort_unstable();
         topics.dedup();
@@ -322,9 +331,7 @@ impl Logs {
         if let Some(from) = tracker.unexamined.take() {
             let mut candidates =
                 with_prefix_of(&self.partitions[&name.partition].topics.names, &name.text, &from);
-            for (_, slot) in
-                candidates.by_ref().take(step).filter(|(topic, _)| TopicFilter::selects(&name.text, topic))
-            {
+            for (_, slot) in candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic)) {
                 tracker.all = tracker
                     .all
                     .including(Losses::of_topic(self.table.at(*slot).expect("an indexed topic has a log")));
@@ -339,7 +346,9 @@ impl Logs {
         let topic = self.table.at(slot).expect("the slot has a topic log");
         self.filters.find(&topic.text, topic.partition, &mut self.matching);
         for filter in self.matching.drain(..) {
-            if let Some(tracker) = self.trackers.get_mut(&filter) {
+            if let Some(tracker) = self.trackers.get_mut(&filter)
+                && self.table.at(filter).is_some_and(|log| log.lane.has_topic(&topic.text))
+            {
                 tracker.record(Losses::of_topic(topic));
             }
         }

@@ -22,9 +22,11 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
 use crate::class::PartitionId;
+use crate::class::{Lane, LaneId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::TopicFilter;
 use multibeam_wire::{
     ChannelId, Decoder, Delivery, Direction, Frame, GapReason, Generation, Offset, Payload, Position, Step,
 };
@@ -38,11 +40,44 @@ pub struct TopicLogName {
     pub text: SmolStr,
     /// Partition of the topic, or one of the partitions of the filter.
     pub partition: PartitionId,
-    /// Whether `text` is a filter.
+    /// Whether the log selects its messages from those of topics. That is so for a filter, and for a lane.
     pub filter: bool,
+    /// The part of the matching messages that the log has. Only consumer groups divide a partition.
+    pub lane: Lane,
 }
 
 impl TopicLogName {
+    /// The log of a topic.
+    #[must_use]
+    pub const fn of_topic(text: SmolStr, partition: PartitionId) -> Self {
+        Self { text, partition, filter: false, lane: Lane::WHOLE }
+    }
+
+    /// The log of a filter in one of its partitions.
+    pub(crate) const fn of_filter(text: SmolStr, partition: PartitionId) -> Self {
+        Self { text, partition, filter: true, lane: Lane::WHOLE }
+    }
+
+    /// The log that a group on a topic or filter reads in one of its lanes.
+    pub(crate) fn of_lane(text: SmolStr, LaneId { partition, lane }: LaneId) -> Self {
+        Self { filter: !lane.is_whole() || TopicFilter::has_wildcard(&text), text, partition, lane }
+    }
+
+    /// Whether messages of a topic can be in this log, if the topic is in its partition.
+    pub(crate) fn selects(&self, topic: &str) -> bool {
+        TopicFilter::selects(&self.text, topic) && self.lane.has_topic(topic)
+    }
+
+    /// Whether only one topic matches.
+    pub(crate) fn has_one_topic(&self) -> bool {
+        !TopicFilter::has_wildcard(&self.text)
+    }
+
+    /// Tells the log of a filter from the others with the same text.
+    pub(super) const fn key(&self) -> Option<LaneId> {
+        if self.filter { Some(LaneId { partition: self.partition, lane: self.lane }) } else { None }
+    }
+
     /// Whether the topic or filter maps to this partition. The name may come from a thread with newer or older classes, for which
     /// the answer is different.
     pub(crate) fn is_placed(&self, classes: &crate::class::ClassSet) -> bool {
@@ -150,6 +185,7 @@ pub(crate) struct TopicLog {
     pub(crate) home: ShardId,
     pub(crate) source: Source,
     pub(crate) filter: bool,
+    pub(crate) lane: Lane,
     pub(super) kept: Kept,
     /// The user that its messages are charged to, and the log itself while it is idle.
     pub(super) owner: Owner,
@@ -213,6 +249,7 @@ impl TopicLog {
             home,
             source,
             filter: name.filter,
+            lane: name.lane,
             kept: Kept::ForUsers,
             owner: Owner::NOBODY,
             pool: PoolKind::Retained,
@@ -539,7 +576,16 @@ impl TopicLog {
     }
 
     pub(crate) fn name(&self) -> TopicLogName {
-        TopicLogName { text: self.text.clone(), partition: self.partition, filter: self.filter }
+        TopicLogName {
+            text: self.text.clone(),
+            partition: self.partition,
+            filter: self.filter,
+            lane: self.lane,
+        }
+    }
+
+    pub(crate) const fn lane_id(&self) -> LaneId {
+        LaneId { partition: self.partition, lane: self.lane }
     }
 
     /// What a reader gets next, or `None` if it has caught up.

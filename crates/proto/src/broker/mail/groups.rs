@@ -1,24 +1,24 @@
 //! [`GroupList`]: the members and the lag of consumer groups, as the result of a query.
 //!
-//! A shard with members counts the messages that they have not acknowledged. For the partitions that no member reads, the lag follows
+//! A shard with members counts the messages that they have not acknowledged. For the lanes that no member reads, the lag follows
 //! from the stored progress and the end of the partition, which other shards report.
 
 use crate::broker::base::identity::ClientInfo;
 use crate::class::PartitionId;
+use crate::class::{GroupOrder, LaneId};
 use crate::ids::Replica;
 use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-/// Maximum size of a list, in entries of about 20 bytes: a partition is one, and a group or member counts as [`NAMED_ENTRIES`].
+/// Maximum size of a list, in entries of about 20 bytes: a lane is one, and a group or member counts as [`NAMED_ENTRIES`].
 const ENTRIES_MAX: usize = 16 * 1024;
 pub(crate) const NAMED_ENTRIES: usize = 16;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupList {
-    /// By name, and then by topic or filter.
-    pub groups: BTreeMap<(SmolStr, SmolStr), GroupRow>,
+    pub groups: BTreeMap<GroupName, GroupRow>,
     /// The newest position of each partition.
     pub ends: BTreeMap<PartitionId, Position>,
     /// Whether groups were left out because of the limit of its size.
@@ -26,21 +26,36 @@ pub struct GroupList {
     entries: usize,
 }
 
+/// What tells a group from all others.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct GroupName {
+    pub name: SmolStr,
+    /// Its topic or filter.
+    pub topic: SmolStr,
+    pub order: GroupOrder,
+}
+
+impl GroupName {
+    pub(crate) fn new(name: &str, topic: &str, order: GroupOrder) -> Self {
+        Self { name: name.into(), topic: topic.into(), order }
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupRow {
     pub members: Vec<MemberRow>,
-    /// For the partitions that a member reads.
-    pub(crate) lags: BTreeMap<PartitionId, Lag>,
+    /// For the lanes that a member reads.
+    pub(crate) lags: BTreeMap<LaneId, LaneLag>,
     /// The progress that is stored.
-    pub(crate) progress: BTreeMap<PartitionId, Position>,
+    pub(crate) progress: BTreeMap<LaneId, Position>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MemberRow {
     pub client: ClientInfo,
     pub node: Replica,
-    /// Number of partitions that are assigned to it.
-    pub partitions: usize,
+    /// Number of lanes that are assigned to it.
+    pub lanes: usize,
 }
 
 /// Messages that a group has not acknowledged.
@@ -51,23 +66,28 @@ pub struct Lag {
     pub is_upper_bound: bool,
 }
 
-impl Lag {
-    /// All messages of a partition after one position, up to another.
-    pub(crate) fn between(from: Position, to: Position) -> Self {
-        let passed = if from.generation == to.generation { from.offset.0 } else { 0 };
-        let messages = if from < to { to.offset.0 - passed } else { 0 };
-        Self { messages, is_upper_bound: messages > 0 }
-    }
+/// What a group has not acknowledged in one lane.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct LaneLag {
+    /// The messages in the log of the lane.
+    pub(crate) in_log: u64,
+    /// The offsets before these. They may belong to other topics or lanes.
+    pub(crate) offsets_before: u64,
+}
+
+/// The number of offsets of a partition after one position, up to another.
+pub(crate) fn offsets_between(from: Position, to: Position) -> u64 {
+    let passed = if from.generation == to.generation { from.offset.0 } else { 0 };
+    if from < to { to.offset.0 - passed } else { 0 }
 }
 
 impl GroupList {
     /// The row of a group, to which this many entries will be added. `None` if the list is full.
-    pub(crate) fn row(&mut self, name: &str, text: &str, added: usize) -> Option<&mut GroupRow> {
+    pub(crate) fn row(&mut self, key: GroupName, added: usize) -> Option<&mut GroupRow> {
         self.is_truncated |= self.entries >= ENTRIES_MAX;
         if self.is_truncated {
             return None;
         }
-        let key = (name.into(), text.into());
         self.entries += added + if self.groups.contains_key(&key) { 0 } else { NAMED_ENTRIES };
         Some(self.groups.entry(key).or_default())
     }
@@ -78,9 +98,9 @@ impl GroupList {
 
     pub(super) fn merge(&mut self, other: Self) {
         self.ends.extend(other.ends);
-        for ((name, text), more) in other.groups {
+        for (name, more) in other.groups {
             let added = NAMED_ENTRIES * more.members.len() + more.lags.len() + more.progress.len();
-            let Some(row) = self.row(&name, &text, added) else { break };
+            let Some(row) = self.row(name, added) else { break };
             row.members.extend(more.members);
             row.lags.extend(more.lags);
             row.progress.extend(more.progress);
@@ -88,15 +108,23 @@ impl GroupList {
         self.is_truncated |= other.is_truncated;
     }
 
-    /// The lag of a group of this list over all its partitions.
+    /// The lag of a group of this list over all its lanes.
     #[must_use]
     pub fn lag(&self, group: &GroupRow) -> Lag {
-        let unread = group.progress.iter().filter(|(partition, _)| !group.lags.contains_key(partition));
-        let estimated =
-            unread.filter_map(|(partition, at)| Some(Lag::between(*at, *self.ends.get(partition)?)));
-        estimated.chain(group.lags.values().copied()).fold(Lag::default(), |sum, lag| Lag {
-            messages: sum.messages.saturating_add(lag.messages),
-            is_upper_bound: sum.is_upper_bound || lag.is_upper_bound,
-        })
+        let unread = group.progress.iter().filter(|(lane, _)| !group.lags.contains_key(lane));
+        let unread = unread.filter_map(|(lane, at)| {
+            let offsets_before = offsets_between(*at, *self.ends.get(&lane.partition)?);
+            Some((*lane, LaneLag { in_log: 0, offsets_before }))
+        });
+        let mut counted: u64 = 0;
+        // The lanes of a partition share its offsets, so the one that is furthest behind bounds all of them.
+        let mut estimated = BTreeMap::<PartitionId, u64>::new();
+        for (lane, lag) in unread.chain(group.lags.iter().map(|(lane, lag)| (*lane, *lag))) {
+            counted = counted.saturating_add(lag.in_log);
+            let most = estimated.entry(lane.partition).or_default();
+            *most = lag.offsets_before.max(*most);
+        }
+        let estimated = estimated.into_values().fold(0, u64::saturating_add);
+        Lag { messages: counted.saturating_add(estimated), is_upper_bound: estimated > 0 }
     }
 }

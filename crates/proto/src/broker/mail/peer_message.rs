@@ -12,6 +12,7 @@ use super::store::Damage;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
 use crate::broker::mail::command::Attempt;
+use crate::class::Lane;
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use crate::time::Time;
@@ -74,6 +75,7 @@ pub(crate) struct FollowChange {
     /// Topic name or filter.
     pub(crate) text: String,
     pub(crate) filter: bool,
+    pub(crate) lane: Lane,
     /// The sender has all messages up to this position. `None` if it stops following the log.
     pub(crate) after: Option<Position>,
     /// As in [`crate::broker::ShardCommand::Follow`].

@@ -33,6 +33,7 @@ struct Source {
     /// The index of its MQTT subscription.
     index: usize,
     place: Place,
+    partition: PartitionId,
     /// Where its packets begin in the buffer.
     start: usize,
 }
@@ -46,7 +47,12 @@ impl Sink for Deliveries<'_> {
     fn begin(&mut self, source: &CursorView<'_>) {
         let index = self.connection.session.index_of(number_of(source.subscription));
         let index = index.expect("a native subscription has its MQTT subscription");
-        self.source = Source { index, place: Place::of(source), start: self.out.len() };
+        self.source = Source {
+            index,
+            place: Place::of(source),
+            partition: source.log.partition,
+            start: self.out.len(),
+        };
     }
 
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
@@ -157,7 +163,7 @@ impl<'a> Deliveries<'a> {
         }
         let event = Event::Gap {
             topic: &self.connection.session.subscriptions[self.source.index].filter,
-            partition: PartitionId::from_number(self.source.place.partition),
+            partition: self.source.partition,
             from: gap.from,
             to: gap.to,
             reason: gap.reason.label(),

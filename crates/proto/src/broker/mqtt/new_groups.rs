@@ -7,7 +7,7 @@ use crate::ids::ConnectionId;
 use multibeam_wire::ErrorCode;
 use std::collections::BTreeMap;
 
-/// Writes without a result. A user that is within its share may begin a further group, however many partitions that has.
+/// Writes without a result. A user that is within its share may begin a further group, however many lanes that has.
 const WRITES: Budget = Budget::lasting(4096);
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl NewGroups {
         Ok(count)
     }
 
-    /// The result of the next write. It has also succeeded if the partition had a progress already.
+    /// The result of the next write. It has also succeeded if the lane had a progress already.
     pub(super) fn poll_result(
         &mut self,
         topics: &mut ServiceTopics,

@@ -78,7 +78,7 @@ pub(super) struct Subscription {
     pub(super) requests: [Option<RequestNumber>; 2],
 }
 
-/// One partition of a native subscription.
+/// One partition of a native subscription, or one lane if that is a member of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Place {
     pub(super) source: u32,
@@ -87,7 +87,7 @@ pub(super) struct Place {
 
 impl Place {
     pub(super) const fn of(cursor: &CursorView<'_>) -> Self {
-        Self { source: cursor.subscription.0, partition: cursor.log.partition.number() }
+        Self { source: cursor.subscription.0, partition: cursor.log.lane_id().number() }
     }
 }
 

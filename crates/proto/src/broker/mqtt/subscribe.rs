@@ -1,7 +1,7 @@
 //! SUBSCRIBE and UNSUBSCRIBE, and the subscriptions of a session that is resumed.
 //!
-//! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of a consumer
-//! group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
+//! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of an unordered
+//! consumer group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
 
 use super::connection::{Setup, SetupStep, Wait};
 use super::replies::Content;
@@ -399,7 +399,7 @@ impl Mqtt<'_> {
             if !self.client(id).accepts_input() {
                 return;
             }
-            let start = group.as_deref().map_or(Start::New, Start::Group);
+            let start = group.as_deref().map_or(Start::New, Start::UnorderedGroup);
             self.subscribe(id, index, &Subscribe { subscription: source, topic: &text, start }, &[]);
         }
     }

@@ -282,7 +282,7 @@ impl Partitions<'_> {
         entry: &Entry,
     ) -> Option<LogSlot> {
         let slot = self.logs.find_known(&entry.topic).or_else(|| {
-            let name = TopicLogName { text: entry.topic.clone(), partition, filter: false };
+            let name = TopicLogName::of_topic(entry.topic.clone(), partition);
             name.is_placed(&self.turn.config.classes)
                 .then(|| self.state.open_log(self.logs, self.turn, &name))
         });

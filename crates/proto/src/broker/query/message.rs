@@ -4,6 +4,7 @@ use super::Queries;
 use crate::broker::base::work;
 use crate::broker::trace::history::{Event, MessageEvent, Recorded, Send};
 use crate::broker::trace::trace_event::{MessageReport, NodeTrace, TraceEvent};
+use crate::class::Lane;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -66,12 +67,12 @@ impl Queries<'_> {
         found: &mut NodeTrace,
     ) {
         // The subscriptions to the partition that have ended after the message.
-        let mut ended = BTreeMap::<_, Vec<(Time, &SmolStr)>>::new();
+        let mut ended = BTreeMap::<_, Vec<(Time, &SmolStr, Lane)>>::new();
         for Recorded { connection, at, what } in self.shard.trace.history().events.iter() {
-            if let Event::Left { sub, text, partition: of, to, .. } = what
-                && (*of == partition && *to >= position)
+            if let Event::Left { sub, text, lane: of, to, .. } = what
+                && (of.partition == partition && *to >= position)
             {
-                ended.entry((*connection, *sub)).or_default().push((*at, text));
+                ended.entry((*connection, *sub)).or_default().push((*at, text, of.lane));
             }
         }
         let includes = |send: &Send| {
@@ -87,13 +88,16 @@ impl Queries<'_> {
             self.shard.trace.history().sends.iter().filter(|it| includes(&it.what))
         {
             let left =
-                ended.get(&(*connection, send.sub)).and_then(|it| it.iter().find(|(left, _)| left >= at));
+                ended.get(&(*connection, send.sub)).and_then(|it| it.iter().find(|(left, ..)| left >= at));
             let open = || {
-                Some(&self.shard.logs[self.shard.clients.get(*connection)?.cursors.at(send.sub)?.log].text)
+                let log = &self.shard.logs[self.shard.clients.get(*connection)?.cursors.at(send.sub)?.log];
+                Some((&log.text, log.lane))
             };
-            let text = left.map(|(_, text)| *text).or_else(open);
-            if text.is_some_and(|text| {
-                TopicFilter::selects(text, topic) || mutations::on(Mutation::OtherTopicsCounted)
+            let source = left.map(|(_, text, lane)| (*text, *lane)).or_else(open);
+            if source.is_some_and(|(text, lane)| {
+                let is_in_lane = lane.has_topic(topic) && lane.has_offset(position.offset);
+                (TopicFilter::selects(text, topic) && is_in_lane)
+                    || mutations::on(Mutation::OtherTopicsCounted)
             }) {
                 found.sent += 1;
                 found.add(TraceEvent::FirstSent, *at);

@@ -8,7 +8,7 @@ use crate::broker::base::work;
 use crate::broker::clients::Client;
 use crate::broker::trace::history::{Event, Recorded};
 use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, SessionReport, Span};
-use crate::class::PartitionId;
+use crate::class::LaneId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, TopicFilter};
@@ -41,7 +41,7 @@ impl Draft {
         push_last(&mut self.indexes, (index, last));
     }
 
-    fn handle_event(&mut self, event: &Event, is_wanted: impl Fn(&str, Option<PartitionId>) -> bool) {
+    fn handle_event(&mut self, event: &Event, is_wanted: impl Fn(&str, Option<LaneId>) -> bool) {
         match *event {
             Event::Began { sub: index, from } => {
                 drop(self.begun.insert(index, Span { from: Some(from), ..Span::default() }))
@@ -55,9 +55,9 @@ impl Draft {
                 }
                 push_last(&mut span.gaps, (from, to, reason.number()));
             }
-            Event::Left { sub: index, ref text, partition, to, last_sent, is_by_close } => {
+            Event::Left { sub: index, ref text, lane, to, last_sent, is_by_close } => {
                 let span = self.begun.remove(&index).unwrap_or_default();
-                if is_wanted(text, Some(partition)) {
+                if is_wanted(text, Some(lane)) {
                     let span = Span { text: text.clone(), is_open: is_by_close, to: Some(to), ..span };
                     self.add_span(span, index, Some(last_sent));
                 }
@@ -104,8 +104,9 @@ impl Queries<'_> {
         now: Time,
     ) -> Report {
         let partition = self.shard.turn.config.classes.partition_of(topic);
-        let is_wanted = |text: &str, of: Option<PartitionId>| {
-            of.is_none_or(|of| of == partition) && TopicFilter::selects(text, topic)
+        let is_wanted = |text: &str, of: Option<LaneId>| {
+            of.is_none_or(|of| of.partition == partition && of.lane.has_topic(topic))
+                && TopicFilter::selects(text, topic)
         };
         let mut drafts = self.drafts(client, topic, open, now);
         for Recorded { connection, what, .. } in self.shard.trace.history().events.iter() {
@@ -117,7 +118,7 @@ impl Queries<'_> {
             for (index, sub) in self.shard.clients.get(*id).iter().flat_map(|session| session.cursors.iter())
             {
                 if let Some(log) =
-                    Some(&self.shard.logs[sub.log]).filter(|log| is_wanted(&log.text, Some(log.partition)))
+                    Some(&self.shard.logs[sub.log]).filter(|log| is_wanted(&log.text, Some(log.lane_id())))
                 {
                     let span = draft.begun.remove(&index).unwrap_or_default();
                     let to = Some(sub.cursor);

@@ -5,6 +5,7 @@ use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Source, TopicLog};
 use crate::broker::mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
+use crate::class::Lane;
 use crate::class::{ClassSet, PartitionId};
 use crate::time::Time;
 use multibeam_wire::TopicFilter;
@@ -71,7 +72,7 @@ fn log_name(classes: &ClassSet, text: &SmolStr) -> Option<TopicLogName> {
     TopicFilter::check(text).ok()?;
     let filter = TopicFilter::has_wildcard(text);
     let partition = if filter { first_partition(classes, text)? } else { classes.partition_of(text) };
-    Some(TopicLogName { text: text.clone(), partition, filter })
+    Some(TopicLogName { text: text.clone(), partition, filter, lane: Lane::WHOLE })
 }
 
 /// `None` for an internal topic, and for a log with neither subscribers nor retained messages.

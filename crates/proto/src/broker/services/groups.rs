@@ -1,15 +1,15 @@
-//! Consumer groups: the members of a group divide the partitions of a topic or filter, at any node.
+//! Consumer groups: the members of a group divide the [lanes](crate::Lane) of a topic or filter, at any node.
 //!
 //! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the same assignment from the
 //! rosters. A roster is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed.
 //!
 //! ```text
 //!  $.group-NAME-HASH.shard.NODE-SHARD   the roster of a shard
-//!  $.group-NAME-HASH.cursor.PARTITION   a record with the progress: members have acknowledged everything up to this position
+//!  $.group-NAME-HASH.cursor.LANE        a record with the progress: members have acknowledged everything up to this position
 //! ```
 //!
-//! The assignment only says which shard should read a partition. Before a shard delivers anything, it has to own the record of the
-//! progress, see [`Records`]. A partition moves to another member in these steps:
+//! The assignment only says which shard should read a lane. Before a shard delivers anything, it has to own the record of the
+//! progress, see [`Records`]. A lane moves to another member in these steps:
 //!
 //! ```text
 //!  former shard   stop sending ─► await acknowledgements ─► release the record with the final progress ─┐
@@ -20,7 +20,7 @@
 //! when its next write fails, and what it had not stored is delivered again.
 
 mod assignment;
-mod claimed_partition;
+mod claimed_lane;
 mod names;
 mod other_shards;
 mod progress;
@@ -39,13 +39,14 @@ use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
-use crate::broker::subscription::partitions_of;
-use crate::class::PartitionId;
+use crate::class::GroupOrder;
+use crate::class::LaneId;
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use claimed_partition::ClaimedPartition;
+use claimed_lane::ClaimedLane;
 use multibeam_wire::{ErrorCode, SubscriptionId};
+use names::{checked_lanes, order_of};
 use names::{key_of, name_of, progress_topic, right_of};
 use other_shards::OtherShards;
 use progress::{HeldProgress, Progress};
@@ -60,11 +61,10 @@ const LAST_ROSTER_TTL: Duration = Duration::from_hours(1);
 /// The charge for a group on a shard, with its rosters and its watches.
 const GROUP_BYTES: usize = 4096;
 
-/// The charge for each partition of a group: its claim, and the read of its progress.
-const PARTITION_BYTES: usize = 1024;
+/// The charge for each lane of a group: its claim, and the read of its progress.
+const LANE_BYTES: usize = 1024;
 
-const _: () =
-    assert!(Records::<HeldProgress>::CLAIM_BYTES + 2 * size_of::<ClaimedPartition>() <= PARTITION_BYTES);
+const _: () = assert!(Records::<HeldProgress>::CLAIM_BYTES + 2 * size_of::<ClaimedLane>() <= LANE_BYTES);
 
 /// The charge for each delivery that a member has not acknowledged, in a list that may be half empty.
 const SEND_BYTES: usize = 48;
@@ -78,10 +78,10 @@ const MEMBERS_MAX: usize = 256;
 /// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are delivered again.
 const SAVE_EACH: Duration = Duration::from_millis(100);
 
-/// Interval at which a group is checked while a partition moves to another member.
+/// Interval at which a group is checked while a lane moves to another member.
 const HAND_OVER_EACH: Duration = Duration::from_millis(20);
 
-/// The common prefix of a group's topics, built from its name and its topic or filter.
+/// The common prefix of a group's topics, built from its name, its topic or filter, and its order.
 type GroupKey = SmolStr;
 
 #[derive(Debug)]
@@ -114,11 +114,11 @@ struct Group {
     /// When the roster has to be published again even if it has not changed.
     repeat_at: Option<Time>,
     /// `None` if it has to be computed again.
-    assigned: Option<BTreeMap<PartitionId, u64>>,
-    claims: BTreeMap<PartitionId, ClaimedPartition>,
-    /// The partitions that the group is known to have had, and the watch that still reads them from its progress.
-    partitions: BTreeSet<PartitionId>,
-    partitions_watch: Option<SubscriptionId>,
+    assigned: Option<BTreeMap<LaneId, u64>>,
+    claims: BTreeMap<LaneId, ClaimedLane>,
+    /// The lanes that the group is known to have had, and the watch that still reads them from its progress.
+    lanes: BTreeSet<LaneId>,
+    lanes_watch: Option<SubscriptionId>,
     due_at: Option<Time>,
 }
 
@@ -165,7 +165,7 @@ impl Groups {
         self.records.handle_routes(before, after, now);
     }
 
-    /// Adds a group without members, and begins to read its rosters and its partitions.
+    /// Adds a group without members, and begins to read its rosters and its lanes.
     fn open(
         &mut self,
         key: &GroupKey,
@@ -175,10 +175,9 @@ impl Groups {
         topics: &mut ServiceTopics,
     ) {
         let watch = topics.watch(self.mailbox, format_smolstr!("{key}.shard.*"), WatchStart::Oldest);
-        let partitions_watch =
-            topics.watch(self.mailbox, format_smolstr!("{key}.cursor.*"), WatchStart::Values);
+        let lanes_watch = topics.watch(self.mailbox, format_smolstr!("{key}.cursor.*"), WatchStart::Values);
         self.watches.insert(watch, key.clone());
-        self.watches.insert(partitions_watch, key.clone());
+        self.watches.insert(lanes_watch, key.clone());
         let group = Group {
             text: text.into(),
             charge,
@@ -190,8 +189,8 @@ impl Groups {
             repeat_at: None,
             assigned: None,
             claims: BTreeMap::new(),
-            partitions: BTreeSet::new(),
-            partitions_watch: Some(partitions_watch),
+            lanes: BTreeSet::new(),
+            lanes_watch: Some(lanes_watch),
             due_at: None,
         };
         self.all.insert(key.clone(), group);
@@ -262,7 +261,7 @@ impl Groups {
             if watch == self.known(&key).watch {
                 self.handle_roster(&key, &watched, turn);
             } else {
-                self.handle_known_partition(&key, &watched, topics, turn.now);
+                self.handle_known_lane(&key, &watched, topics, turn.now);
             }
             if turn.work >= work_max {
                 break;
@@ -273,7 +272,7 @@ impl Groups {
             let held = self.records.holder(id).expect("a claim with news exists");
             let key = held.group.clone();
             let claims = &mut self.all.get_mut(&key).expect("a group outlives its claims").claims;
-            let claim = claims.get_mut(&held.progress.partition).expect("a partition outlives its claim");
+            let claim = claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");
             if claim.handle_news(id, news, &mut self.records, turn) {
                 self.schedule(&key, turn.now);
             }
@@ -312,8 +311,8 @@ impl Groups {
         self.schedule(key, now);
     }
 
-    /// Handles what the watch on the progress of all partitions has received.
-    fn handle_known_partition(
+    /// Handles what the watch on the progress of all lanes has received.
+    fn handle_known_lane(
         &mut self,
         key: &GroupKey,
         watched: &Watched,
@@ -323,12 +322,12 @@ impl Groups {
         let group = self.known(key);
         match watched {
             Watched::Message(body) => {
-                if let Some(Progress { partition, position: Some(_), .. }) = Progress::of_record(body) {
-                    group.partitions.insert(partition);
+                if let Some(Progress { lane, position: Some(_), .. }) = Progress::of_record(body) {
+                    group.lanes.insert(lane);
                 }
             }
             Watched::Current => {
-                if let Some(watch) = group.partitions_watch.take() {
+                if let Some(watch) = group.lanes_watch.take() {
                     self.unwatch(watch, topics);
                 }
                 self.schedule(key, now);
@@ -367,9 +366,12 @@ impl ServicesState {
         self.groups.memberships.contains_key(&(client, subscription))
     }
 
-    /// The clients that are members of groups, each with the topic or filter of its group.
-    pub(crate) fn members(&self) -> impl Iterator<Item = (ClientSlot, &str)> {
-        self.groups.memberships.iter().map(|((slot, _), key)| (*slot, self.groups.all[key].text.as_str()))
+    /// The clients that are members of groups, each with the topic or filter of its group and the order that it keeps.
+    pub(crate) fn members(&self) -> impl Iterator<Item = (ClientSlot, &str, GroupOrder)> {
+        self.groups
+            .memberships
+            .iter()
+            .map(|((slot, _), key)| (*slot, self.groups.all[key].text.as_str(), order_of(key)))
     }
 
     /// The topics and filters that a client needs permission to subscribe to because of its groups.
@@ -392,7 +394,7 @@ impl ServicesState {
 }
 
 impl Services<'_> {
-    /// Makes a subscription, whose id is not in use, a member of a group. It gets its partitions later.
+    /// Makes a subscription, whose id is not in use, a member of a group. It gets its lanes later.
     pub(crate) fn join_group(
         &mut self,
         connection: ConnectionId,
@@ -400,9 +402,10 @@ impl Services<'_> {
         request: RequestNumber,
         name: &str,
         text: &str,
+        order: GroupOrder,
     ) -> Result<(), ErrorCode> {
-        let key = key_of(name, text)?;
-        let partitions = partitions_of(&self.turn.config.classes, text)?.len();
+        let key = key_of(name, text, order)?;
+        let lanes = checked_lanes(&self.turn.config.classes, text, order)?.len();
         self.clients().check_subscribe(connection, subscription, text)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         if self.turn.config.classes.internal_class().is_none() {
@@ -415,7 +418,7 @@ impl Services<'_> {
             return Err(ErrorCode::GroupsMax);
         }
         if known.is_none() {
-            let bytes = GROUP_BYTES + partitions * PARTITION_BYTES;
+            let bytes = GROUP_BYTES + lanes * LANE_BYTES;
             let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
             let charge = (account.map_err(Exceeded::error_code)?, bytes);
             let payer = self.payer(connection);
@@ -444,21 +447,24 @@ impl Services<'_> {
         name: &str,
         text: &str,
     ) -> Result<Vec<Message>, ErrorCode> {
-        let key = key_of(name, text)?;
+        let key = key_of(name, text, GroupOrder::Unordered)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         let client = &self.clients[connection.slot];
         let mut writes = Vec::new();
-        for (_, sub) in client.cursors.with_id(subscription) {
+        let cursors = client.cursors.with_id(subscription);
+        let cursors: BTreeMap<_, _> =
+            cursors.map(|(_, sub)| (self.logs[sub.log].partition, sub.cursor)).collect();
+        for lane in self.turn.config.classes.lanes_of(text, GroupOrder::Unordered) {
+            let Some(cursor) = cursors.get(&lane.partition).copied() else { continue };
             self.turn.work += work::FRAME;
-            let partition = self.logs[sub.log].partition;
-            let content = Progress { partition, position: Some(sub.cursor), text: text.into() };
+            let content = Progress { lane, position: Some(cursor), text: text.into() };
             let tag = Tag::after(None, self.turn.random.next_u64());
             let write = Write {
                 expected: None,
                 record: Some(Record { tag, owner: None, is_in_use: false, content }),
             };
             let ttl = Some(self.turn.config.group_expiry);
-            writes.push(write.message(progress_topic(&key, partition), client.user_id(), ttl));
+            writes.push(write.message(progress_topic(&key, lane), client.user_id(), ttl));
         }
         Ok(writes)
     }
@@ -474,7 +480,7 @@ impl Services<'_> {
             let sub = &self.clients[client].cursors[sends[0].sub];
             // The client may also have subscriptions without a group.
             if let Some(key) = groups.memberships.get(&(client, sub.id)).cloned()
-                && let Some(claim) = groups.known(&key).claims.get_mut(&self.logs[sub.log].partition)
+                && let Some(claim) = groups.known(&key).claims.get_mut(&self.logs[sub.log].lane_id())
             {
                 sends.iter().for_each(|send| claim.note_sent(send.number, send.to));
                 groups.schedule(&key, now + SAVE_EACH);
@@ -510,13 +516,10 @@ impl Services<'_> {
         if group.others.remove_silent(now) {
             group.assigned = None;
         }
-        self.assign_partitions(key);
-        let claimed: Vec<PartitionId> = self.state.groups.known(key).claims.keys().copied().collect();
+        self.assign_lanes(key);
+        let claimed: Vec<LaneId> = self.state.groups.known(key).claims.keys().copied().collect();
         self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
-        let pause = claimed
-            .into_iter()
-            .filter_map(|partition| self.advance_claim(key, partition, work_max, now))
-            .min();
+        let pause = claimed.into_iter().filter_map(|lane| self.advance_claim(key, lane, work_max, now)).min();
         let node = self.turn.routes().own;
         let shard = self.turn.setup.id.0;
         let topic = format_smolstr!("{key}.shard.{:x}-{shard}", node.node.0);
@@ -554,7 +557,7 @@ impl Services<'_> {
     fn remove_group(&mut self, key: &GroupKey) {
         let ServicesState { groups, topics, .. } = self.state;
         let group = groups.all.remove(key).expect("the group exists");
-        if let Some(watch) = group.partitions_watch {
+        if let Some(watch) = group.lanes_watch {
             groups.unwatch(watch, topics);
         }
         groups.unwatch(group.watch, topics);
@@ -562,22 +565,21 @@ impl Services<'_> {
         self.clients.ledger.release_group(account, bytes);
     }
 
-    /// Computes the assignment if it is outdated, and claims the partitions of the members here.
-    fn assign_partitions(&mut self, key: &GroupKey) {
+    /// Computes the assignment if it is outdated, and claims the lanes of the members here.
+    fn assign_lanes(&mut self, key: &GroupKey) {
         let group = self.state.groups.known(key);
         if group.assigned.is_some() || !self.state.topics.is_current(group.watch) {
             return;
         }
-        let partitions = partitions_of(&self.turn.config.classes, &group.text).unwrap_or_default();
+        let lanes = self.turn.config.classes.lanes_of(&group.text, order_of(key));
         let others = group.others.live(self.turn.routes()).flat_map(|roster| roster.members.iter());
         let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
-        self.turn.work +=
-            work::of_subscribers(members.len() + partitions.len() * members.len().min(partitions.len()));
-        let assigned = assignment::assign(&partitions, members);
-        for (partition, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
-            group.claims.entry(*partition).or_default();
+        self.turn.work += work::of_subscribers(members.len() + lanes.len() * members.len().min(lanes.len()));
+        let assigned = assignment::assign(&lanes, members);
+        for (lane, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
+            group.claims.entry(*lane).or_default();
         }
-        group.partitions.extend(partitions);
+        group.lanes.extend(lanes);
         group.assigned = Some(assigned);
         self.turn.stats.add(Stat::GroupAssignments, 1);
     }

@@ -77,7 +77,7 @@ fn topic() -> String {
 }
 
 fn name(text: &str, partition: PartitionId) -> TopicLogName {
-    TopicLogName { text: text.into(), partition, filter: text.contains(['*', '>']) }
+    TopicLogName::of_lane(text.into(), crate::LaneId { partition, lane: crate::Lane::WHOLE })
 }
 
 fn copy(slot: u32) -> TopicLogId {

@@ -9,10 +9,11 @@ use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::losses::{Baseline, Losses};
+use crate::broker::log::pages::PAGE_BYTES_PER_STEP;
 use crate::broker::log::pages::{Replay, ReplayKind, with_prefix_of};
 use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest, TopicLogName};
-use multibeam_wire::{Offset, TopicFilter};
+use multibeam_wire::Offset;
 use smol_str::SmolStr;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -20,14 +21,11 @@ use std::sync::Arc;
 /// A filter is read by following the records of each topic if at most this many have messages for it.
 const FOLLOWED_TOPICS_MAX: usize = 16;
 
-/// Bytes of messages in a page, for each unit of the step. It is the same as for pages from memory.
-const PAGE_BYTES_PER_STEP: usize = 16;
-
 /// The heads of the topics that a subscription matches.
 fn matching<'a>(log: &'a StoredLog, name: &'a TopicLogName) -> impl Iterator<Item = (&'a SmolStr, &'a Head)> {
     let candidates =
-        with_prefix_of(&log.heads, &name.text, "").take(if name.filter { usize::MAX } else { 1 });
-    candidates.filter(|(topic, _)| TopicFilter::selects(&name.text, topic))
+        with_prefix_of(&log.heads, &name.text, "").take(if name.has_one_topic() { 1 } else { usize::MAX });
+    candidates.filter(|(topic, _)| name.selects(topic))
 }
 
 /// What was found by following the records of a topic back from an offset.
@@ -181,7 +179,7 @@ impl<S: Source> Reader<'_, S> {
             }
             offsets.extend(walk.records.into_iter().map(|(offset, _)| offset));
         }
-        offsets.retain(|offset| *offset <= to);
+        offsets.retain(|offset| *offset <= to && name.lane.has_offset(*offset));
         Ok(Some((offsets, to)))
     }
 
@@ -271,13 +269,14 @@ impl<S: Source> Reader<'_, S> {
         page.to = self.scan(
             start.clamp(after, page.to),
             page.to,
-            |topic| TopicFilter::selects(&name.text, topic),
+            |topic| name.selects(topic),
             |scanned| {
                 match scanned {
                     // The loss begins a page of its own, so that it puts no gaps between earlier messages.
                     Scanned::Incomplete(_) if bytes > 0 => return Break(()),
                     Scanned::Incomplete(to) => counter.add_uncertain(to),
                     Scanned::Record(..) if bytes >= bytes_max => return Break(()),
+                    Scanned::Record(record, _) if !name.lane.has_offset(record.offset) => {}
                     Scanned::Record(record, _)
                         if read.context.classes.partition_of(record.topic) != read.partition =>
                     {
@@ -373,8 +372,7 @@ impl<S: Source> Reader<'_, S> {
             }
             let block = self.source.block(to)?;
             let rule = self.rule;
-            let records =
-                self.select(&block, block.from, to, |topic| TopicFilter::selects(&name.text, topic))?;
+            let records = self.select(&block, block.from, to, |topic| name.selects(topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
                 rule.retains(head, record) && !record.has_expired(rule.wall_ms)
             };

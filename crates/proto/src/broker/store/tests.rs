@@ -94,7 +94,7 @@ fn topic_name(topic: usize) -> String {
 }
 
 fn name_of(text: &str) -> TopicLogName {
-    TopicLogName { text: text.into(), partition: PARTITION, filter: TopicFilter::has_wildcard(text) }
+    TopicLogName::of_lane(text.into(), crate::LaneId { partition: PARTITION, lane: crate::Lane::WHOLE })
 }
 
 const fn position(offset: Offset) -> Position {

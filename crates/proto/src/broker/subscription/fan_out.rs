@@ -66,13 +66,18 @@ impl Subscriptions<'_> {
         self.turn.work += self.logs.find_filters(&entry.topic, partition, &mut matching);
         for filter in matching.drain(..) {
             let last = self.logs[filter].last();
+            let lane = self.logs[filter].lane;
+            self.turn.work += u64::from(!lane.is_whole());
+            // The other lanes may have copies of the messages that a purge removes.
+            let is_in_lane = lane.has_offset(offset);
             if offset <= last.offset
+                || !(lane.has_topic(&entry.topic) && (is_in_lane || entry.is_purge()))
                 || (mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8))
             {
                 continue;
             }
-            let Some(rest) = bytes_left.checked_sub(ENTRY_BYTES + entry.topic.len() + entry.content_bytes())
-            else {
+            let bytes = ENTRY_BYTES + entry.topic.len() + entry.content_bytes();
+            let Some(rest) = bytes_left.checked_sub(bytes).filter(|_| is_in_lane) else {
                 self.logs.lose(filter, offset);
                 self.notify_lost(filter);
                 continue;

@@ -17,6 +17,7 @@ use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::trace::history::Event;
+use crate::class::Lane;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ConnectionId, TopicLogId};
 use crate::mutations::{self, Mutation};
@@ -104,7 +105,7 @@ impl Subscriptions<'_> {
         let known = self.logs.find_topic(subscribe.topic);
         let text = known.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
         let part = |partition: PartitionId| {
-            let name = TopicLogName { text: text.clone(), partition, filter };
+            let name = TopicLogName { text: text.clone(), partition, filter, lane: Lane::WHOLE };
             let known = if filter { cursors.get(&partition.number()) } else { cursors.values().next() };
             let (start, cursor) = match subscribe.start {
                 Start::Replay(replay, _) if filter || cursors.len() <= 1 => {
@@ -119,7 +120,11 @@ impl Subscriptions<'_> {
                     cursor.offset.0 += u64::from(mutations::on(Mutation::FilterCursorAhead));
                     (StartKind::After, cursor)
                 }
-                Start::After(_) | Start::AfterEach(_) | Start::Group(_) | Start::Replay(..) => {
+                Start::After(_)
+                | Start::AfterEach(_)
+                | Start::Group(_)
+                | Start::UnorderedGroup(_)
+                | Start::Replay(..) => {
                     return Err(ErrorCode::CursorMismatch);
                 }
             };
@@ -152,7 +157,7 @@ impl Subscriptions<'_> {
             SystemStart::After(position) => Some(position),
         };
         let text = SmolStr::new(self.turn.config.classes.class(class).pattern.as_filter());
-        let name = TopicLogName { text, partition: PartitionId { class, index: 0 }, filter: true };
+        let name = TopicLogName::of_filter(text, PartitionId { class, index: 0 });
         // If the cursor is invalid here, it starts with new messages, and its answer has the position.
         for cursor in [cursor, None] {
             if self
@@ -169,9 +174,9 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds a partition to the subscription of a member of a group, after `cursor` or from the oldest message on. The request of
-    /// that subscription is answered already, and its other partitions do not wait for this one.
-    pub(crate) fn add_partition(
+    /// Adds a lane to the subscription of a member of a group, after `cursor` or from the oldest message on. The request of
+    /// that subscription is answered already, and its other lanes do not wait for this one.
+    pub(crate) fn add_lane(
         &mut self,
         id: ConnectionId,
         subscription: SubscriptionId,

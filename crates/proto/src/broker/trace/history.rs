@@ -10,6 +10,7 @@ use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::prefetch::prefetch;
 use crate::broker::trace::trace_event::TraceEvent;
 use crate::broker::trace::why::Ending;
+use crate::class::LaneId;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -95,7 +96,7 @@ pub(crate) enum Event {
     Left {
         sub: SubIndex,
         text: SmolStr,
-        partition: PartitionId,
+        lane: LaneId,
         to: Position,
         last_sent: DeliveryNumber,
         is_by_close: bool,

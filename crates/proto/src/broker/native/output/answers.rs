@@ -156,7 +156,7 @@ fn list_parts(out: &Outgoing<'_>, subscription: SubscriptionId, parts: &mut Vec<
     parts.clear();
     for cursor in out.cursors_of(subscription).filter(|cursor| !cursor.is_hidden) {
         let channel = out.client().channel(cursor.sub);
-        let partition = cursor.log.partition.number();
+        let partition = cursor.log.lane_id().number();
         parts.push(match out.started(cursor.sub) {
             Some(Started { from, head, count, has_gap }) => {
                 Part { channel, partition, from, head, count, gap: has_gap, waits: false }

@@ -6,6 +6,7 @@ use crate::broker::base::entry::Entry;
 use crate::broker::services::records::Record;
 use crate::broker::subscription::partitions_of;
 use crate::class::{ClassSet, PartitionId, is_internal};
+use crate::class::{GroupOrder, LaneId};
 use multibeam_token::digest;
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::{ErrorCode, Position, TopicName};
@@ -14,7 +15,10 @@ use smol_str::{SmolStr, format_smolstr};
 /// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
 pub(super) const KEY_PREFIX: &str = "$.group-";
 
-pub(super) fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
+/// The end of the key of an unordered group. It is not a digit of the hash before it.
+const UNORDERED_SUFFIX: &str = "u";
+
+pub(super) fn key_of(name: &str, text: &str, order: GroupOrder) -> Result<GroupKey, ErrorCode> {
     // The rosters of a group on internal topics would be messages of that group.
     if is_internal(text) {
         return Err(ErrorCode::TopicReserved);
@@ -24,7 +28,23 @@ pub(super) fn key_of(name: &str, text: &str) -> Result<GroupKey, ErrorCode> {
     }
     // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
     let hash = digest(&[text.as_bytes()]);
-    Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}"))
+    let suffix = if order == GroupOrder::Unordered { UNORDERED_SUFFIX } else { "" };
+    Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}{suffix}"))
+}
+
+/// The order of a group, from its key or from one of its topics.
+pub(super) fn order_of(key: &str) -> GroupOrder {
+    let is_unordered = key.split('.').nth(1).is_some_and(|segment| segment.ends_with(UNORDERED_SUFFIX));
+    if is_unordered { GroupOrder::Unordered } else { GroupOrder::ByKey }
+}
+
+/// The lanes of a group, if its topic or filter is valid.
+pub(super) fn checked_lanes(
+    classes: &ClassSet,
+    text: &str,
+    order: GroupOrder,
+) -> Result<Vec<LaneId>, ErrorCode> {
+    partitions_of(classes, text).map(|_| classes.lanes_of(text, order))
 }
 
 /// The name of a group in its key, or in the beginning of one of its topics.
@@ -33,17 +53,29 @@ pub(super) fn name_of(key: &str) -> &str {
     segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
 }
 
-pub(super) fn progress_topic(key: &GroupKey, partition: PartitionId) -> SmolStr {
-    format_smolstr!("{key}.cursor.{}", partition.number())
+/// The name tells how the partition is divided, because progress means nothing in a lane that has other messages.
+pub(super) fn progress_topic(key: &GroupKey, LaneId { partition, lane }: LaneId) -> SmolStr {
+    let partition = partition.number();
+    if lane.is_whole() {
+        return format_smolstr!("{key}.cursor.{partition}");
+    }
+    let [index, count, spread] = lane.to_bytes();
+    format_smolstr!("{key}.cursor.{partition}-{index}-{count}-{spread}")
 }
 
-/// The topics whose last values are the progress of the group `name` on a topic or filter. Deleting these values deletes the group.
+/// The topics whose last values are the progress of the groups `name` on a topic or filter, in either order. Deleting these values deletes
+/// the groups.
 ///
 /// # Errors
 /// If the name, topic or filter is invalid for a group.
 pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
-    let key = key_of(name, text)?;
-    Ok(partitions_of(classes, text)?.into_iter().map(|partition| progress_topic(&key, partition)).collect())
+    let mut topics = Vec::new();
+    for order in [GroupOrder::ByKey, GroupOrder::Unordered] {
+        let key = key_of(name, text, order)?;
+        topics
+            .extend(checked_lanes(classes, text, order)?.into_iter().map(|lane| progress_topic(&key, lane)));
+    }
+    Ok(topics)
 }
 
 /// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
@@ -53,7 +85,7 @@ pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position
         && let Some(mut record) = Record::<Progress>::decode(&entry.body)
         && let Some(position) = record.content.position
     {
-        record.content.position = Some(moved(record.content.partition, position));
+        record.content.position = Some(moved(record.content.lane.partition, position));
         // Its owner is a node of the cluster that the backup was taken from.
         record.owner = None;
         entry.body = record.encode();

@@ -1,4 +1,4 @@
-//! [`Progress`]: the record of one partition of a group.
+//! [`Progress`]: the record of one lane of a group.
 
 #[cfg(test)]
 mod tests;
@@ -6,7 +6,8 @@ mod tests;
 use super::{GroupKey, progress_topic};
 use crate::broker::base::Turn;
 use crate::broker::services::records::{Content, Holder, Record};
-use crate::class::PartitionId;
+use crate::class::LaneId;
+use crate::class::{Lane, PartitionId};
 use multibeam_wire::Position;
 use smol_str::SmolStr;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use std::time::Duration;
 /// Its encoded length depends only on the text, so that a full budget for values does not refuse later progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Progress {
-    pub(super) partition: PartitionId,
+    pub(super) lane: LaneId,
     /// Members have acknowledged everything up to here. It is `None` until the first owner has decided where the group begins.
     pub(super) position: Option<Position>,
     /// The topic or filter, which `multibeam groups` shows for a group without members.
@@ -38,7 +39,8 @@ impl Progress {
 impl Content for Progress {
     fn encode(&self, out: &mut Vec<u8>) {
         let Position { generation, offset } = self.position.unwrap_or_default();
-        out.extend(self.partition.number().to_be_bytes());
+        out.extend(self.lane.partition.number().to_be_bytes());
+        out.extend(self.lane.lane.to_bytes());
         out.push(self.position.is_some().into());
         out.extend(generation.0.to_be_bytes());
         out.extend(offset.0.to_be_bytes());
@@ -47,12 +49,16 @@ impl Content for Progress {
 
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (partition, rest) = bytes.split_first_chunk()?;
+        let (lane, rest) = rest.split_first_chunk()?;
         let (has_position, rest) = rest.split_first()?;
         let (generation, rest) = rest.split_first_chunk()?;
         let (offset, text) = rest.split_first_chunk()?;
         let position = Position::new(u64::from_be_bytes(*generation), u64::from_be_bytes(*offset));
         Some(Self {
-            partition: PartitionId::from_number(u32::from_be_bytes(*partition)),
+            lane: LaneId {
+                partition: PartitionId::from_number(u32::from_be_bytes(*partition)),
+                lane: Lane::from_bytes(*lane),
+            },
             position: (*has_position != 0).then_some(position),
             text: str::from_utf8(text).ok()?.into(),
         })
@@ -75,14 +81,14 @@ impl Holder for HeldProgress {
 
     const NAME: &'static str = "groups";
 
-    /// The owner releases a partition when the assignment has changed.
+    /// The owner releases a lane when the assignment has changed.
     const EVICTS_WHILE_WAITING: bool = false;
 
-    /// A partition is idle for at most this long between its release and the next claim.
+    /// A lane is idle for at most this long between its release and the next claim.
     const PAUSE_MAX: Duration = Duration::from_millis(200);
 
     fn topic(&self) -> SmolStr {
-        progress_topic(&self.group, self.progress.partition)
+        progress_topic(&self.group, self.progress.lane)
     }
 
     fn content(&self) -> &Progress {

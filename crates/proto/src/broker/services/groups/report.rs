@@ -1,13 +1,16 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
+use super::names::order_of;
 use super::names::{KEY_PREFIX, name_of};
 use super::progress::Progress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
-use crate::broker::mail::groups::{GroupList, Lag, MemberRow, NAMED_ENTRIES};
+use crate::broker::mail::groups::{GroupList, MemberRow, NAMED_ENTRIES};
+use crate::broker::mail::groups::{GroupName, LaneLag, offsets_between};
 use crate::broker::services::Services;
+use crate::class::LaneId;
 use crate::class::PartitionId;
-use multibeam_wire::{Position, TopicFilter};
+use multibeam_wire::Position;
 use smol_str::{SmolStr, format_smolstr};
 
 impl Services<'_> {
@@ -22,27 +25,29 @@ impl Services<'_> {
         let groups =
             self.state.groups.all.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
         for (key, group) in groups.filter(|(key, _)| is_listed(key)) {
-            let Some(row) =
-                list.row(name_of(key), &group.text, NAMED_ENTRIES * group.members.len() + group.claims.len())
-            else {
+            let Some(row) = list.row(
+                GroupName::new(name_of(key), &group.text, order_of(key)),
+                NAMED_ENTRIES * group.members.len() + group.claims.len(),
+            ) else {
                 break;
             };
             row.members.extend(group.members.iter().map(|(number, member)| MemberRow {
                 client: self.clients[member.connection.slot].info(),
                 node: routes.own,
-                partitions: group.assigned.iter().flatten().filter(|(_, to)| *to == number).count(),
+                lanes: group.assigned.iter().flatten().filter(|(_, to)| *to == number).count(),
             }));
-            row.lags.extend(group.claims.iter().filter_map(|(partition, claim)| {
-                Some((*partition, self.lag_after(&group.text, *partition, claim.progress_of_consumer()?)?))
+            row.lags.extend(group.claims.iter().filter_map(|(lane, claim)| {
+                Some((*lane, self.lag_after(&group.text, *lane, claim.progress_of_consumer()?)?))
             }));
         }
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
         for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
             let is_wanted = leads(stored_in) && is_listed(&value.topic);
             let progress = is_wanted.then(|| Progress::of_record(&value.body)).flatten();
-            let Some(Progress { partition, position: Some(position), text }) = progress else { continue };
-            let Some(row) = list.row(name_of(&value.topic), &text, 1) else { break };
-            row.progress.insert(partition, position);
+            let Some(Progress { lane, position: Some(position), text }) = progress else { continue };
+            let name = GroupName::new(name_of(&value.topic), &text, order_of(&value.topic));
+            let Some(row) = list.row(name, 1) else { break };
+            row.progress.insert(lane, position);
         }
         let led = self.partitions.ids().into_iter().filter(|partition| leads(*partition));
         list.ends = led
@@ -52,12 +57,11 @@ impl Services<'_> {
         list
     }
 
-    /// The messages of a topic or filter after a position. Those that are no longer in its log can only be estimated.
-    fn lag_after(&self, text: &SmolStr, partition: PartitionId, progress: Position) -> Option<Lag> {
-        let name = TopicLogName { text: text.clone(), partition, filter: TopicFilter::has_wildcard(text) };
+    /// The messages of a lane after a position.
+    fn lag_after(&self, text: &SmolStr, lane: LaneId, progress: Position) -> Option<LaneLag> {
+        let name = TopicLogName::of_lane(text.clone(), lane);
         let log = self.logs.find_both(&name).map(|slot| &self.logs[slot]).find(|log| log.has_state())?;
         let in_log = log.next_index().saturating_sub(log.index_after(progress));
-        let before = Lag::between(progress, log.first_prev());
-        Some(Lag { messages: in_log + before.messages, ..before })
+        Some(LaneLag { in_log, offsets_before: offsets_between(progress, log.first_prev()) })
     }
 }

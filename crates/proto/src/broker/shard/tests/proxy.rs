@@ -363,6 +363,7 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
             topic_log: copy(0),
             text: String::new(),
             filter: true,
+            lane: crate::Lane::WHOLE,
             after: None,
             user_bytes: 0,
         }]),

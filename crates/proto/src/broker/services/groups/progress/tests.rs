@@ -4,7 +4,7 @@ use super::{HeldProgress, Progress};
 use crate::broker::base::routes::Membership;
 use crate::broker::services::records::tests::{Application, Steps, Stored, USERS, World, explore, sample};
 use crate::broker::services::records::{News, Owner, Record, Tag};
-use crate::class::PartitionId;
+use crate::class::{Lane, LaneId, PartitionId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
@@ -120,7 +120,8 @@ fn model_detects_progress_from_a_former_owner() {
 
 #[test]
 fn record_has_the_same_length_whatever_its_owner_and_its_position() {
-    let content = Progress { partition: PartitionId::from_number(7), position: None, text: "job.*".into() };
+    let lane = LaneId { partition: PartitionId::from_number(7), lane: Lane::from_bytes([3, 24, 1]) };
+    let content = Progress { lane, position: None, text: "job.*".into() };
     let empty = Record { tag: Tag::after(None, 1), owner: None, is_in_use: false, content };
     let mut full = empty.clone();
     full.content.position = Some(Position::new(u64::MAX, u64::MAX));

@@ -1,4 +1,4 @@
-//! A partition of a group that this shard owns or wants to own: its progress, and the member that reads it.
+//! A lane of a group that this shard owns or wants to own: its progress, and the member that reads it.
 
 use super::progress::{HeldProgress, Progress};
 use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
@@ -7,17 +7,17 @@ use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
 use crate::broker::services::records::{ClaimId, News, Records, Urgency};
-use crate::class::PartitionId;
+use crate::class::LaneId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Generation, Offset, Position, TopicFilter};
+use multibeam_wire::{ErrorCode, Generation, Offset, Position};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Time for a member to acknowledge the messages of a revoked partition. Afterwards the next member gets them again.
+/// Time for a member to acknowledge the messages of a revoked lane. Afterwards the next member gets them again.
 const REVOKED_MAX: Duration = Duration::from_secs(5);
 
-/// The record of a partition is read this often before it is taken from its owner. That takes about twice [`REVOKED_MAX`].
+/// The record of a lane is read this often before it is taken from its owner. That takes about twice [`REVOKED_MAX`].
 const PATIENCE: u8 = 56;
 
 /// The pause after a claim or a write has failed for a reason that does not go away at once.
@@ -31,9 +31,9 @@ const SENDS_MAX: usize = 4096;
 const RENEWALS: u32 = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct ClaimedPartition {
+pub(super) struct ClaimedLane {
     ownership: Ownership,
-    /// The group has not read the partition before, so it begins with the oldest message and without a gap.
+    /// The group has not read the lane before, so it begins with the oldest message and without a gap.
     is_new: bool,
     /// The highest position that any member is known to have acknowledged. It outlives a claim, because the record may have been lost.
     progress: Option<Position>,
@@ -62,18 +62,18 @@ enum Ownership {
     Ending,
 }
 
-/// The member that gets the messages of a partition.
+/// The member that gets the messages of a lane.
 #[derive(Debug)]
 struct Consumer {
     member: Member,
     /// Positions that were sent, each with the delivery whose acknowledgement covers it.
     sends: VecDeque<(DeliveryNumber, Position)>,
-    /// Set once the partition is revoked: the deadline for the member's remaining acknowledgements.
+    /// Set once the lane is revoked: the deadline for the member's remaining acknowledgements.
     revoked_until: Option<Time>,
 }
 
-impl ClaimedPartition {
-    /// The progress of the partition, while a member here reads it.
+impl ClaimedLane {
+    /// The progress of the lane, while a member here reads it.
     pub(super) fn progress_of_consumer(&self) -> Option<Position> {
         self.consumer.as_ref().and(self.progress)
     }
@@ -113,7 +113,7 @@ impl ClaimedPartition {
         });
     }
 
-    /// Handles the news of its claim. Returns whether the partition has to be checked.
+    /// Handles the news of its claim. Returns whether the lane has to be checked.
     pub(super) fn handle_news(
         &mut self,
         id: ClaimId,
@@ -174,13 +174,13 @@ impl ClaimedPartition {
         }
     }
 
-    /// Gives a partition without stored progress its first one, so that the group gets a gap for whatever it misses from now on.
+    /// Gives a lane without stored progress its first one, so that the group gets a gap for whatever it misses from now on.
     ///
     /// If the partition that stores the progress has ever lost its messages, a new group can't be told from one that has lost its
     /// progress. The group then resumes at the very beginning, and also gets a gap for what it may have missed before. So does a group
     /// whose partitions were replaced by a change of the classes.
-    fn begin_progress(&mut self, turn: &Turn, partition: PartitionId, history: History) {
-        let of_messages = turn.routes().partition(partition);
+    fn begin_progress(&mut self, turn: &Turn, lane: LaneId, history: History) {
+        let of_messages = turn.routes().partition(lane.partition);
         self.is_new =
             !(history.may_be_lost || history.has_moved) || mutations::on(Mutation::LostProgressLooksNew);
         let has_lost_generation = !self.is_new && (of_messages.is_renewed || history.has_moved);
@@ -189,29 +189,29 @@ impl ClaimedPartition {
     }
 }
 
-/// Why a partition without progress may have had one.
+/// Why a lane without progress may have had one.
 #[derive(Clone, Copy)]
 struct History {
     /// The partition that stores the progress has lost its messages at some time.
     may_be_lost: bool,
-    /// The group has had partitions that its topic or filter does not have any more.
+    /// The group has had lanes that its topic or filter does not have any more.
     has_moved: bool,
 }
 
 impl Services<'_> {
-    /// Takes the next steps for a partition. Returns when it has to be checked again, unless the news of its claim will cause that.
+    /// Takes the next steps for a lane. Returns when it has to be checked again, unless the news of its claim will cause that.
     pub(super) fn advance_claim(
         &mut self,
         key: &GroupKey,
-        partition: PartitionId,
+        lane: LaneId,
         work_max: u64,
         now: Time,
     ) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
-        let assigned = group.assigned.as_ref()?.get(&partition);
+        let assigned = group.assigned.as_ref()?.get(&lane);
         let next = assigned.and_then(|member| group.members.get(member)).copied();
-        let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
+        let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         if let Some(consumer) = &claim.consumer {
             claim.handle_ack(self.clients[consumer.member.connection.slot].window.acked());
         }
@@ -237,36 +237,30 @@ impl Services<'_> {
                 consumer.revoked_until = Some(now + REVOKED_MAX);
                 let Member { connection, subscription, .. } = consumer.member;
                 if !mutations::on(Mutation::RevokedPartKept) {
-                    self.subscriptions().end_partition(connection, subscription, partition);
+                    self.subscriptions().end_lane(connection, subscription, lane);
                 }
                 Some(Duration::ZERO)
             }
-            (None, Some(member)) => self.acquire_partition(key, partition, member, now),
+            (None, Some(member)) => self.acquire_lane(key, lane, member, now),
             (None, None) => {
-                self.release_partition(key, partition);
+                self.release_lane(key, lane);
                 None
             }
         }
     }
 
-    /// Takes the next step towards giving a partition to a member. Returns when it has to be checked again.
-    fn acquire_partition(
-        &mut self,
-        key: &GroupKey,
-        partition: PartitionId,
-        member: Member,
-        now: Time,
-    ) -> Option<Duration> {
+    /// Takes the next step towards giving a lane to a member. Returns when it has to be checked again.
+    fn acquire_lane(&mut self, key: &GroupKey, lane: LaneId, member: Member, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
-        let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
+        let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         if now < claim.paused_until {
             return Some(claim.paused_until.since(now));
         }
         match claim.ownership {
             Ownership::Unclaimed => {
                 self.turn.work += work::SUBSCRIPTION;
-                let progress = Progress { partition, position: None, text: group.text.clone() };
+                let progress = Progress { lane, position: None, text: group.text.clone() };
                 let held = |_| HeldProgress { group: key.clone(), progress };
                 let patience = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { PATIENCE };
                 claim.ownership =
@@ -275,52 +269,48 @@ impl Services<'_> {
             }
             Ownership::Claiming(_) | Ownership::Ending => None,
             Ownership::Owned(_, generation) if claim.progress.is_none() => {
-                let topic = progress_topic(key, partition);
+                let topic = progress_topic(key, lane);
                 let stored_in = self.turn.routes().partition(self.turn.config.classes.partition_of(&topic));
                 // Routes that are older than the claim can't tell whether progress may have been lost.
                 if stored_in.generation < generation {
                     return Some(HAND_OVER_EACH);
                 }
                 // The watch schedules the group when it is done.
-                let current = group.assigned.as_ref().filter(|_| group.partitions_watch.is_none())?;
-                let has_moved = group.partitions.iter().any(|known| !current.contains_key(known));
+                let current = group.assigned.as_ref().filter(|_| group.lanes_watch.is_none())?;
+                let has_moved = group.lanes.iter().any(|known| !current.contains_key(known));
                 claim.begin_progress(
                     self.turn,
-                    partition,
+                    lane,
                     History { may_be_lost: stored_in.is_renewed, has_moved },
                 );
                 Some(Duration::ZERO)
             }
             Ownership::Owned(..) if claim.is_new && claim.stored_version != claim.version => None,
             Ownership::Owned(..) => {
-                self.begin_consumer(key, partition, member);
+                self.begin_consumer(key, lane, member);
                 // The next check schedules the renewal of the progress.
                 Some(SAVE_EACH)
             }
         }
     }
 
-    fn begin_consumer(&mut self, key: &GroupKey, partition: PartitionId, member: Member) {
+    fn begin_consumer(&mut self, key: &GroupKey, lane: LaneId, member: Member) {
         let group = self.state.groups.known(key);
-        let claim = group.claims.get_mut(&partition).expect("the partition is claimed");
+        let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
         claim.consumer = Some(Consumer { member, sends: VecDeque::new(), revoked_until: None });
-        let name = TopicLogName {
-            text: group.text.clone(),
-            partition,
-            filter: TopicFilter::has_wildcard(&group.text),
-        };
+        let name = TopicLogName::of_lane(group.text.clone(), lane);
         let Member { connection, subscription, request } = member;
-        self.subscriptions().add_partition(connection, subscription, request, name, cursor);
+        self.subscriptions().add_lane(connection, subscription, request, name, cursor);
     }
 
-    /// Takes the next step towards giving up a partition that no member here reads.
-    fn release_partition(&mut self, key: &GroupKey, partition: PartitionId) {
+    /// Takes the next step towards giving up a lane that no member here reads.
+    fn release_lane(&mut self, key: &GroupKey, lane: LaneId) {
         let groups = &mut self.state.groups;
         let claims = &mut groups.all.get_mut(key).expect("the group exists").claims;
-        let claim = claims.get_mut(&partition).expect("the partition is claimed");
+        let claim = claims.get_mut(&lane).expect("the lane is claimed");
         match claim.ownership {
-            Ownership::Unclaimed => _ = claims.remove(&partition),
+            Ownership::Unclaimed => _ = claims.remove(&lane),
             Ownership::Claiming(id) | Ownership::Owned(id, _) => {
                 self.turn.work += work::MATCH;
                 groups.records.close(id, Urgency::Urgent, |held| held.advance(claim.progress));

@@ -1,0 +1,69 @@
+//! The members of a group share one partition, or one topic, by lanes.
+
+use super::{Subscriber, World, class};
+use multibeam_proto::Overflow;
+use multibeam_wire::Start;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+const MESSAGES: u64 = 900;
+
+fn world() -> World {
+    World::new(vec![class("jobs.>", 1, Overflow::Gap, 1000)], 64)
+}
+
+fn read(world: &mut World, members: &mut [Subscriber]) {
+    for _ in 0..20 {
+        world.node.advance(Duration::from_millis(100));
+        members.iter_mut().for_each(|member| member.read(&mut world.node));
+    }
+}
+
+/// Three members, which have their lanes.
+fn members(world: &mut World, text: &str, start: Start<'_>) -> [Subscriber; 3] {
+    let mut members = [(); 3].map(|()| world.subscribe(text, start));
+    read(world, &mut members);
+    members
+}
+
+fn assert_shared(members: &[Subscriber]) {
+    let mut numbers: Vec<u64> = members.iter().flat_map(Subscriber::numbers).collect();
+    numbers.sort_unstable();
+    assert!(numbers.into_iter().eq(1..=MESSAGES), "each message goes to one member");
+    for member in members {
+        assert!(member.gaps.is_empty() && member.messages.len() > 200, "{} messages", member.messages.len());
+    }
+}
+
+#[test]
+fn unordered_group_shares_the_messages_of_one_topic() {
+    let mut world = world();
+    let mut members = members(&mut world, "jobs.a", Start::UnorderedGroup("g"));
+    (0..9).for_each(|_| world.publish(["jobs.a"; 100]));
+    read(&mut world, &mut members);
+    assert_shared(&members);
+}
+
+#[test]
+fn unordered_group_shares_a_backlog() {
+    let mut world = world();
+    (0..9).for_each(|_| world.publish(["jobs.a"; 100]));
+    assert_shared(&members(&mut world, "jobs.a", Start::UnorderedGroup("g")));
+}
+
+#[test]
+fn group_in_one_partition_gives_each_topic_to_one_member_in_order() {
+    let topics = || (0..100).map(|at| format!("jobs.{at}"));
+    let mut world = world();
+    (0..4).for_each(|_| world.publish(topics()));
+    let mut members = members(&mut world, "jobs.*", Start::Group("g"));
+    (4..9).for_each(|_| world.publish(topics()));
+    read(&mut world, &mut members);
+    assert_shared(&members);
+    for member in &members {
+        for topic in member.messages.iter().map(|(topic, _)| topic).collect::<BTreeSet<_>>() {
+            let own: Vec<_> = member.messages.iter().filter(|(of, _)| of == topic).collect();
+            assert!(own.len() == 9 && own.is_sorted(), "{own:?}");
+        }
+    }
+}
