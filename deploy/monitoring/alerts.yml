@@ -121,14 +121,28 @@ groups:
           summary: "Node {{ $labels.instance }} is refusing publishes"
           description: "Publishes fail or time out. Check the error codes that publishers get, and 'multibeam cluster status'."
           runbook: docs/operations/runbook.md#multibeampublishesrefused
-      - alert: MultibeamGaps
-        expr: sum by (job, instance) (rate(multibeam_gaps_total[5m])) > 1
-        for: 10m
+      - alert: MultibeamMessagesLost
+        expr: sum by (job, instance) (increase(multibeam_messages_lost_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Subscribers on {{ $labels.instance }} keep missing messages"
-          description: "Messages are evicted before the subscribers read them. Find the slow subscribers, or retain more messages."
-          runbook: docs/operations/runbook.md#multibeamgaps
+          summary: "Subscribers on {{ $labels.instance }} have missed messages"
+          description: "The log of the node names the clients and the topics. Make the subscribers faster, or retain more messages."
+          runbook: docs/operations/runbook.md#multibeammessageslost
+      - alert: MultibeamTopicsEvicted
+        expr: sum by (job, instance) (increase(multibeam_evicted_with_topics_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has evicted topics with their messages"
+          description: "The memory for topics is full. Raise topics_bytes_max, or give short-lived topics a lower retain_seconds."
+          runbook: docs/operations/runbook.md#multibeamtopicsevicted
+      - alert: MultibeamClassNeedsKey
+        expr: rate(multibeam_busy_microseconds_total[1m]) > 700000 and rate(multibeam_stored_unpartitioned_total[1m]) > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A topic class with one partition keeps shard {{ $labels.shard }} of {{ $labels.instance }} busy"
+          description: "The console names the class. Give its busiest topics a class whose pattern has a key, such as device.{id}.>."
+          runbook: docs/operations/runbook.md#multibeamclassneedskey
       - alert: MultibeamMessageMemoryFull
         expr: sum by (job, instance) (rate(multibeam_evicted_by_budget_total[5m])) > 0
         for: 15m

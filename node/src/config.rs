@@ -83,13 +83,13 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// Commands that one thread may have waiting in the ring of another.
     pub ring_commands: usize,
-    /// Memory for stored messages of the node. [`NodeConfig::load`] divides it among the shards.
+    /// Memory for stored messages of the node. [`NodeConfig::load`] divides it among the shards, which lend each other half of it.
     pub messages_bytes_max: usize,
     /// Memory for last values of the node, which is divided in the same way.
     pub values_bytes_max: usize,
-    /// Memory for all that is charged to users, which is divided in the same way.
+    /// Memory for all that is charged to users, which is divided into fixed parts.
     pub users_bytes_max: usize,
-    /// Memory for topics without subscribers, which is divided in the same way.
+    /// Memory for topics without subscribers, which is shared like that for messages.
     pub topics_bytes_max: usize,
     /// Settings of sessions and topics.
     pub shard: ShardConfig,

@@ -100,7 +100,7 @@ const INDEX: &str = "Multibeam node
                     nodes, like 'multibeam classes apply'; ?discard=true allows discarding messages on disk
 /groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
                     DELETE ?group=…&topic=…: delete the progress of one, like 'multibeam groups delete'
-/publish            POST {\"topic\": \"sys.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
+/publish            POST {\"topic\": \"$notice.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
 ";
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";

@@ -17,6 +17,7 @@ use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
 use crate::platform::{Platform, ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
+use crate::shard::event_loop::Reserves;
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::{self, JOURNAL_FILE, MESSAGES_FILE, Storage};
@@ -293,6 +294,7 @@ async fn start<P: Platform>(
     let lease = lease.clone();
     let routes = Arc::new(Routes::new(own, 0, None, BTreeMap::new()));
     let restored = Arc::new(Mutex::new(restored));
+    let reserves = Reserves::new(&config.shard, config.shards);
     let make = move |index: usize, kernel: P::Kernel| {
         let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
         // A different seed for each shard.
@@ -306,7 +308,9 @@ async fn start<P: Platform>(
             .extract_if(.., |partition, _| partition.home(shards) == id)
             .collect();
         let shard = Shard::new(shard, ShardSetup { id, shards, routes, seed }).with_restored(own);
-        Loop::new(kernel, shard, limits, Arc::clone(&metrics[index]), lease.clone()).with_settings(reader)
+        Loop::new(kernel, shard, limits, Arc::clone(&metrics[index]), lease.clone())
+            .with_settings(reader)
+            .with_reserves(reserves.clone())
     };
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
 }

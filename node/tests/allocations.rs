@@ -4,7 +4,9 @@
 //! allocations of the loops.
 
 use crate::wires::{Client, Node};
-use multibeam_proto::{Class, ClassSet, Overflow, Pattern, Retention, ShardConfig, ShardId, Stat};
+use multibeam_proto::{Class, Overflow, Pattern, Retention, ShardConfig, ShardId, Stat};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,9 +81,9 @@ fn config(case: &Case) -> ShardConfig {
         min_in_sync: 1,
     };
     ShardConfig {
-        classes: Arc::new(ClassSet::new(vec![class]).unwrap()),
+        classes: Arc::new(example_class_set(vec![class])),
         messages_bytes_max: case.messages_bytes_max,
-        ..ShardConfig::default()
+        ..shard_config()
     }
 }
 

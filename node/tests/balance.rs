@@ -1,8 +1,9 @@
 //! Compares the balance of partition placement with the tables of `docs/internals/memory.md`.
 
 use multibeam_proto::cluster::Placement;
-use multibeam_proto::{ClassId, NodeId, PartitionId, built_in};
+use multibeam_proto::{ClassId, NodeId, PartitionId};
 use multibeam_random::mix;
+use multibeam_testkit::example_classes;
 use std::collections::BTreeMap;
 
 const REPLICAS: usize = 3;
@@ -109,7 +110,7 @@ fn document(head: &str) -> Vec<String> {
 
 #[test]
 fn balance_and_moves_match_the_document() {
-    let own: u32 = built_in().iter().map(|class| u32::from(class.partitions)).sum();
+    let own: u32 = example_classes().iter().map(|class| u32::from(class.partitions)).sum();
     let rows: Vec<String> = [own, 4096]
         .into_iter()
         .flat_map(|count| [3, 5, 10, 30, 100].map(|nodes| row(nodes, count)))

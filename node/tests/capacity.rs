@@ -5,7 +5,10 @@ use crate::wires::Node;
 use multibeam_node::config::NodeConfig;
 use multibeam_node::config::capacity::{BUDGET_BYTES, TLS_BYTES, TOKEN_BYTES, choose_sizes};
 use multibeam_node::shard::event_loop;
-use multibeam_proto::{ShardConfig, Stat, footprint};
+use multibeam_proto::{Stat, footprint};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 use multibeam_wire::limits::DEDUP_WINDOW;
 use std::time::Duration;
@@ -40,7 +43,7 @@ fn idle_connection() -> Vec<Term> {
         ),
         ("session, with two subscriptions", shard.session, "`connections_max`"),
         ("entry in the ledger", shard.link, "`connections_max`"),
-        ("member of the topic log of `sys.>`", shard.subscriber, "`connections_max`"),
+        ("member of the topic log of `$notice.>`", shard.subscriber, "`connections_max`"),
         ("topic log of `user.{id}.msg`, with name and member", shard.topic_log, "`users_bytes_max`"),
         ("entry in the hash table of names", shard.name_slot, "`users_bytes_max`"),
     ]
@@ -154,15 +157,15 @@ fn default_sizes_match_the_document() {
 /// Stores `messages` with bodies of `body` bytes in one topic; returns the reserved bytes and those of the
 /// bodies.
 fn reserved(messages: u64, body: usize) -> (u64, u64) {
-    let mut config = ShardConfig::default();
-    let mut classes = multibeam_proto::built_in();
+    let mut config = shard_config();
+    let mut classes = example_classes();
     classes.last_mut().unwrap().retain = multibeam_proto::Retention {
         messages: messages as u32,
         bytes: 64 << 20,
         age: None,
         burst: Duration::ZERO,
     };
-    config.classes = multibeam_proto::ClassSet::new(classes).unwrap().into();
+    config.classes = example_class_set(classes).into();
     let mut node = Node::new(1, &config);
     let mut publisher = node.client(0, Features::COMPACT, 1 << 17);
     let body = vec![7; body];
@@ -187,7 +190,7 @@ fn message_memory_matches_the_document() {
 
 /// Bytes of a stored frame besides its body, with numbers of typical length.
 fn frame_overhead() -> usize {
-    let mut node = Node::new(1, &ShardConfig::default());
+    let mut node = Node::new(1, &shard_config());
     let mut reader = node.client(0, Features::COMPACT, 1 << 12);
     reader.subscribe(&mut node, 1, "chat.room");
     let mut publisher = node.client(0, Features::COMPACT, 1 << 12);
@@ -207,7 +210,7 @@ fn frame_overhead() -> usize {
 #[test]
 fn measured_memory_of_connections_matches_the_sum() {
     let live = |connections: usize| {
-        let mut node = Node::new(1, &ShardConfig::default());
+        let mut node = Node::new(1, &shard_config());
         for number in 0..connections {
             let mut client = node.client(0, Features::COMPACT, 128);
             client.subscribe(&mut node, 1, &format!("user.{:08}.msg", number));
@@ -234,7 +237,7 @@ fn measured_memory_of_connections_matches_the_sum() {
 #[test]
 fn measured_memory_of_subscriptions_is_charged() {
     for tail in [String::new(), ".a".repeat(12) + ".*", format!(".{}.*", "a".repeat(200))] {
-        let mut node = Node::new(2, &ShardConfig::default());
+        let mut node = Node::new(2, &shard_config());
         let mut clients: Vec<_> = (0..32).map(|_| node.client(0, Features::COMPACT, 1 << 12)).collect();
         let live = node.live_bytes;
         let charged = node.stat(Stat::UsersBytes);

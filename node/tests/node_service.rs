@@ -288,7 +288,7 @@ fn notice_reaches_all_connected_clients() {
             assert!(matches!(first, Event::Subscribed { .. }), "{first:?}");
         }
         for (offset, text) in [(1, "maintenance at 22:00"), (2, "done")] {
-            let body = serde_json::json!({ "topic": "sys.news", "text": text });
+            let body = serde_json::json!({ "topic": "$notice.news", "text": text });
             let (status, answer) = node.post("/publish", &body.to_string());
             let answer: serde_json::Value = serde_json::from_str(&answer).unwrap();
             let (generation, stored_at) = answer["position"].as_str().unwrap().split_once(':').unwrap();
@@ -300,7 +300,7 @@ fn notice_reaches_all_connected_clients() {
         }
     });
     let (status, answer) = node.post("/publish", r#"{"topic": "alarm.fire", "text": "x"}"#);
-    assert!(status == 400 && answer.contains("match sys."), "{status} {answer}");
+    assert!(status == 400 && answer.contains("match $notice."), "{status} {answer}");
     node.stop();
     std::fs::remove_dir_all(&dir).unwrap();
 }

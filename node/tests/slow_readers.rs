@@ -2,6 +2,7 @@
 
 use crate::wires::{Client, Node};
 use multibeam_proto::{ShardConfig, Stat};
+use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 
 const READERS: usize = 10_000;
@@ -29,10 +30,8 @@ impl Scene {
     /// Creates a node and publishes until its log and the staging buffers have their final size.
     fn new() -> Self {
         let classes = multibeam_testkit::classes_keeping(256);
-        let mut node = Node::new(
-            1,
-            &ShardConfig { admissions_per_second: 1_000_000, classes, ..ShardConfig::default() },
-        );
+        let mut node =
+            Node::new(1, &ShardConfig { admissions_per_second: 1_000_000, classes, ..shard_config() });
         let publisher = node.client(0, Features::COMPACT, 1 << 16);
         let mut scene = Self { node, publisher, published: 0 };
         for reader in scene.readers(WARM_UP_READERS, Features::NONE) {

@@ -3,6 +3,7 @@
 use crate::wires::Node;
 use multibeam_node::shard::event_loop::Next;
 use multibeam_proto::{ShardConfig, Stat};
+use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +12,7 @@ const SOCKET_BYTES: usize = 4096;
 
 #[test]
 fn hello_is_answered_in_the_turn_that_accepts_its_connection() {
-    let mut node = Node::new(1, &ShardConfig::default());
+    let mut node = Node::new(1, &shard_config());
     let mut client = node.new_client(0, Features::COMPACT, SOCKET_BYTES);
     node.turn(0);
     client.receive(&mut node);
@@ -20,7 +21,7 @@ fn hello_is_answered_in_the_turn_that_accepts_its_connection() {
 
 #[test]
 fn other_shards_get_a_broadcast_before_its_home_shard_sends() {
-    let config = ShardConfig::default();
+    let config = shard_config();
     let topic = "chat.room";
     let home = usize::from(config.classes.partition_of(topic).home(2).0);
     let mut node = Node::new(2, &config);
@@ -40,7 +41,7 @@ fn other_shards_get_a_broadcast_before_its_home_shard_sends() {
 
 #[test]
 fn commands_that_a_full_turn_has_left_are_handled_before_the_shard_sleeps() {
-    let config = ShardConfig { turn_work_max: 40, ..ShardConfig::default() };
+    let config = ShardConfig { turn_work_max: 40, ..shard_config() };
     let topic = "chat.room";
     let home = usize::from(config.classes.partition_of(topic).home(2).0);
     let mut node = Node::new(2, &config);

@@ -197,7 +197,12 @@ export class Client extends EventTarget {
    * `SubscribeError` if an argument is invalid. If the node refuses the subscription, the loop throws instead.
    */
   subscribe(topic: string, options: SubscribeOptions = {}): Subscription {
-    const stream = this.#session.subscribe(topic, options.after ?? options.start, options.group, options.token);
+    const stream = this.#session.subscribe(
+      topic,
+      options.after ?? options.start,
+      options.group,
+      options.token,
+    );
     stream.isUnordered = !!options.unordered;
     return new Subscription(this.#owner, stream, options);
   }
@@ -234,7 +239,7 @@ export class Client extends EventTarget {
   }
 
   /**
-   * Subscribes to new notices from the operator, which have the topics `sys.>`. Throws a `SubscribeError` if the
+   * Subscribes to new notices from the operator, which have the topics `$notice.>`. Throws a `SubscribeError` if the
    * client already has such a subscription, or if the option `systemMessages` is false.
    */
   subscribeSystem(options: ReadOptions = {}): Subscription {

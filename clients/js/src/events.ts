@@ -101,8 +101,13 @@ export interface SubscribedEvent {
     /** Whether some of the requested messages are gone, so that a gap follows. A gap may also come without this. */
     gap: boolean;
   }[];
+  /**
+   * The time since which the cluster knows the history. Earlier messages, if there were any, are lost, for example
+   * because they were in memory when the only node was restarted.
+   */
+  historySince: Date;
   /** Returns the event in the form of the HTTP API, which has no `parts`. `JSON.stringify` calls this. */
-  toJSON(): { type: "subscribed"; topic: string };
+  toJSON(): { type: "subscribed"; topic: string; history_since: string };
 }
 
 /** Reports that the node can't reach some partitions. They deliver nothing until a `subscribed` event lists them. */
@@ -151,6 +156,8 @@ export interface HistoryPage {
   cursor: string;
   /** Whether the next page may have messages. */
   more: boolean;
+  /** The time since which the cluster knows the history, as in {@link SubscribedEvent}. */
+  historySince: Date;
 }
 
 /** A user who is subscribed to a topic. A user with several connections is one member. */

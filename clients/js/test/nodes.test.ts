@@ -221,7 +221,7 @@ test("single node", OPTIONS, async (t) => {
   await t.test("refusals have the code of the node", async (t) => {
     const client = open(t, node.clients);
     const reserved = { name: "PublishError", number: ErrorCode.TOPIC_RESERVED, outcome: "not_stored" };
-    await assert.rejects(client.publish("sys.news", ""), reserved);
+    await assert.rejects(client.publish("$notice.news", ""), reserved);
     const mismatch = { name: "SubscribeError", kind: "refused", number: ErrorCode.CURSOR_AHEAD };
     const { generation } = (await client.publish("ahead.topic", ""))!.position;
     await assert.rejects(next(client.subscribe("ahead.topic", { after: `${generation}:999999` })), mismatch);
@@ -230,9 +230,9 @@ test("single node", OPTIONS, async (t) => {
   await t.test("notice of the operator arrives", async (t) => {
     const notices = open(t, node.clients).subscribeSystem();
     assert.equal((await next(notices))?.type, "subscribed");
-    await run(BINARY, ["notice", "sys.news", "maintenance", "--admin", node.admin]);
+    await run(BINARY, ["notice", "$notice.news", "maintenance", "--admin", node.admin]);
     const { topic, text } = await nextMessage(notices);
-    assert.deepEqual([topic, text()], ["sys.news", "maintenance"]);
+    assert.deepEqual([topic, text()], ["$notice.news", "maintenance"]);
   });
 
   await t.test("example of the README prints its message and exits", async () => {

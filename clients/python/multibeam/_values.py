@@ -12,6 +12,14 @@ from ._errors import ConnectError
 Start = Literal["new", "last", "first", "values"] | datetime
 
 
+def _time_of(milliseconds: int) -> datetime:
+    return datetime.fromtimestamp(milliseconds / 1000, UTC)
+
+
+def _time_text(time: datetime) -> str:
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 class Position(NamedTuple):
     """The position of a message in its partition. `str(position)` is `GENERATION:OFFSET`.
 
@@ -72,7 +80,7 @@ class Message:
         """Returns the message in the JSON form of the HTTP API, ready for `json.dumps`."""
         fields: dict[str, Any] = {"type": self.type, "topic": self.topic, "partition": self.partition}
         fields["position"] = str(self.position)
-        fields["time"] = self.time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        fields["time"] = _time_text(self.time)
         optional = {"sender": self.sender, "headers": self.headers, "last_value": self.last_value}
         fields |= {name: value for name, value in optional.items() if value}
         try:
@@ -135,9 +143,18 @@ class Subscribed:
     topic: str
     parts: list[Part]
 
+    @property
+    def history_since(self) -> datetime | None:
+        """The time since which the cluster knows the history. Earlier messages, if there were any, are lost.
+
+        It is `None` for a member of a group that has no lanes.
+        """
+        return _time_of(max(part.head.generation for part in self.parts)) if self.parts else None
+
     def to_dict(self) -> dict[str, Any]:
         """Returns the event in the JSON form of the HTTP API, which has no `parts`."""
-        return {"type": self.type, "topic": self.topic}
+        since = {} if self.history_since is None else {"history_since": _time_text(self.history_since)}
+        return {"type": self.type, "topic": self.topic, **since}
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,12 +210,13 @@ class HistoryPage:
     """One page of the retained messages of a topic or filter. In `events`, the oldest message or gap comes first.
 
     If `more` is true, there may be another page. To get it, pass `cursor` as `before` if this page was read backwards,
-    and as `after` otherwise.
+    and as `after` otherwise. `history_since` is the time since which the cluster knows the history.
     """
 
     events: list[Message | Gap]
     cursor: str | None
     more: bool
+    history_since: datetime
 
     @property
     def messages(self) -> list[Message]:
@@ -271,7 +289,7 @@ def event_of(topic: str, raw: dict[str, Any]) -> Event:
 def page_of(topic: str, raw: dict[str, Any]) -> HistoryPage:
     converted = (event_of(topic, event) for event in raw["events"])
     events = [event for event in converted if isinstance(event, Message | Gap)]
-    return HistoryPage(events, raw["cursor"], raw["more"])
+    return HistoryPage(events, raw["cursor"], raw["more"], _time_of(raw["history_since_ms"]))
 
 
 def receipt_of(topic: str, raw: dict[str, Any]) -> Receipt:

@@ -155,12 +155,15 @@ pub(crate) struct Page {
     events: Vec<Event>,
     cursor: Option<String>,
     more: bool,
+    history_since_ms: u64,
 }
 
 impl From<sdk::HistoryPage> for Page {
     fn from(page: sdk::HistoryPage) -> Self {
         let events = page.events.into_iter().filter_map(Event::of_subscription).collect();
-        Self { events, cursor: page.cursor.as_ref().map(ToString::to_string), more: page.more }
+        let history_since = page.history_since.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        let cursor = page.cursor.as_ref().map(ToString::to_string);
+        Self { events, cursor, more: page.more, history_since_ms: history_since.as_millis() as u64 }
     }
 }
 

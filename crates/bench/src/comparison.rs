@@ -24,7 +24,7 @@ const SEED: u64 = 0x4D42;
 const CONNECT_STEP: usize = 10;
 
 /// Messages that the class of `user.{id}.msg` retains for each topic.
-const RETAINED: usize = 256;
+const RETAINED: usize = 1000;
 
 /// What the shards of a node pass to other threads, and for how many messages.
 const SHARED: [&str; 4] = [

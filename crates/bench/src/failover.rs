@@ -41,7 +41,7 @@ const TOPICS: usize = 24;
 
 /// The heartbeat interval of clients, by which they notice a node that is silent, and messages that are kept until they
 /// have another one.
-const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\nretain_messages = 65536\n\
+const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\npartitions = 16\nretain_messages = 65536\n\
      retain_bytes = 67108864\n";
 
 /// Pause between two looks at the cluster or the clients.

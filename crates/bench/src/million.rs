@@ -261,7 +261,7 @@ impl<'a> Run<'a> {
     async fn broadcast(&mut self, displaced: &mut Displaced) -> Result<(), String> {
         let begun = self.begin("one broadcast to all").await?;
         let place = &self.layout.places[0];
-        let notice = json!({ "topic": "sys.bench", "text": format!("{:0BODY_BYTES$}", machine_ns()) });
+        let notice = json!({ "topic": "$notice.bench", "text": format!("{:0BODY_BYTES$}", machine_ns()) });
         let publish =
             async { self.layout.ask(place, &Question::Change("/publish", notice)).await?.good(place.admin) };
         let (_, mut latencies) = tokio::try_join!(publish, displaced.await_notice())?;

@@ -26,7 +26,7 @@ pub(crate) enum Order {
     Connect { subscribers: usize },
     /// Publish, and wait for all deliveries.
     Run(Amount),
-    /// Wait for at most this long until each subscriber has had a message of `sys.>`.
+    /// Wait for at most this long until each subscriber has had a message of `$notice.>`.
     AwaitNotice(std::time::Duration),
     /// Return what was counted since the last time.
     Count,

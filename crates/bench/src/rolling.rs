@@ -28,7 +28,7 @@ use std::time::Duration;
 /// The smallest cluster that keeps a majority without one node.
 const NODES: u16 = 3;
 
-const SETTINGS: &str = "\n[limits]\nmessages_bytes_max = 8589934592\n\n[[class]]\npattern = \"history.*\"\n\
+const SETTINGS: &str = "\n[limits]\nmessages_bytes_max = 8589934592\n\n[[class]]\npattern = \"history.*\"\npartitions = 16\n\
      retain_messages = 65536\nretain_bytes = 67108864\n";
 
 /// Pause between two looks at the cluster.

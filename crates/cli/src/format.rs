@@ -77,7 +77,8 @@ pub(super) fn assigned(name: &str, group: &str, parts: &[Part]) -> String {
 /// The start of a subscription.
 pub(super) fn subscribed(json: bool, name: &str, parts: &[Part]) -> String {
     if json {
-        return json_line(http::Event::Subscribed { topic: name });
+        let generation = parts.iter().map(|part| part.head.generation).max();
+        return json_line(http::Event::Subscribed { topic: name, generation });
     }
     let count = parts.iter().map(|part| part.replay_count).sum();
     let gap = parts.iter().any(|part| part.gap);

@@ -5,11 +5,8 @@ use super::format::{self, Gap};
 use super::stop::Stopper;
 use super::{ClientArgs, Failure, client, connected, run_client, values};
 use clap::Args;
-use multibeam_client::{
-    Client, Cursor, Event, GapReason, HistoryPage, HistoryRange, Offset, PartitionId, Position,
-};
+use multibeam_client::{Client, Cursor, Event, HistoryPage, HistoryRange};
 use multibeam_wire::limits::RECENT_MAX;
-use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 /// Messages that one request asks for at most. The client needs one more to tell whether there are older ones.
@@ -49,7 +46,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
     run_client(async {
         let mut stopper = Stopper::new(args.client.timeout)?;
         let client = client(&args.client);
-        let reader = Reader { args, client: &client, begun: BTreeSet::new(), has_messages: false };
+        let reader = Reader { args, client: &client, has_messages: false };
         let read = async {
             connected(&client).await?;
             tokio::select! {
@@ -71,8 +68,6 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
 struct Reader<'a> {
     args: &'a HistoryArgs,
     client: &'a Client,
-    /// Partitions of which a message or gap has been printed.
-    begun: BTreeSet<PartitionId>,
     has_messages: bool,
 }
 
@@ -136,25 +131,18 @@ impl Reader<'_> {
     fn print<'e>(&mut self, events: impl IntoIterator<Item = &'e Event>) -> Result<bool, Failure> {
         let name = &self.args.topic;
         let json = self.args.client.json;
-        let is_from_oldest = self.args.last.is_none() && self.args.since.is_none();
         for event in events {
-            let mut lines = Vec::new();
-            if let Event::Message(message) = event {
-                let partition = message.partition;
-                let position = message.position;
-                // A start with the oldest message has no gap, but a predecessor shows that messages were evicted.
-                if self.begun.insert(partition) && is_from_oldest && message.prev > Offset(0) {
-                    let [from, to] = [Offset(0), message.prev].map(|offset| Position { offset, ..position });
-                    let reason = GapReason::Reported(multibeam_wire::GapReason::Overflow);
-                    lines.push(Gap { topic: name, partition, from, to, reason }.line(json));
+            let line = match *event {
+                Event::Message(ref message) => {
+                    self.has_messages = true;
+                    format::message(json, message)
                 }
-                lines.push(format::message(json, message));
-                self.has_messages = true;
-            } else if let Event::Gap { partition, from, to, reason } = *event {
-                self.begun.insert(partition);
-                lines.push(Gap { topic: name, partition, from, to, reason }.line(json));
-            }
-            if !follow::print(&lines.join("\n"))? {
+                Event::Gap { partition, from, to, reason } => {
+                    Gap { topic: name, partition, from, to, reason }.line(json)
+                }
+                _ => continue,
+            };
+            if !follow::print(&line)? {
                 return Ok(false);
             }
         }

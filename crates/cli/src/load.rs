@@ -80,7 +80,7 @@ pub struct Plan {
     pub topic: String,
     /// Added to the number in the name of each topic, so that several generators have different ones.
     pub first_topic: u64,
-    /// Subscribers also get the messages of `sys.>`, as those of the SDK do; see [`LoadGenerator::await_notice`].
+    /// Subscribers also get the messages of `$notice.>`, as those of the SDK do; see [`LoadGenerator::await_notice`].
     pub has_notices: bool,
     /// Size of a message in bytes, at least [`BODY_BYTES_MIN`].
     pub body_bytes: usize,
@@ -340,7 +340,7 @@ impl LoadGenerator {
         result
     }
 
-    /// Waits until each subscriber has had a message of `sys.>`, whose body is [`machine_ns`] in decimal digits.
+    /// Waits until each subscriber has had a message of `$notice.>`, whose body is [`machine_ns`] in decimal digits.
     ///
     /// # Errors
     /// As those of [`Self::run`], or not all have it after `timeout`.

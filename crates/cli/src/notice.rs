@@ -7,13 +7,13 @@ use clap::Args;
 use serde_json::json;
 
 const EXAMPLES: &str = "Examples:
-  multibeam notice sys.news 'maintenance at 22:00'
-  multibeam notice sys.news 'maintenance at 22:00' --admin 127.0.0.1:7490 --json";
+  multibeam notice '$notice.news' 'maintenance at 22:00'
+  multibeam notice '$notice.news' 'maintenance at 22:00' --admin 127.0.0.1:7490 --json";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct NoticeArgs {
-    /// Topic of the notice, such as sys.news. It must belong to the class with on_connect = true, which is sys.> by default.
+    /// Topic of the notice, such as $notice.news. It must belong to the class with on_connect = true, which is $notice.> by default.
     #[arg(value_parser = topic)]
     topic: String,
     /// Text of the notice.

@@ -75,19 +75,19 @@ fn notice_is_stored_for_all_clients() {
     let admin = node.admin().to_string();
     let notice = |args: &[&str]| output(multibeam(&[&["notice", "--admin", &admin], args].concat())).good();
     let generation = node.generation();
-    let first = notice(&["sys.news", "maintenance at 22:00"]).stdout;
-    assert_eq!(first, format!("stored in sys.news at {generation}:1\n"));
-    let second = notice(&["sys.news", "done", "--json"]).json().remove(0);
+    let first = notice(&["$notice.news", "maintenance at 22:00"]).stdout;
+    assert_eq!(first, format!("stored in $notice.news at {generation}:1\n"));
+    let second = notice(&["$notice.news", "done", "--json"]).json().remove(0);
     assert_eq!(
         second,
-        json!({ "topic": "sys.news", "partition": "3/0", "position": format!("{generation}:2"), "replicas": 1 })
+        json!({ "topic": "$notice.news", "partition": "3/0", "position": format!("{generation}:2"), "replicas": 1 })
     );
-    let history = output(client("history", node.clients(), &["sys.news", "--json"])).good();
+    let history = output(client("history", node.clients(), &["$notice.news", "--json"])).good();
     assert_eq!(history.bodies(), ["maintenance at 22:00", "done"]);
     fails(
         &["notice", "alarm.fire", "x", "--admin", &admin],
         1,
-        &["match sys.", "alarm.fire", "multibeam pub"],
+        &["match $notice.", "alarm.fire", "multibeam pub"],
     );
 }
 

@@ -99,7 +99,7 @@ fn time_to_live_and_notices_hold_at_every_node() {
         publish(&nodes[1], &[topic, "long", "--ttl", "1h"]);
     }
     let admin = nodes[1].admin().to_string();
-    output(multibeam(&["notice", "sys.news", "maintenance", "--admin", &admin])).good();
+    output(multibeam(&["notice", "$notice.news", "maintenance", "--admin", &admin])).good();
     std::thread::sleep(Duration::from_millis(200));
     for node in &nodes {
         // The first address reaches no node.
@@ -114,7 +114,7 @@ fn time_to_live_and_notices_hold_at_every_node() {
             let gap = kept.json().into_iter().find(|line| line["type"] == "gap").unwrap();
             assert_eq!(gap["reason"], "expired", "{topic}");
         }
-        wait_until("the notice is there", || history("sys.news").bodies() == ["maintenance"]);
+        wait_until("the notice is there", || history("$notice.news").bodies() == ["maintenance"]);
     }
 }
 

@@ -401,7 +401,7 @@ fn each_refusal_has_a_number_and_a_line_in_the_log() {
     logged(&["code=206", "evil.example"]);
 
     let [monitor, admin] = ["monitor", "admin"].map(|right| token(&key, &["ops", "--manage", right]));
-    let notice = ["--json", r#"{"topic": "sys.news", "text": ""}"#];
+    let notice = ["--json", r#"{"topic": "$notice.news", "text": ""}"#];
     let statuses = ["", &valid, &monitor, &admin].map(|token| {
         let disconnect = ("/v1/disconnect", &["-d", r#"{"sub": "7"}"#][..]);
         let group = ("/groups?group=g&topic=a", &["-X", "DELETE", "--json", ""][..]);

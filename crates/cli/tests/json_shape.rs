@@ -39,8 +39,8 @@ fn receipts_are_the_same_in_pub_notice_and_the_http_api() {
     assert_eq!(ask(&node, "/v1/publish/alarm.fire", "", &["-d", "x"]).1, receipt("alarm.fire", "0/0", 1));
     assert_eq!(publish(&node, &["alarm.fire", "x", "--json"]).json(), [receipt("alarm.fire", "0/0", 2)]);
     let notice =
-        output(multibeam(&["notice", "sys.news", "x", "--json", "--admin", &node.admin().to_string()]));
-    assert_eq!(notice.good().json(), [receipt("sys.news", "3/0", 1)]);
+        output(multibeam(&["notice", "$notice.news", "x", "--json", "--admin", &node.admin().to_string()]));
+    assert_eq!(notice.good().json(), [receipt("$notice.news", "3/0", 1)]);
 }
 
 #[test]

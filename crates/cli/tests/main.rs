@@ -14,6 +14,7 @@ mod cluster_stopped;
 #[path = "support/command_line.rs"]
 mod command_line;
 mod console;
+mod defaults;
 mod disk;
 mod doctor;
 mod documents;

@@ -143,13 +143,13 @@ fn reload_ends_only_subscriptions_without_a_right_and_is_audited() {
     user.publish("1");
     assert_eq!((user.message(), user.stats().connects), (b"1".to_vec(), 1));
     assert!(output(client("pub", node.clients(), &["b", "1"])).stderr.contains("FORBIDDEN"));
-    output(multibeam(&["notice", "sys.news", "hello", "--admin", &node.admin().to_string()])).good();
+    output(multibeam(&["notice", "$notice.news", "hello", "--admin", &node.admin().to_string()])).good();
     let log = std::fs::read_to_string(log).unwrap();
     for parts in [
         &["audit", "from=127.0.0.1", "action=/reload", "status=409"][..],
         &["audit", "from=SIGHUP", "status=200"],
         &["needs a restart", "shards"],
-        &["audit", "action=/publish", "sys.news", "status=200"],
+        &["audit", "action=/publish", "$notice.news", "status=200"],
     ] {
         assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?} in {log}");
     }

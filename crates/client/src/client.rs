@@ -253,7 +253,7 @@ impl Client {
         history::read(&self.subscriber(), topic, range, limit).await
     }
 
-    /// Subscribes to the system messages of the connected node (topics `sys.>`), from now on. Some nodes send
+    /// Subscribes to the system messages of the connected node (topics `$notice.>`), from now on. Some nodes send
     /// none.
     ///
     /// Without this subscription the client acknowledges and drops them, and counts them in

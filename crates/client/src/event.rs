@@ -6,7 +6,7 @@ use crate::headers::Headers;
 use crate::ids::PartitionId;
 use multibeam_wire::{self as wire, Offset, Position, TopicName};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// An event of a subscription. Events of the same partition, and so of the same topic, arrive in the order of
 /// their positions.
@@ -83,7 +83,19 @@ impl From<wire::Part> for Part {
     }
 }
 
+/// A generation is the time at which it began, in milliseconds since 1970.
+pub(crate) fn start_of(generation: wire::Generation) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(generation.0)
+}
+
 impl Part {
+    /// The time since which the cluster knows the history of the partition. Earlier messages, if there were any, are lost, for example
+    /// because they were in memory when the only node was restarted.
+    #[must_use]
+    pub fn history_since(&self) -> SystemTime {
+        start_of(self.head.generation)
+    }
+
     pub(crate) fn of_member(part: wire::Part) -> Self {
         let (partition, lane) = PartitionId(part.partition).split_lane();
         Self { partition, lane, ..part.into() }

@@ -2,6 +2,7 @@
 
 use crate::cursor::{Cursor, Start};
 use crate::error::HistoryError;
+use crate::event::start_of;
 use crate::event::{Event, GapReason, Message, Part};
 use crate::subscription::{Subscriber, Subscription};
 use multibeam_wire::TopicFilter;
@@ -38,6 +39,8 @@ pub struct HistoryPage {
     pub cursor: Option<Cursor>,
     /// Whether there are further messages in this direction. After 1,000 messages read backwards it is always true.
     pub more: bool,
+    /// The cluster knows nothing about the messages before this time. See [`Part::history_since`].
+    pub history_since: SystemTime,
 }
 
 pub(crate) async fn read(
@@ -112,7 +115,7 @@ impl page::Reason for GapReason {
 impl Page {
     fn new(range: &HistoryRange, limit: usize, has_one_partition: bool, parts: &[Part]) -> Self {
         let source = |part: &Part| {
-            let source = Source { partition: part.partition, from: part.from, end: part.head.max(part.from) };
+            let source = Source::new(part.partition, part.from, part.head);
             if let HistoryRange::Before(bound) = range {
                 source.up_to(bound.position_in(part.partition))
             } else {
@@ -156,6 +159,11 @@ impl Page {
             Item::Gap(Gap { from, to, reason }) => Event::Gap { partition, from, to, reason },
         });
         let cursor = Cursor::of_positions(self.has_one_partition, page.next.into_iter());
-        HistoryPage { events: events.collect(), cursor, more: page.has_more }
+        HistoryPage {
+            events: events.collect(),
+            cursor,
+            more: page.has_more,
+            history_since: start_of(page.generation),
+        }
     }
 }

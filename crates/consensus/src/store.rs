@@ -42,7 +42,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Format of keys and values. Increase it with any change.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
 /// Cache of redb. It holds the whole of a usual file; a larger one is read from the disk, which happens only
 /// when a node starts or lags behind.

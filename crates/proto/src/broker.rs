@@ -63,6 +63,7 @@ pub use base::wake::Wake;
 pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
 pub use interface::socket::{Needs, Received};
+pub use log::budgets::StoredBytes;
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
 pub use mail::call::{
     CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
@@ -87,5 +88,6 @@ pub use query::LISTED_MAX;
 pub use services::{PROBE_MAX, move_progress, progress_topics};
 pub use shard::{Memory, Shard};
 pub use sse::StreamRules;
+pub use subscription::Loss;
 pub use trace::history::HISTORY_ENTRY_BYTES;
 pub use trace::{latency, trace_event, why};

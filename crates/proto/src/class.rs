@@ -174,6 +174,12 @@ pub(crate) const SESSION_SUFFIX: &str = ".session";
 /// Pattern of the built-in class for the messages of users.
 pub const USER_PATTERN: &str = "user.{id}.msg";
 
+/// Pattern of the built-in class for the notices of the operator.
+pub const NOTICE_PATTERN: &str = "$notice.>";
+
+/// The number of partitions of a class with a key that does not set it.
+const KEYED_PARTITIONS_DEFAULT: u16 = 16;
+
 impl Class {
     /// The index of the partition for the topics with this key.
     fn index_of(&self, key: &str) -> u16 {
@@ -199,7 +205,7 @@ pub enum ClassError {
     },
     #[error(
         "class {0}: only one class may have on_connect; it must have a single partition, and its pattern \
-         must not begin with $"
+         must be {NOTICE_PATTERN} or must not begin with $"
     )]
     OnConnect(String),
     #[error("no class matches all topics; the last pattern must be >")]
@@ -216,6 +222,8 @@ pub struct ClassSet {
     ids: Vec<ClassId>,
     /// The id of the next new class.
     next: ClassId,
+    /// The classes that the cluster was created with have lower ids than this.
+    first_added: ClassId,
 }
 
 impl Default for ClassSet {
@@ -255,8 +263,9 @@ impl ClassSet {
     /// # Errors
     /// The first rule that is broken.
     pub fn complete(classes: Vec<Class>) -> Result<Self, ClassError> {
-        let none = Self { classes: Vec::new(), ids: Vec::new(), next: ClassId(0) };
-        none.replaced_by(classes)
+        let none = Self { classes: Vec::new(), ids: Vec::new(), next: ClassId(0), first_added: ClassId(0) };
+        let set = none.replaced_by(classes)?;
+        Ok(Self { first_added: set.next, ..set })
     }
 
     /// The set of these classes after this one. A class keeps its id, and with it its partitions, unless their number
@@ -265,7 +274,7 @@ impl ClassSet {
     /// # Errors
     /// The first rule that is broken.
     pub fn replaced_by(&self, classes: Vec<Class>) -> Result<Self, ClassError> {
-        let mut set = Self { ids: Vec::with_capacity(classes.len()), next: self.next, classes };
+        let mut set = Self { ids: Vec::with_capacity(classes.len()), classes, ..*self };
         for (at, class) in set.classes.iter().enumerate() {
             let id = match self.kept_id(class, &set.classes[..at]) {
                 Some(id) => id,
@@ -332,7 +341,9 @@ impl ClassSet {
             }
             if class.on_connect {
                 on_connect += 1;
-                if on_connect > 1 || class.partitions != 1 || class.pattern.as_str().starts_with('$') {
+                let pattern = class.pattern.as_str();
+                let is_reserved = pattern.starts_with('$') && pattern != NOTICE_PATTERN;
+                if on_connect > 1 || class.partitions != 1 || is_reserved {
                     return Err(ClassError::OnConnect(class.pattern.to_string()));
                 }
             }
@@ -397,6 +408,11 @@ impl ClassSet {
     #[must_use]
     pub fn is_later(&self, class: ClassId) -> bool {
         class >= self.next
+    }
+
+    /// Whether a change of the classes has added this class, so that its topics may have had messages in another one.
+    pub(crate) fn is_added_later(&self, class: ClassId) -> bool {
+        class >= self.first_added
     }
 
     /// The class of `topic`, and the key: the part of its name that determines the partition.
@@ -468,13 +484,18 @@ fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
         let is_configured = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
         let second = class.on_connect && classes.iter().any(|other| other.on_connect);
-        // An internal class comes before all classes that would take its topics.
+        // An internal class comes before all classes that would take its topics. The others only come before a class for topics of
+        // any name, such as `{app}.>`.
+        let is_general = |other: &Class| {
+            other.pattern.as_filter().starts_with('*') && other.pattern.overlaps(class.pattern.as_filter())
+        };
         let at = match class.pattern.as_str() {
             OWN_PATTERN => classes.iter().position(takes_topics_of_groups),
             LIVE_PATTERN => {
                 classes.iter().position(|other| other.pattern.overlaps(class.pattern.as_filter()))
             }
-            _ => None,
+            ">" => None,
+            _ => classes.iter().position(is_general),
         };
         if !(is_configured || second) {
             classes.insert(at.unwrap_or(classes.len()), class);
@@ -492,46 +513,76 @@ pub fn default_burst(pattern: &str, overflow: Overflow) -> Duration {
     if overflow == Overflow::Conflate || is_internal(pattern) { Duration::ZERO } else { BURST_DEFAULT }
 }
 
-/// The classes of a node without configuration: those of [`built_in`], with the messages of users and the progress of groups on disk.
+/// The number of partitions of a class that does not set it. Without a key, all messages of the class are in one order.
+#[must_use]
+pub const fn default_partitions(pattern: &Pattern) -> u16 {
+    if pattern.key_segment().is_some() { KEYED_PARTITIONS_DEFAULT } else { 1 }
+}
+
+fn built_in_pattern(text: &str) -> Pattern {
+    Pattern::new(text).unwrap_or_else(|error| unreachable!("{text}: {error}"))
+}
+
+/// The built-in class `>`, for all topics that no other class matches.
+#[must_use]
+pub fn catch_all() -> Class {
+    Class {
+        pattern: built_in_pattern(">"),
+        partitions: 1,
+        overflow: Overflow::Gap,
+        storage: Storage::Memory,
+        retain: Retention {
+            messages: 1000,
+            bytes: RETAIN_BYTES_MAX,
+            // A message waits for as long as a session or a group does by default.
+            age: Some(Duration::from_secs(7 * 24 * 3600)),
+            burst: BURST_DEFAULT,
+        },
+        on_connect: false,
+        clients_publish: true,
+        hide_sender: false,
+        replicas: 3,
+        min_in_sync: 2,
+    }
+}
+
+/// The built-in classes of a node whose class `>` is `everything`. Those for the messages of users and for notices inherit its settings.
+#[must_use]
+pub fn built_in_with(everything: Class) -> Vec<Class> {
+    let inheriting =
+        |pattern| Class { pattern: built_in_pattern(pattern), on_connect: false, ..everything.clone() };
+    let internal = |pattern, partitions, retain| Class {
+        pattern: built_in_pattern(pattern),
+        partitions,
+        retain,
+        clients_publish: false,
+        ..catch_all()
+    };
+    let latest = Retention { messages: 1, bytes: 4 << 20, age: None, burst: Duration::ZERO };
+    let recent =
+        Retention { messages: 256, age: Some(Duration::from_secs(600)), burst: BURST_DEFAULT, ..latest };
+    vec![
+        Class { partitions: 128, storage: Storage::Disk, ..inheriting(USER_PATTERN) },
+        // Every client gets these messages.
+        Class { partitions: 1, on_connect: true, clients_publish: false, ..inheriting(NOTICE_PATTERN) },
+        internal("$presence.>", KEYED_PARTITIONS_DEFAULT, recent),
+        internal("$connections.>", KEYED_PARTITIONS_DEFAULT, recent),
+        internal(LIVE_PATTERN, 8, latest),
+        Class { storage: Storage::Disk, ..internal(OWN_PATTERN, 8, latest) },
+        everything,
+    ]
+}
+
+/// The classes of a node without configuration. The messages of users and the progress of groups are on disk.
 #[must_use]
 pub fn built_in_with_disk() -> Vec<Class> {
-    let on_disk = |class: Class| match class.pattern.as_str() {
-        USER_PATTERN | OWN_PATTERN => Class { storage: Storage::Disk, ..class },
-        _ => class,
-    };
-    built_in().into_iter().map(on_disk).collect()
+    built_in_with(catch_all())
 }
 
 /// The built-in classes, all in memory. They suit a shard that runs without a message store.
 #[must_use]
 pub fn built_in() -> Vec<Class> {
-    const MINUTE: Duration = Duration::from_secs(60);
-    let class = |pattern: &str, partitions, overflow, messages, age: Option<Duration>| Class {
-        pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
-        partitions,
-        overflow,
-        retain: Retention { messages, bytes: 4 << 20, age, burst: default_burst(pattern, overflow) },
-        on_connect: false,
-        clients_publish: true,
-        hide_sender: false,
-        storage: Storage::Memory,
-        replicas: 3,
-        min_in_sync: 2,
-    };
-    vec![
-        class("alarm.*", 1, Overflow::Gap, 1024, Some(10 * MINUTE)),
-        class(USER_PATTERN, 128, Overflow::Gap, 256, Some(24 * 60 * MINUTE)),
-        class("device.{sn}.telem", 64, Overflow::Conflate, 1, None),
-        Class {
-            on_connect: true,
-            // Every client gets these messages.
-            clients_publish: false,
-            ..class("sys.>", 1, Overflow::Gap, 64, None)
-        },
-        Class { clients_publish: false, ..class(LIVE_PATTERN, 8, Overflow::Gap, 1, None) },
-        Class { clients_publish: false, ..class(OWN_PATTERN, 8, Overflow::Gap, 1, None) },
-        class(">", 16, Overflow::Gap, 256, Some(10 * MINUTE)),
-    ]
+    built_in_with_disk().into_iter().map(|class| Class { storage: Storage::Memory, ..class }).collect()
 }
 
 #[cfg(test)]
@@ -542,14 +593,13 @@ mod tests {
     fn topic_belongs_to_first_matching_class() {
         let classes = ClassSet::default();
         for (topic, pattern, key) in [
-            ("alarm.fire", "alarm.*", "alarm.fire"),
-            ("alarm.fire.north", ">", "alarm.fire.north"),
-            ("alarm", ">", "alarm"),
+            ("alarm.fire", ">", "alarm.fire"),
             ("user.42.msg", "user.{id}.msg", "42"),
             ("user.42.msg.x", ">", "user.42.msg.x"),
-            ("device.a7.telem", "device.{sn}.telem", "a7"),
-            ("sys.news", "sys.>", "sys.news"),
-            ("sys.config.update", "sys.>", "sys.config.update"),
+            ("device.a7.telem", ">", "device.a7.telem"),
+            ("sys.news", ">", "sys.news"),
+            ("$notice.config.update", "$notice.>", "$notice.config.update"),
+            ("$presence.room.7", "$presence.>", "$presence.room"),
             ("chat.room", ">", "chat.room"),
         ] {
             let (id, found) = classes.class_of(topic);
@@ -562,7 +612,7 @@ mod tests {
         let on_disk = |pattern| Class {
             pattern: Pattern::new(pattern).unwrap(),
             storage: Storage::Disk,
-            ..built_in().pop().unwrap()
+            ..catch_all()
         };
         for configured in [vec![], vec![on_disk(OWN_PATTERN)], vec![on_disk("{tenant}.>"), on_disk(">")]] {
             let classes = ClassSet::with_defaults(configured, built_in_with_disk()).unwrap();
@@ -585,17 +635,17 @@ mod tests {
     /// These values must never change: a topic that moves to another partition loses its history.
     #[test]
     fn partition_is_stable() {
-        let classes = ClassSet::default();
-        let indexes = ["chat.room", "user.42.msg", "device.a7.telem", "news", "alarm.fire", "größe.x"]
-            .map(|topic| classes.partition_of(topic).index);
-        assert_eq!(indexes, [0, 108, 47, 15, 0, 0]);
+        let classes = ClassSet::new(vec![Class { partitions: 16, ..catch_all() }]).unwrap();
+        let indexes =
+            ["chat.room", "user.42.msg", "news", "größe.x"].map(|topic| classes.partition_of(topic).index);
+        assert_eq!(indexes, [0, 108, 15, 0]);
         assert_eq!(stable_hash(b""), 0xefd0_1f60_ba99_2926);
         assert_eq!(stable_hash(b"42"), 0x810b_196a_56ee_3cec);
     }
 
     #[test]
     fn configured_classes_precede_and_replace_built_in_ones() {
-        let everything = Class { partitions: 2, ..built_in().pop().unwrap() };
+        let everything = Class { partitions: 2, ..catch_all() };
         let chat = Class { pattern: Pattern::new("chat.{room}.>").unwrap(), ..everything.clone() };
         let classes = ClassSet::new(vec![everything, chat]).unwrap();
         let patterns: Vec<_> = classes.iter().map(|(_, class)| class.pattern.as_str().to_owned()).collect();
@@ -603,10 +653,10 @@ mod tests {
             patterns,
             [
                 "chat.{room}.>",
-                "alarm.*",
                 "user.{id}.msg",
-                "device.{sn}.telem",
-                "sys.>",
+                "$notice.>",
+                "$presence.>",
+                "$connections.>",
                 LIVE_PATTERN,
                 OWN_PATTERN,
                 ">"
@@ -622,7 +672,7 @@ mod tests {
 
     #[test]
     fn class_keeps_its_id_while_no_topics_come_to_it() {
-        let everything = built_in().pop().unwrap();
+        let everything = catch_all();
         let class = |pattern| Class { pattern: Pattern::new(pattern).unwrap(), ..everything.clone() };
         let first = ClassSet::complete(vec![class("a.>"), class("b.*"), class(">")]).unwrap();
         assert_eq!(ids(&first), [("a.>", 0), ("b.*", 1), (">", 2)]);
@@ -642,7 +692,7 @@ mod tests {
 
     #[test]
     fn invalid_classes_are_rejected() {
-        let alarm = built_in().remove(0);
+        let alarm = Class { pattern: Pattern::new("alarm.*").unwrap(), ..catch_all() };
         let range =
             |what| move |error: ClassError| matches!(error, ClassError::Range { what: w, .. } if w == what);
         let refused = |class: Class| ClassSet::new(vec![class]).unwrap_err();
@@ -663,14 +713,13 @@ mod tests {
     fn filter_covers_the_partitions_that_can_have_its_topics() {
         let classes = ClassSet::default();
         for (filter, count) in [
-            ("alarm.*", 1),
+            ("alarm.>", 1),
             ("user.*.msg", 128),
-            // `alarm.a.b` belongs to the catch-all class, and so does `user.42.typing`.
-            ("alarm.>", 1 + 16),
-            ("user.42.>", 1 + 16),
-            ("*.42.msg", 1 + 1 + 16),
-            ("user.>", 128 + 16),
-            (">", 1 + 128 + 64 + 1 + 16),
+            // `user.42.typing` belongs to the catch-all class.
+            ("user.42.>", 1 + 1),
+            ("*.42.msg", 1 + 1),
+            ("user.>", 128 + 1),
+            (">", 128 + 1),
             ("$.a.shard.*", 1),
         ] {
             assert_eq!(classes.partitions_of_filter(filter).count(), count, "{filter}");
@@ -681,10 +730,21 @@ mod tests {
 
     #[test]
     fn own_class_precedes_those_that_would_take_its_topics() {
-        let everything = built_in().pop().unwrap();
+        let everything = catch_all();
         let tenants = Class { pattern: Pattern::new("{tenant}.>").unwrap(), ..everything.clone() };
         assert!(ClassSet::new(vec![tenants.clone()]).unwrap().internal_class().is_some());
         assert!(ClassSet::complete(vec![tenants, everything]).unwrap().internal_class().is_none());
+    }
+
+    #[test]
+    fn class_for_topics_of_any_name_leaves_the_built_in_classes_their_topics() {
+        let apps = Class { pattern: Pattern::new("{app}.>").unwrap(), ..catch_all() };
+        let classes = ClassSet::new(vec![apps]).unwrap();
+        let pattern_of = |topic| classes.class(classes.class_of(topic).0).pattern.as_str();
+        assert_eq!(
+            ["user.1.msg", "$notice.a", "$presence.a.b", "user.1.typing"].map(pattern_of),
+            [USER_PATTERN, NOTICE_PATTERN, "$presence.>", "{app}.>"]
+        );
     }
 
     #[test]
@@ -693,7 +753,7 @@ mod tests {
             let class = |pattern: &str, storage| Class {
                 pattern: Pattern::new(pattern).unwrap(),
                 storage,
-                ..built_in().pop().unwrap()
+                ..catch_all()
             };
             let orders = class("order.>", Storage::Disk);
             let rest = class(">", Storage::Memory);

@@ -5,6 +5,7 @@
 use crate::class::PartitionId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use multibeam_wire::Generation;
 use multibeam_wire::{self as wire, CloseClass, CloseCode, ErrorCode, Metadata, Outcome, Position};
 use serde::Serialize;
 use std::fmt::{self, Write};
@@ -14,10 +15,23 @@ use time::format_description::well_known::Rfc3339;
 /// An event of a subscription. `topic` is the subscribed topic or filter.
 #[derive(Clone, Copy, Debug)]
 pub enum Event<'a> {
-    Subscribed { topic: &'a str },
+    /// `generation` is the latest one of the partitions, which tells since when the node knows the history.
+    Subscribed {
+        topic: &'a str,
+        generation: Option<Generation>,
+    },
     Message(Message<'a>),
-    Gap { topic: &'a str, partition: PartitionId, from: Position, to: Position, reason: &'static str },
-    Unreachable { topic: &'a str, partitions: &'a [PartitionId] },
+    Gap {
+        topic: &'a str,
+        partition: PartitionId,
+        from: Position,
+        to: Position,
+        reason: &'static str,
+    },
+    Unreachable {
+        topic: &'a str,
+        partitions: &'a [PartitionId],
+    },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -161,7 +175,12 @@ impl Event<'_> {
                 message.write_head(out).write(message.body, out);
                 out.push(b'"');
             }
-            Self::Subscribed { topic } => self.write_start(topic, out),
+            Self::Subscribed { topic, generation } => {
+                self.write_start(topic, out);
+                if let Some(generation) = generation {
+                    write_history_since(generation, out);
+                }
+            }
             Self::Gap { topic, partition, from, to, reason } => {
                 self.write_start(topic, out);
                 let partition = wire::PartitionId(partition.number());
@@ -277,6 +296,11 @@ pub(crate) fn put(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
         }
     }
     Bytes(out).write_fmt(text).expect("a vector takes any text");
+}
+
+/// Appends the field `history_since` to an object. A generation is the time at which it began, in milliseconds since 1970.
+pub(crate) fn write_history_since(generation: Generation, out: &mut Vec<u8>) {
+    put(out, format_args!(r#","history_since":"{}""#, time_text(generation.0)));
 }
 
 /// RFC 3339 in UTC, always with three decimals, so that times can be compared as strings.

@@ -21,21 +21,22 @@ pub use broker::{
     CallResult, CallSender, ClientAddress, ClientId, ClientInfo, ClientName, Column, Command,
     ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial, Footprint, FrameRange,
     GroupList, GroupName, GroupRow, HISTORY_BYTES_MAX, HISTORY_ENTRY_BYTES, HistoryRange, HistoryRequest,
-    LISTED_MAX, Lag, LinksCommand, Login, LoginResult, MemberRow, Memory, Needs, Output,
+    LISTED_MAX, Lag, LinksCommand, Login, LoginResult, Loss, MemberRow, Memory, Needs, Output,
     PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, PendingCheck,
     Predecessor, Probed, Properties, PublishRefusal, PublishRequest, Query, QueryResult, RESERVE_PART,
     Received, Redirect, RequestNumber, Routes, RuntimeCommand, Scheduler, SelfChecks, Shard, ShardCommand,
     ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats,
-    StoreCommand, Stored, StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList,
-    TopicLogName, TopicLogState, TopicOrder, TopicRow, Usage, User, UserId, UserKey, UserRow, Wake,
-    bound_producer, footprint, move_progress, progress_topics,
+    StoreCommand, Stored, StoredBytes, StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table,
+    TopicList, TopicLogName, TopicLogState, TopicOrder, TopicRow, Usage, User, UserId, UserKey, UserRow,
+    Wake, bound_producer, footprint, move_progress, progress_topics,
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{
     BURST_BYTES_MAX, BURST_DEFAULT, CLASSES_MAX, Class, ClassError, ClassId, ClassSet, DISK_RETAIN_BYTES_MAX,
-    DISK_RETAIN_MESSAGES_MAX, GroupOrder, LIVE_PATTERN, Lane, LaneId, OWN_PATTERN, Overflow, PARTITIONS_MAX,
-    PartitionId, Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention,
-    Storage, USER_PATTERN, built_in, built_in_with_disk, default_burst, stable_hash,
+    DISK_RETAIN_MESSAGES_MAX, GroupOrder, LIVE_PATTERN, Lane, LaneId, NOTICE_PATTERN, OWN_PATTERN, Overflow,
+    PARTITIONS_MAX, PartitionId, Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX,
+    Retention, Storage, USER_PATTERN, built_in, built_in_with, built_in_with_disk, catch_all, default_burst,
+    default_partitions, stable_hash,
 };
 pub use ids::{ConnectionId, Replica, ShardId, TopicLogId};
 pub use multibeam_wire::link::NodeId;

@@ -10,10 +10,12 @@
 //! The [`Watchdog`] is independent of this. It decides when a node is stuck and has to be restarted.
 
 mod alerts;
+mod busy_classes;
 mod series;
 mod watchdog;
 
 pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
+pub use busy_classes::ShardLoad;
 pub use series::{Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 pub use watchdog::{Watchdog, WatchdogSettings};
 
@@ -47,6 +49,8 @@ pub struct Gauges {
     pub partitions_below_min_in_sync: usize,
     pub clock_error: Duration,
     pub is_isolated: bool,
+    /// The [`Recorder`] derives it from [`Reading::shards`].
+    pub has_busy_class: bool,
     pub has_certificate_error: bool,
     pub has_expiring_certificate: bool,
     /// `None` unless a class is on disk.
@@ -60,6 +64,7 @@ pub struct Reading {
     pub time_ms: u64,
     pub counters: Counters,
     pub gauges: Gauges,
+    pub shards: Vec<ShardLoad>,
 }
 
 /// What a node has recorded about itself.
@@ -93,6 +98,7 @@ pub struct Recorder {
     /// Start of the interval of the last reading that was requested, in seconds since 1970.
     requested_s: u64,
     series: Series,
+    busy_classes: busy_classes::BusyClasses,
     alerts: Alerts,
 }
 
@@ -122,7 +128,9 @@ impl Recorder {
 
     pub fn handle_reading(&mut self, reading: &Reading, now: Time) {
         self.series.push(reading, now);
-        self.alerts.evaluate(&reading.gauges, &self.series, now);
+        self.busy_classes.push(&reading.shards, now);
+        let gauges = Gauges { has_busy_class: !self.busy_classes.patterns().is_empty(), ..reading.gauges };
+        self.alerts.evaluate(&gauges, &self.series, now);
     }
 
     /// The active alerts, and the samples of the last `span`.
@@ -131,7 +139,7 @@ impl Recorder {
         Recording {
             time_ms,
             samples: self.series.last(span).cloned().collect(),
-            alerts: self.alerts.active(now),
+            alerts: self.alerts.active(&self.busy_classes.patterns(), now),
         }
     }
 

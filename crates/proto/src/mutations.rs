@@ -228,6 +228,8 @@ mutations! {
     ProxyChainIgnored "proxy-chain-ignored",
     /// A proxy passes on messages that it had before, or that are of an earlier generation.
     OldMessagePassedOn "old-message-passed-on",
+    /// A subscription from the first message, or from a time, is not told that earlier messages are gone.
+    OpeningGapOmitted "opening-gap-omitted",
     /// A page does not say that matching messages were evicted.
     PageLossesHidden "page-losses-hidden",
     /// A replica that catches up keeps the last values that were deleted meanwhile.

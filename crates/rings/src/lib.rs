@@ -2,7 +2,7 @@
 //!
 //! [`mailbox`]: each thread owns one [`Endpoint`] of a mesh, made of an MPSC ring ([`mpsc`]) that only this
 //! thread empties, and a [`doorbell`] that wakes it when it sleeps. [`snapshot`] is a value that one thread
-//! replaces and others read, [`counter`] a metric.
+//! replaces and others read, [`counter`] a metric, and [`reserve`] an amount that threads borrow from.
 //!
 //! ```text
 //!  thread a ──push──► outbox ──flush──► ┌──────────────┐
@@ -18,6 +18,7 @@ pub mod counter;
 pub mod doorbell;
 pub mod mailbox;
 pub mod mpsc;
+pub mod reserve;
 mod slots;
 pub mod snapshot;
 mod sync;
@@ -27,3 +28,4 @@ pub use crossbeam_utils::CachePadded;
 pub use doorbell::{Doorbell, Wake};
 pub use mailbox::{Endpoint, mesh};
 pub use mpsc::{Lane, Quota};
+pub use reserve::Reserve;

@@ -4,6 +4,7 @@
 //! `multibeam_node::shard::kernel`: reads and writes may be short, calls may be interrupted, edges may be spurious.
 
 use crate::mailboxes::{Mailboxes, ModelMailbox};
+use crate::shard_config;
 use crate::sockets::{Caps, Sockets};
 use crate::{ModelIo, ModelKernel, NoFaults};
 use multibeam_node::config::LoopLimits;
@@ -11,9 +12,7 @@ use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::kernel::{Errno, Event, Io, Kernel, Mailbox, Read, Send, Token};
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
-use multibeam_proto::{
-    Command, Replica, Routes, RuntimeCommand, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup,
-};
+use multibeam_proto::{Command, Replica, Routes, RuntimeCommand, Shard, ShardCommand, ShardId, ShardSetup};
 use multibeam_wire::Generation;
 use std::cell::RefCell;
 use std::io::IoSlice;
@@ -106,7 +105,7 @@ pub fn idle_loop() -> Loop<ModelKernel> {
         ModelKernel::new(ModelIo::new(Rc::new(RefCell::new(sockets))), ModelMailbox::new(mailboxes, 0));
     Loop::new(
         kernel,
-        Shard::new(ShardConfig::default(), setup),
+        Shard::new(shard_config(), setup),
         LoopLimits::default(),
         ShardMetrics::new(),
         LeaseCell::unlimited(),

@@ -27,11 +27,55 @@ pub use multibeam_proto::mutations::detects;
 /// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
 pub mod core {
     pub use multibeam_proto::{
-        Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, footprint,
+        Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, built_in_with, catch_all,
+        footprint,
     };
     pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
     pub use multibeam_proto::{LIVE_PATTERN, ShardSetup, Storage, monitoring, mutations, store};
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
+}
+
+/// The classes that most tests run with, all in memory. They have each kind of class: one partition and many, with and without a key,
+/// and one that conflates.
+#[must_use]
+pub fn example_classes() -> Vec<core::Class> {
+    use core::{Class, LIVE_PATTERN, OWN_PATTERN, Overflow, Pattern, Retention};
+    let class = |pattern: &str, partitions, overflow, messages, age_s: Option<u64>| Class {
+        pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
+        partitions,
+        overflow,
+        retain: Retention {
+            messages,
+            bytes: 4 << 20,
+            age: age_s.map(std::time::Duration::from_secs),
+            burst: multibeam_proto::default_burst(pattern, overflow),
+        },
+        ..multibeam_proto::catch_all()
+    };
+    vec![
+        class("alarm.*", 1, Overflow::Gap, 1024, Some(600)),
+        class("user.{id}.msg", 128, Overflow::Gap, 256, Some(24 * 3600)),
+        class("device.{sn}.telem", 64, Overflow::Conflate, 1, None),
+        Class { on_connect: true, clients_publish: false, ..class("sys.>", 1, Overflow::Gap, 64, None) },
+        Class { clients_publish: false, ..class(LIVE_PATTERN, 8, Overflow::Gap, 1, None) },
+        Class { clients_publish: false, ..class(OWN_PATTERN, 8, Overflow::Gap, 1, None) },
+        class(">", 16, Overflow::Gap, 256, Some(600)),
+    ]
+}
+
+/// The `configured` classes, and those of [`example_classes`] whose pattern is not among them.
+///
+/// # Panics
+/// If they are not valid together.
+#[must_use]
+pub fn example_class_set(configured: Vec<core::Class>) -> core::ClassSet {
+    core::ClassSet::with_defaults(configured, example_classes()).unwrap_or_else(|error| panic!("{error}"))
+}
+
+/// The default settings of a shard, with [`example_classes`].
+#[must_use]
+pub fn shard_config() -> multibeam_proto::ShardConfig {
+    multibeam_proto::ShardConfig { classes: example_class_set(Vec::new()).into(), ..Default::default() }
 }
 
 /// The built-in classes, with a retention of `messages` per topic, also in a burst.
@@ -40,12 +84,12 @@ pub mod core {
 /// If `messages` is out of range.
 #[must_use]
 pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_proto::ClassSet> {
-    let classes = multibeam_proto::built_in().into_iter().map(|mut class| {
+    let classes = example_classes().into_iter().map(|mut class| {
         class.retain.messages = messages;
         class.retain.burst = std::time::Duration::ZERO;
         class
     });
-    match multibeam_proto::ClassSet::new(classes.collect()) {
+    match multibeam_proto::ClassSet::complete(classes.collect()) {
         Ok(classes) => std::sync::Arc::new(classes),
         Err(error) => panic!("{error}"),
     }

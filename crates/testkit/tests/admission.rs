@@ -4,6 +4,7 @@ use crate::support::{Node, Peer, hello};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
 use multibeam_testkit::raw_client;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};
 use std::net::IpAddr;
@@ -20,11 +21,7 @@ fn arrive(node: &mut Node, host: u8) -> Peer {
 }
 
 fn with_rate(admissions_per_second: u32) -> Node {
-    Node::new(
-        ShardConfig { admissions_per_second, ..ShardConfig::default() },
-        LoopLimits::default(),
-        Caps::default(),
-    )
+    Node::new(ShardConfig { admissions_per_second, ..shard_config() }, LoopLimits::default(), Caps::default())
 }
 
 #[test]
@@ -57,7 +54,7 @@ fn flood_of_one_address_takes_neither_the_places_nor_the_slots_of_others() {
 #[test]
 fn address_whose_clients_claim_to_return_does_not_keep_new_clients_waiting() {
     let mut node = Node::new(
-        ShardConfig { admissions_per_second: 20, ..ShardConfig::default() },
+        ShardConfig { admissions_per_second: 20, ..shard_config() },
         LoopLimits::default(),
         Caps { descriptors: 256, ..Caps::default() },
     );
@@ -84,7 +81,7 @@ impl Shards {
         let routes = Arc::new(Routes::alone(Replica::default(), Generation(1)));
         let shard = |id| {
             let setup = ShardSetup { id: ShardId(id), shards, routes: Arc::clone(&routes), seed: 1 };
-            Shard::new(ShardConfig { admissions_per_second, ..ShardConfig::default() }, setup)
+            Shard::new(ShardConfig { admissions_per_second, ..shard_config() }, setup)
         };
         Self { shards: (0..shards).map(shard).collect(), waiting: Vec::new(), arrived: 0, admitted: 0 }
     }

@@ -4,13 +4,15 @@ use crate::support::Node;
 use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
+use multibeam_proto::ClassSet;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{
     AdminCommand, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
     HistoryRequest, ShardCommand, ShardConfig, Stat,
 };
-use multibeam_proto::{ClassSet, built_in};
 use multibeam_testkit::detects;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::Claims;
 use multibeam_wire::{CloseCode, ErrorCode, Outcome};
@@ -112,7 +114,7 @@ fn all_pages(node: &mut Node, topic: &str, is_backwards: bool, limit: u32) -> (V
 
 #[test]
 fn each_topic_of_a_batch_gets_its_result_although_the_client_stalls() {
-    let mut node = node(ShardConfig { requests_in_flight_max: 2, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { requests_in_flight_max: 2, ..shard_config() });
     let with_keys = CallMessage { keys: vec!["a".into(), "b".into()], ..message("alarm.*", "") };
     let plain = message("alarm.fire", "");
     let batch = vec![plain.clone(), with_keys, message("$.news", ""), plain.clone(), plain];
@@ -123,7 +125,7 @@ fn each_topic_of_a_batch_gets_its_result_although_the_client_stalls() {
 
 #[test]
 fn publish_rate_applies_to_a_whole_batch_and_leaves_the_outcome_of_a_retry_unknown() {
-    let mut node = node(ShardConfig { publishes_per_second: 2, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { publishes_per_second: 2, ..shard_config() });
     let (batch, stored) = (vec![message("alarm.fire", ""); 3], [Ok(1), Ok(2), Ok(3)]);
     assert_eq!(publish(&mut node, Caller::Host(1), "key", batch.clone()), stored);
     for (key, outcome) in [("key", Outcome::Unknown), ("", Outcome::NotStored)] {
@@ -139,7 +141,7 @@ fn publish_rate_applies_to_a_whole_batch_and_leaves_the_outcome_of_a_retry_unkno
 #[test]
 fn retry_completes_a_batch_in_order_after_one_of_its_messages_was_refused() {
     detects(Mutation::PredecessorIgnored, || {
-        let mut node = node(ShardConfig { values_bytes_max: 1 << 20, ..ShardConfig::default() });
+        let mut node = node(ShardConfig { values_bytes_max: 1 << 20, ..shard_config() });
         let mut store = |key, messages| publish(&mut node, Caller::Host(1), key, messages);
         let value =
             |topic: &str, bytes| CallMessage { is_last_value: true, ..message(topic, &"x".repeat(bytes)) };
@@ -164,13 +166,13 @@ fn retry_completes_a_batch_in_order_after_one_of_its_messages_was_refused() {
 
 #[test]
 fn rest_of_a_batch_does_not_overtake_a_message_whose_topic_has_moved() {
-    let mut node = node(ShardConfig { requests_in_flight_max: 1, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { requests_in_flight_max: 1, ..shard_config() });
     let batch = vec![message("alarm.fire", "1"), message("alarm.fire", "2")];
     // Without a lease, the first message is not committed, and the second waits for it.
     node.lease.set(multibeam_proto::Time(0));
     send(&mut node, Caller::Host(1), request("key", batch.clone()));
     node.lease.set(multibeam_proto::Time(u64::MAX));
-    node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap(), 4);
+    node.set_classes(ClassSet::complete(vec![example_classes().pop().unwrap()]).unwrap(), 4);
     let Some(CallResult::Published(results)) = result(&node) else { panic!("no result") };
     assert!(results.iter().all(Result::is_err), "{results:?}");
     assert_eq!(publish(&mut node, Caller::Host(1), "key", batch), [Ok(1), Ok(2)]);
@@ -180,8 +182,8 @@ fn rest_of_a_batch_does_not_overtake_a_message_whose_topic_has_moved() {
 fn idempotency_key_belongs_to_its_subject_or_address() {
     let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });
     for (mut node, own, other) in [
-        (node_with_keys(ShardConfig::default()), Caller::Token(&alice), Caller::Token(&bob)),
-        (node(ShardConfig::default()), Caller::Host(1), Caller::Host(2)),
+        (node_with_keys(shard_config()), Caller::Token(&alice), Caller::Token(&bob)),
+        (node(shard_config()), Caller::Host(1), Caller::Host(2)),
     ] {
         let mut store =
             |from, body| publish(&mut node, from, "order-1", vec![message("alarm.fire", body)])[0];
@@ -192,7 +194,7 @@ fn idempotency_key_belongs_to_its_subject_or_address() {
 
 #[test]
 fn flood_of_keys_evicts_no_producer_of_another_user() {
-    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..shard_config() });
     let mut store =
         |host, key: &str| publish(&mut node, Caller::Host(host), key, vec![message("alarm.fire", "")])[0];
     assert_eq!(store(1, "order-1"), Ok(1));
@@ -202,7 +204,7 @@ fn flood_of_keys_evicts_no_producer_of_another_user() {
 
 #[test]
 fn key_that_is_being_retried_is_not_evicted() {
-    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..shard_config() });
     let mut store = |key: &str| publish(&mut node, Caller::Host(1), key, vec![message("alarm.fire", "")])[0];
     for other in 0..200 {
         assert_eq!(store("order-1"), Ok(1));
@@ -212,7 +214,7 @@ fn key_that_is_being_retried_is_not_evicted() {
 
 #[test]
 fn calls_of_a_caller_share_one_client_with_the_rights_of_the_latest_token() {
-    let (mut node, wide) = (node_with_keys(ShardConfig::default()), claims("42"));
+    let (mut node, wide) = (node_with_keys(shard_config()), claims("42"));
     let narrow = Claims { publish: Vec::new(), ..wide.clone() };
     let results = [(&wide, ""), (&wide, "key"), (&narrow, ""), (&wide, "")].map(|(claims, key)| {
         publish(&mut node, Caller::Token(claims), key, vec![message("chat.42.a", "")])[0]
@@ -228,7 +230,7 @@ fn calls_of_a_caller_share_one_client_with_the_rights_of_the_latest_token() {
 
 #[test]
 fn idle_client_is_removed_and_a_call_without_a_lease_ends() {
-    let mut node = node(ShardConfig::default());
+    let mut node = node(shard_config());
     publish(&mut node, Caller::Host(1), "", vec![message("a", "")]);
     node.advance(Duration::from_secs(11));
     assert_eq!([Stat::Connections, Stat::UsersBytes].map(|stat| node.stat(stat)), [0, 0]);
@@ -243,7 +245,7 @@ fn idle_client_is_removed_and_a_call_without_a_lease_ends() {
 
 #[test]
 fn pages_of_a_filter_or_topic_have_each_message_once_in_both_directions() {
-    let (mut node, bodies) = (node(ShardConfig::default()), (0..25).map(|number| number.to_string()));
+    let (mut node, bodies) = (node(shard_config()), (0..25).map(|number| number.to_string()));
     for (number, body) in bodies.clone().enumerate() {
         let topics = [format!("user.{}.msg", number % 7), "alarm.fire".to_owned()];
         publish(&mut node, Caller::Host(1), "", topics.iter().map(|topic| message(topic, &body)).collect());
@@ -260,7 +262,7 @@ fn pages_of_a_filter_or_topic_have_each_message_once_in_both_directions() {
 #[test]
 fn page_has_a_limit_in_bytes() {
     // JSON takes six bytes for each of these.
-    let (mut node, body) = (node(ShardConfig::default()), "\u{1}".repeat(HISTORY_BYTES_MAX / 6 / 4));
+    let (mut node, body) = (node(shard_config()), "\u{1}".repeat(HISTORY_BYTES_MAX / 6 / 4));
     publish(&mut node, Caller::Host(1), "", vec![message("alarm.fire", &body); 12]);
     for is_backwards in [false, true] {
         let (bodies, pages) = all_pages(&mut node, "alarm.fire", is_backwards, 1000);
@@ -270,7 +272,7 @@ fn page_has_a_limit_in_bytes() {
 
 #[test]
 fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
-    let node = &mut node_with_keys(ShardConfig::default());
+    let node = &mut node_with_keys(shard_config());
     let messages =
         || vec![message("$.console.live.cluster", "summary"), CallMessage::purge("chat.ann.a".to_owned())];
     let refused = publish(node, Caller::Token(&claims("ann")), "", messages());

@@ -2,8 +2,11 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Access, ClassSet, Overflow, ShardConfig, Stat, Time, built_in};
+use multibeam_proto::{Access, ClassSet, Overflow, ShardConfig, Stat, Time};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
 use multibeam_testkit::raw_client;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::Policy;
 use multibeam_wire::{
@@ -22,7 +25,7 @@ fn small() -> Node {
         publish_window_bytes: 64,
         subscriptions_max: 2,
         heartbeat_interval: Duration::from_secs(10),
-        ..ShardConfig::default()
+        ..shard_config()
     };
     let limits = LoopLimits { connections_max: 3, ..LoopLimits::default() };
     Node::new(config, limits, Caps { descriptors: 8, ..Caps::default() })
@@ -83,7 +86,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::BadProxyHeader, |node| {
         let load_balancer = IpAddr::from([10, 0, 0, 1]);
         let limits = LoopLimits { trusted_proxies: vec![load_balancer.into()], ..LoopLimits::default() };
-        *node = Node::new(ShardConfig::default(), limits, Caps::default());
+        *node = Node::new(shard_config(), limits, Caps::default());
         let mut peer = node.connect_from(load_balancer);
         peer.send(node, &hello());
         peer
@@ -136,13 +139,13 @@ const CLOSES: &[(CloseCode, Action)] = &[
         peer
     }),
     (CloseCode::TooSlow, |node| {
-        let classes = built_in().into_iter().map(|mut class| {
+        let classes = example_classes().into_iter().map(|mut class| {
             (class.overflow, class.retain.messages) = (Overflow::Disconnect, 1);
             class.retain.burst = Duration::ZERO;
             class
         });
-        let classes = Arc::new(ClassSet::new(classes.collect()).unwrap());
-        let config = ShardConfig { classes, ..ShardConfig::default() };
+        let classes = Arc::new(example_class_set(classes.collect()));
+        let config = ShardConfig { classes, ..shard_config() };
         *node = Node::new(config, LoopLimits::default(), Caps::default());
         let mut peer = node.connect();
         peer.raw.window = 1;
@@ -170,7 +173,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     (CloseCode::TopicsMoved, |node| {
         let mut peer = node.client();
         peer.send(node, &subscribe(1, "a", Start::New));
-        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap(), 4);
+        node.set_classes(ClassSet::complete(vec![example_classes().pop().unwrap()]).unwrap(), 4);
         peer
     }),
 ];
@@ -265,12 +268,12 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
     }),
     (ErrorCode::GroupInvalid, |node, peer| peer.send(node, &subscribe(1, "a", Start::Group("a.b")))),
     (ErrorCode::GroupsMax, |node, peer| {
-        *node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+        *node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
         *peer = node.client();
         (1..=17).for_each(|id| peer.send(node, &subscribe(id, "a", Start::Group("g"))));
     }),
     (ErrorCode::GroupsUnavailable, |node, peer| {
-        node.set_classes(ClassSet::complete(vec![built_in().pop().unwrap()]).unwrap(), 4);
+        node.set_classes(ClassSet::complete(vec![example_classes().pop().unwrap()]).unwrap(), 4);
         *peer = node.client();
         peer.send(node, &subscribe(1, "a", Start::Group("g")));
     }),
@@ -282,7 +285,7 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
         peer.send(node, &Payload::Publish(Publish { is_last_value: true, ..Publish::new(1, "a", b"x") }));
     }),
     (ErrorCode::PublishRate, |node, peer| {
-        let config = ShardConfig { publishes_per_second: 1, ..ShardConfig::default() };
+        let config = ShardConfig { publishes_per_second: 1, ..shard_config() };
         *node = Node::new(config, LoopLimits::default(), Caps::default());
         *peer = node.client();
         (1..=2).for_each(|number| peer.send(node, &publish(number, "a", b"")));
@@ -303,7 +306,7 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     let mut seen = BTreeSet::new();
     for (code, request) in REQUESTS {
         let mut node = Node::new(
-            ShardConfig { subscriptions_max: 2, values_bytes_max: 0, ..ShardConfig::default() },
+            ShardConfig { subscriptions_max: 2, values_bytes_max: 0, ..shard_config() },
             LoopLimits::default(),
             Caps { rx_bytes: 100_000, ..Caps::default() },
         );
@@ -342,7 +345,7 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
 /// Otherwise the node would acknowledge a message that it does not store.
 #[test]
 fn number_of_an_evicted_message_is_not_taken_for_another_one() {
-    let config = ShardConfig { messages_bytes_max: 0, ..ShardConfig::default() };
+    let config = ShardConfig { messages_bytes_max: 0, ..shard_config() };
     let classes = Arc::clone(&config.classes);
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let mut peer = node.client();
@@ -395,9 +398,9 @@ fn stop_sends_bye_to_all_clients_and_ends() {
 
 #[test]
 fn publish_without_answer_times_out_with_unknown_outcome() {
-    let config = ShardConfig { ring_replies: 8, ..ShardConfig::default() };
+    let config = ShardConfig { ring_replies: 8, ..shard_config() };
     let mut node = Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
-    let classes = ClassSet::default();
+    let classes = example_class_set(Vec::new());
     let home_of = |topic: &str| classes.partition_of(topic).home(2).0;
     let elsewhere = ["a", "b", "c", "d", "e"].into_iter().find(|topic| home_of(topic) == 1).unwrap();
     let mut peer = node.client();

@@ -3,6 +3,7 @@
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{ConnectionId, ShardConfig, Stat};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;
 use multibeam_transport::client::REQUEST;
@@ -41,7 +42,7 @@ fn forwarded_address_counts_only_from_a_trusted_proxy() {
     ] {
         let trusted_proxies = vec![LOAD_BALANCER.into()];
         let limits = LoopLimits { trusted_proxies: trusted_proxies.clone(), ..LoopLimits::default() };
-        let mut node = Node::new(ShardConfig::default(), limits, Caps::default())
+        let mut node = Node::new(shard_config(), limits, Caps::default())
             .with_transports(Settings { trusted_proxies, ..Settings::default() });
         let request = REQUEST.replace("\r\n\r\n", "\r\nX-Forwarded-For: 1.1.1.1, 192.0.2.7\r\n\r\n");
         connect(&mut node, from).send_raw(&mut node, request.as_bytes());
@@ -61,7 +62,7 @@ fn halves(peer: &mut Peer) -> (Vec<u8>, Vec<u8>) {
 /// A node whose users may take this many bytes, of which a connection takes few.
 fn node_with_budget(users_bytes_max: usize, caps: Caps) -> Node {
     let limits = LoopLimits { trusted_proxies: vec![LOAD_BALANCER.into()], ..LoopLimits::default() };
-    Node::new(ShardConfig { users_bytes_max, connection_bytes: 512, ..ShardConfig::default() }, limits, caps)
+    Node::new(ShardConfig { users_bytes_max, connection_bytes: 512, ..shard_config() }, limits, caps)
 }
 
 #[test]
@@ -124,11 +125,8 @@ fn unsent_output_does_not_outlast_its_connection() {
 fn connections_that_never_say_hello_give_way_to_others() {
     // They come from one address, or from so many that each has only one, in which case they get a second.
     for (addresses, pause_ms) in [(1, 0), (200, 1100)] {
-        let mut node = Node::new(
-            ShardConfig::default(),
-            LoopLimits::default(),
-            Caps { descriptors: 64, ..Caps::default() },
-        );
+        let mut node =
+            Node::new(shard_config(), LoopLimits::default(), Caps { descriptors: 64, ..Caps::default() });
         let mut slow = node.connect();
         let mut crowd: Vec<Peer> =
             (0..80).map(|at| node.connect_from([192, 0, 2, at % addresses].into())).collect();
@@ -147,7 +145,7 @@ fn connections_that_never_say_hello_give_way_to_others() {
 #[test]
 fn client_that_says_hello_takes_the_slot_of_a_young_silent_connection() {
     let limits = LoopLimits { connections_max: 8, ..LoopLimits::default() };
-    let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+    let mut node = Node::new(shard_config(), limits, Caps::default());
     let mut silent: Vec<Peer> = (0..8).map(|at| node.connect_from([192, 0, 2, at].into())).collect();
     for at in 0..8 {
         node.client_from([198, 51, 100, at].into());
@@ -159,7 +157,7 @@ fn client_that_says_hello_takes_the_slot_of_a_young_silent_connection() {
 #[test]
 fn client_that_was_accepted_without_a_slot_takes_one_that_has_become_free() {
     let limits = LoopLimits { connections_max: 8, ..LoopLimits::default() };
-    let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+    let mut node = Node::new(shard_config(), limits, Caps::default());
     let served: Vec<Peer> = (0..8).map(|at| node.client_from([198, 51, 100, at].into())).collect();
     let mut late = node.connect();
     node.sockets.borrow_mut().reset(served[0].socket);
@@ -171,7 +169,7 @@ fn client_that_was_accepted_without_a_slot_takes_one_that_has_become_free() {
 #[test]
 fn connections_beyond_the_descriptors_for_clients_are_rejected_with_a_reason() {
     let caps = Caps { descriptors: 16, ..Caps::default() };
-    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), caps);
+    let mut node = Node::new(shard_config(), LoopLimits::default(), caps);
     // Two sockets are for rejections.
     let mut served: Vec<Peer> = (0..14).map(|_| node.client()).collect();
     // A rejected client that keeps its connection open does not make the next one wait.

@@ -3,7 +3,10 @@
 use crate::support::{Node, Peer, publish};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, PartitionId, ShardCommand, ShardConfig, Stat, Stored, built_in};
+use multibeam_proto::{PartitionId, ShardCommand, ShardConfig, Stat, Stored};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Position;
 use std::sync::Arc;
@@ -13,12 +16,12 @@ const CROWD: u64 = 60;
 #[test]
 fn room_for_one_command_wakes_one_session() {
     // Without system topics, there are no other requests to the other shard.
-    let mut classes = built_in();
+    let mut classes = example_classes();
     classes.iter_mut().for_each(|class| class.on_connect = false);
-    let classes = Arc::new(ClassSet::new(classes).unwrap());
+    let classes = Arc::new(example_class_set(classes));
     let home_of = |topic: &str| classes.partition_of(topic).home(2).0;
     let elsewhere = ["a", "b", "c", "d"].into_iter().find(|topic| home_of(topic) == 1).unwrap();
-    let config = ShardConfig { ring_replies: 8, classes, ..ShardConfig::default() };
+    let config = ShardConfig { ring_replies: 8, classes, ..shard_config() };
     let mut node = Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
     let mut crowd: Vec<Peer> = (0..CROWD).map(|_| node.client()).collect();
     for peer in &mut crowd {

@@ -3,8 +3,10 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, ShardCommand, ShardConfig, Stat, TopicLogId, TopicLogName};
+use multibeam_proto::{ShardCommand, ShardConfig, Stat, TopicLogId, TopicLogName};
 use multibeam_testkit::classes_keeping;
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Position, Seq, Start, SubscriptionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +16,7 @@ fn node(retain: u32) -> Node {
     let config = ShardConfig {
         classes: classes_keeping(retain),
         topics_bytes_max: 4 * multibeam_proto::footprint().idle_topic,
-        ..ShardConfig::default()
+        ..shard_config()
     };
     Node::new(config, LoopLimits::default(), Caps { tx_bytes: 1 << 20, ..Caps::default() })
 }
@@ -162,12 +164,12 @@ fn eviction_makes_gap_certain_for_followers() {
     let config = ShardConfig {
         classes: classes_keeping(2),
         topics_bytes_max: 4 * multibeam_proto::footprint().idle_topic,
-        ..ShardConfig::default()
+        ..shard_config()
     };
     let mut node = Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
     // All in one partition, which remembers only the last evicted position.
     let names = (0..).map(|n| format!("t{n}"));
-    let classes = ClassSet::default();
+    let classes = example_class_set(Vec::new());
     let mut here = names.filter(|name| classes.partition_of(name).home(2).0 == 0);
     let first = here.next().unwrap();
     let partition = classes.partition_of(&first);
@@ -268,7 +270,7 @@ fn retried_publish_is_acknowledged_and_stored_once() {
 #[test]
 fn busy_topic_does_not_starve_other_topics() {
     let limits = LoopLimits { send_bytes: 1, ..LoopLimits::default() };
-    let mut node = Node::new(ShardConfig::default(), limits, Caps::default());
+    let mut node = Node::new(shard_config(), limits, Caps::default());
     let mut publisher = node.client();
     let mut subscriber = node.client();
     subscriber.raw.window = 3;
@@ -290,7 +292,7 @@ fn busy_topic_does_not_starve_other_topics() {
 
 #[test]
 fn node_sends_heartbeat_in_each_interval() {
-    let config = ShardConfig { heartbeat_interval: Duration::from_secs(2), ..ShardConfig::default() };
+    let config = ShardConfig { heartbeat_interval: Duration::from_secs(2), ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let mut peer = node.client();
     for _ in 0..5 {

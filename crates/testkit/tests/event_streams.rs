@@ -4,8 +4,11 @@ use crate::support::{Node, Peer, publish};
 use crate::{tokens, why};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::why::Verdict;
-use multibeam_proto::{Class, ClassSet, Overflow, Redirect, ShardCommand, ShardConfig, Stat, built_in};
+use multibeam_proto::{Class, ClassSet, Overflow, Redirect, ShardCommand, ShardConfig, Stat};
 use multibeam_testkit::classes_keeping;
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;
 use multibeam_transport::websocket::Origins;
@@ -123,19 +126,19 @@ fn node_with(config: ShardConfig) -> Node {
 }
 
 fn node() -> Node {
-    node_with(ShardConfig::default())
+    node_with(shard_config())
 }
 
 /// Its sockets take little.
 fn narrow_node(classes: Arc<ClassSet>) -> Node {
     let caps = Caps { tx_bytes: 2_000, ..Caps::default() };
-    Node::new(ShardConfig { classes, ..ShardConfig::default() }, LoopLimits::default(), caps)
+    Node::new(ShardConfig { classes, ..shard_config() }, LoopLimits::default(), caps)
 }
 
 fn classes_with(pattern: &str, change: impl Fn(&mut Class)) -> Arc<ClassSet> {
-    let mut classes = built_in();
+    let mut classes = example_classes();
     classes.iter_mut().filter(|class| class.pattern.as_str() == pattern).for_each(change);
-    Arc::new(ClassSet::new(classes).unwrap())
+    Arc::new(example_class_set(classes))
 }
 
 #[test]
@@ -178,7 +181,7 @@ fn stream_resumes_after_any_of_its_events() {
 #[test]
 fn ids_stay_short_and_lose_nothing_with_thousands_of_partitions() {
     let classes = classes_with("user.{id}.msg", |class| class.partitions = 1024);
-    let mut node = node_with(ShardConfig { classes, subscriptions_max: 4096, ..ShardConfig::default() });
+    let mut node = node_with(ShardConfig { classes, subscriptions_max: 4096, ..shard_config() });
     let query = "topic=*.*.msg&topic=user.>&topic=user.*.msg&topic=zone";
     let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, query, ""));
     assert_eq!(stream.summary(&mut node), ["subscribed"; 4]);
@@ -235,7 +238,7 @@ fn slow_reader_is_treated_as_its_class_says() {
 #[test]
 fn quiet_stream_gets_comments_and_unread_stream_is_closed() {
     let (heartbeat_interval, ack_timeout) = (Duration::from_secs(1), Duration::from_secs(2));
-    let config = ShardConfig { heartbeat_interval, ack_timeout, ..ShardConfig::default() };
+    let config = ShardConfig { heartbeat_interval, ack_timeout, ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps { tx_bytes: 2_000, ..Caps::default() });
     let [mut quiet, _unread] = ["topic=a", "topic=b"].map(|query| Stream::open(&mut node, query, ""));
     quiet.events(&mut node);
@@ -269,7 +272,7 @@ fn incomplete_request_gets_no_status_that_would_stop_an_event_source() {
         if is_stopping {
             node.stop();
         } else {
-            node.advance(ShardConfig::default().hello_timeout + Duration::from_millis(100));
+            node.advance(shard_config().hello_timeout + Duration::from_millis(100));
         }
         assert!(stream.read(&mut node).is_empty() && stream.head.is_empty() && stream.peer.ended(&node));
     }
@@ -277,7 +280,7 @@ fn incomplete_request_gets_no_status_that_would_stop_an_event_source() {
 
 #[test]
 fn surge_ends_a_stream_so_that_it_is_retried() {
-    let mut node = node_with(ShardConfig { admissions_per_second: 1, ..ShardConfig::default() });
+    let mut node = node_with(ShardConfig { admissions_per_second: 1, ..shard_config() });
     let [mut first, mut queued, mut refused] =
         [(); 3].map(|()| Stream::open(&mut node, "topic=a", "Origin: http://localhost:8000\r\n"));
     assert!(refused.read(&mut node).starts_with("retry: 2000\n"), "{}", refused.head);
@@ -329,7 +332,7 @@ fn request_that_would_fail_again_gets_a_status() {
 fn why_finds_a_stream_by_its_forwarded_address_and_claims_no_acknowledgement() {
     let trusted_proxies = vec![std::net::IpAddr::from([127, 0, 0, 1]).into()];
     let limits = LoopLimits { trusted_proxies: trusted_proxies.clone(), ..LoopLimits::default() };
-    let mut node = Node::new(ShardConfig::default(), limits, Caps::default())
+    let mut node = Node::new(shard_config(), limits, Caps::default())
         .with_transports(Settings { trusted_proxies, ..Settings::default() });
     let mut stream = Stream::open(&mut node, "topic=a", "X-Forwarded-For: 10.0.0.1\r\n");
     Publisher(node.client_from([192, 0, 2, 1].into()), 0).publish(&mut node, "a", "x");

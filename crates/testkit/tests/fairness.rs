@@ -4,7 +4,10 @@ use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{Mutation, activate};
-use multibeam_proto::{ClassSet, ShardCommand, ShardConfig, Stat, built_in};
+use multibeam_proto::{ShardCommand, ShardConfig, Stat};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Payload, Start};
 use std::sync::Arc;
@@ -21,11 +24,11 @@ fn check(case: Case, mutation: Mutation) {
 
 /// A node whose classes keep any number of messages, so that only the memory budget evicts them.
 fn node(config: ShardConfig) -> Node {
-    let classes = built_in().into_iter().map(|mut class| {
+    let classes = example_classes().into_iter().map(|mut class| {
         class.retain.messages = 65_536;
         class
     });
-    let classes = Arc::new(ClassSet::new(classes.collect()).unwrap());
+    let classes = Arc::new(example_class_set(classes.collect()));
     let caps = Caps { rx_bytes: 1 << 20, tx_bytes: 1 << 20, ..Caps::default() };
     Node::new(ShardConfig { classes, ..config }, LoopLimits::default(), caps)
 }
@@ -45,7 +48,7 @@ fn flood(node: &mut Node, topics: &[String], count: usize, bytes: usize) {
 
 /// Publishes 20 messages to `topic`, lets `attack` run, and reads the topic from the beginning.
 fn keeps_history(topic: &str, attack: impl FnOnce(&mut Node)) {
-    let mut node = node(ShardConfig { messages_bytes_max: 400_000, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { messages_bytes_max: 400_000, ..shard_config() });
     let mut victim = node.client();
     for number in 1..=20 {
         victim.send(&mut node, &publish(number, topic, &[1; 100]));
@@ -72,7 +75,7 @@ fn topic_that_floods_loses_its_own_messages_first() {
 
 /// Replays filters, all with one packet, while topics have `count` messages each.
 fn replays_in_steps(topics: &[String], count: usize, filters: &[&str]) {
-    let mut node = node(ShardConfig { scan_step: 100, connection_work_max: 500, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { scan_step: 100, connection_work_max: 500, ..shard_config() });
     flood(&mut node, topics, count, 1);
     let before = node.stat(Stat::TurnWorkMax);
     let mut subscriber = node.client();
@@ -109,7 +112,7 @@ fn overlapping(number: u32) -> String {
 
 #[test]
 fn replays_of_other_clients_do_not_delay_a_short_one() {
-    let mut node = node(ShardConfig { scan_step: 100, ..ShardConfig::default() });
+    let mut node = node(ShardConfig { scan_step: 100, ..shard_config() });
     flood(&mut node, &[OVERLAPPED.to_owned()], 1000, 1);
     flood(&mut node, &["alarm.1".to_owned()], 1, 1);
     let mut neighbour = node.client();
@@ -137,7 +140,7 @@ fn replays_of_other_clients_do_not_delay_a_short_one() {
 fn memory_of_removed_logs_is_freed_in_steps() {
     check(
         || {
-            let mut node = node(ShardConfig { turn_work_max: 500, ..ShardConfig::default() });
+            let mut node = node(ShardConfig { turn_work_max: 500, ..shard_config() });
             let mut subscriber = node.client();
             for filter in 1..64 {
                 subscriber.send(&mut node, &subscribe(filter, &overlapping(filter), Start::New));
@@ -166,8 +169,7 @@ fn memory_of_removed_logs_is_freed_in_steps() {
 fn input_that_causes_much_work_waits_for_later_turns() {
     check(
         || {
-            let config =
-                ShardConfig { connection_work_max: 200, turn_work_max: 500, ..ShardConfig::default() };
+            let config = ShardConfig { connection_work_max: 200, turn_work_max: 500, ..shard_config() };
             let mut node = node(config);
             let mut attacker = node.client();
             let mut bytes = Vec::new();
@@ -186,7 +188,7 @@ fn input_that_causes_much_work_waits_for_later_turns() {
 
 #[test]
 fn clients_do_not_publish_to_the_system_class() {
-    let mut node = node(ShardConfig::default());
+    let mut node = node(shard_config());
     let mut client = node.client();
     client.send(&mut node, &publish(1, "sys.news", b"not from an operator"));
     let received = client.receive(&mut node);
@@ -197,8 +199,8 @@ fn clients_do_not_publish_to_the_system_class() {
 /// The home shard needs it to let users take turns in a full ring.
 #[test]
 fn request_to_follow_names_a_large_user() {
-    let mut node = Node::with_idle_shards(1, ShardConfig::default(), LoopLimits::default(), Caps::default());
-    let classes = ClassSet::default();
+    let mut node = Node::with_idle_shards(1, shard_config(), LoopLimits::default(), Caps::default());
+    let classes = example_class_set(Vec::new());
     let home_of = |topic: &String| classes.partition_of(topic).home(2).0;
     let topics = || (0..).map(|number| format!("a.{number}"));
     let mut remote = topics().filter(|topic| home_of(topic) == 1);

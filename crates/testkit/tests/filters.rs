@@ -1,13 +1,17 @@
 //! R14: a filter delivers exactly what subscriptions to its topics would deliver.
 
+mod beginnings;
 mod bursts;
 mod lanes;
 mod replays;
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Class, ClassSet, Overflow, Pattern, Retention, ShardConfig, Stat, built_in};
+use multibeam_proto::{Class, Overflow, Pattern, Retention, ShardConfig, Stat};
 use multibeam_random::Random;
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::limits::PARTS_MAX;
 use multibeam_wire::{Cursor, Cursors, ErrorCode, GapReason, Payload, Position, Publish, Start};
@@ -17,7 +21,13 @@ use std::time::Duration;
 
 fn class(pattern: &str, partitions: u16, overflow: Overflow, messages: u32) -> Class {
     let retain = Retention { messages, bytes: 4 << 20, age: None, burst: Duration::ZERO };
-    Class { pattern: Pattern::new(pattern).unwrap(), partitions, overflow, retain, ..built_in().remove(0) }
+    Class {
+        pattern: Pattern::new(pattern).unwrap(),
+        partitions,
+        overflow,
+        retain,
+        ..example_classes().remove(0)
+    }
 }
 
 /// A node with a client that publishes.
@@ -29,8 +39,8 @@ struct World {
 
 impl World {
     fn new(classes: Vec<Class>, scan_step: u32) -> Self {
-        let classes = Arc::new(ClassSet::new(classes).unwrap());
-        Self::with(ShardConfig { classes, scan_step, ..ShardConfig::default() })
+        let classes = Arc::new(example_class_set(classes));
+        Self::with(ShardConfig { classes, scan_step, ..shard_config() })
     }
 
     fn with(config: ShardConfig) -> Self {

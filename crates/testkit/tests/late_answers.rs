@@ -3,8 +3,10 @@
 use crate::support::{Node, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, ShardCommand, ShardConfig, Stat, TopicLogName, TopicLogState};
+use multibeam_proto::{ShardCommand, Stat, TopicLogName, TopicLogState};
+use multibeam_testkit::example_class_set;
 use multibeam_testkit::raw_client;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, SystemStart};
 
@@ -33,9 +35,10 @@ fn answer(node: &mut Node, home: usize, newest: u64) -> Option<TopicLogName> {
 /// The message after the answer came to the client through another shard.
 #[test]
 fn answer_to_an_earlier_request_refuses_no_cursor() {
-    let mut node = Node::with_idle_shards(1, ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let mut node = Node::with_idle_shards(1, shard_config(), LoopLimits::default(), Caps::default());
     let mut topics = (0..).map(|number| format!("a.{number}"));
-    let topic = topics.find(|topic| ClassSet::default().partition_of(topic).home(2).0 == 1).unwrap();
+    let topic =
+        topics.find(|topic| example_class_set(Vec::new()).partition_of(topic).home(2).0 == 1).unwrap();
     let (mut first, mut second) = (node.client(), node.client());
     while answer(&mut node, 1, 0).is_some() {}
     first.receive(&mut node);
@@ -53,9 +56,9 @@ fn answer_to_an_earlier_request_refuses_no_cursor() {
 /// As after the loss of the last messages: the client still learns of new notices.
 #[test]
 fn system_subscription_ahead_of_everything_starts_with_new_messages() {
-    let home = |shards| ClassSet::default().partition_of("sys.a").home(shards).0;
+    let home = |shards| example_class_set(Vec::new()).partition_of("sys.a").home(shards).0;
     let shards = (2..).find(|shards| home(*shards) > 0).unwrap();
-    let (config, limits) = (ShardConfig::default(), LoopLimits::default());
+    let (config, limits) = (shard_config(), LoopLimits::default());
     let mut node = Node::with_idle_shards(shards - 1, config, limits, Caps::default());
     let mut client = node.connect();
     let system = SystemStart::After(Position::new(1, 9));

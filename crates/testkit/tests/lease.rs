@@ -4,6 +4,7 @@ use crate::support;
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{Redirect, Replica, Routes, ShardCommand, ShardConfig, Time};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Start};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ const ALWAYS: Time = Time(u64::MAX);
 const NEVER: Time = Time(0);
 
 fn node() -> Node {
-    let config = ShardConfig { heartbeat_interval: Duration::from_secs(4), ..ShardConfig::default() };
+    let config = ShardConfig { heartbeat_interval: Duration::from_secs(4), ..shard_config() };
     Node::new(config, LoopLimits::default(), Caps::default())
 }
 
@@ -149,11 +150,8 @@ fn some_clients_are_asked_to_leave_for_the_sake_of_balance() {
 
 #[test]
 fn client_is_not_blamed_for_an_acknowledgement_that_the_node_has_not_read() {
-    let config = ShardConfig {
-        ack_timeout: Duration::from_secs(3),
-        requests_in_flight_max: 1,
-        ..ShardConfig::default()
-    };
+    let config =
+        ShardConfig { ack_timeout: Duration::from_secs(3), requests_in_flight_max: 1, ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let mut client = node.client();
     client.send(&mut node, &subscribe(1, "alarm.fire", Start::New));

@@ -4,6 +4,7 @@ use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::{ShardConfig, Stat, footprint};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Cursor, Cursors, ErrorCode, Payload, Position, Start, SubscriptionId};
 use std::net::IpAddr;
@@ -37,10 +38,8 @@ fn refusal(node: &mut Node, peer: &mut Peer, request: &Payload<'_>) -> Option<u1
 #[test]
 fn one_user_takes_nearly_all_memory_and_gives_way_to_others() {
     const BUDGET: u64 = 1 << 20;
-    let mut node = node(
-        ShardConfig { users_bytes_max: BUDGET as usize, ..ShardConfig::default() },
-        LoopLimits::default(),
-    );
+    let mut node =
+        node(ShardConfig { users_bytes_max: BUDGET as usize, ..shard_config() }, LoopLimits::default());
     let mut greedy: Vec<Peer> = (0..8).map(|_| node.client_from(address(GREEDY))).collect();
     let mut refused = None;
     for id in 1..4000 {
@@ -69,7 +68,7 @@ fn one_user_takes_nearly_all_memory_and_gives_way_to_others() {
 
 #[test]
 fn user_with_all_connections_gives_one_to_each_new_user() {
-    let mut node = node(ShardConfig::default(), LoopLimits { connections_max: 10, ..LoopLimits::default() });
+    let mut node = node(shard_config(), LoopLimits { connections_max: 10, ..LoopLimits::default() });
     let mut greedy: Vec<Peer> = (0..10).map(|_| node.client_from(address(GREEDY))).collect();
     assert_eq!(arrive(&mut node, GREEDY).err(), Some(CloseCode::ConnectionsMax as u16));
     for user in 1..=3 {
@@ -83,7 +82,7 @@ fn user_with_all_connections_gives_one_to_each_new_user() {
 fn filter_is_charged_for_each_of_its_segments() {
     detects(Mutation::FilterIndexFree, || {
         let [shallow, deep] = ["news.aaaaaaaaaaaaa.*", "news.a.a.a.a.a.a.a.*"].map(|filter| {
-            let mut node = node(ShardConfig::default(), LoopLimits::default());
+            let mut node = node(shard_config(), LoopLimits::default());
             node.client().send(&mut node, &subscribe(1, filter, Start::New));
             node.stat(Stat::UsersBytes)
         });
@@ -93,7 +92,7 @@ fn filter_is_charged_for_each_of_its_segments() {
 
 #[test]
 fn cursors_are_charged_until_their_subscribe_arrives() {
-    let mut node = node(ShardConfig::default(), LoopLimits::default());
+    let mut node = node(shard_config(), LoopLimits::default());
     let mut peer = node.client();
     let idle = node.stat(Stat::UsersBytes);
     let cursors =
@@ -106,7 +105,7 @@ fn cursors_are_charged_until_their_subscribe_arrives() {
 
 #[test]
 fn shared_topic_is_charged_once_and_all_charges_end() {
-    let mut node = node(ShardConfig::default(), LoopLimits::default());
+    let mut node = node(shard_config(), LoopLimits::default());
     let mut peers = [1, 2].map(|user| node.client_from(address(user)));
     let mut charge = |user: usize, request: &Payload<'_>| {
         let before = node.stat(Stat::UsersBytes).cast_signed();
@@ -129,8 +128,7 @@ fn shared_topic_is_charged_once_and_all_charges_end() {
 
 #[test]
 fn user_with_many_groups_leaves_groups_to_others() {
-    let mut node =
-        node(ShardConfig { groups_bytes_max: 400 << 10, ..ShardConfig::default() }, LoopLimits::default());
+    let mut node = node(ShardConfig { groups_bytes_max: 400 << 10, ..shard_config() }, LoopLimits::default());
     let mut join = |peer: &mut Option<Peer>, user, id| {
         let peer = peer.get_or_insert_with(|| node.client_from(address(user)));
         let refused = refusal(&mut node, peer, &subscribe(id, &format!("jobs.{id}"), Start::Group("g")));
@@ -163,7 +161,7 @@ fn retained(node: &mut Node, topic: &str) -> usize {
 
 #[test]
 fn flood_of_topics_evicts_those_of_its_own_class_and_user() {
-    let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
+    let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..shard_config() };
     let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
     fill(&mut node, 1, &mut number, (0..70).map(|n| format!("user.{n}.msg")), b"inbox");
     fill(&mut node, 2, &mut number, (0..5).map(|n| format!("chat.{n}.2")), b"hello");
@@ -175,7 +173,7 @@ fn flood_of_topics_evicts_those_of_its_own_class_and_user() {
 
 #[test]
 fn flood_of_small_topics_leaves_the_messages_of_a_larger_one() {
-    let config = ShardConfig { messages_bytes_max: 64 << 10, ..ShardConfig::default() };
+    let config = ShardConfig { messages_bytes_max: 64 << 10, ..shard_config() };
     let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
     fill(&mut node, 1, &mut number, (0..20).map(|_| "chat.room.1".to_owned()), &[0; 100]);
     fill(&mut node, GREEDY, &mut number, (0..400).map(|n| format!("chat.{n}.0")), &[0; 100]);
@@ -185,7 +183,7 @@ fn flood_of_small_topics_leaves_the_messages_of_a_larger_one() {
 
 #[test]
 fn messages_in_the_topics_of_another_user_are_charged_to_their_publisher() {
-    let config = ShardConfig { messages_bytes_max: 256 << 10, ..ShardConfig::default() };
+    let config = ShardConfig { messages_bytes_max: 256 << 10, ..shard_config() };
     let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
     let rooms = || (0..40).map(|n| format!("chat.room.{n}"));
     fill(&mut node, 1, &mut number, (0..40).map(|_| "chat.orders.1".to_owned()), &[0; 500]);
@@ -204,7 +202,7 @@ fn messages_in_the_topics_of_another_user_are_charged_to_their_publisher() {
 
 #[test]
 fn user_cannot_take_a_topic_by_publishing_to_it_first() {
-    let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..ShardConfig::default() };
+    let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..shard_config() };
     let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
     let inbox = || std::iter::once("user.1.msg".to_owned());
     fill(&mut node, GREEDY, &mut number, inbox(), b"");

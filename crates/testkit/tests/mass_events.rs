@@ -10,9 +10,11 @@ use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
     Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query, Redirect, Replica, Routes,
-    RuntimeCommand, ShardCommand, ShardConfig, Stat, built_in,
+    RuntimeCommand, ShardCommand, ShardConfig, Stat,
 };
+use multibeam_testkit::example_classes;
 use multibeam_testkit::raw_client::{self, RawClient};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::{Caps, SocketId};
 use multibeam_token::{Claims, Key, Policy, Revocation, Revocations};
 use multibeam_wire::link::Incarnation;
@@ -76,7 +78,7 @@ impl World {
             admissions_per_second,
             heartbeat_interval: long,
             ack_timeout: long,
-            ..ShardConfig::default()
+            ..shard_config()
         };
         let caps = Caps { backlog: 4096, descriptors: 2 * size + 16, ..Caps::default() };
         let mut node = Node::new(config, LoopLimits::default(), caps);
@@ -118,7 +120,7 @@ impl World {
         let ended = subscriptions.saturating_sub(self.node.stat(Stat::Subscriptions));
         assert!(ended <= ENDED_MAX, "{ended} subscriptions have ended in one turn");
         let work = self.node.shard.shard().turn_work();
-        assert!(work <= ShardConfig::default().turn_work_max + 16_384, "{work} units of work in one turn");
+        assert!(work <= shard_config().turn_work_max + 16_384, "{work} units of work in one turn");
         next
     }
 
@@ -175,7 +177,7 @@ impl World {
 
     /// Gives the only replica of each partition of the crowd to a node.
     fn set_leader(&mut self, leader: Replica, generation: Generation) {
-        let (classes, epoch) = (ShardConfig::default().classes, 10 + leader.node.0);
+        let (classes, epoch) = (shard_config().classes, 10 + leader.node.0);
         let record = |partition: PartitionId| {
             let is_of_crowd = partition.class == classes.partition_of(NEWS).class;
             let (replica, generation) =
@@ -198,10 +200,10 @@ impl World {
     }
 
     fn change_classes(&mut self) {
-        let mut classes = built_in();
+        let mut classes = example_classes();
         classes.last_mut().unwrap().partitions += 1;
         let mut routes = Routes::alone(Replica::default(), Generation(4));
-        routes.classes = Some(Arc::new(ShardConfig::default().classes.replaced_by(classes).unwrap()));
+        routes.classes = Some(Arc::new(shard_config().classes.replaced_by(classes).unwrap()));
         self.node.send(ShardCommand::Routes(Arc::new(routes)));
     }
 }

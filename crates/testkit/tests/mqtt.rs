@@ -3,8 +3,10 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{ClassSet, ShardConfig, Stat};
+use multibeam_proto::{ShardConfig, Stat};
 use multibeam_testkit::detects;
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{
     Ack, AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,
@@ -14,7 +16,7 @@ use multibeam_wire::{Direction, Offset, Start, Step};
 use std::time::Duration;
 
 fn node() -> Node {
-    Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default())
+    Node::new(shard_config(), LoopLimits::default(), Caps::default())
 }
 
 struct Device {
@@ -378,7 +380,7 @@ fn refused_publish_gets_a_reason_code_or_ends_the_connection() {
 
 /// A device publishes a retained message for which there is no memory between two others. Returns its answers, and what a subscriber gets.
 fn publish_around_a_refusal(connect: Connect<'_>, qos: Qos) -> (Vec<String>, Vec<String>) {
-    let config = ShardConfig { values_bytes_max: 1 << 20, ..ShardConfig::default() };
+    let config = ShardConfig { values_bytes_max: 1 << 20, ..shard_config() };
     let node = &mut Node::new(config, LoopLimits::default(), Caps::default());
     let payload = "x".repeat(1000);
     let (mut filler, _) = Device::connect(node, clean("filler"));
@@ -427,7 +429,7 @@ fn resumed_session_keeps_its_producer_and_has_higher_sequence_numbers() {
             device.publish(node, message("oven", "x", Qos::AtLeastOnce));
             device.vanish(node);
         }
-        let partition = ClassSet::default().partition_of("oven");
+        let partition = example_class_set(Vec::new()).partition_of("oven");
         let stored = node.shard.shard().committed_after(partition, Offset(0));
         let [(first_producer, 1, _), (second_producer, number, _)] = stored[..] else { panic!("{stored:?}") };
         assert_eq!(first_producer, second_producer);

@@ -3,7 +3,9 @@
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::{ClassSet, NodeId, PartitionId, Replica, Routes, ShardCommand, ShardConfig};
+use multibeam_proto::{NodeId, PartitionId, Replica, Routes, ShardCommand};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, Start};
@@ -15,7 +17,7 @@ const OTHER: Replica = Replica { node: NodeId(2), incarnation: Incarnation(1) };
 
 /// Sets the metadata: the only replica of `away` is on another node, all others are here.
 fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
-    let classes = ClassSet::default();
+    let classes = example_class_set(Vec::new());
     let facts = |partition| {
         let replica = if Some(partition) == away { OTHER } else { OWN };
         PartitionInfo {
@@ -37,7 +39,7 @@ fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
 
 /// Two topics of the same class in different partitions.
 fn topics() -> (String, String, PartitionId) {
-    let classes = ClassSet::default();
+    let classes = example_class_set(Vec::new());
     let near = "many.0".to_owned();
     let topics = (1..).map(|number| format!("many.{number}"));
     let is_other = |topic: &String| classes.partition_of(topic) != classes.partition_of(&near);
@@ -48,7 +50,7 @@ fn topics() -> (String, String, PartitionId) {
 
 #[test]
 fn filter_begins_without_a_partition_out_of_reach() {
-    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
     let (near, far, away) = topics();
     set_routes(&mut node, 5, Some(away));
     let mut client = node.client();

@@ -3,12 +3,13 @@
 use crate::support::{Node, publish};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{ShardConfig, Stat, Time};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq};
 use std::time::Duration;
 
 fn node() -> Node {
-    let config = ShardConfig { requests_in_flight_max: 1, ..ShardConfig::default() };
+    let config = ShardConfig { requests_in_flight_max: 1, ..shard_config() };
     Node::new(config, LoopLimits::default(), Caps { rx_bytes: 1 << 20, ..Caps::default() })
 }
 

@@ -4,7 +4,10 @@ use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{START_S, assert_holds_unless, claims, client, ended, node, revoke_for, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Class, ClassSet, ShardConfig, Stat, built_in};
+use multibeam_proto::{Class, ShardConfig, Stat};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::{Claims, Manage};
 use multibeam_wire::{ErrorCode, Payload, Start, SubscriptionId, SubscriptionToken};
@@ -180,7 +183,7 @@ fn filters_that_a_publish_is_compared_with_are_limited() {
 
 #[test]
 fn presence_of_a_topic_without_a_list_is_refused() {
-    let config = ShardConfig { presence: ["room.*".into()].into(), ..ShardConfig::default() };
+    let config = ShardConfig { presence: ["room.*".into()].into(), ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let (mut peer, refused) = (node.client(), Some(ErrorCode::PresenceUnavailable));
     for (filter, code) in
@@ -193,8 +196,8 @@ fn presence_of_a_topic_without_a_list_is_refused() {
 #[test]
 fn only_back_ends_publish_to_a_class_that_is_closed_to_clients() {
     let mut node = node();
-    let closed = built_in().into_iter().map(|class| Class { clients_publish: false, ..class });
-    node.set_classes(ClassSet::new(closed.collect()).unwrap(), 4);
+    let closed = example_classes().into_iter().map(|class| Class { clients_publish: false, ..class });
+    node.set_classes(example_class_set(closed.collect()), 4);
     for (manage, topic, code) in [
         (vec![], "chat.1.a", Some(ErrorCode::TopicReserved)),
         (vec![Manage::Backend], "chat.2.a", Some(ErrorCode::Forbidden)),

@@ -6,6 +6,7 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand, ShardConfig, Stat};
 use multibeam_testkit::detects;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};
 use std::time::Duration;
@@ -57,7 +58,7 @@ fn drain_neighbour(node: &mut Node) {
 #[test]
 fn internal_client_goes_on_after_the_last_socket_has_closed() {
     detects(Mutation::RingQueueDropped, || {
-        let (mut node, devices) = node_with_devices(ShardConfig::default());
+        let (mut node, devices) = node_with_devices(shard_config());
         for device in devices {
             node.sockets.borrow_mut().reset(device.socket);
         }
@@ -75,13 +76,12 @@ fn internal_client_goes_on_after_the_last_socket_has_closed() {
 
 #[test]
 fn self_check_does_not_wait_for_the_window_of_the_services() {
-    let (mut node, _devices) =
-        node_with_devices(ShardConfig { requests_in_flight_max: 2, ..ShardConfig::default() });
+    let (mut node, _devices) = node_with_devices(ShardConfig { requests_in_flight_max: 2, ..shard_config() });
     assert_eq!(check(&mut node), SelfChecks { passed: 1, ..SelfChecks::default() });
 }
 
 #[test]
 fn self_check_names_the_shard_whose_replies_it_waits_for() {
-    let (mut node, _devices) = node_with_devices(ShardConfig { ring_replies: 2, ..ShardConfig::default() });
+    let (mut node, _devices) = node_with_devices(ShardConfig { ring_replies: 2, ..shard_config() });
     assert_eq!(check(&mut node).pending, Some(PendingCheck::AwaitsReplies { shard: NEIGHBOUR, replies: 0 }));
 }

@@ -4,10 +4,12 @@ use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    Access, CONSOLE_PREFIX, Class, ClassSet, Replica, Routes, ShardCommand, ShardConfig, Stat, Time,
-    built_in, progress_topics,
+    Access, CONSOLE_PREFIX, Class, Replica, Routes, ShardCommand, ShardConfig, Stat, Time, progress_topics,
 };
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
 use multibeam_testkit::raw_client;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::{Claims, Key, Limits, Manage, Policy, Revocation, Revocations, SigningKey};
 use multibeam_wire::{
@@ -39,7 +41,7 @@ pub(crate) fn access(secret: &[u8], wall_s: u64) -> Access {
 }
 
 fn node_with(limits: LoopLimits) -> Node {
-    let config = ShardConfig { access: access(SECRET, START_S), ..ShardConfig::default() };
+    let config = ShardConfig { access: access(SECRET, START_S), ..shard_config() };
     Node::new(config, limits, Caps { backlog: 4096, descriptors: 4096, ..Caps::default() })
 }
 
@@ -129,7 +131,7 @@ fn client_without_a_valid_token_is_told_why() {
 
 #[test]
 fn node_without_keys_ignores_a_token() {
-    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
     let received = connect(&mut node, "anything").receive(&mut node);
     assert!(matches!(&received[..], [welcome] if welcome.contains("Features(0)")), "{received:?}");
 }
@@ -382,8 +384,8 @@ fn system_subscription_ends_when_its_class_is_no_longer_for_everybody() {
         Hello { features: Features::TOKEN, token: &token, system: SystemStart::New, ..raw_client::hello(9) };
     let mut peer = node.connect();
     peer.send(&mut node, &Payload::Hello(hello));
-    let private = built_in().into_iter().map(|class| Class { on_connect: false, ..class });
-    node.set_classes(ClassSet::new(private.collect()).unwrap(), 4);
+    let private = example_classes().into_iter().map(|class| Class { on_connect: false, ..class });
+    node.set_classes(example_class_set(private.collect()), 4);
     assert_eq!(peer.bye(&mut node), Some(CloseCode::TopicsMoved as u16));
 }
 
@@ -401,7 +403,7 @@ fn right_to_all_topics_includes_neither_groups_nor_presence() {
 
 #[test]
 fn groups_on_topics_with_the_same_fnv_hash_have_their_own_progress() {
-    let progress = |topic| progress_topics(&ClassSet::default(), "workers", topic).unwrap();
+    let progress = |topic| progress_topics(&example_class_set(Vec::new()), "workers", topic).unwrap();
     assert_ne!(progress("jobs.alice.in"), progress("jobs.evil.1664!N{!;f?9wY"));
 }
 

@@ -7,6 +7,7 @@ use multibeam_proto::{
     ClientName, Query, QueryResult, RuntimeCommand, ShardCommand, ShardConfig, Stat, TOPICS_LISTED_MAX,
     TopicList, TopicOrder,
 };
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Start;
 use std::net::IpAddr;
@@ -32,7 +33,7 @@ fn rows(list: &TopicList) -> Vec<(&str, u64, u64)> {
 
 #[test]
 fn topics_are_listed_by_size_and_a_filter_counts_each_subscriber_once() {
-    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
     let (mut first, mut second) = (node.client(), node.client());
     first.send(&mut node, &subscribe(1, "news.a", Start::New));
     second.send(&mut node, &subscribe(1, "news.a", Start::New));
@@ -53,7 +54,7 @@ fn topics_are_listed_by_size_and_a_filter_counts_each_subscriber_once() {
 
 #[test]
 fn search_of_many_topics_takes_several_iterations_and_has_a_bounded_result() {
-    let config = ShardConfig { turn_work_max: 2000, ..ShardConfig::default() };
+    let config = ShardConfig { turn_work_max: 2000, ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let mut writer = node.client();
     for number in 1..=500 {
@@ -68,7 +69,7 @@ fn search_of_many_topics_takes_several_iterations_and_has_a_bounded_result() {
 
 #[test]
 fn subscriptions_of_a_client_are_listed_once_each() {
-    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
     let (mut wanted, mut other) = (node.client_from(IpAddr::from([10, 0, 0, 1])), node.client());
     wanted.send(&mut node, &subscribe(1, "news.*", Start::New));
     wanted.send(&mut node, &subscribe(2, "chat", Start::New));
@@ -83,7 +84,7 @@ fn subscriptions_of_a_client_are_listed_once_each() {
 
 #[test]
 fn subscriptions_of_each_connection_are_listed() {
-    let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default());
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
     let _clients = [(); 5].map(|()| node.client_from(IpAddr::from([10, 0, 0, 1])));
     let result = ask(&mut node, Query::Subscriptions { client: ClientName::new("10.0.0.1") });
     assert!(matches!(&result, QueryResult::Subscriptions(rows) if rows.len() == 5), "{result:?}");

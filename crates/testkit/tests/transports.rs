@@ -5,6 +5,7 @@ use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ShardConfig, Stat};
 use multibeam_testkit::detects;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;
 use multibeam_transport::client::{self, Client, REQUEST, frame};
@@ -29,7 +30,7 @@ fn with_tickets() -> Settings {
 }
 
 fn node_with(settings: Settings) -> Node {
-    Node::new(ShardConfig::default(), LoopLimits::default(), Caps::default()).with_transports(settings)
+    Node::new(shard_config(), LoopLimits::default(), Caps::default()).with_transports(settings)
 }
 
 fn client_config() -> Arc<ClientConfig> {
@@ -147,8 +148,8 @@ fn slow_reader_gets_all_messages_and_costs_one_record() {
     detects(Mutation::UnsentRecordsDropped, || {
         for kind in KINDS {
             let caps = Caps { tx_bytes: 2_000, ..Caps::default() };
-            let mut node = Node::new(ShardConfig::default(), LoopLimits::default(), caps)
-                .with_transports(with_tickets());
+            let mut node =
+                Node::new(shard_config(), LoopLimits::default(), caps).with_transports(with_tickets());
             let mut remote = Remote::welcomed(&mut node, kind);
             remote.queue(&[subscribe(1, "alarm.fire", Start::New)]);
             remote.exchange(&mut node).unwrap();
@@ -166,7 +167,7 @@ fn slow_reader_gets_all_messages_and_costs_one_record() {
 #[test]
 fn close_of_the_transport_waits_for_the_frames_before_it() {
     for kind in KINDS {
-        let config = ShardConfig { connection_work_max: 20, ..ShardConfig::default() };
+        let config = ShardConfig { connection_work_max: 20, ..shard_config() };
         let mut node =
             Node::new(config, LoopLimits::default(), Caps::default()).with_transports(with_tickets());
         let mut remote = Remote::welcomed(&mut node, kind);
@@ -219,7 +220,7 @@ fn refused_client_learns_the_reason() {
         let mut remote = Remote::connect(&mut node, None, true);
         remote.peer.send_raw(&mut node, request.as_bytes());
         remote.client.output.clear();
-        node.advance(ShardConfig::default().hello_timeout + Duration::from_millis(100));
+        node.advance(shard_config().hello_timeout + Duration::from_millis(100));
         let response = remote.exchange(&mut node).unwrap_err();
         assert!(
             response.starts_with(&format!("HTTP/1.1 {}", answer[0])) && response.contains(answer[1]),
@@ -276,8 +277,7 @@ fn early_data_may_subscribe_and_publishes_wait_for_the_handshake() {
 #[test]
 fn storm_of_handshakes_delays_a_publish_by_few_turns() {
     let caps = Caps { backlog: 1024, descriptors: 1024, ..Caps::default() };
-    let mut node =
-        Node::new(ShardConfig::default(), LoopLimits::default(), caps).with_transports(with_tickets());
+    let mut node = Node::new(shard_config(), LoopLimits::default(), caps).with_transports(with_tickets());
     let mut publisher = node.client();
     let client_hello = Client::new(Some(client_config()), false).output;
     for _ in 0..600 {

@@ -5,6 +5,7 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
 use multibeam_proto::{ClientName, Query, QueryResult, RuntimeCommand, ShardCommand, ShardConfig};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq, Start};
 use std::net::IpAddr;
@@ -25,7 +26,7 @@ pub(crate) fn verdicts(node: &mut Node) -> Vec<Verdict> {
 
 /// The first message is before the subscription, and the other three are sent together.
 fn reader(history_entries: usize) -> (Node, Peer) {
-    let config = ShardConfig { history_entries, ..ShardConfig::default() };
+    let config = ShardConfig { history_entries, ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let (mut writer, mut reader) = (node.client(), node.client_from(IpAddr::from([10, 0, 0, 1])));
     (1..=4).for_each(|number| writer.send(&mut node, &publish(number, "a", b"")));

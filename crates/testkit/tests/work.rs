@@ -3,8 +3,11 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{ClassSet, PartitionId, ShardCommand, ShardConfig, Stat, Stored, built_in};
+use multibeam_proto::{PartitionId, ShardCommand, ShardConfig, Stat, Stored};
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::example_classes;
 use multibeam_testkit::raw_client;
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{ErrorCode, Generation, Keys, Payload, Position, Publish, Start};
 use std::net::{IpAddr, Ipv4Addr};
@@ -46,7 +49,7 @@ fn input_of_many_connections_delays_a_neighbour_no_more_than_that_of_one() {
     // In the second case a turn is full before a share is used up.
     for (connection_work_max, turn_work_max) in [(200, 1200), (1200, 200)] {
         let [one, many] = [1, 100].map(|count| {
-            let config = ShardConfig { connection_work_max, turn_work_max, ..ShardConfig::default() };
+            let config = ShardConfig { connection_work_max, turn_work_max, ..shard_config() };
             let mut node = Node::new(config, LoopLimits::default(), Caps::default());
             let (mut crowd, mut neighbour) = (crowd(&mut node, count), node.client());
             crowd.iter_mut().for_each(|peer| push_publishes(&node, peer, "flood", 150));
@@ -61,7 +64,7 @@ fn input_of_many_connections_delays_a_neighbour_no_more_than_that_of_one() {
 fn output_to_many_connections_of_one_user_does_not_come_before_that_of_a_neighbour() {
     let limits = LoopLimits { send_budget: 8, stage_bytes: 16 << 10, ..LoopLimits::default() };
     // The message is no broadcast, which any other output would overtake.
-    let config = ShardConfig { small_fan_out_max: 100, ..ShardConfig::default() };
+    let config = ShardConfig { small_fan_out_max: 100, ..shard_config() };
     let mut node = Node::new(config, limits, Caps::default());
     let (mut crowd, mut neighbour) = (crowd(&mut node, 100), node.client());
     for peer in &mut crowd {
@@ -77,10 +80,10 @@ fn output_to_many_connections_of_one_user_does_not_come_before_that_of_a_neighbo
 /// A node with eight reply slots for a second shard that never runs, and the topics whose home that is.
 fn node_with_idle_home() -> (Node, impl Iterator<Item = String>) {
     // Without system topics, there are no other requests to the other shard.
-    let mut classes = built_in();
+    let mut classes = example_classes();
     classes.iter_mut().for_each(|class| class.on_connect = false);
-    let classes = Arc::new(ClassSet::new(classes).unwrap());
-    let config = ShardConfig { ring_replies: 8, classes: Arc::clone(&classes), ..ShardConfig::default() };
+    let classes = Arc::new(example_class_set(classes));
+    let config = ShardConfig { ring_replies: 8, classes: Arc::clone(&classes), ..shard_config() };
     let topics = (0..)
         .map(|number| format!("a{number}"))
         .filter(move |topic| classes.partition_of(topic).home(2).0 == 1);
@@ -136,7 +139,7 @@ fn refusal(node: &mut Node, peer: &mut Peer, publish: Publish<'_>) -> Option<Str
 
 #[test]
 fn publish_rate_counts_each_key_and_all_connections_of_a_user() {
-    let config = ShardConfig { publishes_per_second: 4, ..ShardConfig::default() };
+    let config = ShardConfig { publishes_per_second: 4, ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let one = |number| Publish::new(number, "user.1.msg", b"x");
     let many = |number, keys| Publish { keys: Keys::new(keys), ..Publish::new(number, "user.*.msg", b"x") };

@@ -3,6 +3,7 @@
 //! Each partition delivers its messages oldest first, and the partitions arrive in any order. The page keeps the oldest or the newest
 //! messages by time, and drops the others as they arrive, so it never holds more than its limits.
 
+use crate::Generation;
 use crate::limits::RECENT_MAX;
 use crate::{GapReason, PartitionId, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -36,9 +37,17 @@ pub struct Source {
     pub from: Position,
     /// The last position that belongs to the page. Without a bound, it is the head of the partition at the start.
     pub end: Position,
+    /// The generation of the partition at the start.
+    pub generation: Generation,
 }
 
 impl Source {
+    /// The range of a subscription that has started after `from`, while the partition ended at `head`.
+    #[must_use]
+    pub fn new(partition: PartitionId, from: Position, head: Position) -> Self {
+        Self { partition, from, end: head.max(from), generation: head.generation }
+    }
+
     /// Lets the range end at the position of a cursor. A partition that the cursor does not have was added later, so it has no older
     /// messages.
     #[must_use]
@@ -100,6 +109,7 @@ pub struct Page<T, M, R> {
     messages: BTreeMap<(T, PartitionId, Position), usize>,
     bytes: usize,
     has_dropped: bool,
+    generation: Generation,
 }
 
 /// The share of one partition in a page.
@@ -128,6 +138,8 @@ pub struct Finished<M, R> {
     pub next: BTreeMap<PartitionId, Position>,
     /// Whether there are further messages in this direction.
     pub has_more: bool,
+    /// The latest generation of the partitions. Earlier generations have left no messages.
+    pub generation: Generation,
 }
 
 impl<T, M, R> Timed<T, M, R> {
@@ -151,6 +163,7 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
             messages: BTreeMap::new(),
             bytes: 0,
             has_dropped: false,
+            generation: sources.iter().map(|source| source.generation).max().unwrap_or_default(),
         }
     }
 
@@ -230,7 +243,7 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         }
         items.sort_by_key(|(_, timed)| timed.time);
         let items = items.into_iter().map(|(id, timed)| (id, timed.item)).collect();
-        Finished { items, bytes: self.bytes, next, has_more }
+        Finished { items, bytes: self.bytes, next, has_more, generation: self.generation }
     }
 
     /// A partition has reached this position. Returns that partition unless it had reached its end before.

@@ -1,17 +1,16 @@
 //! Topic classes in the configuration file: the `[[class]]` tables.
 //!
 //! A missing key has the value of the built-in class with the same pattern, else that of the catch-all class
-//! `>`, which the file may redefine. Two keys are exceptions: `retain_seconds` has no default, so that a
-//! class without an age limit can be configured, and `on_connect` is not taken from the catch-all, since only
-//! one class can have it.
+//! `>`, which the file may redefine. Two keys are not taken from the catch-all: `partitions`, whose default
+//! depends on the pattern, and `on_connect`, since only one class can have it.
 
 use super::layers::Source;
 use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
 use multibeam_proto::{
     Class, ClassError, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, Overflow, PARTITIONS_MAX,
-    Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, built_in_with_disk,
-    default_burst,
+    Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, built_in_with,
+    built_in_with_disk, catch_all, default_burst, default_partitions,
 };
 use serde::Deserialize;
 use std::ops::RangeInclusive;
@@ -34,7 +33,7 @@ pub(super) struct ClassTable {
     overflow: Option<OverflowWord>,
     retain_messages: Option<Spanned<u64>>,
     retain_bytes: Option<Spanned<u64>>,
-    retain_seconds: Option<Spanned<u64>>,
+    retain_seconds: Option<Spanned<toml::Value>>,
     burst_seconds: Option<Spanned<u64>>,
     on_connect: Option<Spanned<bool>>,
     clients_publish: Option<bool>,
@@ -76,19 +75,23 @@ pub(super) fn default_classes() -> ClassSet {
     ClassSet::complete(built_in_with_disk()).expect("the built-in classes are valid")
 }
 
-/// Combines the classes of the file with the built-in ones.
-pub(super) fn class_set(tables: &[ClassTable], source: Source<'_>) -> Result<ClassSet, ConfigError> {
+/// Combines the classes of the file with the built-in ones. `storage` is the top-level key, which sets that of the catch-all.
+pub(super) fn class_set(
+    tables: &[ClassTable],
+    storage: Option<Storage>,
+    source: Source<'_>,
+) -> Result<ClassSet, ConfigError> {
     let patterns = patterns(tables, source)?;
-    let mut everything =
-        built_in_with_disk().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
-    debug_assert!(everything.pattern.is_everything());
+    let mut everything = catch_all();
+    everything.storage = storage.unwrap_or(everything.storage);
     if let Some(at) = patterns.iter().position(Pattern::is_everything) {
         everything = tables[at].class(&patterns[at], &everything, source)?;
     }
     let classes =
         tables.iter().zip(&patterns).map(|(table, pattern)| table.class(pattern, &everything, source));
     let classes: Vec<Class> = classes.collect::<Result<_, _>>()?;
-    ClassSet::with_defaults(classes, built_in_with_disk()).map_err(|error| locate(tables, &error, source))
+    ClassSet::with_defaults(classes, built_in_with(everything))
+        .map_err(|error| locate(tables, &error, source))
 }
 
 /// The pattern of each table. Fails if an earlier pattern covers a later one.
@@ -121,9 +124,10 @@ fn patterns(tables: &[ClassTable], source: Source<'_>) -> Result<Vec<Pattern>, C
 
 impl ClassTable {
     fn class(&self, pattern: &Pattern, everything: &Class, source: Source<'_>) -> Result<Class, ConfigError> {
-        let built_in = built_in_with_disk().into_iter().find(|class| class.pattern == *pattern);
+        let built_in = built_in_with(everything.clone()).into_iter().find(|class| class.pattern == *pattern);
         let base = built_in.unwrap_or_else(|| Class {
             pattern: pattern.clone(),
+            partitions: default_partitions(pattern),
             on_connect: false,
             ..everything.clone()
         });
@@ -138,7 +142,7 @@ impl ClassTable {
             retain: Retention {
                 messages: number(self.retain_messages.as_ref(), base.retain.messages),
                 bytes: number(self.retain_bytes.as_ref(), base.retain.bytes),
-                age: self.age(source)?,
+                age: self.age(base.retain.age, source)?,
                 burst,
             },
             on_connect: self.on_connect.as_ref().map_or(base.on_connect, |word| *word.get_ref()),
@@ -149,16 +153,20 @@ impl ClassTable {
         })
     }
 
-    fn age(&self, source: Source<'_>) -> Result<Option<Duration>, ConfigError> {
-        let Some(seconds) = &self.retain_seconds else { return Ok(None) };
-        if RETAIN_SECONDS.contains(seconds.get_ref()) {
-            return Ok(Some(Duration::from_secs(*seconds.get_ref())));
+    fn age(&self, inherited: Option<Duration>, source: Source<'_>) -> Result<Option<Duration>, ConfigError> {
+        let Some(seconds) = &self.retain_seconds else { return Ok(inherited) };
+        if seconds.get_ref().as_str() == Some("none") {
+            return Ok(None);
+        }
+        let number = seconds.get_ref().as_integer().and_then(|number| u64::try_from(number).ok());
+        if let Some(number) = number.filter(|number| RETAIN_SECONDS.contains(number)) {
+            return Ok(Some(Duration::from_secs(number)));
         }
         let pattern = self.pattern.get_ref();
         let low = RETAIN_SECONDS.start();
         let high = RETAIN_SECONDS.end();
         let detail = format!(
-            "{pattern}: retain_seconds must be from {low} to {high}; remove it to keep messages of any age"
+            "{pattern}: retain_seconds must be from {low} to {high}, or \"none\" to keep messages of any age"
         );
         Err(source.error(seconds.span().start, detail))
     }
@@ -228,7 +236,7 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
 /// The keys of a `[[class]]` table, in the order of the documentation.
 #[must_use]
 pub fn class_settings() -> Vec<KeyHelp> {
-    let everything = built_in_with_disk().pop().unwrap_or_else(|| unreachable!("the catch-all is built in"));
+    let everything = catch_all();
     let setting =
         |key, default: &str, values: String, help| KeyHelp { key, default: default.to_owned(), values, help };
     let range = |max: u64| format!("1 to {max}");
@@ -245,10 +253,11 @@ pub fn class_settings() -> Vec<KeyHelp> {
         ),
         setting(
             "partitions",
-            &everything.partitions.to_string(),
+            "16 if the pattern has a key, otherwise 1",
             range(PARTITIONS_MAX.into()),
             "Number of partitions, the ordered logs across which the topics of the class are spread by \
-             key. Changing it moves topics to other partitions, and their stored messages are lost.",
+             key. It is not inherited. Changing it moves topics to other partitions, which discards their \
+             messages but keeps their last values.",
         ),
         setting(
             "storage",
@@ -282,10 +291,10 @@ pub fn class_settings() -> Vec<KeyHelp> {
         ),
         setting(
             "retain_seconds",
-            "no limit",
-            format!("{low} to {high}"),
-            "Maximum age of retained messages, in seconds. A `[[class]]` table without this key keeps \
-             messages of any age, even if the built-in class with the same pattern has a limit.",
+            &everything.retain.age.unwrap_or_default().as_secs().to_string(),
+            format!("{low} to {high}, or `\"none\"`"),
+            "Maximum age of retained messages, in seconds. With `\"none\"`, the class keeps messages of any age. \
+             In memory, a message that was published with QoS 0 is only kept for `burst_seconds`.",
         ),
         setting(
             "burst_seconds",

@@ -7,6 +7,7 @@ use super::layers::{Layers, Source};
 use super::limits::LimitsFile;
 use super::transports::{TlsFile, WebSocketFile};
 use super::{ConfigError, Network, NodeConfig, SHARDS, TRUSTED_PROXIES_MAX};
+use multibeam_proto::Storage;
 use multibeam_wire::TopicFilter;
 use serde::{Deserialize, Deserializer};
 use smol_str::SmolStr;
@@ -33,6 +34,7 @@ pub(super) struct ConfigFile {
     #[serde(deserialize_with = "filters")]
     presence: Vec<SmolStr>,
     connection_events: bool,
+    storage: Option<Storage>,
     limits: LimitsFile,
     auth: AuthFile,
     tls: Option<TlsFile>,
@@ -104,9 +106,7 @@ impl ConfigFile {
         config.shard.connection_events = self.connection_events;
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
         config.origins = self.websocket.origins;
-        if !self.class.is_empty() {
-            config.shard.classes = Arc::new(class_set(&self.class, source)?);
-        }
+        config.shard.classes = Arc::new(class_set(&self.class, self.storage, source)?);
         self.auth.apply(source, config)?;
         self.cluster.apply(source, &mut config.cluster)?;
         self.limits.apply(source, config)

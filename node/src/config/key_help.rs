@@ -79,6 +79,12 @@ pub fn general_settings() -> Vec<KeyHelp> {
             BOOLEAN,
             "Whether the node publishes a message whenever a client connects or disconnects.",
         ),
+        key(
+            "storage",
+            "memory",
+            "`memory`, `disk`",
+            "Where messages and last values are kept, unless their class says otherwise. With `disk`, they survive a restart.",
+        ),
     ]
 }
 

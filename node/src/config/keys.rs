@@ -88,6 +88,9 @@ pub fn keys() -> Vec<Key> {
         key("admin_proxies", List, None, |it| it.admin_proxies.iter().map(ToString::to_string).collect()),
         key("presence", List, None, |it| json!(it.shard.presence[..])),
         key("connection_events", Toml, None, |it| json!(it.shard.connection_events)),
+        key("storage", Text, CLASSES, |it| {
+            json!(it.shard.classes.iter().last().map(|(_, class)| class.storage))
+        }),
         key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
         key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
         key("auth.jwks_url", Text, None, |it| json!(it.auth.jwks.as_ref().map(|jwks| &jwks.url))),

@@ -32,7 +32,7 @@ fn describe(alert: &Alert) -> Value {
         "state": if alert.is_firing() { "firing" } else { "pending" },
         "active_ms": alert.active_for.as_millis() as u64,
         "nodes": alert.nodes.iter().copied().map(hex).collect::<Value>(),
-        "summary": alert.rule.summary,
+        "summary": alert.summary(),
         "remedy": alert.rule.remedy,
     })
 }

@@ -14,9 +14,11 @@ use axum::extract::RawQuery;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use multibeam_proto::Stat;
 use multibeam_proto::{CLASSES_MAX, Class};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::time::Duration;
 
 /// A body holds one id or address.
 const BODY_BYTES_MAX: usize = 1024;
@@ -84,7 +86,26 @@ pub(super) async fn apply_classes(
         ClassesError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
     };
     let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, discard, reply)).await;
-    respond(answer, |()| json!({ "applied": true }), status)
+    let moving = if matches!(answer, Ok(Ok(Ok(())))) { await_moved_values(&admin).await } else { 0 };
+    respond(answer, |()| json!({ "applied": true, "values_moving": moving }), status)
+}
+
+/// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of those that are left.
+async fn await_moved_values(admin: &Admin) -> u64 {
+    const INTERVAL: Duration = Duration::from_millis(200);
+    const CHECKS_MAX: usize = 15;
+    let mut moving = 0;
+    for _ in 0..CHECKS_MAX {
+        // The other nodes may not have applied the change before the first pause is over.
+        tokio::time::sleep(INTERVAL).await;
+        let overviews = admin.cluster.ask(Request::Overviews).await.unwrap_or_default();
+        let answered = overviews.values().flatten();
+        moving = answered.filter_map(|overview| overview.stats.get(Stat::ValuesMoving.metric())).sum();
+        if moving == 0 {
+            break;
+        }
+    }
+    moving
 }
 
 pub(super) async fn remove(State(admin): State<Admin>, body: Body) -> Response {

@@ -33,7 +33,8 @@ const LISTED_MAX: usize = 8;
 const FLOWS_MAX: usize = 4;
 
 const GAUGES: [Stat; 2] = [Stat::Connections, Stat::AdmissionsWaiting];
-const RATES: [Stat; 5] = [Stat::Published, Stat::Delivered, Stat::Admitted, Stat::Rejected, Stat::Gaps];
+const RATES: [Stat; 5] =
+    [Stat::Published, Stat::Delivered, Stat::Admitted, Stat::Rejected, Stat::MessagesLost];
 
 #[derive(Debug)]
 pub struct Console {

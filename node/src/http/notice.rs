@@ -27,7 +27,7 @@ pub(super) async fn publish(State(admin): State<Admin>, caller: Caller, body: Bo
     let Some(Notice { topic, text }) = read_json(body, JSON_BYTES_MAX).await else {
         return failed(
             StatusCode::BAD_REQUEST,
-            r#"expected a body such as {"topic": "sys.news", "text": "maintenance at 22:00"}"#,
+            r#"expected a body such as {"topic": "$notice.news", "text": "maintenance at 22:00"}"#,
         );
     };
     if text.len() > BODY_BYTES_MAX {
@@ -73,13 +73,13 @@ mod tests {
     #[test]
     fn notices_go_to_the_class_of_all_clients_only() {
         let classes = ClassSet::default();
-        assert_eq!(check_topic(&classes, "sys.news"), Ok(()));
-        for (topic, part) in [("alarm.fire", "not to alarm.fire"), ("sys..x", "empty segment")] {
+        assert_eq!(check_topic(&classes, "$notice.news"), Ok(()));
+        for (topic, part) in [("alarm.fire", "not to alarm.fire"), ("$notice..x", "empty segment")] {
             let error = check_topic(&classes, topic).unwrap_err();
             assert!(error.contains(part), "{error}");
         }
         let silent = built_in().into_iter().map(|class| Class { on_connect: false, ..class }).collect();
-        let error = check_topic(&ClassSet::new(silent).unwrap(), "sys.news").unwrap_err();
+        let error = check_topic(&ClassSet::new(silent).unwrap(), "$notice.news").unwrap_err();
         assert!(error.contains("on_connect = true"), "{error}");
     }
 }

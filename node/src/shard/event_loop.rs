@@ -16,6 +16,7 @@ mod connections;
 mod deadlines;
 mod handshakes;
 mod inspect;
+mod loans;
 mod memory;
 mod opening;
 mod partial_frames;
@@ -27,6 +28,7 @@ mod transporting;
 
 pub use connections::{Footprint, footprint};
 pub use inspect::{Asleep, Sleeper};
+pub use loans::Reserves;
 
 use crate::config::{CurrentReader, LoopLimits};
 use crate::shard::close::CloseReason;
@@ -39,7 +41,7 @@ use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
-    CACHE_LINE_BYTES, Command, FrameRange, Needs, Redirect, Scheduler, Shard, ShardCommand, ShardId,
+    CACHE_LINE_BYTES, Command, FrameRange, Loss, Needs, Redirect, Scheduler, Shard, ShardCommand, ShardId,
     SheddingQueue, Staged, Stat, Time, Wake,
 };
 use multibeam_transport::HELD_BYTES_MAX;
@@ -131,6 +133,9 @@ pub struct Loop<K: Kernel> {
     /// Slots with a transport that were queued for sending, but had nothing to send.
     unsent: Vec<u32>,
     refusals: RefusalLog,
+    losses: RefusalLog,
+    /// `None` unless the shard shares its budgets with others.
+    loans: Option<loans::Loans>,
     /// Closed connections, by [`CloseReason::index`].
     closed: Vec<u64>,
     /// Turns since the loop last slept.
@@ -195,6 +200,8 @@ impl<K: Kernel> Loop<K> {
             unsent: Vec::new(),
             handshakes: SheddingQueue::default(),
             refusals: RefusalLog::default(),
+            losses: RefusalLog::default(),
+            loans: None,
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,
             threads,
@@ -262,6 +269,8 @@ impl<K: Kernel> Loop<K> {
         self.send_commands();
         self.stage(now);
         self.send(now);
+        self.log_losses(now);
+        self.adjust_loans();
         self.refresh_touched(now);
         self.stop(now);
         self.send_commands();
@@ -269,6 +278,29 @@ impl<K: Kernel> Loop<K> {
         self.turns_awake = if next == Next::Again { self.turns_awake + 1 } else { 0 };
         self.publish_stats();
         next
+    }
+
+    /// Counts the time that a turn has taken. Only the driver can measure it.
+    pub fn add_busy_time(&mut self, time: std::time::Duration) {
+        self.shard.stats().add(Stat::BusyMicroseconds, time.as_micros() as u64);
+    }
+
+    fn log_losses(&mut self, now: Time) {
+        while let Some(Loss { client, mqtt_id, topic, reason, messages, .. }) = self.shard.poll_loss() {
+            if let Some(omitted) = self.losses.count(now) {
+                tracing::warn!(
+                    client = %client.id,
+                    mqtt_id = mqtt_id.as_deref(),
+                    subject = client.subject.as_deref(),
+                    address = %client.address,
+                    topic = topic.as_str(),
+                    messages,
+                    reason,
+                    omitted,
+                    "a subscriber has missed messages"
+                );
+            }
+        }
     }
 
     fn take_events(&mut self) {

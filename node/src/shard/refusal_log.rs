@@ -1,4 +1,4 @@
-//! Limits the lines about refused clients in the log.
+//! Limits the lines about refused clients, or about lost messages, in the log.
 
 use multibeam_proto::Time;
 use std::time::Duration;

@@ -91,6 +91,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::AttemptForgotten, 7),
     (Mutation::ProxyChainIgnored, 2),
     (Mutation::OldMessagePassedOn, 1),
+    (Mutation::OpeningGapOmitted, 0),
     (Mutation::PageLossesHidden, 0),
     (Mutation::CaughtUpTooEarly, 1),
     (Mutation::InterestNotRepeated, 10),

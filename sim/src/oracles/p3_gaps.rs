@@ -97,10 +97,21 @@ struct Replays {
     of_partition: BTreeMap<u32, (Position, StartPlan)>,
     /// Topics of which the present process has received a message.
     begun: BTreeSet<usize>,
+    /// Partitions in which the subscription has had a gap.
+    with_gap: BTreeSet<u32>,
     now_us: u64,
 }
 
 impl Replays {
+    /// As [`Replays::may_omit`]. A subscription that starts with the first message has to get a gap first, so that it can tell that its
+    /// beginning is gone.
+    fn may_pass(&self, known: &Known<'_>, partition: u32, position: Position, message: MessageId) -> bool {
+        let is_from_first =
+            self.of_partition.get(&partition).is_some_and(|(_, start)| *start == StartPlan::First);
+        let lacks_gap = is_from_first && known.is_remembered(message) && !self.with_gap.contains(&partition);
+        !lacks_gap && self.may_omit(known, partition, position, message)
+    }
+
     /// Whether a subscription to the topic of a message could have started after it.
     fn may_omit(&self, known: &Known<'_>, partition: u32, position: Position, message: MessageId) -> bool {
         match self.of_partition.get(&partition).filter(|(head, _)| position <= *head) {
@@ -246,6 +257,7 @@ impl SubscriptionLog {
                         self.nothing_between(known, &replays, *partition, before, *from)?;
                     }
                     self.gap(known, &replays, *partition, before.max(*from), *to, *reason)?;
+                    replays.with_gap.insert(*partition);
                     last.insert(*partition, *to);
                 }
                 Step::Message { topic, partition, position } => {
@@ -290,7 +302,7 @@ impl SubscriptionLog {
     ) -> Result<(), String> {
         match self
             .between(known, partition, last, to)
-            .find(|(position, message)| !replays.may_omit(known, partition, *position, *message))
+            .find(|(position, message)| !replays.may_pass(known, partition, *position, *message))
         {
             Some((position, message)) => {
                 Err(format!("went from {last} past {to} without a gap for {message:?} at {position}"))

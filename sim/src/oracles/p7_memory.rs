@@ -47,15 +47,22 @@ impl Default for Memory {
 pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize, shard: &Shard) {
     let knobs = &world.plan.node;
     let stats = incarnation.stats.borrow();
+    // The shards share the budget for messages.
+    let message_bytes = stats.iter().map(|shard| shard[Stat::MessageBytes as usize]).sum();
     let budgets = [
-        (Stat::MessageBytes, knobs.messages_bytes_max as u64 + RESERVED_BYTES),
-        (Stat::UsersBytes, knobs.users_bytes_max as u64),
+        (
+            Stat::MessageBytes,
+            message_bytes,
+            stats.len() as u64 * (knobs.messages_bytes_max as u64 + RESERVED_BYTES),
+        ),
+        (Stat::UsersBytes, stats[index][Stat::UsersBytes as usize], knobs.users_bytes_max as u64),
     ];
-    let gauge = |stat: Stat| stats[index][stat as usize];
-    for (stat, most) in budgets.into_iter().filter(|(stat, most)| gauge(*stat) > *most) {
-        let bytes = gauge(stat);
+    for (stat, bytes, most) in budgets.into_iter().filter(|(_, bytes, most)| bytes > most) {
         let metric = stat.metric();
-        world.fail(ORACLE, format!("shard {index} of {name} holds {bytes} {metric}, its budget is {most}"));
+        world.fail(
+            ORACLE,
+            format!("after a turn of shard {index}, {name} holds {bytes} {metric}; the budget is {most}"),
+        );
     }
     let Memory { account, charged, charged_max } = &incarnation.memory;
     let own = shard.memory();

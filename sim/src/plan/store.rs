@@ -31,6 +31,21 @@ const FLOODED_TOPICS_MAX: usize = 400;
 const FLOODED_TOPICS_WITH_DEVICES_MAX: usize = 2_000;
 
 impl StoreKnobs {
+    /// The default settings, on a disk with this delay.
+    pub(crate) fn with_defaults(delay_ms_max: u64) -> Self {
+        let default = StoreSettings::default();
+        Self {
+            delay_ms_max,
+            journal_bytes: default.journal_bytes,
+            block_bytes: default.sweeps.block_bytes,
+            flush_interval_ms: default.flush_interval.as_millis() as u64,
+            summary_bytes_min: default.summary_bytes_min,
+            sweep_bytes: default.sweeps.step_bytes,
+            check_interval_ms: default.sweeps.check_interval.as_millis() as u64,
+            topics_max: None,
+        }
+    }
+
     pub(super) fn settings(&self) -> StoreSettings {
         let default = StoreSettings::default();
         StoreSettings {

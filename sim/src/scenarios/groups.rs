@@ -1,7 +1,7 @@
 //! Groups: members of one group come and go at all nodes while messages of several devices are published.
 //!
 //! Each stored message is handled, the first time in the order of its device. Members that leave by themselves cause no
-//! repeated message, and a killed node only few.
+//! repeated message, and a killed node only few. In half of the runs the group is unordered, and its members share a single topic.
 
 use super::{Stage, eventually};
 use multibeam_client::Event;
@@ -23,14 +23,16 @@ type Handled = Rc<RefCell<Vec<u64>>>;
 
 pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     let handled = Handled::default();
+    let is_unordered = stage.draw(0..=1) == 1;
+    let devices = if is_unordered { 1 } else { DEVICES };
     let last_change = Instant::now() + Duration::from_secs(4);
     for _ in 0..MEMBERS {
-        tokio::task::spawn_local(members(Rc::clone(&stage), Rc::clone(&handled), last_change));
+        tokio::task::spawn_local(members(Rc::clone(&stage), Rc::clone(&handled), is_unordered, last_change));
     }
     let publisher = stage.any_client();
     let mut publishes = Vec::new();
     for number in 0..MESSAGES {
-        publishes.push(publisher.publish(format!("work.{}.x", number % DEVICES), number.to_be_bytes()));
+        publishes.push(publisher.publish(format!("work.{}.x", number % devices), number.to_be_bytes()));
         if number % 10 == 0 {
             stage.pause(20..=80).await;
         }
@@ -53,7 +55,9 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     for number in handled.borrow().iter().copied() {
         if !seen.insert(number) {
             repeated += 1;
-        } else if let Some(later) = newest.insert(number % DEVICES, number).filter(|later| *later > number) {
+        } else if !is_unordered
+            && let Some(later) = newest.insert(number % DEVICES, number).filter(|later| *later > number)
+        {
             return Err(format!("message {number} was first handled after {later} of its device"));
         }
     }
@@ -65,11 +69,16 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
 }
 
 /// One member after the other. They are slow enough to have unhandled messages when they leave or lose a partition.
-async fn members(stage: Rc<Stage>, handled: Handled, last_change: Instant) {
+async fn members(stage: Rc<Stage>, handled: Handled, is_unordered: bool, last_change: Instant) {
     loop {
         stage.pause(0..=500).await;
         let client = stage.any_client();
-        let Ok(mut member) = client.subscribe_group("work.*.x", "workers") else { return };
+        let member = if is_unordered {
+            client.subscribe_unordered_group("work.0.x", "workers")
+        } else {
+            client.subscribe_group("work.*.x", "workers")
+        };
+        let Ok(mut member) = member else { return };
         let leaves_at = Instant::now() + Duration::from_millis(stage.draw(500..=2_000));
         let leaves_at =
             if leaves_at < last_change { leaves_at } else { leaves_at + Duration::from_secs(3600) };

@@ -2,9 +2,11 @@
 //! `is_rough`, the nodes are also restarted in turn. It has no clients of its own, and [P14](crate::oracles::p14_ordinary_day) judges it.
 
 use super::BEGIN_MS;
-use crate::plan::{ClassPlan, ClientFault, FaultEvent, Interface, NodeFault, NodeKnobs, OverflowPlan, Plan};
+use crate::plan::StartPlan;
+use crate::plan::StoreKnobs;
+use crate::plan::{ClassPlan, ClientFault, FaultEvent, Interface, NodeFault, NodeKnobs, Plan};
 use crate::random::Random;
-use multibeam_testkit::core::built_in;
+use multibeam_testkit::core::{Class, Storage, built_in_with, catch_all};
 
 /// The most messages of one burst.
 const BURST: u64 = 3_000;
@@ -13,9 +15,11 @@ const BURST: u64 = 3_000;
 const RESTART_EACH_MS: u64 = 4_000;
 
 pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
-    let classes =
-        built_in().iter().map(ClassPlan::of).filter(|it| it.overflow != OverflowPlan::Conflate).collect();
+    // Half of the days have `storage = "disk"`.
+    let storage = random.pick(&[Storage::Memory, Storage::Disk]);
+    let classes = built_in_with(Class { storage, ..catch_all() }).iter().map(ClassPlan::of).collect();
     plan.node = NodeKnobs::with_defaults(plan.node.shards, classes);
+    plan.node.store = Some(StoreKnobs::with_defaults(random.pick(&[0, 2, 10])));
     let host = &mut plan.host;
     for bytes in [&mut host.rx_bytes, &mut host.tx_bytes, &mut host.relay_bytes, &mut host.link_bytes] {
         *bytes = 65_536;
@@ -53,6 +57,10 @@ fn adapt_clients(plan: &mut Plan, random: &mut Random) {
     plan.subscribe_with_http(2, Interface::EventStream, random);
     plan.subscribe_with_mqtt_session(3, random);
     for subscriber in &mut plan.workload.subscribers {
+        if subscriber.client.interface == Interface::EventStream {
+            // An event stream does not say where the replay of a topic on disk ends.
+            subscriber.subscriptions.iter_mut().for_each(|subscription| subscription.start = StartPlan::New);
+        }
         subscriber.handle_ms = random.pick(&[0, 0, 1, 2]);
         subscriber.client.server = random.length(0..=nodes - 1);
         subscriber.client.window_bytes = random.pick(&[16_384, 262_144]);

@@ -43,6 +43,7 @@ export class History {
   #messageCount = 0;
   #bodyBytes = 0;
   #hasMore = false;
+  #historySince = new Date(0);
 
   /** Subscribes; the caller ends the subscription. Throws a {@link SubscribeError}. */
   constructor(subscriptions: Subscriptions, topic: string, range: HistoryRange) {
@@ -85,7 +86,8 @@ export class History {
     if (isComplete) return this.#page();
   }
 
-  #begin({ parts }: SubscribedEvent): void {
+  #begin({ parts, historySince }: SubscribedEvent): void {
+    this.#historySince = historySince;
     for (const { partition, from, head } of parts) {
       // A partition that the cursor lacks was added later, so it has no older messages.
       const before = this.#before && (this.#before.positionIn(partitionNumber(partition)) ?? from);
@@ -156,7 +158,7 @@ export class History {
     }
     const ends = [...this.#scans].map(([partition, { end }]): [number, Position] => [partition, end]);
     const cursor = this.stream.isFilter ? new Cursor(ends) : ends[0]![1];
-    return { events, cursor: String(cursor), more };
+    return { events, cursor: String(cursor), more, historySince: this.#historySince };
   }
 
   /** A topic has one scan, even if it moves to another partition. */

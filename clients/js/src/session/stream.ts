@@ -128,14 +128,19 @@ export class Stream {
     const lost = this.#unreachable.filter((partition) => !wasUnreachable.includes(partition));
     const { topic } = this;
     if (lost.length > 0)
-      this.#push({ event: { type: "unreachable", topic, partitions: [...new Set(lost.map(partitionName))] } });
+      this.#push({
+        event: { type: "unreachable", topic, partitions: [...new Set(lost.map(partitionName))] },
+      });
     if (added.length === 0 && !this.group) return this.notify();
     this.#hasBegun = true;
     const reported = added.map(({ partition, from, head, count, gap }) => {
       return { partition: partitionName(partition), from, head, replayCount: count, gap };
     });
-    const json = { type: "subscribed", topic } as const;
-    this.#push({ event: { ...json, parts: reported, toJSON: () => json }, update: this.received?.clone() });
+    // A generation is the time at which it began.
+    const historySince = new Date(Math.max(0, ...added.map(({ head }) => Number(head.generation))));
+    const toJSON = () => ({ type: "subscribed", topic, history_since: historySince.toISOString() }) as const;
+    const event = { type: "subscribed", topic, parts: reported, historySince, toJSON } as const;
+    this.#push({ event, update: this.received?.clone() });
   }
 
   handleDelivery(delivery: Delivery, topic: string, partition: number, release: Release): void {

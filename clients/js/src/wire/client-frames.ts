@@ -106,7 +106,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
     case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
       if (typeof start === "string") return [subscription, topic, STARTS.indexOf(start)];
-      if ("group" in start) return [subscription, topic, start.unordered ? UNORDERED_GROUP : GROUP, start.group];
+      if ("group" in start)
+        return [subscription, topic, start.unordered ? UNORDERED_GROUP : GROUP, start.group];
       if ("replay" in start)
         return [subscription, topic, REPLAY, ...start.replay, cursorFields(start.cursors)];
       if (start instanceof Position) return [subscription, topic, AFTER, start];

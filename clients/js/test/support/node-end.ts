@@ -334,7 +334,12 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
     case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
       if (typeof start === "object" && "group" in start)
-        return line({ subscription, topic, start: start.unordered ? "unordered_group" : "group", group: start.group });
+        return line({
+          subscription,
+          topic,
+          start: start.unordered ? "unordered_group" : "group",
+          group: start.group,
+        });
       if (typeof start === "object" && "replay" in start) {
         const [kind, ...argument] = start.replay;
         const replay = [ReplayKind[kind].toLowerCase(), ...argument].join(" ");

@@ -172,7 +172,7 @@ impl Run {
             self.crowd.serve_for((interval * number).saturating_sub(watch.elapsed()))?;
             self.ask(Question::Change(
                 "/publish",
-                json!({ "topic": "sys.bench", "text": "x".repeat(BODY_BYTES) }),
+                json!({ "topic": "$notice.bench", "text": "x".repeat(BODY_BYTES) }),
             ))?;
         }
         self.crowd.serve_until(|crowd| crowd.deliveries() >= expected)
@@ -185,7 +185,7 @@ impl Run {
             let classes = run.ask(Question::Look("/classes"))?;
             let mut classes: Vec<Value> =
                 serde_json::from_str(&classes).map_err(|error| error.to_string())?;
-            for class in classes.iter_mut().filter(|class| class["pattern"] == "user.{id}.msg") {
+            for class in classes.iter_mut().filter(|class| class["pattern"] == ">") {
                 class["partitions"] = json!(256);
             }
             run.crowd.expect_closes();

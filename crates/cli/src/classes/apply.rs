@@ -3,16 +3,25 @@
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use super::{ClassLine, load};
+use crate::values;
 use clap::Args;
 use multibeam_proto::{Class, ClassSet};
+use serde_json::Value;
 use serde_json::json;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 const EXAMPLES: &str = "Examples:
   multibeam classes apply multibeam.toml
   multibeam classes apply multibeam.toml --discard
   multibeam classes apply multibeam.toml --yes --json --admin 127.0.0.1:7490";
+
+/// Pause between two looks at the lag of the groups.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Pause between two lines that name the groups with lag.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -22,9 +31,12 @@ pub(super) struct ApplyArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Allow a change that discards messages on disk. Without this option, the cluster refuses such a change.
+    /// Allow a change that discards messages on disk, or messages that the members of a consumer group have not read in time.
     #[arg(long)]
     discard: bool,
+    /// How long to wait until the consumer groups on the moved topics have no lag, such as 30s or 5m.
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = values::span)]
+    wait: Duration,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -36,23 +48,78 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     let wanted: Vec<Class> = load(Some(&args.file))?.iter().map(|(_, class)| class.clone()).collect();
     let difference = Difference::between(classes_of_cluster(&args.admin)?, &wanted)?;
     let is_needed = !difference.changes.is_empty();
+    let absent = difference.lagging_groups(&args.admin)?.into_iter().filter(|group| !group.has_members);
+    let absent: Vec<String> = absent.map(|group| group.name).collect();
     if !args.json {
         print(&difference.text());
+        if !absent.is_empty() {
+            print(&format!(
+                "These groups have no members, and lose what they have not read: {}.\n",
+                absent.join(", ")
+            ));
+        }
     }
+    let mut values_moving = 0;
     if is_needed {
         if !args.yes && !is_confirmed()? {
             return Err("nothing was changed".to_owned().into());
         }
+        wait_for_groups(&difference, args)?;
         let path = if args.discard { "/classes?discard=true" } else { "/classes" };
-        ask(&args.admin, &Question::Change(path, json!(wanted)))?;
+        let answer = ask(&args.admin, &Question::Change(path, json!(wanted)))?;
+        values_moving = parse(&answer)["values_moving"].as_u64().unwrap_or(0);
     }
     if args.json {
         let Difference { changes, restarted, .. } = difference;
-        print(&format!("{}\n", json!({ "changes": changes, "restarted": restarted, "applied": is_needed })));
+        let result = json!({
+            "changes": changes,
+            "restarted": restarted,
+            "groups_without_members": absent,
+            "values_moving": values_moving,
+            "applied": is_needed,
+        });
+        print(&format!("{result}\n"));
+    } else if values_moving > 0 {
+        print(&format!("applied on all nodes; {values_moving} last values are still being moved\n"));
     } else if is_needed {
         print("applied on all nodes\n");
     }
     Ok(())
+}
+
+fn parse(answer: &str) -> Value {
+    serde_json::from_str(answer).unwrap_or_default()
+}
+
+/// Waits until the members of the affected groups have acknowledged all messages.
+fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<(), Failure> {
+    let began = Instant::now();
+    let mut next_report = Duration::ZERO;
+    loop {
+        let lagging = difference.lagging_groups(&args.admin)?.into_iter().filter(|group| group.has_members);
+        let lagging: Vec<String> =
+            lagging.map(|group| format!("{} (lag {})", group.name, group.lag)).collect();
+        if lagging.is_empty() {
+            return Ok(());
+        }
+        let groups = lagging.join(", ");
+        if began.elapsed() >= args.wait && args.discard {
+            eprintln!("discarding what these groups have not read: {groups}");
+            return Ok(());
+        }
+        if began.elapsed() >= args.wait {
+            return Err(format!(
+                "nothing was changed, because these groups would lose messages: {groups}; pause the publishers, \
+                 raise --wait, or add --discard"
+            )
+            .into());
+        }
+        if began.elapsed() >= next_report {
+            eprintln!("waiting for {groups}");
+            next_report += REPORT_INTERVAL;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Asks for confirmation if the cluster would discard messages when it gets the classes `wanted`.
@@ -98,6 +165,17 @@ struct Difference {
     restarted: Vec<String>,
     /// Patterns of the present classes on disk that lose messages.
     discarded: Vec<String>,
+    /// The classes before and after the change.
+    present: ClassSet,
+    after: ClassSet,
+}
+
+/// A consumer group that has not read all messages of topics that move.
+struct LaggingGroup {
+    /// Its name and its topic or filter.
+    name: String,
+    lag: u64,
+    has_members: bool,
 }
 
 impl Difference {
@@ -126,7 +204,24 @@ impl Difference {
         let restarted = after.iter().filter(|(id, _)| present.is_later(*id));
         let restarted = restarted.map(|(_, class)| class.pattern.to_string()).collect();
         let discarded = present.discarded_by(&after).map(|(_, class)| class.pattern.to_string()).collect();
-        Ok(Self { changes, restarted, discarded })
+        Ok(Self { changes, restarted, discarded, present, after })
+    }
+
+    fn lagging_groups(&self, admin: &AdminArgs) -> Result<Vec<LaggingGroup>, Failure> {
+        if self.restarted.is_empty() {
+            return Ok(Vec::new());
+        }
+        let answer = parse(&ask(admin, &Question::Query("/groups", Vec::new()))?);
+        let lagging = |group: &Value| {
+            let topic = group["topic"].as_str()?;
+            let moves = self.after.partitions_of_filter(topic).any(|it| self.present.is_later(it.class));
+            Some(LaggingGroup {
+                name: format!("{} on {topic}", group["group"].as_str()?),
+                lag: group["lag"].as_u64().filter(|lag| moves && *lag > 0)?,
+                has_members: !group["members"].as_array()?.is_empty(),
+            })
+        };
+        Ok(answer["groups"].as_array().into_iter().flatten().filter_map(lagging).collect())
     }
 
     fn text(&self) -> String {
@@ -136,7 +231,8 @@ impl Difference {
         let mut text = self.changes.join("\n") + "\n";
         if !self.restarted.is_empty() {
             text += &format!(
-                "This discards the retained messages of all topics in {}. Their subscribers reconnect and are told about the gap.\n",
+                "This discards the retained messages of all topics in {}, but keeps their last values. \
+                 Their subscribers reconnect and are told about the gap.\n",
                 self.restarted.join(", ")
             );
         }
@@ -168,19 +264,19 @@ mod tests {
     fn difference_names_changes_and_topics_that_lose_their_messages() {
         let present = built_in();
         let none = Difference::between(present.clone(), &present).unwrap();
-        assert_eq!(none, Difference { changes: vec![], restarted: vec![], discarded: vec![] });
+        assert!(none.changes.is_empty() && none.restarted.is_empty() && none.discarded.is_empty());
         let mut wanted = present.clone();
         let chat = Class { pattern: Pattern::new("chat.>").unwrap(), ..wanted[0].clone() };
-        wanted[0].retain.messages = 5;
-        wanted[1].partitions = 7;
+        wanted[0].partitions = 7;
+        wanted[1].retain.messages = 5;
         wanted.remove(2);
         wanted.insert(0, chat);
         let difference = Difference::between(present, &wanted).unwrap();
         let changes = [
             "+ chat.>",
-            "~ alarm.*: retain_messages 1024 -> 5",
             "~ user.{id}.msg: partitions 128 -> 7",
-            "- device.{sn}.telem",
+            "~ $notice.>: retain_messages 1000 -> 5",
+            "- $presence.>",
         ];
         assert_eq!(difference.changes, changes);
         // The topics of the removed class move to the last class.
@@ -194,7 +290,7 @@ mod tests {
         present[0].storage = Storage::Disk;
         wanted[0].storage = Storage::Memory;
         let difference = Difference::between(present, &wanted).unwrap();
-        assert_eq!(difference.changes, [r#"~ alarm.*: storage "disk" -> "memory""#]);
-        assert_eq!(difference.discarded, ["alarm.*"]);
+        assert_eq!(difference.changes, [r#"~ user.{id}.msg: storage "disk" -> "memory""#]);
+        assert_eq!(difference.discarded, ["user.{id}.msg"]);
     }
 }

@@ -54,7 +54,7 @@ pub(super) struct Context {
     /// Set if the clients speak MQTT.
     pub(super) mqtt_qos: Option<Qos>,
     pub(super) has_notices: bool,
-    /// Latencies of the messages of `sys.>`.
+    /// Latencies of the messages of `$notice.>`.
     pub(super) notices: Latencies,
 }
 
@@ -88,9 +88,9 @@ pub(super) struct Client {
     /// Index of the topic that the client subscribes to.
     topic: Option<u64>,
     chain: Option<Chain>,
-    /// The channel of `sys.>`.
+    /// The channel of `$notice.>`.
     notices: Option<ChannelId>,
-    /// The time in the last message of `sys.>`.
+    /// The time in the last message of `$notice.>`.
     noticed_ns: u64,
     /// Sequenced frames of the server: the last one, and the last one acknowledged.
     received: Seq,

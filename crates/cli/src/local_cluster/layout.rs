@@ -46,7 +46,7 @@ const fn offset(index: u16) -> u16 {
 pub const FEW_SHARDS: usize = 2;
 
 /// The end of a configuration that moves the messages of users and the progress of groups to memory, and changes nothing else.
-pub const IN_MEMORY: &str = "\n[[class]]\npattern = 'user.{id}.msg'\nstorage = 'memory'\nretain_seconds = 86400\n\n\
+pub const IN_MEMORY: &str = "\n[[class]]\npattern = 'user.{id}.msg'\nstorage = 'memory'\n\n\
                              [[class]]\npattern = '$.{key}.>'\nstorage = 'memory'\n";
 
 /// The host of clients, if nodes have hosts of their own.

@@ -3,6 +3,8 @@
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
 
 pub(crate) mod blocks;
+pub(crate) mod budgets;
+pub(crate) mod chunks;
 mod filters;
 pub(crate) mod frames;
 pub(crate) mod idle;
@@ -22,12 +24,14 @@ pub use topic_log::{TopicLogName, TopicLogState};
 use crate::broker::base::LogSlot;
 use crate::broker::base::columns::Table;
 use crate::broker::base::config::ShardConfig;
+use crate::broker::base::entry::Entry;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
 use crate::class::LaneId;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
+use budgets::StoredBytes;
 use filters::FilterIndex;
 use losses::LossTracker;
 use memory::{Item, Pools};
@@ -64,8 +68,8 @@ pub(crate) struct Logs {
     pub(crate) values: Values,
     /// The memory of messages.
     pools: Pools,
-    /// Memory budget for messages and their indexes.
-    bytes_max: usize,
+    /// The present limits, including what the shard has borrowed.
+    pub(crate) budgets: StoredBytes,
     /// As in [`crate::ShardConfig`].
     cache_messages_max: usize,
     /// Logs with messages that will expire, ordered by the tick of their next expiry.
@@ -90,6 +94,8 @@ pub(crate) struct Logs {
 struct PartitionLogs {
     /// Logs of this node's replica.
     stored: BTreeSet<LogSlot>,
+    /// The logs of filters among them.
+    filters: BTreeSet<LogSlot>,
     /// Logs that follow those of another node.
     proxied: BTreeSet<LogSlot>,
     /// Highest head of all evicted topics. Up to here, the history of a topic without a log is uncertain.
@@ -104,6 +110,8 @@ pub(crate) struct Evictions {
     pub(crate) by_budget: u64,
     /// Idle topics that were evicted as a whole.
     pub(crate) topics: u64,
+    /// The messages that those had.
+    pub(crate) with_topics: u64,
 }
 
 /// The memory of smaller logs is freed when they are removed, that of others by [`Logs::free_removed`].
@@ -141,7 +149,7 @@ impl Logs {
             matching: Vec::new(),
             values: Values::default(),
             pools: Pools::default(),
-            bytes_max: config.messages_bytes_max,
+            budgets: StoredBytes::part_of(config),
             cache_messages_max: config.cache_messages_max,
             expiry: BTreeSet::new(),
             messages: 0,
@@ -266,6 +274,16 @@ impl Logs {
         slots.into_iter().flat_map(move |slots| slots.range(from..).copied())
     }
 
+    /// The number of logs of a partition in this node's replica.
+    pub(crate) fn count_of_partition(&self, id: PartitionId) -> usize {
+        self.partitions.get(&id).map_or(0, |logs| logs.stored.len())
+    }
+
+    /// The logs of the filters in a partition of this node's replica.
+    pub(crate) fn filters_of_partition(&self, id: PartitionId) -> impl Iterator<Item = LogSlot> {
+        self.partitions.get(&id).into_iter().flat_map(|logs| logs.filters.iter().copied())
+    }
+
     /// Highest head of the topics of a partition that were evicted as a whole in this generation.
     pub(crate) fn evicted_to(&self, id: PartitionId, generation: Generation) -> Offset {
         let evicted_to = self.partitions.get(&id).map(|logs| logs.evicted_to);
@@ -278,11 +296,13 @@ impl Logs {
         *evicted_to = head.max(*evicted_to);
     }
 
-    /// The caller has to remove the logs that have moved, and then call [`Logs::end_class_change`].
-    pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) {
-        self.values.remove_moved(|topic| classes.partition_of(topic));
+    /// Returns the last values that have moved, each with the partition that it was in. The caller has to remove the logs that have
+    /// moved, and then call [`Logs::end_class_change`].
+    pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) -> Vec<(PartitionId, Arc<Entry>)> {
+        let moved = self.values.remove_moved(|topic| classes.partition_of(topic));
         self.classes = classes;
         self.has_moved_topics = true;
+        moved
     }
 
     /// Removes the state of the partitions whose class no longer exists.
@@ -313,8 +333,10 @@ impl Logs {
             newest: None,
         };
         let slot = self.insert(name, home, Source::Replica, state);
-        self.partitions.entry(name.partition).or_default().stored.insert(slot);
+        let partition = self.partitions.entry(name.partition).or_default();
+        partition.stored.insert(slot);
         if name.filter {
+            partition.filters.insert(slot);
             self.filters.insert(&name.text, name.partition, slot);
         }
         slot
@@ -361,6 +383,7 @@ impl Logs {
         self.messages -= topic_log.len();
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
             partition.stored.remove(&slot);
+            partition.filters.remove(&slot);
             partition.proxied.remove(&slot);
             if topic_log.is_indexed {
                 partition.topics.names.remove(&topic_log.text);
@@ -452,7 +475,7 @@ impl Logs {
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
         self.pools.invariants(logs().map(|(slot, topic_log)| (slot, Self::messages_of(topic_log))));
         assert!(
-            self.message_bytes() <= self.bytes_max || self.messages == 0,
+            self.message_bytes() <= self.budgets.messages || self.messages == 0,
             "{} bytes of messages",
             self.message_bytes()
         );

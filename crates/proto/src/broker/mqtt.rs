@@ -56,6 +56,7 @@ use multibeam_wire::mqtt::{Violation, connect_version, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
 use new_groups::NewGroups;
 use news::News;
+use smol_str::SmolStr;
 use std::ops::Index;
 use std::time::Duration;
 use store::{SessionStore, WILL_GRACE};
@@ -97,6 +98,11 @@ impl Index<ClientSlot> for MqttState {
 }
 
 impl MqttState {
+    /// The client id of a connection for the log, if it speaks MQTT and has one.
+    pub(crate) fn name_of(&self, id: ConnectionId) -> Option<SmolStr> {
+        self.connections.at(id.slot).map(|connection| connection.name.clone()).filter(|name| !name.is_empty())
+    }
+
     pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
         Self {
             connections: Column::default(),

@@ -1,4 +1,5 @@
-//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, and the readiness probe.
+//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, the readiness probe,
+//! and the move of last values to other classes.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
 //! of partitions, and need no messages of their own between nodes. A protocol can build such a service too, as MQTT does for its
@@ -6,6 +7,7 @@
 
 mod connection_events;
 pub(crate) mod groups;
+mod moved_values;
 pub(crate) mod orphans;
 mod presence;
 mod probe;
@@ -16,6 +18,7 @@ pub use groups::{move_progress, progress_topics};
 pub(crate) use presence::is_without_presence;
 pub use probe::PROBE_MAX;
 
+use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::wake::Wake;
@@ -30,14 +33,17 @@ use crate::broker::mail::Outbox;
 use crate::broker::partition::{Partitions, PartitionsState};
 use crate::broker::subscription::{Observer, Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
+use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use connection_events::ConnectionEvents;
 use groups::Groups;
+use moved_values::MovedValues;
 use multibeam_wire::SubscriptionId;
 use presence::Presence;
 use probe::Probe;
 use records::Payer;
+use std::sync::Arc;
 use topics::{Mailbox, Priority, ServiceTopics, Task};
 
 /// The state that [`Services`] works on.
@@ -47,6 +53,7 @@ pub(crate) struct ServicesState {
     groups: Groups,
     presence: Presence,
     connection_events: ConnectionEvents,
+    moved_values: MovedValues,
     probe: Option<Probe>,
     probe_mailbox: Mailbox,
 }
@@ -89,6 +96,7 @@ impl ServicesState {
             groups: Groups::new(&mut topics),
             presence: Presence::default(),
             connection_events: ConnectionEvents::default(),
+            moved_values: MovedValues::new(&mut topics),
             probe: None,
             probe_mailbox: topics.open_mailbox(Priority::Probes),
             topics,
@@ -103,14 +111,24 @@ impl ServicesState {
         &self.topics
     }
 
-    /// Memory of the connection events that wait to be stored.
+    /// Memory of the connection events and the moved values that wait to be stored.
     pub(crate) fn waiting_bytes(&self) -> usize {
-        self.connection_events.waiting_bytes()
+        self.connection_events.waiting_bytes() + self.moved_values.bytes()
+    }
+
+    /// A change of the classes has removed these last values from their partitions.
+    pub(crate) fn move_values(&mut self, moved: Vec<(PartitionId, Arc<Entry>)>, turn: &Turn) {
+        self.moved_values.add(moved, turn);
+    }
+
+    pub(crate) fn values_moving(&self) -> usize {
+        self.moved_values.len()
     }
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         // All fields are named, so that a new service can't be left out.
-        let Self { topics, groups, presence, connection_events, probe, probe_mailbox: _ } = self;
+        let Self { topics, groups, presence, connection_events, moved_values, probe, probe_mailbox: _ } =
+            self;
         // Without capacity these wait for a result of the internal client, which causes a turn.
         let needing_capacity =
             if topics.has_capacity() { presence.wake().min(connection_events.wake()) } else { Wake::Idle };
@@ -118,6 +136,7 @@ impl ServicesState {
             topics.wake(),
             groups.wake(turn),
             needing_capacity,
+            moved_values.wake(),
             Wake::at(probe.as_ref().map(Probe::deadline)),
         ])
     }
@@ -232,7 +251,8 @@ impl Services<'_> {
     pub(crate) fn advance(&mut self, now: Time) {
         self.advance_probe();
         self.advance_groups(now);
-        let ServicesState { topics, presence, connection_events, .. } = self.state;
+        let ServicesState { topics, presence, connection_events, moved_values, .. } = self.state;
+        moved_values.advance(topics, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics, self.turn);
         // They take one step each, so that none of them gets all the capacity.

@@ -36,6 +36,7 @@ use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::interface::{Broker, ClassChange};
 use crate::broker::internal::{Internal, InternalState};
 use crate::broker::log::Logs;
+use crate::broker::log::budgets::StoredBytes;
 use crate::broker::mail::store::Restored;
 use crate::broker::mail::{Inbox, Outbox};
 use crate::broker::mqtt::{Mqtt, MqttState};
@@ -231,7 +232,7 @@ impl Shard {
         self.send_to_peers(now);
         self.partitions().send_to_store(now);
         self.partitions().send_proposals();
-        self.logs.evict_idle(self.turn.config.topics_bytes_max);
+        self.logs.evict_idle();
         // At least one log is freed in each turn.
         while let Some(bytes) = self.logs.free_removed() {
             self.turn.work += work::of_freed(bytes);
@@ -438,6 +439,8 @@ impl Shard {
             (Stat::Topics, self.logs.len() as u64),
             (Stat::TopicBytes, self.logs.topic_bytes() as u64),
             (Stat::TopicsEvicted, evictions.topics),
+            (Stat::EvictedWithTopics, evictions.with_topics),
+            (Stat::ValuesMoving, self.services.values_moving() as u64),
             (Stat::Messages, self.logs.messages() as u64),
             (Stat::MessageBytes, self.logs.message_bytes() as u64),
             (Stat::Values, self.logs.values.len() as u64),
@@ -486,6 +489,7 @@ impl Shard {
     #[must_use]
     pub fn memory(&self) -> Memory {
         let config = &self.turn.config;
+        let StoredBytes { messages, topics, values } = self.logs.budgets;
         let stored = self.logs.message_bytes() + self.logs.values.bytes() + self.partitions.dedup_bytes();
         Memory {
             charged: self.clients.ledger.bytes() + self.logs.topic_bytes() + stored,
@@ -493,12 +497,23 @@ impl Shard {
                 + self.subscriptions.page_bytes()
                 + self.services.waiting_bytes(),
             budget: config.users_bytes_max
-                + 2 * config.topics_bytes_max
-                + config.messages_bytes_max
-                + config.values_bytes_max
-                + config.values_bytes_max / 8
+                + 2 * topics
+                + messages
+                + values
+                + values / 8
                 + config.dedup_bytes_max,
         }
+    }
+
+    /// What the shard uses of the budgets that it shares with the others.
+    #[must_use]
+    pub fn stored_bytes(&self) -> StoredBytes {
+        self.logs.used()
+    }
+
+    /// Replaces its equal parts of those budgets. A limit must not be lowered below what is used.
+    pub const fn set_stored_bytes_max(&mut self, limits: StoredBytes) {
+        self.logs.budgets = limits;
     }
 
     /// Bytes allocated for the messages of the topic logs.

@@ -9,6 +9,7 @@
 //! | `lookahead` | decides what a subscription gets next: messages, gaps or progress |
 //! | `outgoing` | what a client has to get, and moves its cursors once that was sent |
 //! | `delivery` | the loop that passes deliveries to the sink of a protocol |
+//! | `missed` | counts the messages that subscribers miss, and reports them |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
 mod broadcasts;
@@ -16,10 +17,12 @@ mod catch_up;
 pub(crate) mod delivery;
 mod fan_out;
 pub(crate) mod lookahead;
+mod missed;
 pub(crate) mod outgoing;
 pub(crate) mod prefetch;
 mod start;
 
+pub use missed::Loss;
 pub(crate) use start::partitions_of;
 
 use crate::broker::base::identity::UserId;
@@ -76,6 +79,7 @@ pub(crate) struct SubscriptionsState {
     exhausted: VecDeque<SubscriberRef>,
     /// The deliveries to a member of a group that its socket has just accepted.
     sent_to_member: Vec<Send>,
+    missed: missed::Missed,
 }
 
 /// Learns how subscriptions begin and end. This is how presence and groups hear of it.
@@ -118,6 +122,10 @@ impl SubscriptionsState {
     /// Memory of the pages that are not sent yet.
     pub(crate) const fn page_bytes(&self) -> usize {
         self.catch_ups.held_bytes()
+    }
+
+    pub(crate) fn poll_loss(&mut self) -> Option<Loss> {
+        self.missed.poll()
     }
 
     pub(crate) fn take_sent_to_member(&mut self) -> Vec<Send> {

@@ -166,11 +166,11 @@ fn divide(class: &Class, text: &str, partitions: usize, order: GroupOrder) -> La
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::class::{Pattern, built_in};
+    use crate::class::{Pattern, catch_all};
     use std::collections::BTreeSet;
 
     fn classes() -> ClassSet {
-        let everything = built_in().pop().unwrap();
+        let everything = catch_all();
         let class = |pattern, partitions, overflow| Class {
             pattern: Pattern::new(pattern).unwrap(),
             partitions,

@@ -4,7 +4,9 @@
 
 mod rules;
 
+use rules::CLASS_NEEDS_KEY;
 pub use rules::RULES;
+use std::collections::BTreeSet;
 
 use super::Gauges;
 use super::series::{Counters, Series, samples_in};
@@ -88,6 +90,8 @@ pub struct ActiveAlert {
     /// The name of the rule.
     pub name: SmolStr,
     pub active_for: Duration,
+    /// The patterns of the topic classes that it is about, if any.
+    pub classes: Vec<SmolStr>,
 }
 
 /// Since when the condition of each rule has held, by the name of the rule.
@@ -105,10 +109,11 @@ impl Alerts {
         }
     }
 
-    pub(super) fn active(&self, now: Time) -> Vec<ActiveAlert> {
+    pub(super) fn active(&self, busy_classes: &[SmolStr], now: Time) -> Vec<ActiveAlert> {
         let active = |(name, since): (&&'static str, &Time)| ActiveAlert {
             name: SmolStr::new_static(name),
             active_for: now.since(*since),
+            classes: if *name == CLASS_NEEDS_KEY { busy_classes.to_vec() } else { Vec::new() },
         };
         self.0.iter().map(active).collect()
     }
@@ -122,6 +127,7 @@ pub struct Alert {
     pub active_for: Duration,
     /// The nodes that are affected. The list is empty if the alert is about the whole cluster.
     pub nodes: Vec<NodeId>,
+    classes: BTreeSet<SmolStr>,
 }
 
 impl Alert {
@@ -132,11 +138,19 @@ impl Alert {
             let reports = || reported.iter().filter(|(_, alert)| alert.name == rule.name);
             let active_for = reports().map(|(_, alert)| alert.active_for).max()?;
             let nodes = reports().filter(|_| rule.scope == Scope::Node).map(|(node, _)| *node).collect();
-            Some(Self { rule, active_for, nodes })
+            let classes = reports().flat_map(|(_, alert)| alert.classes.iter().cloned()).collect();
+            Some(Self { rule, active_for, nodes, classes })
         };
         let mut alerts: Vec<Self> = RULES.iter().filter_map(of_rule).collect();
         alerts.sort_by_key(|alert| Reverse((alert.rule.severity, alert.is_firing())));
         alerts
+    }
+
+    /// The summary of its rule, followed by the classes that it is about.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let classes = self.classes.iter().map(|class| format!(" The class is `{class}`."));
+        classes.fold(self.rule.summary.to_owned(), |summary, class| summary + &class)
     }
 
     #[must_use]

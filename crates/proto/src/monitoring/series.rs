@@ -53,7 +53,8 @@ pub struct Counters {
     pub delivered: u64,
     /// Publishes that were refused or exceeded their deadline.
     pub refused: u64,
-    pub gaps: u64,
+    pub messages_lost: u64,
+    pub evicted_with_topics: u64,
     /// Clients that were told to retry later.
     pub rejected: u64,
     pub evicted_by_budget: u64,
@@ -73,7 +74,8 @@ impl Counters {
             published: self.published.saturating_sub(earlier.published),
             delivered: self.delivered.saturating_sub(earlier.delivered),
             refused: self.refused.saturating_sub(earlier.refused),
-            gaps: self.gaps.saturating_sub(earlier.gaps),
+            messages_lost: self.messages_lost.saturating_sub(earlier.messages_lost),
+            evicted_with_topics: self.evicted_with_topics.saturating_sub(earlier.evicted_with_topics),
             rejected: self.rejected.saturating_sub(earlier.rejected),
             evicted_by_budget: self.evicted_by_budget.saturating_sub(earlier.evicted_by_budget),
             leases_lost: self.leases_lost.saturating_sub(earlier.leases_lost),

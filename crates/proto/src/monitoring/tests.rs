@@ -113,19 +113,22 @@ fn alert_is_pending_then_firing_and_ends_with_its_condition() {
 #[test]
 fn rate_is_taken_over_the_range_of_its_rule() {
     let mut node = Node::default();
-    node.run(600, |reading| reading.counters.gaps += 5);
+    node.run(600, |reading| reading.counters.refused += 5);
     assert_eq!(node.alerts(), []);
-    node.run(5, |reading| reading.counters.gaps += 1000);
+    node.run(5, |reading| reading.counters.refused += 1000);
     node.run(295, |_| {});
-    assert_eq!(node.alerts(), [("MultibeamGaps", false)]);
+    assert_eq!(node.alerts(), [("MultibeamPublishesRefused", false)]);
     node.run(5, |_| {});
     assert_eq!(node.alerts(), []);
 }
 
 #[test]
 fn merged_alert_names_its_nodes_unless_it_is_about_the_cluster() {
-    let active =
-        |name: &str, seconds| ActiveAlert { name: name.into(), active_for: Duration::from_secs(seconds) };
+    let active = |name: &str, seconds| ActiveAlert {
+        name: name.into(),
+        active_for: Duration::from_secs(seconds),
+        classes: Vec::new(),
+    };
     let reported = [
         (NodeId(1), &active("MultibeamNodeFailed", 5)),
         (NodeId(2), &active("MultibeamNodeFailed", 70)),

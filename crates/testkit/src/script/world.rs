@@ -8,6 +8,7 @@ use super::{Outcome, SCRIPT_BYTES_MAX};
 use crate::chooser::Chooser;
 use crate::classes_keeping;
 use crate::invariants::check_sleep;
+use crate::shard_config;
 use crate::sockets::Caps;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
@@ -78,7 +79,7 @@ impl World {
             small_fan_out_max: 1,
             subscriptions_max: 16,
             history_entries: 16,
-            ..ShardConfig::default()
+            ..shard_config()
         };
         let limits = LoopLimits {
             read_budget: [65_536, 2, 40][pick(3)],

@@ -12,7 +12,8 @@ use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome};
 use multibeam_proto::cluster::{
     Action, Agent, ClusterConfig, FenceRequest, FenceTarget, FenceVote, Isolation, NodeIdentity, Output,
 };
-use multibeam_proto::{Class, NodeId, Time, built_in};
+use multibeam_proto::{Class, NodeId, Time};
+use multibeam_testkit::example_classes;
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, VoterSet};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -164,7 +165,7 @@ impl World {
         let voters = if rng.one_in(4) { 1 } else { 3 };
         let wanted = if nodes == 5 && rng.one_in(3) { 5 } else { 3 };
         let replicas = rng.between(1, 3) as u8;
-        let everything = built_in().pop().unwrap();
+        let everything = example_classes().pop().unwrap();
         let config = ClusterConfig {
             classes: vec![Class { partitions: 4, replicas, min_in_sync: replicas.min(2), ..everything }],
             voters: wanted,

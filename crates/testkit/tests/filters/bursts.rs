@@ -2,8 +2,10 @@
 
 use super::{World, class};
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Class, ClassSet, Overflow, Retention, ShardConfig, Stat};
+use multibeam_proto::{Class, Overflow, Retention, ShardConfig, Stat};
 use multibeam_testkit::detects;
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::shard_config;
 use multibeam_wire::{GapReason, Position, Start};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +19,8 @@ const BURST: Duration = Duration::from_secs(5);
 fn world(messages_bytes_max: usize) -> World {
     let class = class("t.>", 1, Overflow::Gap, RETAINED);
     let class = Class { retain: Retention { burst: BURST, ..class.retain }, ..class };
-    let classes = Arc::new(ClassSet::new(vec![class]).unwrap());
-    World::with(ShardConfig { classes, messages_bytes_max, ..ShardConfig::default() })
+    let classes = Arc::new(example_class_set(vec![class]));
+    World::with(ShardConfig { classes, messages_bytes_max, ..shard_config() })
 }
 
 fn publish_burst(world: &mut World, topic: &str, hundreds: usize) {

@@ -2,8 +2,10 @@
 
 use super::{Subscriber, World, class};
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{Access, Class, ClassSet, Overflow, ShardConfig, Stat, Time};
+use multibeam_proto::{Access, Class, Overflow, ShardConfig, Stat, Time};
 use multibeam_random::Random;
+use multibeam_testkit::example_class_set;
+use multibeam_testkit::shard_config;
 use multibeam_wire::{
     CloseCode, Cursor, Cursors, ErrorCode, GapReason, Offset, Payload, Position, Publish, Replay, Start,
     TopicFilter,
@@ -232,7 +234,7 @@ fn group_gets_a_gap_for_messages_that_a_change_of_the_classes_has_discarded() {
     let mut world = World::new(classes.clone(), 4096);
     read_group(&mut world);
     world.publish(["a.1.1"]);
-    let before = ClassSet::new(classes).unwrap();
+    let before = example_class_set(classes);
     let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
     classes.insert(0, class("a.1.*", 1, Overflow::Gap, 1));
     // The partition of the progress goes on in its generation.
@@ -242,8 +244,7 @@ fn group_gets_a_gap_for_messages_that_a_change_of_the_classes_has_discarded() {
 
 #[test]
 fn unused_group_expires_and_one_with_a_member_does_not() {
-    let mut world =
-        World::with(ShardConfig { group_expiry: Duration::from_secs(2), ..ShardConfig::default() });
+    let mut world = World::with(ShardConfig { group_expiry: Duration::from_secs(2), ..shard_config() });
     let mut member = world.subscribe("a", Start::Group("g"));
     (0..50).for_each(|_| world.node.advance(Duration::from_millis(100)));
     member.read(&mut world.node);
@@ -255,7 +256,7 @@ fn unused_group_expires_and_one_with_a_member_does_not() {
 
 #[test]
 fn member_is_refused_if_the_progress_cannot_be_stored() {
-    let mut world = World::with(ShardConfig { values_bytes_max: 0, ..ShardConfig::default() });
+    let mut world = World::with(ShardConfig { values_bytes_max: 0, ..shard_config() });
     assert_eq!(read_group(&mut world).refusal, Some(ErrorCode::ValuesFull as u16));
     assert_eq!(world.node.stat(Stat::Groups), 0);
 }

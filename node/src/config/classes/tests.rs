@@ -24,7 +24,7 @@ fn all_keys_of_a_class_are_applied() {
     let text = "[[class]]\npattern = 'chat.{room}.>'\npartitions = 3\noverflow = 'disconnect'\n\
                 retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\nburst_seconds = 7\non_connect = false\nclients_publish = false\n\
                 hide_sender = true\nreplicas = 5\nmin_in_sync = 4\n\
-                [[class]]\npattern = 'sys.>'\non_connect = false\n\
+                [[class]]\npattern = '$notice.>'\non_connect = false\n\
                 [[class]]\npattern = 'news'\npartitions = 1\noverflow = 'conflate'\n\
                 on_connect = true\n";
     let found = classes(text);
@@ -51,27 +51,44 @@ fn all_keys_of_a_class_are_applied() {
 fn missing_keys_are_taken_from_the_built_in_class_of_the_same_pattern() {
     for class in built_in_with_disk() {
         let text = format!("[[class]]\npattern = '{}'\n", class.pattern);
-        let retain = Retention { age: None, ..class.retain };
-        let expected = Class { retain, ..class };
-        let found = classes(&text).into_iter().find(|found| found.pattern == expected.pattern).unwrap();
-        assert_eq!(found, expected);
+        let found = classes(&text).into_iter().find(|found| found.pattern == class.pattern).unwrap();
+        assert_eq!(found, class);
     }
 }
 
 #[test]
 fn missing_keys_of_a_new_pattern_are_taken_from_the_catch_all() {
-    let everything = built_in_with_disk().pop().unwrap();
     let found = classes("[[class]]\npattern = 'a.*'\nretain_messages = 7\n").remove(0);
-    assert_eq!((found.partitions, found.retain.bytes), (everything.partitions, everything.retain.bytes));
-    assert_eq!((found.retain.messages, found.retain.age), (7, None));
-    // A redefined catch-all counts even if it stands further down; age and on_connect are not inherited.
-    let text = "[[class]]\npattern = 'a.*'\nretain_bytes = 8\n\
-                [[class]]\npattern = '>'\npartitions = 1\noverflow = 'conflate'\nretain_seconds = 9\n\
-                on_connect = true\n[[class]]\npattern = 'sys.>'\non_connect = false";
+    assert_eq!(found.retain, Retention { messages: 7, ..catch_all().retain });
+    // A redefined catch-all counts even if it stands further down.
+    let text = "[[class]]\npattern = 'a.*'\nretain_bytes = 8\n[[class]]\npattern = 'b.*'\nretain_seconds = 'none'\n\
+                [[class]]\npattern = '>'\noverflow = 'conflate'\nretain_seconds = 9\n\
+                on_connect = true\n[[class]]\npattern = '$notice.>'\non_connect = false";
     let found = classes(text);
-    assert_eq!((found[0].partitions, found[0].overflow), (1, Overflow::Conflate));
-    assert_eq!((found[0].retain.age, found[0].on_connect), (None, false));
-    assert_eq!(found.last().unwrap().retain.age, Some(Duration::from_secs(9)));
+    assert_eq!((found[0].overflow, found[0].on_connect), (Overflow::Conflate, false));
+    assert_eq!([found[0].retain.age, found[1].retain.age], [Some(Duration::from_secs(9)), None]);
+}
+
+#[test]
+fn number_of_partitions_depends_on_the_key_and_is_not_inherited() {
+    let found = classes(
+        "[[class]]\npattern = 'a.*'\n[[class]]\npattern = 'b.{id}'\n[[class]]\npattern = '>'\npartitions = 5",
+    );
+    assert_eq!([found[0].partitions, found[1].partitions], [1, 16]);
+}
+
+#[test]
+fn one_line_puts_all_classes_of_the_application_on_disk() {
+    let found = classes("storage = 'disk'\n[[class]]\npattern = 'a.*'");
+    let in_memory = found.iter().filter(|class| class.storage == Storage::Memory);
+    let patterns: Vec<_> = in_memory.map(|class| class.pattern.as_str()).collect();
+    assert_eq!(patterns, ["$presence.>", "$connections.>", multibeam_proto::LIVE_PATTERN]);
+}
+
+#[test]
+fn inboxes_retain_what_the_catch_all_does() {
+    let found = classes("[[class]]\npattern = '>'\nretain_messages = 5000");
+    assert_eq!((found[0].pattern.as_str(), found[0].retain.messages), ("user.{id}.msg", 5000));
 }
 
 #[test]
@@ -80,17 +97,17 @@ fn errors_in_a_class_name_line_key_and_remedy() {
     let two = |first: &str, second: &str| {
         format!("[[class]]\npattern = '{first}'\n\n[[class]]\npartitions = 1\npattern = '{second}'\n")
     };
-    let on_connect = "on_connect = true\n[[class]]\npattern = 'sys.>'";
+    let on_connect = "on_connect = true\n[[class]]\npattern = '$notice.>'";
     for (text, parts) in [
         (one("partitions = 0"), &["line 4", "a.*: partitions must be from 1 to 1024"][..]),
         (one("\npartitions = 70000"), &["line 5", "a.*: partitions must be from 1 to 1024"]),
         (one("partitions = -1"), &["line 4", "partitions"]),
         (one("retain_messages = 65537"), &["line 4", "a.*: retain_messages must be from 1 to 65536"]),
         (one("retain_bytes = 99999999999"), &["line 4", "a.*: retain_bytes must be", "67108864"]),
-        (one("retain_seconds = 0"), &["line 4", "a.*: retain_seconds", "1 to 31536000", "remove it"]),
+        (one("retain_seconds = 0"), &["line 4", "a.*: retain_seconds", "1 to 31536000", "\"none\""]),
         (one("overflow = 'drop'"), &["line 4", "`drop`", "`gap`", "`conflate`", "`disconnect`"]),
-        (one("on_connect = true"), &["line 4", "a.*", "partitions = 1"]),
-        (one(&format!("partitions = 1\n{on_connect}")), &["line 7", "sys.>", "on_connect = false"]),
+        (one("on_connect = true\npartitions = 2"), &["line 4", "a.*", "partitions = 1"]),
+        (one(&format!("partitions = 1\n{on_connect}")), &["line 7", "$notice.>", "on_connect = false"]),
         (one("retain = 5"), &["line 4", "`retain`", "`retain_messages`"]),
         ("[[class]]\npartitions = 5".to_owned(), &["line 1", "`pattern`"]),
         ("[class]\npattern = 'a'".to_owned(), &["line 1", "[[class]]"]),

@@ -3,9 +3,13 @@
 use super::Reporter;
 use crate::linux::monitor::Trouble;
 use crate::platform::Platform;
+use crate::shard::metrics::ShardMetrics;
+use multibeam_proto::PartitionId;
 use multibeam_proto::Stat;
+use multibeam_proto::monitoring::ShardLoad;
 use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading};
 use multibeam_proto::store::Space;
+use std::sync::Arc;
 
 impl<P: Platform> Reporter<P> {
     /// Reads everything but the latencies.
@@ -30,7 +34,8 @@ impl<P: Platform> Reporter<P> {
             published: sum(Stat::Published),
             delivered: sum(Stat::Delivered),
             refused: sum(Stat::Refused) + sum(Stat::DeadlinePassed),
-            gaps: sum(Stat::Gaps),
+            messages_lost: sum(Stat::MessagesLost),
+            evicted_with_topics: sum(Stat::EvictedWithTopics),
             rejected: sum(Stat::Rejected),
             evicted_by_budget: sum(Stat::EvictedByBudget),
             leases_lost: self.lease.times_lost(),
@@ -50,6 +55,23 @@ impl<P: Platform> Reporter<P> {
             disk: has_class_on_disk.then_some(disk),
             ..self.metrics().gauges()
         };
-        Reading { time_ms, counters, gauges }
+        Reading { time_ms, counters, gauges, shards: self.shard_loads() }
+    }
+
+    fn shard_loads(&self) -> Vec<ShardLoad> {
+        let load = |shard: &Arc<ShardMetrics>| ShardLoad {
+            busy_us: shard.load(Stat::BusyMicroseconds),
+            stored: shard.load(Stat::StoredUnpartitioned),
+            classes: Vec::new(),
+        };
+        let mut loads: Vec<ShardLoad> = self.base.metrics.iter().map(load).collect();
+        let metadata = self.base.metadata();
+        for (id, class) in metadata.classes().into_iter().flat_map(|classes| classes.iter()) {
+            if class.partitions == 1 && !class.on_connect && !loads.is_empty() {
+                let home = PartitionId { class: id, index: 0 }.home(loads.len() as u16);
+                loads[usize::from(home.0)].classes.push(class.pattern.as_str().into());
+            }
+        }
+        loads
     }
 }

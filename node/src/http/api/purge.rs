@@ -8,7 +8,9 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::CallMessage;
+use multibeam_proto::NOTICE_PATTERN;
 use multibeam_token::{Action, Manage};
+use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::{ErrorCode, TopicName};
 use serde::Deserialize;
@@ -31,7 +33,7 @@ pub(super) async fn purge(
         return Err(Problem::malformed(r#"expected a body such as {"topic": "user.42.msg"}"#));
     };
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
-    if topic.starts_with('$') {
+    if topic.starts_with('$') && !TopicFilter::matches(NOTICE_PATTERN, &topic) {
         return Err(Problem::refused(ErrorCode::TopicReserved, ErrorCode::TopicReserved.sentence()));
     }
     match caller.policy.check(

@@ -131,7 +131,8 @@ function explain(error) {
 }
 
 async function showNotices() {
-  for await (const event of client.subscribeSystem()) if (event.type !== "subscribed") add(event, "sys.>");
+  for await (const event of client.subscribeSystem())
+    if (event.type !== "subscribed") add(event, "$notice.>");
 }
 
 function add(event, filter) {

@@ -60,7 +60,8 @@ export function stateOf({ node, contact, state }) {
   if (contact !== "alive")
     return [["stopped", "degraded"].includes(contact) ? "warn" : "bad", CONTACTS[contact] ?? contact];
   if (state !== "up") return ["warn", state];
-  const { admissions_waiting: waiting = 0, rejected = 0 } = loads[node] ?? {};
+  const { admissions_waiting: waiting = 0, rejected = 0, messages_lost: lost = 0 } = loads[node] ?? {};
+  if (lost) return ["warn", `subscribers miss ${counted(lost, "message")}/s`];
   if (rejected) return ["warn", `refusing ${counted(rejected, "client")}/s`];
   return waiting ? ["warn", `${counted(waiting, "client")} waiting`] : ["good", "up"];
 }

@@ -21,8 +21,12 @@ const COLUMNS = [
 
 /** Explains the subscription that clients have without asking for it, if it is among `names`. */
 export const noticesNote = (names) =>
-  names.includes("sys.>") &&
-  note("Clients subscribe to ", code("sys.>"), " when they connect, to receive notices from the operator.");
+  names.includes("$notice.>") &&
+  note(
+    "Clients subscribe to ",
+    code("$notice.>"),
+    " when they connect, to receive notices from the operator.",
+  );
 
 export function startTopics() {
   bindForm("topics", (query) => load("topic-list", async () => describe(await get("/topics", query), query)));

@@ -24,6 +24,7 @@ pub fn drive_epoll<M: Mailbox>(
         if matches!(next, Next::Sleep(_)) && event_loop.should_trim_heap() {
             heap::trim();
         }
+        event_loop.add_busy_time(clock.now().since(began));
         sampler.end_turn(began, event_loop.settings());
         match next {
             Next::Again => event_loop.kernel().wait(Some(Duration::ZERO))?,

@@ -73,6 +73,11 @@ impl SubscriptionLog {
             StartPlan::First => true,
         };
         for (position, message) in self.between(known, partition, Position::new(from.generation.0, 0), from) {
+            if start == StartPlan::First && known.is_remembered(message) {
+                return Err(format!(
+                    "started as First after {from}, without a gap for {message:?} at {position}"
+                ));
+            }
             let stored = known.publishes.get(&message.0).and_then(|asked| asked.ended);
             if stored.is_some_and(|(at_us, end)| at_us + COARSE_US < now_us && end == End::Stored)
                 && is_wanted(message)
@@ -98,9 +103,12 @@ fn not_conflated(known: &Known<'_>, message: MessageId, now_us: u64) -> Option<&
     }
 }
 
-/// A message expires only after its time to live.
+/// A message expires only after its time to live, or once it is spent.
 fn not_expired(known: &Known<'_>, message: MessageId, now_us: u64) -> Option<&'static str> {
     let Some(asked) = known.publishes.get(&message.0) else { return Some("it was never published") };
+    if known.is_spent(message, now_us) {
+        return None;
+    }
     let Some(ttl_ms) = asked.ttl_ms else { return Some("it has no time to live") };
     let over = now_us + COARSE_US >= asked.invoked_us + earliest_us(known.plan, asked.is_on_disk, ttl_ms);
     (!over).then_some("its time to live is not over")

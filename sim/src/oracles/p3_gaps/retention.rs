@@ -29,7 +29,7 @@ impl Known<'_> {
             |age_ms| own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US;
         let is_old = class.age_ms.is_some_and(may_have_age);
         let lacks_memory = knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE;
-        if (lacks_memory && !class.is_on_disk) || is_old {
+        if (lacks_memory && !class.is_on_disk) || is_old || self.is_spent(message, now_us) {
             return false;
         }
         let sizes: Vec<usize> =
@@ -39,7 +39,31 @@ impl Known<'_> {
             || (sizes.len() <= class.messages as usize && sizes.iter().sum::<usize>() <= class.bytes as usize)
     }
 
-    /// The same for a subscription that stays in the partition of the message. A topic that moves to another partition loses its
+    /// Whether a topic in memory may have freed a message that is not young any more, because it has QoS 0 or has expired.
+    pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
+        let class = self.plan.class(message.1);
+        let Some(own) = self.publishes.get(&message.0) else { return false };
+        let may_have_age =
+            |age_ms| own.invoked_us + earliest_us(self.plan, false, age_ms) <= now_us + COARSE_US;
+        let is_at_most_once =
+            self.plan.mqtt_publisher(message.0.publisher).is_some_and(|knobs| knobs.qos == 0);
+        let burst_ms = class.effective_burst_ms();
+        !class.is_on_disk
+            && burst_ms > 0
+            && may_have_age(burst_ms)
+            && (is_at_most_once || own.ttl_ms.is_some_and(may_have_age))
+    }
+
+    /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. They forget topics that they evict as a
+    /// whole, and on disk also those that have lost all their messages to the age limit.
+    pub(super) fn is_remembered(&self, message: MessageId) -> bool {
+        let class = self.plan.class(message.1);
+        let may_be_forgotten =
+            if class.is_on_disk { class.age_ms.is_some() } else { self.plan.node.topics_max < TOPICS_WIDE };
+        !may_be_forgotten && self.plan.moving_topic().is_none()
+    }
+
+    /// As [`Known::is_retained`], for a subscription that stays in the partition of the message. A topic that moves to another partition loses its
     /// messages, and a subscription to that topic gets a gap between two generations for them.
     pub(super) fn is_retained_for_filter(&self, message: MessageId, now_us: u64) -> bool {
         self.is_retained(message, now_us)

@@ -28,8 +28,9 @@ const STEP_MAX: Duration = Duration::from_secs(1800);
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
 
+/// All these topics are in the one partition of the catch-all class.
 pub(super) fn topic(client: usize) -> String {
-    format!("user.{client}.msg")
+    format!("device.{client}.cmd")
 }
 
 pub(super) fn source(client: usize) -> Ipv4Addr {
@@ -175,7 +176,7 @@ impl Crowd {
             self.len -= 1;
         }
         let mut publisher =
-            Client::connect(self.node, Ipv4Addr::LOCALHOST, "alarm.unused", SystemStart::None)
+            Client::connect(self.node, Ipv4Addr::LOCALHOST, "user.unused.msg", SystemStart::None)
                 .map_err(describe)?;
         while !publisher.receive().map_err(describe)?.is_subscribed {}
         for (number, client) in (1..).zip((0..4).flat_map(|_| stuck.clone())) {

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Its class does not change.
-const TOPIC: &str = "alarm.probe";
+const TOPIC: &str = "user.probe.msg";
 
 const PAUSE: Duration = Duration::from_millis(5);
 

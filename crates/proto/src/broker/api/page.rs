@@ -6,6 +6,7 @@ use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::class::PartitionId;
+use crate::http::write_history_since;
 use crate::http::{Event, Message, put};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
@@ -25,7 +26,7 @@ impl JsonPage {
         for cursor in out.cursors() {
             let started = out.started(cursor.sub).ok_or(ErrorCode::Offline)?;
             let partition = partition_of(&cursor);
-            let source = Source { partition, from: started.from, end: started.head };
+            let source = Source::new(partition, started.from, started.head);
             sources.push(match &request.range {
                 HistoryRange::Before(SavedCursor::Topic(bound)) => source.up_to(Some(*bound)),
                 HistoryRange::Before(SavedCursor::Filter(bounds)) => {
@@ -76,7 +77,9 @@ impl JsonPage {
             page.next.into_values().next().map(SavedCursor::Topic)
         };
         let cursor = cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
-        put(&mut json, format_args!("],\"cursor\":{cursor},\"more\":{}}}\n", page.has_more));
+        put(&mut json, format_args!("],\"cursor\":{cursor},\"more\":{}", page.has_more));
+        write_history_since(page.generation, &mut json);
+        json.extend_from_slice(b"}\n");
         json.shrink_to_fit();
         json
     }

@@ -15,6 +15,12 @@ use std::time::Duration;
 /// The header of the marker that purges a topic. Clients can't publish a header with such a name.
 const PURGE_HEADER: &str = "$purged";
 
+/// The header with the QoS of an MQTT message. A message without it has QoS 1.
+pub(crate) const QOS_HEADER: &str = "$qos";
+
+/// The header of a last value that a change of the classes has moved. It is only stored if its topic has no value yet.
+pub(crate) const MOVED_HEADER: &str = "$moved";
+
 /// The header of a conditional publish, see [`condition`].
 const CONDITION_HEADER: &str = "$if";
 
@@ -196,8 +202,11 @@ impl Entry {
 
     /// If it is a conditional publish, the tag that it expects, or 0 if it expects no value.
     pub(crate) fn expected_tag(&self) -> Option<u64> {
-        let (name, tag) = Headers::from_encoded(&self.properties.headers).iter().next()?;
-        u64::from_str_radix(tag, 16).ok().filter(|_| name == CONDITION_HEADER)
+        Headers::from_encoded(&self.properties.headers).iter().find_map(|header| match header {
+            (CONDITION_HEADER, tag) => u64::from_str_radix(tag, 16).ok(),
+            (MOVED_HEADER, _) => Some(0),
+            _ => None,
+        })
     }
 
     /// When its time to live is over.

@@ -70,6 +70,8 @@ stats! {
     Values "values" Gauge,
     /// Memory in bytes for last values and their indexes. The setting values_bytes_max limits it.
     ValueBytes "value_bytes" Gauge,
+    /// Last values that wait to be stored again, because a change of the topic classes has moved their topics.
+    ValuesMoving "values_moving" Gauge,
     /// Memory in bytes for the sequence numbers that are kept to detect duplicate publishes. The setting
     /// dedup_bytes_per_shard_max limits it.
     DedupBytes "dedup_bytes" Gauge,
@@ -162,6 +164,15 @@ stats! {
     DeadlinePassed "deadline_passed" Count,
     /// Topics without subscribers that were evicted because topics_bytes_max was reached.
     TopicsEvicted "topics_evicted" Count,
+    /// Messages that were evicted together with their topics because topics_bytes_max was reached.
+    EvictedWithTopics "evicted_with_topics" Count,
+    /// Messages that subscribers have missed, counted once for each subscriber. The number is an estimate if the node no longer
+    /// knows how many messages a gap stands for. Expired and conflated messages are not counted.
+    MessagesLost "messages_lost" Count,
+    /// Time in microseconds that the shard has spent working instead of waiting.
+    BusyMicroseconds "busy_microseconds" Count,
+    /// The part of `stored` that belongs to topic classes with a single partition, which one shard has to order.
+    StoredUnpartitioned "stored_unpartitioned" Count,
     /// Times that a shard found that the node's lease had expired. Without a lease, a node cannot lead partitions.
     LeasesLost "leases_lost" Count,
     /// Event loop iterations that ended with messages still waiting for the link to another node.

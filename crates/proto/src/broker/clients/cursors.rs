@@ -69,7 +69,10 @@ pub(crate) struct Waiting {
 pub(crate) enum StartKind {
     New,
     Last,
+    /// With the oldest retained message, after a gap if earlier ones are known to be gone.
     First,
+    /// With the oldest retained message, without such a gap.
+    Oldest,
     After,
 }
 

@@ -122,7 +122,7 @@ impl Feeds<'_> {
         if end.generation != request.after.generation || end <= request.after || is_too_early {
             return self.return_page(address, None);
         }
-        if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)) }) = request.replay {
+        if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)), .. }) = request.replay {
             let older_to = self.partitions.offset_before(request.name.partition, time_ms).min(to);
             request.after.offset = request.after.offset.max(older_to);
         }

@@ -78,8 +78,7 @@ impl Feeds<'_> {
         // A node that has followed the log elsewhere may continue here, also beyond the limit.
         let continues = follow.after.generation > Generation(0);
         let user_bytes = follow.user_bytes as usize;
-        let bytes_max = self.turn.config.topics_bytes_max;
-        if is_node && !continues && !self.logs.has_capacity_for_node(name, user_bytes, bytes_max) {
+        if is_node && !continues && !self.logs.has_capacity_for_node(name, user_bytes) {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
         }
         let slot = self.open_on_home_shard(name, Opener { user: UserKey::NONE, bytes: follow.user_bytes });

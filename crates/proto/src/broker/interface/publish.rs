@@ -11,6 +11,7 @@ use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand}
 use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
+use crate::class::NOTICE_PATTERN;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
@@ -232,8 +233,9 @@ impl Broker<'_> {
         topic: &str,
         partition: PartitionId,
     ) -> Result<(), ErrorCode> {
-        let is_for_backends = !self.0.turn.config.classes.class(partition.class).clients_publish;
-        let is_reserved = topic.starts_with('$') || (is_for_backends && !self.0.clients().is_backend(id));
+        let class = self.0.turn.config.classes.class(partition.class);
+        let is_for_nodes = topic.starts_with('$') && class.pattern.as_str() != NOTICE_PATTERN;
+        let is_reserved = is_for_nodes || (!class.clients_publish && !self.0.clients().is_backend(id));
         if is_reserved && !self.0.clients[id.slot].is_trusted() {
             Err(ErrorCode::TopicReserved)
         } else {

@@ -1,6 +1,6 @@
-//! Index of a partition by offset: for each block of offsets, the topics that have a message in it.
+//! Index of a partition by offset: for each block of offsets, the topics that have a message or their head in it.
 //!
-//! A filter that matches very many topics reads the partition through this index, block by block. Evictions do not update it.
+//! Snapshots, and filters that match very many topics, read the partition through this index, block by block. Evictions do not update it.
 //! Instead, once it has doubled in length, outdated entries are removed in place, a few with each append:
 //!
 //! ```text
@@ -63,7 +63,7 @@ pub(super) struct BlockIndex {
 }
 
 impl BlockIndex {
-    /// Records that a topic has a message in the latest block. `is_needed` says whether a log may still have messages in a block.
+    /// Records that a topic has a message in the latest block. `is_needed` says whether a log still has to be listed for a block.
     pub(super) fn push(&mut self, block: Block, log: LogSlot, is_needed: impl Fn(Block, LogSlot) -> bool) {
         let entries = &mut self.entries;
         debug_assert!(entries.last().is_none_or(|last| { last.block } <= block));

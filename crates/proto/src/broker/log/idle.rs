@@ -113,17 +113,12 @@ impl Logs {
     }
 
     /// Whether another node may follow one more log for a user that has `user_bytes` there.
-    pub(crate) fn has_capacity_for_node(
-        &self,
-        name: &super::TopicLogName,
-        user_bytes: usize,
-        bytes_max: usize,
-    ) -> bool {
+    pub(crate) fn has_capacity_for_node(&self, name: &super::TopicLogName, user_bytes: usize) -> bool {
         let bytes = log_bytes(&name.text, name.filter, 0);
         let total = self.bytes_for_nodes;
         let usage = Usage { own: user_bytes.min(total), total, ..Usage::default() }.with(bytes);
         self.find_name(name).is_some_and(|slot| self[slot].is_kept_for_nodes())
-            || Budget::lasting(bytes_max).admits(usage)
+            || Budget::lasting(self.budgets.topics).admits(usage)
     }
 
     /// Another node follows the log. It is charged for that until it is idle.
@@ -157,7 +152,8 @@ impl Logs {
 
     /// Evicts idle topics until their memory is within the budget.
     #[inline]
-    pub(crate) fn evict_idle(&mut self, bytes_max: usize) {
+    pub(crate) fn evict_idle(&mut self) {
+        let bytes_max = self.budgets.topics;
         let mut second_chances = 0;
         while self.idle.is_short(0, bytes_max)
             && let Some(slot) = self.idle.next_to_evict(bytes_max / self.classes.iter().count())
@@ -168,6 +164,9 @@ impl Logs {
                 second_chances += 1;
                 self.queue_idle(slot);
             } else {
+                if self[slot].pool != PoolKind::Cache {
+                    self.evictions.with_topics += self[slot].len() as u64;
+                }
                 self.evict_topic(slot);
                 self.evictions.topics += 1;
                 second_chances = 0;

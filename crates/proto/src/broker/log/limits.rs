@@ -47,6 +47,8 @@ pub(super) struct Limits {
     young: Size,
     burst: Duration,
     age: Option<Duration>,
+    /// Whether it frees messages that are [spent](Limits::first_spent_at).
+    frees_spent: bool,
 }
 
 impl TopicLog {
@@ -75,14 +77,21 @@ impl Limits {
         let age = retain.age.map(|age| if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age });
         let burst = if mutations::on(Mutation::BurstEvicted) { Duration::ZERO } else { retain.burst };
         if !is_cache || class.overflow == Overflow::Conflate {
-            return Self { is_cache, retained, young, burst, age };
+            return Self {
+                is_cache,
+                retained,
+                young,
+                burst,
+                age,
+                frees_spent: !is_cache && !burst.is_zero(),
+            };
         }
         let cached = |size: Size| Size {
             messages: size.messages.min(cache_messages_max),
             bytes: size.bytes.min(CACHE_BYTES_MAX as usize),
         };
         let age = Some(age.map_or(CACHE_AGE_MAX, |age| age.min(CACHE_AGE_MAX)));
-        Self { is_cache, retained: cached(retained), young: cached(young), burst, age }
+        Self { is_cache, retained: cached(retained), young: cached(young), burst, age, frees_spent: false }
     }
 
     /// Whether a log has messages that it keeps only because they are young.
@@ -107,9 +116,22 @@ impl Limits {
         self.age.is_some_and(|age| message.ingress.at_age(age) <= now)
     }
 
-    /// When the first message of a log gets too old. With `is_burst`, also when it stops being young.
+    /// When the first message of a log is *spent*, if ever: it is not young any more, and has QoS 0 or has outlived its time to live.
+    fn first_spent_at(&self, log: &TopicLog) -> Option<Time> {
+        let first = log.first().filter(|_| self.frees_spent)?;
+        let old_at = first.ingress.at_age(self.burst);
+        if log.is_first_at_most_once() { Some(old_at) } else { first.expires_at().map(|at| at.max(old_at)) }
+    }
+
+    #[inline]
+    pub(super) fn is_first_spent(&self, log: &TopicLog, now: Time) -> bool {
+        self.frees_spent && !self.is_young(log, now) && self.first_spent_at(log).is_some_and(|at| at <= now)
+    }
+
+    /// When the first message of a log gets too old, or is spent. With `is_burst`, also when it stops being young.
     pub(super) fn next_change(&self, log: &TopicLog, is_burst: bool) -> Option<Time> {
-        let age = self.age.into_iter().chain(is_burst.then_some(self.burst)).min()?;
-        Some(log.first()?.ingress.at_age(age))
+        let first = log.first()?;
+        let ages = self.age.into_iter().chain(is_burst.then_some(self.burst));
+        ages.map(|age| first.ingress.at_age(age)).chain(self.first_spent_at(log)).min()
     }
 }

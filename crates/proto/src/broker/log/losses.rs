@@ -10,31 +10,62 @@ const PERIODS_MAX: usize = 16;
 
 /// Where matching messages may have been evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Losses {
+pub struct Losses {
     /// Any offset up to here that is not in a page may have had a matching message.
     pub(crate) to: Offset,
     /// The same for the messages whose topics have no later message, so that they can't count as conflated.
     pub(crate) unreplaced_to: Offset,
     /// The same for the messages of unknown topics, which may not have matched.
     pub(crate) uncertain_to: Offset,
+    /// The same for the messages that had not expired.
+    pub(crate) overflow_to: Offset,
+    /// The same for the messages that are known to have existed and matched.
+    pub(crate) known_to: Offset,
+    /// At most this many messages are lost, as far as that is known. It is only used for statistics.
+    pub(crate) messages_max: u64,
 }
 
 impl Losses {
+    /// What a topic has lost before its first message. Only the topics of a filter together have uncertain losses.
     pub(super) fn of_topic(topic: &TopicLog) -> Self {
-        let to = topic.first_prev().offset;
-        Self { to, unreplaced_to: if topic.len() == 0 { to } else { Offset(0) }, uncertain_to: Offset(0) }
+        Self { uncertain_to: Offset(0), ..Self::of_topic_after(topic, topic.position(Offset(0))) }
     }
 
     /// What a topic has lost before its first message after a position.
-    pub(super) fn of_topic_after(topic: &TopicLog, after: Position) -> Self {
+    pub(crate) fn of_topic_after(topic: &TopicLog, after: Position) -> Self {
         let next = topic.prev(topic.index_after(after));
         let to = next.unwrap_or_else(|| topic.first_prev().offset);
-        let unreplaced_to = if next.is_none() { to } else { Offset(0) };
-        Self { to, unreplaced_to, uncertain_to: topic.lost().offset.min(to) }
+        Self {
+            to,
+            unreplaced_to: if next.is_none() { to } else { Offset(0) },
+            uncertain_to: topic.lost().offset.min(to),
+            overflow_to: topic.overflow_to().min(to),
+            known_to: if to > topic.lost().offset { to } else { Offset(0) },
+            messages_max: if to > Offset(0) { topic.evicted().max(1) } else { 0 },
+        }
+    }
+
+    /// An unknown number of messages of a matching topic were evicted up to an offset.
+    pub(crate) const fn known(to: Offset, is_replaced: bool) -> Self {
+        Self {
+            to,
+            unreplaced_to: if is_replaced { Offset(0) } else { to },
+            uncertain_to: Offset(0),
+            overflow_to: to,
+            known_to: to,
+            messages_max: u64::MAX,
+        }
     }
 
     pub(crate) const fn uncertain(to: Offset) -> Self {
-        Self { to, unreplaced_to: to, uncertain_to: to }
+        Self {
+            to,
+            unreplaced_to: to,
+            uncertain_to: to,
+            overflow_to: to,
+            known_to: Offset(0),
+            messages_max: (to.0 > 0) as u64,
+        }
     }
 
     /// The losses of both.
@@ -43,6 +74,9 @@ impl Losses {
             to: self.to.max(other.to),
             unreplaced_to: self.unreplaced_to.max(other.unreplaced_to),
             uncertain_to: self.uncertain_to.max(other.uncertain_to),
+            overflow_to: self.overflow_to.max(other.overflow_to),
+            known_to: self.known_to.max(other.known_to),
+            messages_max: self.messages_max.saturating_add(other.messages_max),
         }
     }
 
@@ -52,6 +86,22 @@ impl Losses {
             to: self.to.min(end),
             unreplaced_to: self.unreplaced_to.min(end),
             uncertain_to: self.uncertain_to.min(end),
+            overflow_to: self.overflow_to.min(end),
+            known_to: self.known_to.min(end),
+            ..self
+        }
+    }
+
+    /// The opening gap that stands for these losses, and ends at an offset. The subscription has not lost those messages.
+    pub(super) fn as_opening_gap(self, end: Offset) -> Self {
+        let moved = |to: Offset| if to > Offset(0) { end } else { to };
+        Self {
+            to: end,
+            unreplaced_to: moved(self.unreplaced_to),
+            uncertain_to: Offset(0),
+            overflow_to: moved(self.overflow_to),
+            known_to: end,
+            messages_max: 0,
         }
     }
 }

@@ -15,6 +15,7 @@ use super::seek::Seek;
 use crate::broker::base::LogSlot;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::topic_log::{TopicLog, TopicLogName};
+use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
@@ -44,6 +45,8 @@ pub(crate) struct Replay {
     /// The last offset of the replay.
     pub(crate) to: Offset,
     pub(crate) kind: ReplayKind,
+    /// Set until the subscription has got its *opening gap*, which tells that earlier messages are gone, or is known to need none.
+    pub(crate) wants_opening_gap: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -61,6 +64,15 @@ pub(crate) enum ReplayKind {
 }
 
 impl Replay {
+    pub(crate) const fn new(kind: ReplayKind, to: Offset) -> Self {
+        Self { to, kind, wants_opening_gap: false }
+    }
+
+    /// All messages up to an offset, after a gap if earlier ones are known to be gone.
+    pub(crate) const fn from_beginning(to: Offset) -> Self {
+        Self { to, kind: ReplayKind::All(None), wants_opening_gap: true }
+    }
+
     /// The replay that a client has asked for, up to an offset.
     pub(crate) const fn requested(replay: multibeam_wire::Replay, to: Offset) -> Self {
         let kind = match replay {
@@ -68,7 +80,7 @@ impl Replay {
             multibeam_wire::Replay::Since(time_ms) => ReplayKind::Seek(Seek::Since(time_ms)),
             multibeam_wire::Replay::Recent(count) => ReplayKind::Seek(Seek::Recent { count, start: to }),
         };
-        Self { to, kind }
+        Self::new(kind, to)
     }
 
     /// Whether it passes over retained messages without a gap.
@@ -92,6 +104,24 @@ impl<E> Page<E> {
     pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> Page<F> {
         let messages = self.messages.into_iter().map(|(offset, message)| (offset, entry(message))).collect();
         Page { to: self.to, messages, losses: self.losses, replay: self.replay }
+    }
+
+    /// Lets the page end with the opening gap if its replay wants one, and if `gone` has messages that are known to have existed. The
+    /// gap takes the first offsets without a message. It is left for a later page if this one has no such offsets.
+    pub(crate) fn end_with_opening_gap(&mut self, after: Offset, gone: Losses) {
+        let Some(replay) = self.replay.as_mut().filter(|replay| replay.wants_opening_gap) else { return };
+        if gone.known_to == Offset(0) || mutations::on(Mutation::OpeningGapOmitted) {
+            return;
+        }
+        let follows = |((offset, _), expected): &(&(Offset, E), u64)| offset.0 == *expected;
+        let before_gap = self.messages.iter().zip(after.0 + 1..).take_while(follows).count();
+        let end = self.messages.get(before_gap).map_or(self.to, |(offset, _)| Offset(offset.0 - 1));
+        if end.0 > after.0 + before_gap as u64 {
+            replay.wants_opening_gap = false;
+            self.messages.truncate(before_gap);
+            self.to = end;
+            self.losses = self.losses.including(gone.as_opening_gap(end));
+        }
     }
 }
 
@@ -173,7 +203,7 @@ impl Collector<'_> {
         let mut examined = 0;
         let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| *block <= Block::of(to)) {
-            examined += self.logs.take_block(&self.request.name, block, &mut entries, &mut topics);
+            examined += self.logs.take_matching(&self.request.name, block, &mut entries, &mut topics);
             if !self.merge(&topics, block.end().min(to)) || examined >= step {
                 return examined;
             }
@@ -227,10 +257,12 @@ impl Logs {
             Some(ReplayKind::Values) => unreachable!("values are read by read_values"),
             // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss is a new one.
             Some(ReplayKind::All(_)) if has_one_topic => {
+                let gone = own_log.map_or(Losses::uncertain(evicted_to), Losses::of_topic);
+                page.to = gone.to.min(to).max(after.offset);
+                page.end_with_opening_gap(after.offset, gone);
                 page.replay = None;
-                let start = own_log.map_or(evicted_to, |log| log.first_prev().offset).min(to);
-                if start > after.offset {
-                    return Some((Page { to: start, ..page }, examined));
+                if page.to > after.offset {
+                    return Some((page, examined));
                 }
                 None
             }
@@ -246,19 +278,19 @@ impl Logs {
         if let Some(log) = own_log.filter(|_| after.offset < missed_to) {
             to = to.min(end_of_chain(log, *after, step).unwrap_or(to));
         }
-        page.losses = match since_start {
-            Some(losses) => losses,
-            None if has_one_topic => {
+        let wants_opening_gap = page.replay.is_some_and(|replay| replay.wants_opening_gap);
+        let gone = match since_start {
+            Some(_) if !wants_opening_gap => Losses::default(),
+            _ if has_one_topic => {
                 own_log.map_or(Losses::uncertain(evicted_to), |log| Losses::of_topic_after(log, *after))
             }
-            None if is_wide => match self.examine_topics(name, step)? {
+            _ if is_wide => match self.examine_topics(name, step)? {
                 LossTracker { unexamined: Some(_), .. } => return Some((page, step)),
                 tracker => tracker.all.including(uncertain),
             },
-            None => {
-                topics.iter().map(|slot| Losses::of_topic(&self[*slot])).fold(uncertain, Losses::including)
-            }
+            _ => topics.iter().map(|slot| Losses::of_topic(&self[*slot])).fold(uncertain, Losses::including),
         };
+        page.losses = since_start.unwrap_or(gone);
 
         let mut collector = Collector { logs: self, request, page, bytes_left: PAGE_BYTES_PER_STEP * step };
         if is_wide {
@@ -270,7 +302,12 @@ impl Logs {
         if !name.lane.is_whole() {
             examined += step - collector.bytes_left / PAGE_BYTES_PER_STEP;
         }
-        if let Some(Replay { to, kind: ReplayKind::All(baseline @ None) }) = &mut page.replay
+        page.end_with_opening_gap(after.offset, gone);
+        if let Some(replay) = &mut page.replay {
+            // Later losses are reported where they are.
+            replay.wants_opening_gap &= gone.known_to > Offset(0);
+        }
+        if let Some(Replay { to, kind: ReplayKind::All(baseline @ None), .. }) = &mut page.replay
             && page.to < *to
         {
             let slot = self.open_tracker(name)?;
@@ -294,11 +331,11 @@ impl Logs {
         Some((Page { to, messages, losses: Losses::default(), replay: *replay }, examined))
     }
 
-    /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts those of their topics that a filter
-    /// matches into `topics`. Returns the number of entries.
+    /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts their topics into `topics`. Returns the
+    /// number of entries.
     pub(super) fn take_block(
         &self,
-        name: &TopicLogName,
+        partition: PartitionId,
         block: Block,
         entries: &mut Peekable<impl Iterator<Item = (Block, LogSlot)>>,
         topics: &mut Vec<LogSlot>,
@@ -306,11 +343,22 @@ impl Logs {
         topics.clear();
         topics.extend(std::iter::from_fn(|| entries.next_if(|(of, _)| *of == block)).map(|(_, slot)| slot));
         let count = topics.len();
-        let is_match =
-            |log: &TopicLog| log.is_indexed && log.partition == name.partition && name.selects(&log.text);
-        topics.retain(|slot| self.at(*slot).is_some_and(is_match));
+        topics.retain(|slot| self.at(*slot).is_some_and(|log| log.is_indexed && log.partition == partition));
         topics.sort_unstable();
         topics.dedup();
+        count
+    }
+
+    /// As [`Logs::take_block`], for the topics that a filter matches.
+    pub(super) fn take_matching(
+        &self,
+        name: &TopicLogName,
+        block: Block,
+        entries: &mut Peekable<impl Iterator<Item = (Block, LogSlot)>>,
+        topics: &mut Vec<LogSlot>,
+    ) -> usize {
+        let count = self.take_block(name.partition, block, entries, topics);
+        topics.retain(|slot| name.selects(&self[*slot].text));
         count
     }
 
@@ -372,17 +420,22 @@ impl Logs {
         if !is_empty && prev == last && Block::of(last) == Block::of(offset) {
             return;
         }
-        self.index_name(slot);
-        let index = &mut self.partitions.entry(partition).or_default().topics;
         if !is_empty && prev > last {
+            let index = &mut self.partitions.entry(partition).or_default().topics;
             index.missed_to = prev.max(index.missed_to);
         }
-        let may_have_messages = |block: Block, listed: LogSlot| {
-            let is_retained = |log: &TopicLog| {
-                log.is_indexed && log.partition == partition && log.may_retain_up_to(block.end())
-            };
-            block == Block::of(offset) || self.table.at(listed).is_some_and(is_retained)
+        self.index_block(slot, Block::of(offset));
+    }
+
+    /// Lists a topic of this node's replica for the latest block.
+    pub(super) fn index_block(&mut self, slot: LogSlot, latest: Block) {
+        self.index_name(slot);
+        let partition = self[slot].partition;
+        let is_needed = |block: Block, listed: LogSlot| {
+            let needs_block =
+                |log: &TopicLog| log.is_indexed && log.partition == partition && log.needs_block(block);
+            block == latest || self.table.at(listed).is_some_and(needs_block)
         };
-        index.blocks.push(Block::of(offset), slot, may_have_messages);
+        self.partitions.entry(partition).or_default().topics.blocks.push(latest, slot, is_needed);
     }
 }

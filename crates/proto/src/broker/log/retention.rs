@@ -22,6 +22,9 @@ const FRAME_OVERHEAD: usize = 20;
 /// The most logs that one call of [`Logs::keep_within_budget`] moves to the pools of bursts, so that it takes a bounded time.
 const SPARED_MAX: usize = 64;
 
+/// The most logs that one call of [`Logs::expire`] looks at.
+const EXPIRED_LOGS_MAX: usize = 1024;
+
 impl Logs {
     /// The charge for the messages of a log.
     #[inline]
@@ -68,7 +71,7 @@ impl Logs {
         let has_capacity =
             |topic_log: &TopicLog| topic_log.frames().is_none_or(|frames| frames.has_capacity(bytes));
         if has_capacity(topic_log)
-            || !self.pools.is_short(topic_log.memory().max(bytes), self.bytes_max)
+            || !self.pools.is_short(topic_log.memory().max(bytes), self.budgets.messages)
             || topic_log.pool != PoolKind::Retained
             || topic_log.frames().is_some_and(Frames::has_several_segments)
             || !self.pools.is_largest(Self::messages_of(topic_log))
@@ -84,7 +87,7 @@ impl Logs {
     /// Returns whether it has done so.
     fn spare(&mut self, slot: LogSlot, now: Time) -> bool {
         let is_spared = self.limits_of(slot).is_young(&self[slot], now)
-            && self.pools.has_room_for_burst(self[slot].memory(), self.bytes_max);
+            && self.pools.has_room_for_burst(self[slot].memory(), self.budgets.messages);
         if is_spared {
             self.move_to_pool(slot, PoolKind::Burst);
         }
@@ -145,24 +148,29 @@ impl Logs {
         self.expiry.insert((tick, slot));
     }
 
-    /// Evicts messages that exceed the age limit of their class, surplus that is not young any more, and values whose time to live is over.
+    /// Evicts messages that exceed the age limit of their class or are spent, surplus that is not young any more, and values whose time to
+    /// live is over.
     pub(crate) fn expire(&mut self, now: Time) {
         self.values.expire(now);
-        while let Some((tick, slot)) = self.expiry.first().copied()
-            && u64::from(tick) * TICK_US <= now.0
-        {
+        for _ in 0..EXPIRED_LOGS_MAX {
+            let is_due = |(tick, _): &(u32, LogSlot)| u64::from(*tick) * TICK_US <= now.0;
+            let Some((_, slot)) = self.expiry.first().copied().filter(is_due) else { break };
             self.expiry.pop_first();
             self[slot].expires = 0;
             let mut too_old = 0;
             self.change(slot, 0, |topic_log, limits| {
-                let surplus = topic_log.evict_while(|log| limits.is_first_displaced(log, 0, now));
+                let surplus = evict_displaced(topic_log, limits, 0, now);
+                let mut spent = 0;
+                while limits.is_first_spent(topic_log, now) && topic_log.evict_spent() {
+                    spent += 1;
+                }
                 too_old =
                     topic_log.evict_while(|log| log.first().is_some_and(|it| limits.is_too_old(it, now)));
                 topic_log.tidy();
                 if !limits.is_young(topic_log, now) {
                     topic_log.pool = PoolKind::Retained;
                 }
-                surplus + too_old
+                surplus + spent + too_old
             });
             self.evictions.by_age += if self[slot].pool == PoolKind::Cache { 0 } else { too_old as u64 };
         }
@@ -179,7 +187,7 @@ impl Logs {
     /// Evicts messages until their memory is within the budget, see [`super::memory`].
     pub(crate) fn keep_within_budget(&mut self, now: Time) {
         let mut spared = 0;
-        while let Some(slot) = self.pools.next_to_shrink(self.bytes_max) {
+        while let Some(slot) = self.pools.next_to_shrink(self.budgets.messages) {
             let pool = self[slot].pool;
             let evicted = match pool {
                 PoolKind::Burst if self.limits_of(slot).has_surplus(&self[slot]) => {
@@ -224,9 +232,27 @@ fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) -> usiz
     // The message was received a moment ago. If it is older, a timer evicts what this leaves.
     let now = arrival.entry.ingress.at_age(Duration::ZERO);
     // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics by pages.
-    let is_purge = arrival.entry.is_purge();
+    let purged = if arrival.entry.is_purge() { topic_log.evict_while(|_| true) } else { 0 };
     // Evict first, because one message above the limit would double the memory of the index.
-    let evicted = topic_log.evict_while(|log| is_purge || limits.is_first_displaced(log, 1, now));
+    let evicted = purged + evict_displaced(topic_log, limits, 1, now);
+    if arrival.prev > topic_log.last().offset {
+        topic_log.note_overflow(arrival.prev);
+    }
     topic_log.append(arrival);
-    evicted + topic_log.evict_while(|log| limits.is_first_displaced(log, 0, now))
+    evicted + evict_displaced(topic_log, limits, 0, now)
+}
+
+/// Evicts the messages that have to make room, after `added` further ones. Returns their number.
+#[inline]
+fn evict_displaced(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time) -> usize {
+    let mut evicted = 0;
+    while limits.is_first_displaced(topic_log, added, now) {
+        let has_evicted =
+            if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() };
+        if !has_evicted {
+            break;
+        }
+        evicted += 1;
+    }
+    evicted
 }

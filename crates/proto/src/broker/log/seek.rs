@@ -22,6 +22,14 @@ pub(crate) enum Seek {
     Recent { count: u32, start: Offset },
 }
 
+impl Replay {
+    /// How a replay goes on once the search for recent messages is over. The oldest one comes after `start`, and `missing` more were
+    /// asked for. In that case the subscription begins with the oldest retained message, and has to learn whether earlier ones are gone.
+    pub(crate) const fn after_recent(missing: u32, start: Offset) -> Self {
+        if missing > 0 { Self::from_beginning(start) } else { Self::new(ReplayKind::Skip, start) }
+    }
+}
+
 struct Search<'a> {
     logs: &'a Logs,
     seek: Seek,
@@ -76,7 +84,7 @@ impl Search<'_> {
             logs.partitions[&name.partition].topics.blocks.back_from(Block::of(self.to)).peekable();
         let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| block.end() > after) {
-            let listed = logs.take_block(name, block, &mut entries, &mut topics);
+            let listed = logs.take_matching(name, block, &mut entries, &mut topics);
             if !self.walk(&topics, block.after().max(after)) {
                 return;
             }
@@ -105,7 +113,7 @@ impl Logs {
         let after = request.after.offset;
         // A resuming client has already passed the start. A new search would skip messages evicted since then without reporting a gap.
         if matches!(seek, Seek::Recent { .. }) && after > Offset(0) {
-            return (Replay { to: after, kind: ReplayKind::Skip }, 0);
+            return (Replay::new(ReplayKind::Skip, after), 0);
         }
         let mut search = Search { logs: self, seek, to, is_found: false, examined: 0, step, now };
         match topics {
@@ -113,11 +121,9 @@ impl Logs {
             None => search.scan(&request.name, after),
         }
         let replay = match search.seek {
-            seek if !search.is_found && search.to > after => {
-                Replay { to: search.to, kind: ReplayKind::Seek(seek) }
-            }
-            Seek::Since(_) => Replay { to: search.to, kind: ReplayKind::Skip },
-            Seek::Recent { start, .. } => Replay { to: start, kind: ReplayKind::Skip },
+            seek if !search.is_found && search.to > after => Replay::new(ReplayKind::Seek(seek), search.to),
+            Seek::Since(_) => Replay::new(ReplayKind::Skip, search.to),
+            Seek::Recent { count, start } => Replay::after_recent(count, start),
         };
         (replay, search.examined)
     }

@@ -39,9 +39,14 @@ impl IndexEntry {
         self.ttl_ms
     }
 
+    /// When its time to live is over, if it has one.
+    pub(super) fn expires_at(&self) -> Option<Time> {
+        (self.ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms.into())))
+    }
+
     /// What is left of its time to live, if it has one.
     pub(crate) fn time_left(&self, now: Time) -> Option<Duration> {
-        (self.ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms.into())).since(now))
+        self.expires_at().map(|at| at.since(now))
     }
 
     pub(crate) fn expired(&self, now: Time) -> bool {

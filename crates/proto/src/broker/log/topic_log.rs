@@ -14,9 +14,12 @@
 //! The original log of a topic in memory has its history. Other logs only have copies of the latest messages, which all their
 //! subscribers share, see [`super::limits`]. They read earlier ones from the topics, see [`super::pages`].
 
+use super::blocks::Block;
 use super::idle::Kept;
+use super::losses::Losses;
 use super::memory::{Owner, PoolKind};
 use crate::broker::base::entry::Entry;
+use crate::broker::base::entry::QOS_HEADER;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
@@ -207,6 +210,8 @@ pub(crate) struct TopicLog {
     start: Offset,
     /// Whole topics were evicted up to here, so a reported gap may not contain any message.
     uncertain_to: Offset,
+    /// The messages that are gone after this offset had expired, or were promised only for a short time. No subscriber has lost them.
+    overflow_to: Offset,
     head: Offset,
     head_prev: Offset,
     first_index: u64,
@@ -263,6 +268,7 @@ impl TopicLog {
             generation: state.generation,
             start: state.start,
             uncertain_to: state.uncertain_to,
+            overflow_to: state.start,
             head: state.head,
             head_prev: state.head_prev,
             first_index: 0,
@@ -292,6 +298,7 @@ impl TopicLog {
         if !self.has_state() {
             self.generation = state.generation;
             self.start = state.start;
+            self.overflow_to = state.start;
             self.uncertain_to = state.uncertain_to;
         }
         if state.head > self.head || self.head == Offset(0) {
@@ -319,10 +326,34 @@ impl TopicLog {
         Position { generation: self.generation, offset: self.uncertain_to }
     }
 
+    /// Lets a log without messages begin where the same log of another replica does.
+    pub(super) fn adopt(&mut self, losses: &Losses) {
+        self.begin_after(losses.to);
+        self.uncertain_to = losses.uncertain_to;
+        self.overflow_to = losses.overflow_to;
+        self.first_index = self.first_index.max(losses.messages_max.min(losses.to.0));
+    }
+
+    /// The offset after which only expired messages are missing.
+    pub(super) const fn overflow_to(&self) -> Offset {
+        self.overflow_to
+    }
+
+    /// Records that messages up to an offset are missing although they had not expired.
+    pub(crate) fn note_overflow(&mut self, to: Offset) {
+        self.overflow_to = to;
+    }
+
+    /// The number of messages that this log has had and does not have any more.
+    pub(crate) const fn evicted(&self) -> u64 {
+        self.first_index
+    }
+
     fn begin_after(&mut self, start: Offset) {
         self.first_index = self.next_index();
         self.frames = None;
         self.start = start;
+        self.overflow_to = start;
         self.head = start;
         self.head_prev = start;
         self.invariants();
@@ -366,6 +397,15 @@ impl TopicLog {
 
     /// Evicts the oldest message. Returns false if there is none.
     pub(crate) fn evict(&mut self) -> bool {
+        let has_evicted = self.evict_spent();
+        if has_evicted {
+            self.overflow_to = self.overflow_to.max(self.start);
+        }
+        has_evicted
+    }
+
+    /// As [`TopicLog::evict`], for a message that no subscriber can expect any more. Its gap has the reason `Expired`.
+    pub(super) fn evict_spent(&mut self) -> bool {
         let Some(IndexEntry { offset, .. }) = self.frames.as_mut().and_then(|frames| frames.pop_front())
         else {
             return false;
@@ -396,6 +436,13 @@ impl TopicLog {
     /// The oldest message.
     pub(super) fn first(&self) -> Option<&IndexEntry> {
         self.frames()?.first()
+    }
+
+    /// Whether the oldest message was published with QoS 0.
+    pub(super) fn is_first_at_most_once(&self) -> bool {
+        self.message(self.first_index).is_some_and(|(_, delivery)| {
+            delivery.metadata.headers.iter().any(|header| header == (QOS_HEADER, "0"))
+        })
     }
 
     /// Frees the unused memory if that is at least a quarter. Otherwise it evicts the older half of the messages, but no more than
@@ -454,9 +501,9 @@ impl TopicLog {
         self.frames().map_or(0, Frames::len)
     }
 
-    /// False if the log certainly has no message up to an offset. It does not read the messages, which saves a cache miss.
-    pub(super) fn may_retain_up_to(&self, offset: Offset) -> bool {
-        self.start < offset.min(self.head)
+    /// Whether the log may have a message in a block, or has its head there. It does not read the messages, which saves a cache miss.
+    pub(super) fn needs_block(&self, block: Block) -> bool {
+        self.start < block.end().min(self.head) || Block::of(self.head) == block
     }
 
     pub(crate) fn head(&self) -> Position {
@@ -679,6 +726,8 @@ impl TopicLog {
             GapReason::Generation
         } else if to.offset <= self.uncertain_to {
             GapReason::Uncertain
+        } else if cursor.offset >= self.overflow_to {
+            GapReason::Expired
         } else {
             GapReason::Overflow
         }

@@ -18,7 +18,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// Maximum number of values in a partition. The list of their offsets has to fit into a snapshot chunk.
-const PARTITION_VALUES_MAX: usize = 1 << 18;
+const PARTITION_VALUES_MAX: usize = 1 << 23;
 
 /// Memory of the index entries of a value, and of those of its user.
 const INDEX_BYTES: usize = 192;
@@ -110,7 +110,7 @@ impl Values {
         }
     }
 
-    fn remove_if(&mut self, partition: PartitionId, is_gone: impl Fn(Offset, &Entry) -> bool) {
+    fn remove_if(&mut self, partition: PartitionId, mut is_gone: impl FnMut(Offset, &Arc<Entry>) -> bool) {
         let gone = self.after(partition, Offset(0)).filter(|(offset, value)| is_gone(*offset, value));
         for offset in gone.map(|(offset, _)| offset).collect::<Vec<_>>() {
             self.remove(partition, offset);
@@ -123,11 +123,21 @@ impl Values {
         self.partitions.remove(&partition);
     }
 
-    /// Removes the values whose topics belong to another partition after a change of the classes.
-    pub(super) fn remove_moved(&mut self, partition_of: impl Fn(&str) -> PartitionId) {
+    /// Removes the values whose topics belong to another partition after a change of the classes. Returns them with the partitions that
+    /// they were in.
+    pub(super) fn remove_moved(
+        &mut self,
+        partition_of: impl Fn(&str) -> PartitionId,
+    ) -> Vec<(PartitionId, Arc<Entry>)> {
+        let mut moved = Vec::new();
         for partition in self.partitions.keys().copied().collect::<Vec<_>>() {
-            self.remove_if(partition, |_, value| partition_of(&value.topic) != partition);
+            self.remove_if(partition, |_, value| {
+                let has_moved = partition_of(&value.topic) != partition;
+                moved.extend(has_moved.then(|| (partition, Arc::clone(value))));
+                has_moved
+            });
         }
+        moved
     }
 
     /// Removes some of the values whose time to live is over.
@@ -227,6 +237,12 @@ impl Values {
         Some(offsets.scan(0, |before, offset| Some(offset - std::mem::replace(before, offset))).collect())
     }
 
+    /// An upper bound for the length of [`Values::kept`].
+    pub(crate) fn kept_len_max(&self, partition: PartitionId, from: Offset) -> usize {
+        let values = self.partitions.get(&partition).filter(|values| values.removed_to > from);
+        values.map_or(0, |values| values.by_offset.len())
+    }
+
     /// Removes the values that are not in a list of [`Values::kept`], which has come with the chunk that ends at `to`.
     pub(crate) fn keep_only(&mut self, partition: PartitionId, kept: &[u64], to: Offset) {
         let mut last = Offset(0);
@@ -234,9 +250,10 @@ impl Values {
             last.0 = last.0.saturating_add(*distance);
             last
         };
-        let kept: Vec<Offset> = kept.iter().map(next).collect();
+        let mut kept = kept.iter().map(next).peekable();
         self.remove_if(partition, |offset, _| {
-            kept.binary_search(&offset).is_err() && !mutations::on(Mutation::DeletedValueKept)
+            while kept.next_if(|kept| *kept < offset).is_some() {}
+            kept.peek() != Some(&offset) && !mutations::on(Mutation::DeletedValueKept)
         });
         let values = self.partitions.entry(partition).or_default();
         values.removed_to = to.max(values.removed_to);
@@ -249,6 +266,11 @@ impl Values {
     /// Memory of the values and their indexes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.iter().map(Shares::total).sum()
+    }
+
+    /// The limit that the values of clients, or the internal ones, would just reach.
+    pub(super) fn budget_used(&self) -> usize {
+        self.bytes[0].total().max(INTERNAL_SHARE * self.bytes[1].total())
     }
 
     pub(super) fn invariants(&self) {

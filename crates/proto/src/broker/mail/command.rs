@@ -406,8 +406,8 @@ pub struct PeerMessages {
 /// Bytes before each message: two 32-bit numbers, big-endian.
 pub const PEER_PREFIX_BYTES: usize = 8;
 
-/// Maximum size of one message between home shards, without its prefix.
-pub const PEER_MESSAGE_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of one message between home shards, without its prefix. The largest is a snapshot chunk that lists all last values.
+pub const PEER_MESSAGE_BYTES_MAX: usize = 40 << 20;
 
 /// A publish on its way to the home shard of its partition, or of the partitions of its keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

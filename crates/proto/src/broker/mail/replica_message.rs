@@ -4,7 +4,9 @@
 //! read after one of the next link.
 
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
+use crate::broker::log::losses::Losses;
 use multibeam_wire::{Generation, Offset, ProducerId};
+use smol_str::SmolStr;
 use std::sync::Arc;
 
 /// An entry that borrows from the receive buffer.
@@ -28,6 +30,15 @@ pub struct Retained<E = Arc<Entry>> {
     pub prev: Offset,
     /// The message, without its producer's sequence number.
     pub entry: E,
+}
+
+/// Where the log of a topic begins, and why its earlier messages are gone.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct TopicStart {
+    pub topic: SmolStr,
+    /// The offset of its first message, or its head if it has none.
+    pub listed_at: Offset,
+    pub losses: Losses,
 }
 
 /// Topics without messages in one chunk.
@@ -63,6 +74,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub retained: Vec<Retained<E>>,
     /// Topics whose messages up to an offset are not retained, each with that offset. Those without any message are always listed.
     pub emptied: Vec<(String, Offset)>,
+    /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by [`TopicStart::listed_at`].
+    pub starts: Vec<TopicStart>,
     /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
     /// Sequence numbers of producers, including those of evicted messages, sorted by offset.
@@ -140,6 +153,7 @@ impl<E> SnapshotChunk<E> {
             to,
             retained,
             emptied,
+            starts,
             evicted_to,
             numbers,
             has_evicted_producers,
@@ -158,6 +172,7 @@ impl<E> SnapshotChunk<E> {
             to,
             retained,
             emptied,
+            starts,
             evicted_to,
             numbers,
             has_evicted_producers,
@@ -178,5 +193,11 @@ impl<E> SnapshotChunk<E> {
         self.from < self.to
             && last.is_some_and(|last| last <= self.to)
             && self.emptied.iter().all(|(_, to)| *to <= self.to)
+            && self.starts.is_sorted_by_key(|start| start.listed_at)
+            && self.starts.iter().all(|start| {
+                self.from < start.listed_at
+                    && start.listed_at <= self.to
+                    && start.losses.to <= start.listed_at
+            })
     }
 }

@@ -1,5 +1,6 @@
 //! CONNECT: admits the client, claims its session, restores its subscriptions, and sends CONNACK.
 
+use super::connection::NAME_BYTES_MAX;
 use super::connection::{Setup, SetupStep, Terms, Wait};
 use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
 use super::ownership::Ownership;
@@ -118,6 +119,7 @@ impl Mqtt<'_> {
         let request = Request { key, is_clean: connect.is_clean, expiry_s, will };
         let connection = self.connection(id);
         connection.terms = Terms::of(connect);
+        connection.name = connect.client_id[..connect.client_id.floor_char_boundary(NAME_BYTES_MAX)].into();
         connection.received_at = now;
         let setup = connection.setup.insert(Setup::new(SetupStep::Restoring(0), now));
         if request.will.is_some() || expiry_s > 0 {

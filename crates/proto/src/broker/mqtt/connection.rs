@@ -30,10 +30,15 @@ const IN_FLIGHT_MAX: u32 = 256;
 /// The low bits of a sequence number count the publishes of a connection, and the others count the connections of its session.
 const PUBLISH_BITS: u32 = 40;
 
+/// The part of a client id that is kept for the log.
+pub(super) const NAME_BYTES_MAX: usize = 64;
+
 /// Its size determines the memory per idle connection, so state that only some connections need is boxed.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(super) terms: Terms,
+    /// The client id for the log, cut to [`NAME_BYTES_MAX`].
+    pub(super) name: SmolStr,
     pub(super) producer: Producer,
     pub(super) session: Session,
     pub(super) ownership: Ownership,
@@ -189,6 +194,7 @@ impl Connection {
     pub(super) fn new(version: Version, nonce: u64, accepted_at: Time) -> Self {
         Self {
             terms: Terms::new(version),
+            name: SmolStr::default(),
             producer: Producer { nonce, last_number: 0 },
             session: Session::default(),
             ownership: Ownership::default(),
@@ -317,8 +323,13 @@ impl Connection {
     /// Returns the bytes that were charged for the connection, and those that have to be charged now.
     pub(super) fn update_charge(&mut self) -> (usize, usize) {
         let extras = self.extras.as_deref().map_or(0, Extras::bytes);
-        let bytes =
-            size_of::<Self>() + self.ownership.bytes() + self.replies.bytes() + extras + self.session.bytes();
+        let name = if self.name.is_heap_allocated() { 2 * size_of::<usize>() + self.name.len() } else { 0 };
+        let bytes = size_of::<Self>()
+            + name
+            + self.ownership.bytes()
+            + self.replies.bytes()
+            + extras
+            + self.session.bytes();
         (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)
     }
 }

@@ -4,6 +4,7 @@ use super::connection::{Connection, Terms};
 use super::output::Limits;
 use super::session::{GAP_FILTER, Packet, Place, Stage, number_of};
 use super::{Buffers, message};
+use crate::broker::base::SubIndex;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
@@ -64,10 +65,10 @@ impl Sink for Deliveries<'_> {
     fn message(
         &mut self,
         from: &mut Outgoing<'_>,
-        _source: &CursorView<'_>,
+        source: &CursorView<'_>,
         message: Offered<'_>,
     ) -> Result<(), Blocked> {
-        self.write_message(from, message).map_err(|Waits| self.blocked())?;
+        self.write_message(from, source.sub, message).map_err(|Waits| self.blocked())?;
         self.pass(message.position(), from.now());
         Ok(())
     }
@@ -187,12 +188,18 @@ impl<'a> Deliveries<'a> {
         publish.encoded_len(terms.version) > terms.packet_bytes_max as usize
     }
 
-    fn write_message(&mut self, from: &Outgoing<'_>, message: Offered<'_>) -> Result<(), Waits> {
+    fn write_message(
+        &mut self,
+        from: &mut Outgoing<'_>,
+        sub: SubIndex,
+        message: Offered<'_>,
+    ) -> Result<(), Waits> {
         let (entry, delivery) = message.decode();
         let Some(flags) = self.prepare(from, message, entry, &delivery) else { return Ok(()) };
         if self.is_too_long(&packet_of(self.buffers, flags, delivery.body)) {
             let to = message.position();
             self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
+            from.record_loss(sub, "larger than the client allows", 1);
         } else if let Some(flags) = self.assign_id(from, message, flags)? {
             packet_of(self.buffers, flags, delivery.body).encode(self.connection.terms.version, self.out);
         }

@@ -11,6 +11,8 @@
 //!
 //! A client with a No Local subscription also marks its messages with its public id in `$origin`.
 
+use crate::broker::base::entry::MOVED_HEADER;
+use crate::broker::base::entry::QOS_HEADER;
 use crate::broker::base::identity::ClientId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +21,6 @@ use multibeam_wire::limits::{HEADER_NAME_BYTES_MAX, HEADERS_BYTES_MAX};
 use multibeam_wire::mqtt::{Property, Publish, Qos, Value};
 use smallvec::SmallVec;
 
-const QOS: &str = "$qos";
 const ORIGIN: &str = "$origin";
 const CONTENT_TYPE: &str = "content-type";
 const RESPONSE_TOPIC: &str = "response-topic";
@@ -38,9 +39,9 @@ pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<ClientId>, ou
     out.clear();
     let mut put = |name: &str, value: &str| Headers::encode([(name, value)], out).as_bytes().len();
     match publish.qos {
-        Qos::AtMostOnce => _ = put(QOS, "0"),
+        Qos::AtMostOnce => _ = put(QOS_HEADER, "0"),
         Qos::AtLeastOnce => {}
-        Qos::ExactlyOnce => _ = put(QOS, "2"),
+        Qos::ExactlyOnce => _ = put(QOS_HEADER, "2"),
     }
     if let Some(origin) = origin {
         _ = put(ORIGIN, &origin.to_string());
@@ -92,8 +93,8 @@ pub(super) fn ttl_ms(publish: &Publish<'_>) -> Option<u32> {
 /// The QoS with which a message was published.
 pub(super) fn qos_of(headers: Headers<'_>) -> Qos {
     match headers.iter().next() {
-        Some((QOS, "0")) => Qos::AtMostOnce,
-        Some((QOS, "2")) => Qos::ExactlyOnce,
+        Some((QOS_HEADER, "0")) => Qos::AtMostOnce,
+        Some((QOS_HEADER, "2")) => Qos::ExactlyOnce,
         Some(_) | None => Qos::AtLeastOnce,
     }
 }
@@ -116,7 +117,7 @@ pub(super) fn encode_properties(headers: Headers<'_>, out: &mut Vec<u8>) {
                 Property::CorrelationData.put(Value::Bytes(&STANDARD.decode(value).unwrap_or_default()), out)
             }
             PAYLOAD_FORMAT => Property::PayloadFormat.put(Value::Number((value == "1").into()), out),
-            QOS | ORIGIN => {}
+            QOS_HEADER | ORIGIN | MOVED_HEADER => {}
             _ => {
                 let escaped = name.starts_with(USER_PREFIX).then(|| value.split_once(':')).flatten();
                 let pair = escaped.and_then(|(length, both)| both.split_at_checked(length.parse().ok()?));

@@ -20,6 +20,7 @@ use crate::class::{PartitionId, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Offset, Position};
+use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -194,7 +195,7 @@ impl Partitions<'_> {
             self.state.storage.check_capacity(entry, is_known)?;
         }
         if entry.properties.is_last_value
-            && !self.logs.values.has_capacity(partition, entry, self.turn.config.values_bytes_max)
+            && !self.logs.values.has_capacity(partition, entry, self.logs.budgets.values)
         {
             return Err(ErrorCode::ValuesFull);
         }
@@ -265,7 +266,11 @@ impl Partitions<'_> {
                     Some(entry.content()),
                 );
                 // Not those of probes and groups, so that an idle node shows none.
-                self.turn.stats.add(Stat::Stored, u64::from(!is_internal(&entry.topic)));
+                if !is_internal(&entry.topic) {
+                    let is_unpartitioned = self.turn.config.classes.class(partition.class).partitions == 1;
+                    self.turn.stats.add(Stat::Stored, 1);
+                    self.turn.stats.add(Stat::StoredUnpartitioned, is_unpartitioned.into());
+                }
             }
             Committed::Reset(_) | Committed::Restored(..) => known.reset(),
             Committed::Snapshot(_) => {}
@@ -279,10 +284,10 @@ impl Partitions<'_> {
         &mut self,
         partition: PartitionId,
         offset: Offset,
-        entry: &Entry,
+        topic: &SmolStr,
     ) -> Option<LogSlot> {
-        let slot = self.logs.find_known(&entry.topic).or_else(|| {
-            let name = TopicLogName::of_topic(entry.topic.clone(), partition);
+        let slot = self.logs.find_known(topic).or_else(|| {
+            let name = TopicLogName::of_topic(topic.clone(), partition);
             name.is_placed(&self.turn.config.classes)
                 .then(|| self.state.open_log(self.logs, self.turn, &name))
         });

@@ -5,7 +5,10 @@ use super::state::AppliedSnapshot;
 use super::{Partitions, PartitionsState};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, work};
+use crate::broker::log::chunks::Found;
+use crate::broker::log::losses::Losses;
 use crate::broker::mail::replica_message::EMPTIED_MAX;
+use crate::broker::mail::replica_message::TopicStart;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -21,8 +24,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Replaces [`CHUNK_BYTES`] if there are so many topics or producers that it takes long to find the messages.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// Offsets that are searched for the messages of one chunk, so that the time does not grow with the whole partition.
-const CHUNK_OFFSETS: u64 = 4 << 10;
+/// Messages and entries of the index that are examined for one chunk, so that the time does not grow with the whole partition.
+const EXAMINED_MAX: usize = 4 << 10;
 
 /// Sequence numbers of producers in one chunk.
 const NUMBERS_MAX: usize = 4 << 10;
@@ -124,45 +127,32 @@ impl Partitions<'_> {
         let time_ms = known.times.last_ms();
         let last_entry = known.replication.last_committed();
         let mut evicted_to = self.logs.evicted_to(partition, known.generation());
-        let mut looked_at = self.state.producers.len();
-        let mut found = Vec::new();
-        let mut emptied = Vec::new();
-        let end = Offset(from.0 + CHUNK_OFFSETS);
-        for slot in self.logs.of_partition(partition, false, 0).take_while(|_| stored.is_none()) {
-            let log = &self.logs[slot];
-            looked_at += 1;
-            if log.filter {
-                continue;
-            }
-            for index in log.index_after(log.position(from))..log.next_index() {
-                let offset = log.offset(index).expect("the index is in the log");
-                if offset > end {
-                    to = to.min(Offset(offset.0 - 1));
-                    break;
-                }
-                found.push((offset, slot, index));
-            }
-            if log.len() == 0 && log.head().offset > from {
-                emptied.push((log.text.to_string(), log.head().offset));
-            }
-        }
+        let mut looked_at = self.state.producers.len() + self.logs.values.kept_len_max(partition, from);
+        let mut found = Found::default();
         if let Some(stored) = &stored {
             to = stored.to;
             evicted_to = stored.evicted_to;
+        } else {
+            found = self.logs.find_chunk(partition, from, to, EXAMINED_MAX);
+            to = found.to;
+        }
+        self.turn.work += (self.state.producers.len() + found.examined + found.messages.len()) as u64;
+        if evicted_to > from {
+            // The replica has to look at all its topics for such a chunk.
+            looked_at += self.logs.count_of_partition(partition);
         }
         let bytes_max = (8 * looked_at).clamp(CHUNK_BYTES, CHUNK_BYTES_MAX);
-        self.turn.work += (looked_at + found.len()) as u64;
         let mut numbers = self.state.producers.numbers_between(history, from, to);
         if mutations::on(Mutation::NumbersNotSent) {
             numbers.clear();
         }
         cut(&mut numbers, NUMBERS_MAX, |(_, _, offset)| *offset, &mut to);
-        cut(&mut emptied, EMPTIED_MAX, |(_, head)| *head, &mut to);
+        cut(&mut found.starts, EMPTIED_MAX, |(listed_at, _)| *listed_at, &mut to);
         let mut values = self.read_values(partition, from, &mut to, bytes_max);
-        found.sort_unstable();
+        found.messages.sort_unstable();
         let mut retained = Vec::new();
         let mut bytes = 0;
-        for (offset, slot, index) in found {
+        for (offset, slot, index) in found.messages {
             if offset > to || bytes >= bytes_max {
                 to = to.min(Offset(offset.0 - 1));
                 break;
@@ -175,7 +165,7 @@ impl Partitions<'_> {
             self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
             retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });
         }
-        emptied.retain(|(_, head)| *head <= to);
+        let (starts, mut emptied) = self.read_starts(&found.starts, to);
         if let Some(stored) = stored {
             retained = stored.retained.into_iter().take_while(|retained| retained.offset <= to).collect();
             emptied =
@@ -191,6 +181,7 @@ impl Partitions<'_> {
             to,
             retained,
             emptied,
+            starts,
             evicted_to: evicted_to.min(to),
             numbers,
             has_evicted_producers,
@@ -199,6 +190,25 @@ impl Partitions<'_> {
             time_ms,
             last_entry: last_entry.filter(|entry| entry.offset() == to),
         }
+    }
+
+    /// The starts of these logs for a chunk that ends at `to`, and the heads of those without messages.
+    fn read_starts(
+        &self,
+        found: &[(Offset, LogSlot)],
+        to: Offset,
+    ) -> (Vec<TopicStart>, Vec<(String, Offset)>) {
+        let mut starts = Vec::new();
+        let mut emptied = Vec::new();
+        for (listed_at, slot) in found.iter().copied().take_while(|(listed_at, _)| *listed_at <= to) {
+            let log = &self.logs[slot];
+            let losses = Losses::of_topic_after(log, log.position(Offset(0)));
+            starts.push(TopicStart { topic: log.text.clone(), listed_at, losses });
+            if log.len() == 0 {
+                emptied.push((log.text.to_string(), listed_at));
+            }
+        }
+        (starts, emptied)
     }
 
     /// The values for a chunk, up to about `bytes_max`. The chunk then ends at `to`.
@@ -247,15 +257,23 @@ impl Partitions<'_> {
         let emptied: BTreeMap<&str, Offset> =
             chunk.emptied.iter().map(|(topic, head)| (&**topic, *head)).collect();
         let mut losses = Vec::new();
-        for slot in self.logs.of_partition(partition, false, 0) {
+        let affected: Vec<LogSlot> = if chunk.evicted_to > chunk.from {
+            self.logs.of_partition(partition, false, 0).collect()
+        } else {
+            let topics = emptied.keys().filter_map(|topic| self.logs.find_topic(topic));
+            let topics = topics.filter(|slot| self.logs[*slot].partition == partition);
+            topics.chain(self.logs.filters_of_partition(partition)).collect()
+        };
+        for slot in affected {
             let log = &self.logs[slot];
+            let is_unknown = log.len() == 0 && log.head() <= log.lost();
             self.turn.work += 1;
             let lost = match emptied.get(&*log.text) {
                 _ if log.filter => evicted,
                 Some(head) => *head,
                 None if chunk.evicted_to > chunk.from
                     && !retained.contains(&*log.text)
-                    && (has_grown || log.len() == 0 || log.head().offset <= began) =>
+                    && (has_grown || is_unknown || log.head().offset <= began) =>
                 {
                     chunk.evicted_to
                 }
@@ -288,7 +306,12 @@ impl Partitions<'_> {
                 self.logs.values.apply(partition, *offset, value);
             }
         }
-        let offset = chunk.emptied.iter().map(|(_, head)| *head).fold(chunk.evicted_to, Offset::max);
+        let without_log = chunk.emptied.iter().filter(|(topic, _)| {
+            self.logs
+                .find_topic(topic)
+                .is_none_or(|slot| self.logs[slot].is_cache(self.turn.config.classes.class(partition.class)))
+        });
+        let offset = without_log.map(|(_, head)| *head).fold(chunk.evicted_to, Offset::max);
         self.logs.note_evicted(
             partition,
             Position { generation: self.state.known(partition).generation(), offset },

@@ -193,7 +193,8 @@ impl Shard {
     /// Publishes on their way to the former partition of their topic are refused.
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
-        self.logs.set_classes(Arc::clone(classes));
+        let moved = self.logs.set_classes(Arc::clone(classes));
+        self.services.move_values(moved, &self.turn);
         self.cut.class_change = Some(self.broker().begin_class_change(&before));
         for partition in self.partitions.ids() {
             for reply in self.partitions().refuse_moved(partition) {

@@ -11,6 +11,7 @@ use crate::broker::mail::login::Login;
 use crate::broker::mail::query::SocketId;
 use crate::broker::native::{FrameRange, Output, Staged};
 use crate::broker::sse::StreamRules;
+use crate::broker::subscription::Loss;
 use crate::broker::subscription::SubscriptionsState;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -286,6 +287,14 @@ impl Shard {
     /// The next client that was refused because of its token, its rights or a limit. The admin thread logs those of the HTTP API.
     pub fn poll_denial(&mut self) -> Option<Denial> {
         std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
+    }
+
+    /// The next report of messages that a client has missed. Only a few are kept, so they have to be polled in each turn.
+    pub fn poll_loss(&mut self) -> Option<Loss> {
+        let loss = self.subscriptions.poll_loss()?;
+        let mqtt_id =
+            self.clients.get(loss.connection).and_then(|_| self.protocols.mqtt.name_of(loss.connection));
+        Some(Loss { mqtt_id, ..loss })
     }
 
     /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at least one frame if there is any

@@ -65,11 +65,21 @@ fn partition_info(epoch: u64, generation: u64, in_sync: &[u64], placed: &[u64]) 
 
 /// A partition whose home is shard 0, and topics `a.N` in it.
 fn partition() -> (PartitionId, impl Iterator<Item = String>) {
-    let classes = ClassSet::default();
+    let classes = classes();
     let topics = (0..).map(|n| format!("a.{n}"));
     let partition =
         topics.clone().map(|topic| classes.partition_of(&topic)).find(|id| id.home(2) == ShardId(0)).unwrap();
     (partition, topics.filter(move |topic| classes.partition_of(topic) == partition))
+}
+
+/// The built-in classes, with a catch-all that has partitions on both shards.
+fn classes() -> ClassSet {
+    let retain = crate::Retention { messages: 256, ..crate::catch_all().retain };
+    ClassSet::new(vec![crate::Class { partitions: 16, retain, ..crate::catch_all() }]).unwrap()
+}
+
+fn config() -> ShardConfig {
+    ShardConfig { classes: classes().into(), ..ShardConfig::default() }
 }
 
 fn topic() -> String {
@@ -166,9 +176,7 @@ impl Nodes {
     fn new(count: u64) -> Self {
         let mut nodes = Self {
             now: NOW,
-            shards: (1..=count)
-                .map(|node| (node, shard(ShardConfig::default(), routes(node, 0, []))))
-                .collect(),
+            shards: (1..=count).map(|node| (node, shard(config(), routes(node, 0, [])))).collect(),
             partition: partition().0,
             sent: Vec::new(),
             read: BTreeMap::new(),

@@ -181,9 +181,11 @@ impl Writer<'_> {
             let Some(topic) = cursors().next().map(|cursor| cursor.log.text.as_str()) else { continue };
             let partitions: Vec<_> =
                 cursors().filter(|cursor| cursor.is_waiting).map(|cursor| cursor.log.partition).collect();
+            let started = cursors().filter(|cursor| !cursor.is_waiting);
+            let generation = started.map(|cursor| cursor.log.generation()).max();
             let events = [
                 (!partitions.is_empty()).then_some(Event::Unreachable { topic, partitions: &partitions }),
-                cursors().any(|cursor| !cursor.is_waiting).then_some(Event::Subscribed { topic }),
+                generation.is_some().then_some(Event::Subscribed { topic, generation }),
             ];
             for event in events.into_iter().flatten() {
                 write_event(event, self.out);

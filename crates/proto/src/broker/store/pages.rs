@@ -42,9 +42,17 @@ struct LossCounter {
     /// The end of a replay, and the time at which it began. What was not retained even then does not count as lost.
     replay: Option<(Offset, u64)>,
     losses: Losses,
+    /// Also includes what was gone before the replay began.
+    gone: Losses,
+    /// Up to here, it is not known whether a topic had messages that it has no record of.
+    evicted_to: Offset,
 }
 
 impl LossCounter {
+    fn new(rule: Rule, evicted_to: Offset) -> Self {
+        Self { rule, evicted_to, replay: None, losses: Losses::default(), gone: Losses::default() }
+    }
+
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
     /// `time_ms` is the time of the last one, if that is known.
     fn add(&mut self, head: &Head, to: Offset, time_ms: Option<u64>, removed_ms: u64) {
@@ -52,9 +60,13 @@ impl LossCounter {
             let has_aged = to > head.start && self.rule.has_aged_since(began_ms, time_ms);
             head.last > end || removed_ms >= began_ms || has_aged
         };
+        let losses = Losses::known(to, !self.rule.is_empty(head));
+        // The head of a topic that was evicted as a whole begins again where the evicted topics end.
+        if to > self.evicted_to {
+            self.gone = self.gone.including(losses);
+        }
         if self.replay.is_none_or(has_changed) {
-            let unreplaced_to = if self.rule.is_empty(head) { to } else { Offset(0) };
-            self.losses = self.losses.including(Losses { to, unreplaced_to, uncertain_to: Offset(0) });
+            self.losses = self.losses.including(losses);
         }
     }
 
@@ -69,6 +81,7 @@ impl LossCounter {
             earlier.start = Offset(0);
             Rule { wall_ms, ..self.rule }.retains(&earlier, record)
         };
+        self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
         if self.replay.is_none_or(was_retained) {
             self.add(head, record.offset, None, u64::MAX);
         }
@@ -85,7 +98,7 @@ impl<S: Source> Reader<'_, S> {
         let after = request.after.offset;
         let to = request.replay.map_or(self.end, |replay| replay.to.min(self.end)).max(after);
         let mut page = Page { to, messages: Vec::new(), losses: Losses::default(), replay: request.replay };
-        let mut counter = LossCounter { rule: self.rule, replay: None, losses: Losses::default() };
+        let mut counter = LossCounter::new(self.rule, self.source.with_log(|log| log.header.evicted_to)?);
         let mut is_first_page = false;
         match page.replay.as_mut().map(|replay| (replay.to, &mut replay.kind)) {
             None => {}
@@ -121,6 +134,7 @@ impl<S: Source> Reader<'_, S> {
         // Damage is reported even to a subscription that has just begun.
         page.losses =
             if is_first_page { Losses::uncertain(counter.losses.uncertain_to) } else { counter.losses };
+        page.end_with_opening_gap(after, counter.gone);
         Ok(page)
     }
 
@@ -211,11 +225,7 @@ impl<S: Source> Reader<'_, S> {
     }
 
     fn fill(&mut self, page: Page, offsets: Vec<Offset>) -> Result<Page, S::Error> {
-        self.fill_counting(
-            page,
-            offsets,
-            &mut LossCounter { rule: self.rule, replay: None, losses: Losses::default() },
-        )
+        self.fill_counting(page, offsets, &mut LossCounter::new(self.rule, Offset(0)))
     }
 
     /// Adds the messages at these offsets to a page, until it is full.
@@ -311,12 +321,15 @@ impl<S: Source> Reader<'_, S> {
         after: Offset,
         to: Offset,
     ) -> Result<Replay, S::Error> {
-        let skip = |to| Replay { to, kind: ReplayKind::Skip };
+        let skip = |to| Replay::new(ReplayKind::Skip, to);
         match seek {
             // A resuming client has already passed the start.
             Seek::Recent { .. } if after > Offset(0) => Ok(skip(after)),
             Seek::Recent { count, start } => match self.follow_recent(name, count, to)? {
-                Some(oldest) => Ok(skip(oldest.map_or(start, |oldest| Offset(oldest.0 - 1)))),
+                Some(found) => {
+                    let start = found.first().map_or(start, |oldest| Offset(oldest.0 - 1));
+                    Ok(Replay::after_recent(count - found.len() as u32, start))
+                }
                 None => self.scan_recent(name, count, start, to),
             },
             Seek::Since(time_ms) => {
@@ -331,14 +344,13 @@ impl<S: Source> Reader<'_, S> {
         }
     }
 
-    /// The oldest of the last `count` messages up to an offset, if there is any. `None` if the blocks have to be scanned for it.
-    #[expect(clippy::option_option, reason = "documented, and used once")]
+    /// The offsets of the last `count` messages up to an offset, oldest first. `None` if the blocks have to be scanned for them.
     fn follow_recent(
         &mut self,
         name: &TopicLogName,
         count: u32,
         to: Offset,
-    ) -> Result<Option<Option<Offset>>, S::Error> {
+    ) -> Result<Option<Vec<Offset>>, S::Error> {
         let Some(heads) = self.few_heads(name, Offset(0))? else { return Ok(None) };
         let mut offsets = Vec::new();
         let wall_ms = self.rule.wall_ms;
@@ -354,7 +366,7 @@ impl<S: Source> Reader<'_, S> {
             }
         }
         offsets.sort_unstable();
-        Ok(Some(offsets.get(offsets.len().saturating_sub(count as usize)).copied()))
+        Ok(Some(offsets.split_off(offsets.len().saturating_sub(count as usize))))
     }
 
     /// Scans blocks backwards from an offset for `count` more messages. The oldest one that was found so far comes after `start`.
@@ -368,7 +380,7 @@ impl<S: Source> Reader<'_, S> {
         let mut bytes = 0;
         while to > Offset(0) && count > 0 {
             if bytes >= self.scan_bytes_max() {
-                return Ok(Replay { to, kind: ReplayKind::Seek(Seek::Recent { count, start }) });
+                return Ok(Replay::new(ReplayKind::Seek(Seek::Recent { count, start }), to));
             }
             let block = self.source.block(to)?;
             let rule = self.rule;
@@ -383,7 +395,7 @@ impl<S: Source> Reader<'_, S> {
             to = block.from;
             bytes += BLOCK_OVERHEAD + block.bytes();
         }
-        Ok(Replay { to: start, kind: ReplayKind::Skip })
+        Ok(Replay::after_recent(count, start))
     }
 
     /// The highest offset in a range up to which all messages are known to be older than a time. Times never decrease, so this is

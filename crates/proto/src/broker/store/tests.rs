@@ -381,8 +381,8 @@ impl Case {
                 after = Offset(to.0 * percent / 100);
                 None
             }
-            Start::First => Some(Replay { to, kind: ReplayKind::All(None) }),
-            Start::Last => Some(Replay { to, kind: ReplayKind::Last }),
+            Start::First => Some(Replay::new(ReplayKind::All(None), to)),
+            Start::Last => Some(Replay::new(ReplayKind::Last, to)),
             Start::Values => Some(Replay::requested(multibeam_wire::Replay::Values, to)),
             Start::Since(percent) => {
                 Some(Replay::requested(multibeam_wire::Replay::Since(since_ms(replicas, percent)), to))

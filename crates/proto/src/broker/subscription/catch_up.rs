@@ -134,6 +134,7 @@ impl HeldPage {
             newest: None,
         };
         let mut log = TopicLog::new(&filter.name(), filter.channel, filter.home, filter.source, state);
+        log.note_overflow(losses.overflow_to);
         for (offset, entry) in &page.messages {
             if *offset <= last {
                 return None;
@@ -309,6 +310,17 @@ impl Subscriptions<'_> {
         self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
     }
 
+    /// Lets a subscription whose cursor is before the generation of its log get the gap for that, and then go on with its replay.
+    pub(super) fn hold_start_of_generation(&mut self, subscriber: SubscriberRef) {
+        let log = &self.logs[self.clients[subscriber.client].cursors[subscriber.sub].log];
+        let catch_ups = &mut self.state.catch_ups;
+        let page = Page { to: Offset(0), messages: Vec::new(), losses: Losses::default(), replay: None };
+        let held = HeldPage::new(log, log.position(Offset(0)), &page, catch_ups.get(subscriber));
+        catch_ups.last_request += 1;
+        let phase = Phase::Held(catch_ups.last_request, Arc::new(held.expect("an empty page is valid")));
+        catch_ups.set_phase(subscriber, phase);
+    }
+
     /// Continues the subscriptions that have run out of messages, and exchanges requests and pages with the feeds. Called after the
     /// commits of a turn.
     pub(super) fn advance_catch_ups(&mut self) {
@@ -380,7 +392,7 @@ impl Subscriptions<'_> {
             return self.clients.wake_subscriber(subscriber);
         };
         match &catch_up.phase {
-            Phase::Held(_, page) if page.to > cursor.offset => return,
+            Phase::Held(_, page) if page.log.position(page.to) > cursor => return,
             Phase::Queued(_) | Phase::Requested(_) | Phase::AwaitsRetry => return,
             Phase::Held(_, page) => catch_up.open_gap = page.open_gap,
             Phase::Idle => {}

@@ -11,6 +11,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::frames::ENTRY_BYTES;
 use crate::broker::log::topic_log::Arrival;
+use crate::broker::mail::replica_message::TopicStart;
 use crate::broker::partition::replication::{Retained, SnapshotChunk};
 use crate::broker::trace::latency::{Sample, Stage, Timed, Tracing};
 use crate::class::PartitionId;
@@ -39,7 +40,7 @@ impl Subscriptions<'_> {
         prev: Option<Offset>,
         entry: &Arc<Entry>,
     ) {
-        let Some(slot) = self.partitions().log_for(partition, offset, entry) else {
+        let Some(slot) = self.partitions().log_for(partition, offset, &entry.topic) else {
             // Its topic has moved to another partition. Subscribers of filters get a gap instead.
             return self.add_to_filters(partition, offset, entry, 0);
         };
@@ -47,7 +48,7 @@ impl Subscriptions<'_> {
             self.notify(slot, entry);
             self.begin_sample(slot, entry, self.turn.now);
             self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
-            self.logs.evict_idle(self.turn.config.topics_bytes_max);
+            self.logs.evict_idle();
             self.logs.keep_within_budget(self.turn.now);
         }
     }
@@ -98,10 +99,26 @@ impl Subscriptions<'_> {
             self.logs.lose(slot, lost);
             self.notify_lost(slot);
         }
+        let mut starts = chunk.starts.iter().peekable();
         for Retained { offset, prev, entry } in &chunk.retained {
+            while let Some(start) = starts.next_if(|start| start.listed_at <= *offset) {
+                self.adopt_start(partition, start);
+            }
             self.add_committed(partition, *offset, Some(*prev), entry);
         }
+        starts.for_each(|start| self.adopt_start(partition, start));
         self.partitions().end_chunk(partition, chunk);
+        self.logs.evict_idle();
+    }
+
+    /// Lets the log of a topic begin where it does on the leader, so that both give the same reasons for their gaps.
+    fn adopt_start(&mut self, partition: PartitionId, start: &TopicStart) {
+        self.turn.work += work::LOG;
+        if let Some(slot) = self.partitions().log_for(partition, start.listed_at, &start.topic)
+            && self.logs.adopt_start(slot, start.listed_at, &start.losses)
+        {
+            self.notify_lost(slot);
+        }
     }
 
     /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap. All logs restart in

@@ -185,6 +185,7 @@ impl Lookahead<'_> {
         let to = page.losses.to.min(page.to);
         let reason = match to <= page.losses.uncertain_to {
             true => GapReason::Uncertain,
+            false if page.losses.overflow_to <= self.cursor.offset => GapReason::Expired,
             false if self.is_replaced() => GapReason::Conflated,
             false => GapReason::Overflow,
         };

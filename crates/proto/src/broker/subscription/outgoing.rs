@@ -6,6 +6,7 @@
 use super::Subscriptions;
 use super::catch_up::{CatchUps, is_before, reads_of};
 use super::lookahead::{Batch, Lookahead, Reads};
+use super::missed::{self, Loss, Missed};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn};
 use crate::broker::clients::cursors::{Sub, SubState};
@@ -36,6 +37,7 @@ pub(crate) struct Outgoing<'a> {
     runs: &'a mut Runs,
     trace: &'a mut Trace,
     sent_to_member: &'a mut Vec<Send>,
+    missed: &'a mut Missed,
     catch_ups: &'a CatchUps,
     exhausted: &'a mut VecDeque<SubscriberRef>,
 }
@@ -91,6 +93,7 @@ impl<'a> Subscriptions<'a> {
             runs,
             trace,
             sent_to_member: &mut state.sent_to_member,
+            missed: &mut state.missed,
             catch_ups: &state.catch_ups,
             exhausted: &mut state.exhausted,
         }
@@ -331,6 +334,7 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn gap_sent(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
         self.record_gap(sub, to, reason);
         self.count(Stat::Gaps, 1);
+        self.record_loss(sub, reason.label(), self.messages_in_gap(sub, to, reason));
         self.charge_one(sub, to, 0);
         self.move_cursor(sub, to, self.log(sub).index_after(to));
         let reads_cache = reads_of(self.log(sub), self.turn) == Reads::Latest;
@@ -347,6 +351,32 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
         self.charge_one(sub, to, 0);
         self.client.cursors[sub].cursor = to;
+    }
+
+    /// The number of messages that a subscription loses with the gap that begins at its cursor.
+    fn messages_in_gap(&self, index: SubIndex, to: Position, reason: GapReason) -> u64 {
+        let sub = &self.client.cursors[index];
+        let log = self.log(index);
+        let page = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).page()).flatten();
+        // A subscriber that was reading the log when its messages were evicted knows their number.
+        if let SubState::Active { next_index, reads_pages: false, .. } = sub.state
+            && reason == GapReason::Overflow
+            && next_index < log.evicted()
+        {
+            return log.evicted() - next_index;
+        }
+        let messages_max = page.map_or(log.evicted().max(1), |page| page.losses.messages_max);
+        missed::count(log, sub.cursor, to, reason, messages_max)
+    }
+
+    /// Tells the operator that a subscription will not get some messages. Pages of history and the internal client do not count.
+    pub(crate) fn record_loss(&mut self, sub: SubIndex, reason: &'static str, messages: u64) {
+        if messages > 0 && self.id.has_socket() {
+            self.turn.stats.add(Stat::MessagesLost, messages);
+            let topic = self.log(sub).text.clone();
+            let client = self.client.info();
+            self.missed.push(Loss { connection: self.id, client, mqtt_id: None, topic, reason, messages });
+        }
     }
 
     fn record_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {

@@ -6,6 +6,7 @@
 use super::catch_up::reads_of;
 use super::lookahead::Reads;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
+use crate::broker::base::Turn;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, work};
@@ -27,6 +28,9 @@ use multibeam_wire::{
 };
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
+
+/// How far the clock that has stamped a message may be ahead of the one that has numbered a later generation.
+const CLOCK_MARGIN_MS: u64 = 1000;
 
 /// One topic log of a subscription, and where the subscription starts in it.
 pub(crate) struct Part {
@@ -57,7 +61,7 @@ impl Part {
     }
 
     fn replaying(name: TopicLogName, kind: multibeam_wire::Replay, cursor: Option<&Cursor>) -> Self {
-        let part = Self::resuming(name, cursor.map(|cursor| cursor.position), StartKind::First);
+        let part = Self::resuming(name, cursor.map(|cursor| cursor.position), StartKind::Oldest);
         match cursor.map(|cursor| cursor.replay_to) {
             None => Self { replay: Some(RequestedReplay { kind, after: None }), ..part },
             Some(Some(to)) if to > part.cursor.offset => Self {
@@ -83,6 +87,18 @@ pub(crate) fn partitions_of(classes: &ClassSet, text: &str) -> Result<Vec<Partit
 /// Whether a subscription resumes past the messages that a copy has, so that only a later reply can show whether they exist.
 fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
     sub.resumes_at() > Some(log.head()) && sub.waiting().is_some_and(|waiting| waiting.replies_needed > 0)
+}
+
+/// Whether messages from this time on may be gone, because they were stored before the partition of a log began its generation.
+///
+/// A generation is the time at which it began. The messages before it are lost if it has replaced another one, or if its class has
+/// taken topics from another class.
+fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool {
+    let routes = turn.routes();
+    let has_predecessor = routes.record(log.partition).is_some_and(|record| record.is_renewed)
+        || turn.config.classes.is_added_later(log.partition.class);
+    let margin_ms = if routes.members.len() > 1 { CLOCK_MARGIN_MS } else { 0 };
+    has_predecessor && time_ms < log.generation().0 + margin_ms && !mutations::on(Mutation::OpeningGapOmitted)
 }
 
 impl Subscriptions<'_> {
@@ -186,7 +202,7 @@ impl Subscriptions<'_> {
     ) {
         // Starting it looks at all cursors of the client.
         self.turn.work += u64::from(self.clients[id.slot].cursors.end());
-        let part = Part::resuming(name, cursor, StartKind::First);
+        let part = Part::resuming(name, cursor, StartKind::Oldest);
         if let Err(code) = self
             .join(id, 0, subscription, &part, Some(request), true)
             .and_then(|_| self.start(id, subscription))
@@ -315,33 +331,43 @@ impl Subscriptions<'_> {
         let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
         let to = requested.and_then(|replay| Some(std::mem::replace(&mut sub.cursor.offset, replay.after?)));
         let requested = requested.map(|replay| replay.kind);
+        let start = if start == StartKind::First && id.is_internal() { StartKind::Oldest } else { start };
         let head = log.head();
         let after = sub.resumes_at().unwrap_or(log.position(Offset(0)));
         let reads = reads_of(log, self.turn);
-        // The cache of a topic may know where the subscription starts, which saves a read.
-        let has_start = reads == Reads::Topic
-            || (!log.filter
-                && match start {
-                    StartKind::Last => log.before_last() < head && log.first_prev() <= log.before_last(),
-                    StartKind::First | StartKind::New | StartKind::After => {
-                        log.first_prev().offset == Offset(0)
-                    }
-                });
+        // The log of a topic may know where the subscription starts, which saves a read.
+        let has_everything = !log.filter && log.first_prev().offset == Offset(0);
+        let has_start = match start {
+            StartKind::First => has_everything,
+            _ if reads == Reads::Topic => true,
+            StartKind::Last => {
+                !log.filter && log.before_last() < head && log.first_prev() <= log.before_last()
+            }
+            StartKind::Oldest | StartKind::New | StartKind::After => has_everything,
+        };
         let replay = match (requested, start) {
             // A replica that lags must not end the replay early, or it would take the messages up to its end for new ones.
             (Some(replay), _) => Some(Replay::requested(replay, to.unwrap_or(head.offset))),
             _ if has_start || mutations::on(Mutation::FilterNotPaged) => None,
             // The log does not know what its topics retain.
-            (None, StartKind::Last) => Some(Replay { to: head.offset, kind: ReplayKind::Last }),
-            (None, StartKind::First) => Some(Replay { to: head.offset, kind: ReplayKind::All(None) }),
+            (None, StartKind::Last) => Some(Replay::new(ReplayKind::Last, head.offset)),
+            (None, StartKind::First) => Some(Replay::from_beginning(head.offset)),
+            (None, StartKind::Oldest) => Some(Replay::new(ReplayKind::All(None), head.offset)),
             (None, StartKind::New | StartKind::After) => None,
         };
         let replay = replay.filter(|replay| after.generation == head.generation && after.offset < replay.to);
+        let has_lost_generation = match requested {
+            Some(multibeam_wire::Replay::Since(time_ms)) if start == StartKind::Oldest => {
+                may_be_in_lost_generation(time_ms, log, self.turn)
+            }
+            Some(_) | None => false,
+        };
         let cursor = match start {
+            _ if has_lost_generation => Position::default(),
             _ if replay.is_some() => after,
             StartKind::New => log.head(),
             StartKind::Last => log.before_last(),
-            StartKind::First => log.first_prev(),
+            StartKind::First | StartKind::Oldest => log.first_prev(),
             StartKind::After if mutations::on(Mutation::DuplicateOnResume) => {
                 Position { offset: Offset(sub.cursor.offset.0.saturating_sub(1)), ..sub.cursor }
             }
@@ -362,6 +388,9 @@ impl Subscriptions<'_> {
             replay.filter(|replay| replay.omits_messages()).map_or(cursor, |replay| log.position(replay.to));
         if replay.is_some() {
             self.begin_catch_up(subscriber, replay);
+            if has_lost_generation {
+                self.hold_start_of_generation(subscriber);
+            }
         }
         self.trace.record_event(id, self.turn.now, Event::Began { sub: index, from });
     }

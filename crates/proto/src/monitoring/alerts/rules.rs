@@ -14,6 +14,9 @@ const fn minutes(count: u64) -> Duration {
     seconds(60 * count)
 }
 
+/// The alert that names topic classes.
+pub(in crate::monitoring) const CLASS_NEEDS_KEY: &str = "MultibeamClassNeedsKey";
+
 pub const RULES: &[Rule] = &[
     Rule {
         name: "MultibeamNodeFailed",
@@ -150,14 +153,33 @@ pub const RULES: &[Rule] = &[
                  Correct their permissions, or raise the limit that the code names.",
     },
     Rule {
-        name: "MultibeamGaps",
+        name: "MultibeamMessagesLost",
         severity: Warning,
         scope: Node,
-        condition: |_, recent| recent.per_second(minutes(5), |it| it.gaps) > 1.0,
-        pending_for: minutes(10),
-        summary: "Subscribers keep missing messages.",
-        remedy: "Find the reason with `multibeam why`. \
+        condition: |_, recent| recent.increase(minutes(15), |it| it.messages_lost) > 0,
+        pending_for: Duration::ZERO,
+        summary: "Subscribers have missed messages.",
+        remedy: "The log of the node names the clients and the topics. \
                  Make the subscribers faster, or let the topic class retain more.",
+    },
+    Rule {
+        name: "MultibeamTopicsEvicted",
+        severity: Warning,
+        scope: Node,
+        condition: |_, recent| recent.increase(minutes(15), |it| it.evicted_with_topics) > 0,
+        pending_for: Duration::ZERO,
+        summary: "Topics were evicted with their messages because the memory for topics is full.",
+        remedy: "Raise `topics_bytes_max`, or give short-lived topics a class with a lower `retain_seconds`.",
+    },
+    Rule {
+        name: CLASS_NEEDS_KEY,
+        severity: Warning,
+        scope: Node,
+        condition: |now, _| now.has_busy_class,
+        pending_for: minutes(5),
+        summary: "A topic class with one partition keeps its core more than 70 % busy.",
+        remedy: "Give its busiest topics a class whose pattern has a key, such as `device.{id}.>`, \
+                 and run `multibeam classes apply`.",
     },
     Rule {
         name: "MultibeamMessageMemoryFull",

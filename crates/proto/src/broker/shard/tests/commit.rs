@@ -17,7 +17,7 @@ fn publish(number: u64) -> (ShardId, ShardCommand) {
 #[test]
 fn leader_that_cannot_drop_a_silent_replica_sleeps() {
     let routes = routes(1, 1, [(partition().0, PartitionInfo::of_two([1, 2].map(replica)))]);
-    let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
+    let mut shard = shard(config(), Arc::clone(&routes));
     shard.command(RUNTIME, ShardCommand::Routes(routes), NOW);
     for now in (0..10).map(|seconds| NOW + Duration::from_secs(seconds)) {
         turn(&mut shard, Vec::new(), 0, now);
@@ -28,13 +28,11 @@ fn leader_that_cannot_drop_a_silent_replica_sleeps() {
 /// As after a change of the topic classes, while the message was in the tail.
 #[test]
 fn committed_message_of_a_topic_in_another_partition_is_a_gap_for_filters() {
-    let mut shard = alone(ShardConfig::default());
+    let mut shard = alone(config());
     let partition = partition().0;
     let topic = topic();
-    let moved = (0..)
-        .map(|n| format!("a.{n}"))
-        .find(|topic| ClassSet::default().partition_of(topic) != partition)
-        .unwrap();
+    let moved =
+        (0..).map(|n| format!("a.{n}")).find(|topic| classes().partition_of(topic) != partition).unwrap();
     let slot = shard.feeds().open(&name("a.>", partition), crate::broker::feed::Opener::SMALL);
     for (number, topic) in (1..).zip([&topic, &moved, &topic]) {
         shard.subscriptions().add_committed(partition, Offset(number), None, &Arc::new(entry(topic, number)));
@@ -57,7 +55,7 @@ fn publishes_without_a_leader_hold_no_reply_slots() {
         };
         (RUNTIME, ShardCommand::Routes(routes(1, epoch, [(partition().0, info)])))
     };
-    let mut shard = shard(ShardConfig::default(), routes(1, 0, []));
+    let mut shard = shard(config(), routes(1, 0, []));
     // The number of each late result, and 0 for each slot that is freed.
     let mut answers = |commands| {
         let answers = turn(&mut shard, commands, 2, NOW).into_iter().filter(|(to, _)| *to == READER).map(
@@ -81,10 +79,8 @@ fn publishes_without_a_leader_hold_no_reply_slots() {
 /// As when its replicas do not answer.
 #[test]
 fn publish_that_the_leader_does_not_answer_holds_no_reply_slot_for_long() {
-    let mut shard = shard(
-        ShardConfig::default(),
-        routes(1, 1, [(partition().0, PartitionInfo::of_two([2, 1].map(replica)))]),
-    );
+    let mut shard =
+        shard(config(), routes(1, 1, [(partition().0, PartitionInfo::of_two([2, 1].map(replica)))]));
     let mut is_freed = |commands, ms| {
         turn(&mut shard, commands, 10, NOW + Duration::from_millis(ms))
             .contains(&(READER, Command::Shard(ShardCommand::PublishWaits)))

@@ -7,8 +7,7 @@ use crate::class::{Class, built_in};
 
 /// Classes that replace the default ones, and routes with them.
 fn later_classes() -> (ClassSet, (ShardId, ShardCommand)) {
-    let classes =
-        ClassSet::default().replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }]).unwrap();
+    let classes = classes().replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }]).unwrap();
     let routes = Routes::new(replica(1), 2, Some(Arc::new(classes.clone())), BTreeMap::new());
     (classes, (RUNTIME, ShardCommand::Routes(Arc::new(routes))))
 }
@@ -16,10 +15,9 @@ fn later_classes() -> (ClassSet, (ShardId, ShardCommand)) {
 /// With the classes of its file, a node could take a partition for another one.
 #[test]
 fn messages_wait_until_the_classes_of_their_partitions_are_known() {
-    let mut shard =
-        shard(ShardConfig::default(), Arc::new(Routes::new(replica(1), 0, None, BTreeMap::new())));
+    let mut shard = shard(config(), Arc::new(Routes::new(replica(1), 0, None, BTreeMap::new())));
     shard.command(LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }, NOW);
-    let first = ClassSet::default();
+    let first = classes();
     let (second, second_routes) = later_classes();
     let ask = |classes: &ClassSet| {
         from_peer(
@@ -47,7 +45,7 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     let partition = partition().0;
     let topic = topic();
     let routes = routes(1, 1, [(partition, PartitionInfo::of_two([1, 2].map(replica)))]);
-    let mut shard = shard(ShardConfig::default(), Arc::clone(&routes));
+    let mut shard = shard(config(), Arc::clone(&routes));
     let mut sent = |commands| {
         let mut sent = Vec::new();
         for (_, command) in turn(&mut shard, commands, 100, NOW) {

@@ -24,7 +24,7 @@ fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
 
 /// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one user.
 fn sent_before_neighbour() -> usize {
-    let mut shard = alone(ShardConfig::default());
+    let mut shard = alone(config());
     let partition = partition().0;
     let quiet = topic();
     let mut long_topics = (0..).map(|n| format!("t{n}{}", ".a".repeat(11)));
@@ -60,7 +60,7 @@ fn users_share_a_full_ring_round_robin() {
 /// All in one turn, as when a client subscribes twice with a cursor that is ahead, leaves, and comes back.
 #[test]
 fn shard_that_has_repeated_its_request_can_leave_and_follow_again() {
-    let mut shard = alone(ShardConfig::default());
+    let mut shard = alone(config());
     let name = name(&topic(), partition().0);
     let unfollow = (READER, ShardCommand::Unfollow { topic_log: copy(0), name: name.clone() });
     let commands =
@@ -76,7 +76,7 @@ fn shard_that_has_repeated_its_request_can_leave_and_follow_again() {
 /// Its subscribers would not notice before the next message.
 #[test]
 fn reader_is_told_that_the_last_message_was_evicted() {
-    let mut shard = alone(ShardConfig { messages_bytes_max: 0, ..ShardConfig::default() });
+    let mut shard = alone(ShardConfig { messages_bytes_max: 0, ..config() });
     let partition = partition().0;
     assert_eq!(
         told(turn(
@@ -114,7 +114,7 @@ fn append(shard: &mut Shard, id: TopicLogId, offset: u64, prev: u64, body: &[u8]
 /// So the body is only copied into topic logs.
 #[test]
 fn body_of_a_request_reaches_the_readers_without_a_copy() {
-    let mut shard = alone(ShardConfig::default());
+    let mut shard = alone(config());
     let partition = partition().0;
     turn(
         &mut shard,
@@ -147,7 +147,7 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
 /// Of 200 filters, every other one is a message ahead.
 #[test]
 fn filters_at_different_messages_share_the_entries_for_their_readers() {
-    let mut shard = alone(ShardConfig::default());
+    let mut shard = alone(config());
     let mut pool = SharedEntries::default();
     let mut lent = Vec::new();
     for number in 0..200 {
@@ -165,10 +165,12 @@ fn filters_at_different_messages_share_the_entries_for_their_readers() {
 #[test]
 fn requests_for_pages_are_answered_while_the_disk_hangs() {
     let on_disk = |class| crate::Class { storage: crate::Storage::Disk, ..class };
-    let classes = Arc::new(ClassSet::complete(crate::built_in().into_iter().map(on_disk).collect()).unwrap());
+    let classes = Arc::new(
+        ClassSet::complete(classes().iter().map(|(_, class)| class.clone()).map(on_disk).collect()).unwrap(),
+    );
     let mut routes = Routes::alone(replica(1), Generation(1));
     routes.classes = Some(Arc::clone(&classes));
-    let mut shard = shard(ShardConfig { classes, ..ShardConfig::default() }, Arc::new(routes));
+    let mut shard = shard(ShardConfig { classes, ..config() }, Arc::new(routes));
     let store_thread = shard.turn.setup.store_thread();
     store(&mut shard, entry(&topic(), 1), NOW);
     let mut run = |commands, now| {

@@ -97,7 +97,7 @@ fn catch_up(evicted: Offset) {
 fn replica_shard() -> (Shard, PartitionId) {
     let partition = partition().0;
     let info = PartitionInfo::of_two([1, 2].map(replica));
-    let mut shard = shard(ShardConfig::default(), routes(2, 1, [(partition, info)]));
+    let mut shard = shard(config(), routes(2, 1, [(partition, info)]));
     shard.partitions.open_is_proxy(partition, &shard.turn);
     (shard, partition)
 }
@@ -153,4 +153,32 @@ fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
         shard.commit_partition(partition, false, NOW);
     }
     assert_eq!(read_page(&mut shard, "a.>", 5), (vec![1, 5], 4));
+}
+
+/// The messages of a topic have QoS 0, and the leader frees them before the replica catches up.
+#[test]
+fn spent_messages_count_as_expired_on_the_leader_and_on_a_new_replica() {
+    let mut nodes = Nodes::new(2);
+    let (partition, mut topics) = partition();
+    let [telemetry, command] = [(); 2].map(|()| topics.next().unwrap());
+    nodes.set_in_sync(1, 1, &[1], &[1]);
+    let mut at_most_once = entry(&telemetry, 1);
+    multibeam_wire::Headers::encode([("$qos", "0")], &mut at_most_once.properties.headers);
+    nodes.store(1, at_most_once);
+    nodes.store(1, entry(&command, 2));
+    nodes.run();
+    let later = Time::default() + 2 * crate::class::BURST_DEFAULT;
+    nodes.shard(1).logs.expire(later);
+    nodes.set_in_sync(2, 1, &[1], &[1, 2]);
+    for node in [1, 2] {
+        let logs = &nodes.shard(node).logs;
+        let first_step = |topic: &str| {
+            let log = &logs[logs.find_topic(topic).unwrap()];
+            let step = log.next_step(Position::new(1, 0), 0, later).unwrap();
+            (step.gap.map(|(_, reason)| reason), step.message.is_some())
+        };
+        assert_eq!(first_step(&telemetry), (Some(multibeam_wire::GapReason::Expired), false), "node {node}");
+        assert_eq!(first_step(&command), (None, true));
+        assert_eq!(logs.evicted_to(partition, Generation(1)), Offset(0));
+    }
 }

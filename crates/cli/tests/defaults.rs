@@ -1,0 +1,91 @@
+//! What a node does with its default classes: how it shares its memory, what it says about losses, and how a class with a key is added.
+
+use crate::command_line::{
+    PROGRAM, Subscriber, client, multibeam, node, output, publish, scratch, wait_until,
+};
+use crate::node_process::NodeProcess;
+use multibeam_client::{Client, Config, Event, TcpConnector};
+use serde_json::Value;
+use std::fs::File;
+use std::process::Command;
+
+fn history(node: &NodeProcess, args: &[&str]) -> Vec<Value> {
+    output(client("history", node.clients(), &[args, &["--json"]].concat())).good().json()
+}
+
+#[test]
+fn catch_all_class_uses_more_than_the_memory_of_one_shard() {
+    let node =
+        NodeProcess::start(Command::new(PROGRAM), "shards = 8\n[limits]\nmessages_bytes_max = 67108864\n");
+    // A shard's part is 8 MiB.
+    publish(&node, &["orders.new", &"x".repeat(10_000), "--count", "2000"]);
+    wait_until("all are counted", || node.metric("multibeam_stored_total", "") == 2000);
+    assert_eq!(node.metric("multibeam_evicted_by_budget_total", ""), 0);
+}
+
+#[test]
+fn start_at_a_time_before_a_restart_has_a_gap_and_a_start_at_the_first_message_has_none() {
+    let before = node();
+    publish(&before, &["answer.1", "lost"]);
+    let began = history(&before, &["answer.1"])[0]["time"].as_str().unwrap().to_owned();
+    assert_eq!(history(&before, &["answer.1", "--since", "10m"]).len(), 1, "a new node has lost nothing");
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "", before.stop().1);
+    publish(&node, &["other", "x"]);
+    assert_eq!(history(&node, &["answer.1", "--since", &began])[0]["reason"], "generation");
+    publish(&node, &["answer.1", "kept"]);
+    let events = history(&node, &["answer.1", "--since", &began]);
+    assert_eq!((&events[0]["reason"], &events[1]["text"]), (&"generation".into(), &"kept".into()));
+    assert_eq!(history(&node, &["answer.1"]).len(), 1);
+    let args = ["answer.1", "--start", "first", "--count", "1", "--json"];
+    let subscribed = output(client("sub", node.clients(), &args)).good().json().remove(0);
+    let known_since = subscribed["history_since"].as_str().unwrap();
+    assert!(known_since > began.as_str(), "{subscribed}");
+    assert_eq!(history(&node, &["answer.1", "--since", known_since]).len(), 1);
+}
+
+#[test]
+fn lost_messages_are_counted_and_logged_with_client_and_topic() {
+    let log = scratch("lost-messages").join("log");
+    let mut command = Command::new(PROGRAM);
+    command.stderr(File::create(&log).unwrap());
+    let node =
+        NodeProcess::start(command, "[[class]]\npattern = '>'\nretain_messages = 10\nburst_seconds = 0\n");
+    let receipt = publish(&node, &["orders.new", "read", "--json"]);
+    let cursor = history(&node, &["orders.new"])[0]["position"].as_str().unwrap().to_owned();
+    publish(&node, &["orders.new", "unread", "--count", "100"]);
+    assert_eq!(node.metric("multibeam_messages_lost_total", ""), 0, "{receipt:?}");
+    output(client("sub", node.clients(), &["orders.new", "--after", &cursor, "--count", "10"]));
+    wait_until("they are counted", || node.metric("multibeam_messages_lost_total", "") == 90);
+    let log = std::fs::read_to_string(log).unwrap();
+    let parts = ["WARN", "missed messages", "client=", "orders.new", "messages=90"];
+    assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{log}");
+}
+
+#[tokio::test]
+async fn new_class_waits_for_groups_and_keeps_last_values() {
+    let node = node();
+    let file = node.data_dir().join("classes.toml");
+    std::fs::write(&file, "[[class]]\npattern = 'device.{id}.>'\n").unwrap();
+    let admin = node.admin().to_string();
+    let apply = |wait: &str| {
+        let args = ["classes", "apply", file.to_str().unwrap(), "--yes", "--wait", wait, "--admin", &admin];
+        let command = multibeam(&args);
+        tokio::task::spawn_blocking(|| output(command))
+    };
+    let keys: Vec<String> = (0..200).map(|key| key.to_string()).collect();
+    publish(&node, &["device.*.state", "on", "--last-value", "--keys", &keys.join(",")]);
+    publish(&node, &["device.1.job", "work"]);
+
+    let worker = Client::connect(Config::new(node.clients().to_string()), TcpConnector);
+    let mut jobs = worker.subscribe_group("device.*.job", "workers").unwrap();
+    while !matches!(jobs.next().await, Some(Event::Message(_))) {}
+    let refused = apply("1s").await.unwrap();
+    assert!(refused.code == Some(1) && refused.stderr.contains("workers on device.*.job"), "{refused:?}");
+
+    // Asking for the next message acknowledges the one before.
+    tokio::spawn(async move { while jobs.next().await.is_some() {} });
+    apply("60s").await.unwrap().good();
+    let args = ["--start", "values", "--count", "200", "--json"];
+    let values = Subscriber::start(node.clients(), &["device.*.state"], &args).end();
+    assert_eq!(values.bodies(), ["on"; 200]);
+}

@@ -1,0 +1,84 @@
+//! [`StoredBytes`]: the budgets for messages, topics and last values, and how the shards of a node share them.
+//!
+//! All topics of a partition are on one shard, so equal parts would leave a class with one partition only a fraction of the node's
+//! memory. A shard therefore owns half of its part. The other halves form a reserve, from which any shard borrows as it grows. A loan is
+//! never recalled, because last values can't be evicted.
+
+use super::Logs;
+use crate::broker::base::config::ShardConfig;
+
+/// A shard keeps at least this much free beyond what it uses, unless its part is small. One turn stores less.
+const HEADROOM_BYTES: usize = 16 << 20;
+
+/// Loans change in steps of this size, unless the part is small.
+const STEP_BYTES: usize = 1 << 20;
+
+/// A number of bytes for each of the three budgets.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoredBytes {
+    pub messages: usize,
+    pub topics: usize,
+    pub values: usize,
+}
+
+impl StoredBytes {
+    /// The equal part of one shard.
+    #[must_use]
+    pub const fn part_of(config: &ShardConfig) -> Self {
+        Self {
+            messages: config.messages_bytes_max,
+            topics: config.topics_bytes_max,
+            values: config.values_bytes_max,
+        }
+    }
+
+    /// How much of its part a shard gives to the reserve.
+    #[must_use]
+    pub const fn lent(part: usize) -> usize {
+        part / 2
+    }
+
+    /// What a shard with this part should have borrowed, if it uses `used` and has borrowed `loan` so far.
+    #[must_use]
+    #[inline]
+    pub fn wanted_loan(part: usize, used: usize, loan: usize) -> usize {
+        // A budget refuses its largest user before it is full, so the headroom has to grow with it.
+        let headroom = (used / 4).max((part / 4).min(HEADROOM_BYTES));
+        let needed = (used + headroom).saturating_sub(part - Self::lent(part));
+        let step = (part / 8).clamp(1, STEP_BYTES);
+        let is_fitting = (needed..needed + 2 * step).contains(&loan) && (needed > 0 || loan == 0);
+        if is_fitting { loan } else { needed.next_multiple_of(step) }
+    }
+}
+
+impl Logs {
+    /// For each budget, the limit that what is stored would just reach.
+    pub(crate) fn used(&self) -> StoredBytes {
+        StoredBytes {
+            messages: self.message_bytes(),
+            topics: self.idle.bytes().max(self.bytes_for_nodes),
+            values: self.values.budget_used(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loan_stays_ahead_of_what_is_used_and_is_returned_afterwards() {
+        let part = 256 << 20;
+        let mut loan = 0;
+        for used in (0..2000).chain((0..2000).rev()).map(|step| step * (300 << 10)) {
+            loan = StoredBytes::wanted_loan(part, used, loan);
+            let limit = part / 2 + loan;
+            assert!(limit >= used + HEADROOM_BYTES, "{limit} for {used}");
+            assert!(
+                loan == 0 || limit <= used + used / 4 + HEADROOM_BYTES + 2 * STEP_BYTES,
+                "{limit} for {used}"
+            );
+        }
+        assert_eq!(loan, 0);
+    }
+}

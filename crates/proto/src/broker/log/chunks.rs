@@ -1,0 +1,71 @@
+//! Finds the content of a snapshot chunk in the topic logs, in a time that does not depend on the number of topics.
+
+use super::Logs;
+use super::blocks::Block;
+use super::losses::Losses;
+use crate::broker::base::LogSlot;
+use crate::class::PartitionId;
+use multibeam_wire::Offset;
+
+/// What the topics of a partition have in a range of offsets.
+#[derive(Debug, Default)]
+pub(crate) struct Found {
+    /// The end of the range.
+    pub(crate) to: Offset,
+    /// The offset, the log and the index of each message, in no particular order.
+    pub(crate) messages: Vec<(Offset, LogSlot, u64)>,
+    /// The logs that have lost messages, each with the offset of its first message, or with its head if it has none.
+    pub(crate) starts: Vec<(Offset, LogSlot)>,
+    /// The number of entries that were read in the index.
+    pub(crate) examined: usize,
+}
+
+impl Logs {
+    /// Searches the offsets after `from` and up to `to`, or a first part of them with about `count_max` entries and messages.
+    pub(crate) fn find_chunk(
+        &self,
+        partition: PartitionId,
+        from: Offset,
+        to: Offset,
+        count_max: usize,
+    ) -> Found {
+        let mut found = Found { to, ..Found::default() };
+        let Some(logs) = self.partitions.get(&partition) else { return found };
+        let mut entries = logs.topics.blocks.from(Block::of(Offset(from.0 + 1))).peekable();
+        let mut topics = Vec::new();
+        while let Some((block, _)) = entries.peek().copied() {
+            let after = block.after().max(from);
+            if found.examined + found.messages.len() >= count_max {
+                found.to = to.min(after);
+                break;
+            }
+            found.examined += self.take_block(partition, block, &mut entries, &mut topics);
+            let is_in_block = |offset: &Offset| after < *offset && *offset <= block.end();
+            for slot in &topics {
+                let log = &self[*slot];
+                let indexes = log.index_after(log.position(after))..;
+                let message = |index| Some((log.offset(index).filter(is_in_block)?, *slot, index));
+                found.messages.extend(indexes.map_while(message));
+                let listed_at = log.first().map_or(log.head().offset, |first| first.offset);
+                // The partition's `evicted_to` stands for a topic of which nothing is known.
+                let is_known = log.len() > 0 || log.head() > log.lost();
+                if is_in_block(&listed_at) && is_known && log.first_prev().offset > Offset(0) {
+                    found.starts.push((listed_at, *slot));
+                }
+            }
+        }
+        found
+    }
+
+    /// Lets the log of a topic begin where it does on the leader, unless it has messages or knows of later ones. `listed_at` must not
+    /// be before any message of the partition. Returns whether the log has changed.
+    pub(crate) fn adopt_start(&mut self, slot: LogSlot, listed_at: Offset, losses: &Losses) -> bool {
+        let is_adopted = self[slot].len() == 0 && self[slot].head().offset <= losses.to;
+        if is_adopted {
+            self.index_block(slot, Block::of(listed_at));
+            self.clear(slot, |log| log.adopt(losses));
+        }
+        self.touch(slot);
+        is_adopted
+    }
+}
