@@ -139,7 +139,7 @@ impl SocketProtocol for Native<'_> {
             session.heartbeat_at = session.heartbeat_at.max(now + LAST_ANSWER_MAX);
         }
         if is_unread && phase != Phase::Connecting {
-            session.received_at = now;
+            session.postpone_silence(client.config(), now);
         }
         if phase == Phase::Open && now >= session.heartbeat_at {
             self.owe_heartbeat(id);

@@ -8,6 +8,9 @@ use crate::time::Time;
 use multibeam_wire::{CloseCode, Decoder, Direction, Seq, WindowUnit};
 use std::time::Duration;
 
+/// See [`Session::postpone_silence`].
+const UNREAD_GRACE: Duration = Duration::from_millis(250);
+
 /// Missed heartbeats after which a connection is closed.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
 
@@ -86,6 +89,12 @@ impl Session {
             HEARTBEATS_MISSED_MAX
         };
         self.received_at + config.heartbeat_interval * missed_max
+    }
+
+    /// The socket may have input that is not read yet, so the client does not count as silent for another moment. It gets no new
+    /// period, because the socket may turn out to be empty.
+    pub(super) fn postpone_silence(&mut self, config: &ShardConfig, now: Time) {
+        self.received_at = self.received_at + (now + UNREAD_GRACE).since(self.silent_at(config));
     }
 }
 
