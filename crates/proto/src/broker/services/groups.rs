@@ -519,6 +519,8 @@ impl Services<'_> {
         self.assign_lanes(key);
         let claimed: Vec<LaneId> = self.state.groups.known(key).claims.keys().copied().collect();
         self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
+        // Looking at many lanes can take the whole share, so at least one of them has to get its step.
+        let work_max = work_max.max(self.turn.work + 1);
         let pause = claimed.into_iter().filter_map(|lane| self.advance_claim(key, lane, work_max, now)).min();
         let node = self.turn.routes().own;
         let shard = self.turn.setup.id.0;
