@@ -9,6 +9,7 @@ use super::{Clients, ClientsState, CloseDetail, Exceeded, Phase};
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn, work};
+use crate::class::NOTICE_PATTERN;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -42,6 +43,11 @@ pub(super) struct AccessChecks {
     checked_in: u64,
     /// At most two for each client: its first missing right, and its close.
     denials: VecDeque<Denial>,
+}
+
+/// Whether a topic or filter needs no right. Every client can ask for the notices when it connects, so it may also subscribe to them.
+fn is_for_all(text: &str) -> bool {
+    NOTICE_PATTERN.strip_suffix('>').is_some_and(|prefix| text.starts_with(prefix))
 }
 
 impl AccessChecks {
@@ -99,7 +105,8 @@ impl ClientsState {
     /// Whether a client has the right to subscribe to a topic, by itself or through the token of a subscription.
     pub(crate) fn may_subscribe(&self, slot: ClientSlot, policy: &Policy, topic: &str) -> bool {
         let allows = |token| policy.has_right(token, Action::Subscribe, topic);
-        allows(self[slot].authorization())
+        is_for_all(topic)
+            || allows(self[slot].authorization())
             || self.subscription_tokens.of_client(slot).any(|(_, token)| allows(Some(token)))
     }
 
@@ -304,7 +311,7 @@ impl Clients<'_> {
         let policy = &self.turn.config.access.policy;
         let own = self.state[id.slot].authorization();
         let is_monitor = || policy.may_manage(own, Manage::Monitor);
-        if id.is_internal() || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
+        if id.is_internal() || is_for_all(text) || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
             return Ok(());
         }
         // The last segment stands for the users, and is no part of the right.
