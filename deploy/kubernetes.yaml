@@ -26,6 +26,10 @@ data:
     ca = "/etc/multibeam/secrets/ca.pem"
     certificate = "/etc/multibeam/secrets/links.pem"
     key = "/etc/multibeam/secrets/links.key"
+
+    # Other topics share one order, and so one core. The key {room} spreads these topics over all cores and nodes.
+    [[class]]
+    pattern = "chat.{room}.>"
 ---
 apiVersion: v1
 kind: Service

@@ -23,8 +23,8 @@ async def test_other_workers_handle_the_rest_when_one_is_killed(tmp_path: Path) 
     logs = [tmp_path / f"worker-{number}" for number in (1, 2, 3)]
 
     def shares_are_even() -> bool:
-        histories = [re.findall(r"has (\d+) partitions", log.read_text()) for log in logs]
-        return sorted(int(history[-1]) for history in histories if history) == [5, 5, 6]
+        histories = [re.findall(r"has (\d+) lanes", log.read_text()) for log in logs]
+        return sorted(int(history[-1]) for history in histories if history) == [10, 11, 11]
 
     async def publish(client: Client, numbers: range) -> None:
         """The temperature is the number of the message."""

@@ -40,7 +40,7 @@ def main(server: str, name: str, path: str) -> None:
                     handle(client, database, name, event)
                     event.ack()
                 case Subscribed():
-                    print(f"{name}: has {len(event.parts)} partitions")
+                    print(f"{name}: has {len(event.parts)} lanes")
                 case Gap():
                     print(f"{name}: readings in partition {event.partition} are lost ({event.reason})")
 

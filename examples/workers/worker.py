@@ -29,6 +29,6 @@ with blocking.Client("127.0.0.1:7400") as client:
             case Message():
                 process(client, event)
             case Subscribed():
-                print(f"this worker has {len(event.parts)} partitions")
+                print(f"this worker has {len(event.parts)} lanes")
             case Gap():
                 print(f"jobs in partition {event.partition} may be lost: {event.reason}")

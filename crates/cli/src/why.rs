@@ -11,7 +11,7 @@ const EXAMPLES: &str = "Examples:
   multibeam why 42 user.42.msg
   multibeam why 10.0.0.7 alarm.fire --last 50 --json
   multibeam why --slowest
-  multibeam why --message 4/17 1767225600000:42";
+  multibeam why --message 0/17 1767225600000:42";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

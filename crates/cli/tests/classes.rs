@@ -23,11 +23,11 @@ fn classes_prints_class_key_and_partition_of_a_topic() {
     let found = json_lines(&classes(&["--json", "user.42.msg", "alarm.fire.north"]));
     assert_eq!(
         found[0],
-        json!({ "topic": "user.42.msg", "class": "user.{id}.msg", "key": "42", "partition": "1/108", "of": 128 })
+        json!({ "topic": "user.42.msg", "class": "user.{id}.msg", "key": "42", "partition": "0/108", "of": 128 })
     );
     assert_eq!((&found[1]["class"], &found[1]["key"]), (&json!(">"), &json!("alarm.fire.north")));
     // The same as text. With a class from the file, a topic with the same key gets the same partition index.
-    assert!(classes(&["user.42.msg"]).contains("1/108"));
+    assert!(classes(&["user.42.msg"]).contains("0/108"));
     let dir = std::env::temp_dir().join(format!("multibeam-classes-{}", std::process::id()));
     std::fs::create_dir_all(&dir).unwrap();
     let file = dir.join("node.toml");
@@ -46,10 +46,10 @@ fn classes_of_example_file_are_valid() {
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/multibeam.toml");
     let found = json_lines(&classes(&["--config", example, "--json"]));
     let alarm = found.iter().find(|class| class["pattern"] == "alarm.*").unwrap();
-    assert_eq!((&alarm["retain_messages"], &alarm["retain_seconds"]), (&json!(4096), &json!(3600)));
+    assert_eq!((&alarm["retain_messages"], &alarm["retain_seconds"]), (&json!(4096), &Value::Null));
     assert_eq!((&alarm["partitions"], &alarm["overflow"]), (&json!(1), &json!("gap")));
-    let price = found.iter().find(|class| class["pattern"] == "price.*").unwrap();
-    assert_eq!((&price["overflow"], &price["retain_seconds"]), (&json!("conflate"), &Value::Null));
+    let telemetry = found.iter().find(|class| class["pattern"] == "device.{sn}.telem").unwrap();
+    assert_eq!((&telemetry["overflow"], &telemetry["retain_seconds"]), (&json!("conflate"), &json!(604_800)));
     assert_eq!(found.last().unwrap()["pattern"], ">");
 }
 

@@ -73,7 +73,9 @@ async fn new_class_waits_for_groups_and_keeps_last_values() {
         tokio::task::spawn_blocking(|| output(command))
     };
     let keys: Vec<String> = (0..200).map(|key| key.to_string()).collect();
-    publish(&node, &["device.*.state", "on", "--last-value", "--keys", &keys.join(",")]);
+    for keys in keys.chunks(50) {
+        publish(&node, &["device.*.state", "on", "--last-value", "--keys", &keys.join(",")]);
+    }
     publish(&node, &["device.1.job", "work"]);
 
     let worker = Client::connect(Config::new(node.clients().to_string()), TcpConnector);

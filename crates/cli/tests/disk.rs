@@ -228,7 +228,8 @@ fn purge_reaches_subscribers_filters_and_a_replica_that_was_down() {
     for (node, name) in
         nodes.iter().flat_map(|node| topics.iter().flat_map(|it| [it.0, it.1]).map(move |name| (node, name)))
     {
-        assert_eq!(receive(node, 2, &[name, "--start", "first"]).bodies(), ["", "later"], "{name}");
+        let args = [name, "--start", "first", "--count", "2", "--json"];
+        assert_eq!(output(client("sub", node.clients(), &args)).good().bodies(), ["", "later"], "{name}");
     }
     fails(&["purge", "$.a.b", "--admin", &nodes[0].admin().to_string()], 1, &["reserved"]);
 }

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 const DEVICES: u64 = 1000;
 
-/// The built-in class keeps only the last message of a device.
 const CLASS: &str = "[[class]]\npattern = 'device.{sn}.telem'\nretain_messages = 4096\noverflow = 'gap'\n";
 
 /// Publishes that are sent together, every 10 ms.
@@ -129,7 +128,7 @@ fn deleted_group_begins_again_with_the_oldest_messages() {
     fails(&delete("not.a.name"), 1, &["group"]);
     output(multibeam(&delete("other"))).good();
     assert!(node.metric("multibeam_values", "") > 0);
-    assert_eq!(output(multibeam(&delete("archive"))).good().json()[0]["partitions"], 64);
+    assert_eq!(output(multibeam(&delete("archive"))).good().json()[0]["group"], "archive");
     wait_until("the progress is deleted", || node.metric("multibeam_values", "") == 0);
 
     let args = ["device.*.telem", "--group", "archive", "--count", "1", "--json"];

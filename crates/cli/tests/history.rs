@@ -41,7 +41,10 @@ fn history_of_empty_topic_says_so() {
 }
 
 fn node_without_bursts() -> NodeProcess {
-    NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = '>'\nburst_seconds = 0\n")
+    NodeProcess::start(
+        Command::new(PROGRAM),
+        "[[class]]\npattern = '>'\nretain_messages = 256\nburst_seconds = 0\n",
+    )
 }
 
 #[test]
@@ -55,7 +58,6 @@ fn history_has_all_of_a_burst() {
 fn history_reports_evicted_messages() {
     let node = node_without_bursts();
     let generation = node.generation();
-    // The class of other topics keeps 256.
     publish(&node, &["a.b", "x", "--count", "300"]);
     let ended = history(&node, &["a.b"]);
     let mut lines = ended.stdout.lines();
@@ -118,7 +120,7 @@ fn older(ended: &Ended) -> Option<&str> {
 
 #[test]
 fn history_pages_backwards_over_several_partitions() {
-    let node = node();
+    let node = NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = 'room.{id}'\n");
     let bodies: Vec<String> = (0..12).map(|number| number.to_string()).collect();
     for (number, body) in bodies.iter().enumerate() {
         publish(&node, &[&format!("room.{}", number % 7), body]);

@@ -36,11 +36,11 @@ fn receipts_are_the_same_in_pub_notice_and_the_http_api() {
     let node = node();
     let generation = node.generation();
     let receipt = |topic: &str, partition: &str, offset: u64| json!({ "topic": topic, "partition": partition, "position": format!("{generation}:{offset}"), "replicas": 1 });
-    assert_eq!(ask(&node, "/v1/publish/alarm.fire", "", &["-d", "x"]).1, receipt("alarm.fire", "0/0", 1));
-    assert_eq!(publish(&node, &["alarm.fire", "x", "--json"]).json(), [receipt("alarm.fire", "0/0", 2)]);
+    assert_eq!(ask(&node, "/v1/publish/alarm.fire", "", &["-d", "x"]).1, receipt("alarm.fire", "6/0", 1));
+    assert_eq!(publish(&node, &["alarm.fire", "x", "--json"]).json(), [receipt("alarm.fire", "6/0", 2)]);
     let notice =
         output(multibeam(&["notice", "$notice.news", "x", "--json", "--admin", &node.admin().to_string()]));
-    assert_eq!(notice.good().json(), [receipt("$notice.news", "3/0", 1)]);
+    assert_eq!(notice.good().json(), [receipt("$notice.news", "1/0", 1)]);
 }
 
 #[test]

@@ -200,7 +200,7 @@ fn pub_prints_receipts() {
     assert_eq!(printed.stdout, format!("stored in alarm.fire at {generation}:1\n"));
     let printed = publish(&node, &["alarm.fire", "x", "--json"]);
     let receipt = json!({
-        "topic": "alarm.fire", "partition": "0/0", "position": format!("{generation}:2"), "replicas": 1
+        "topic": "alarm.fire", "partition": "6/0", "position": format!("{generation}:2"), "replicas": 1
     });
     assert_eq!(printed.json(), [receipt]);
     let printed = publish(&node, &["alarm.fire", "x", "--count", "500"]);

@@ -80,7 +80,7 @@ fn python_client_receives_messages_and_resumes_after_a_reconnect() {
         python(proxy.address, &["alarm.fire", "chat.>"]).stderr(Stdio::inherit()).spawn().unwrap();
     let stdout = BufReader::new(child.stdout.take().unwrap());
     let mut subscriber = Subscriber { child, stdout };
-    let follows = || wait_until("subscribed", || node.metric("multibeam_subscriptions", "") >= 17);
+    let follows = || wait_until("subscribed", || node.metric("multibeam_subscriptions", "") >= 2);
     follows();
     publish(&node, &["alarm.fire", "roof"]);
     assert_eq!(subscriber.line(), format!("alarm.fire {generation}:1 roof"));

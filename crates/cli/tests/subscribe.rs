@@ -18,7 +18,7 @@ fn sub_takes_several_topics() {
     let mut sub = Subscriber::start(node.clients(), &topics, &["--count", "5"]);
     // One after the other, so that the order is known.
     for (offset, topic) in
-        [(1, "chat.room"), (1, "alarm.fire"), (2, "alarm.fire"), (1, "user.42.msg"), (2, "chat.room")]
+        [(1, "chat.room"), (2, "alarm.fire"), (3, "alarm.fire"), (1, "user.42.msg"), (4, "chat.room")]
     {
         publish(&node, &[topic, "x"]);
         assert_eq!(sub.line(), format!("{topic} {generation}:{offset} x"));
@@ -227,7 +227,7 @@ fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
     assert_eq!((start_is_group, acked), (true, Seq(2)));
     let ended = sub.join().unwrap().good();
     assert_eq!(ended.stdout, "a.b 1:1 x\na.b 1:2 x\n");
-    for part in ["(SURGE); the next attempt is in 500 ms", "in group g; partitions of this member: 0/3"] {
+    for part in ["(SURGE); the next attempt is in 500 ms", "in group g; lanes of this member: 1"] {
         assert!(ended.stderr.contains(part), "{ended:?}");
     }
 }

@@ -105,7 +105,8 @@ fn waiting_for_credit() {
 
 #[test]
 fn conflated() {
-    let node = single("");
+    let node =
+        single("[[class]]\npattern = 'device.{sn}.telem'\noverflow = 'conflate'\nretain_messages = 1\n");
     let mut client = client(&node, "device.7.telem", 0);
     store(&node, "device.7.telem", &["1", "2"]);
     expect(&node, "device.7.telem", &["waiting_for_credit"]);

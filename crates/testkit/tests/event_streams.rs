@@ -381,7 +381,12 @@ fn stream_has_the_rights_of_its_token_until_that_is_revoked_or_expires() {
     assert_eq!(Stream::open(&mut node, "topic=chat.1", "").refusal(&mut node), (401, 600));
     assert_eq!(Stream::open(&mut node, "topic=user.43.msg", &header).refusal(&mut node), (403, 19));
     let [mut revoked, mut expiring] = [&header, &cookie].map(|headers| Stream::open(&mut node, "", headers));
-    assert_eq!(expiring.events(&mut node), [json!({ "type": "subscribed", "topic": "user.43.msg" })]);
+    assert_eq!(
+        expiring.events(&mut node),
+        [
+            json!({ "type": "subscribed", "topic": "user.43.msg", "history_since": "1970-01-01T00:00:00.003Z" })
+        ]
+    );
     tokens::revoke(&mut node, "42");
     assert_eq!(revoked.summary(&mut node), ["subscribed", "TOKEN_REVOKED"]);
 

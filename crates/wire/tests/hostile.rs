@@ -459,7 +459,7 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             ToNode,
             b"\x01\x01*\x05\x41",
         ),
-        ("field start at byte 3: unknown value 7", FrameType::Subscribe, ToNode, b"\x01\x01*\x07"),
+        ("field start at byte 3: unknown value 8", FrameType::Subscribe, ToNode, b"\x01\x01*\x08"),
         (
             "field replay at byte 4: the payload ends within it",
             FrameType::Subscribe,

@@ -37,7 +37,7 @@ pub(super) async fn message(
     options: Result<UrlQuery<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let malformed =
-        || Problem::malformed("expected a partition such as 4/17, and a position such as 1767225600000:42");
+        || Problem::malformed("expected a partition such as 0/17, and a position such as 1767225600000:42");
     let (partition, position) = query(options)?.parse().ok_or_else(malformed)?;
     let ask = async |topic| match admin
         .cluster

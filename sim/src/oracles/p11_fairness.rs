@@ -35,6 +35,9 @@ const TOKEN_WORK_MAX: u64 = 2 * 4_100;
 /// Most work of listing the consumer groups for an operator or for `/metrics`, which is one step with a limited number of entries.
 const GROUP_LIST_WORK_MAX: u64 = 4 * 16 * 1024;
 
+/// Most work of beginning a shared subscription to all topics, which writes the first progress of each lane in each class.
+const LANES_WORK_MAX: u64 = 12 * 32 * 16;
+
 /// Checks the work of all shards.
 pub fn check_work(world: &World, node: &Node) {
     let Some(incarnation) = node.incarnation() else { return };
@@ -47,8 +50,17 @@ pub fn check_work(world: &World, node: &Node) {
     let close = if world.plan.hostile.iter().any(has_filters) { CLOSE_WORK_MAX } else { 0 };
     let has_many_groups = world.plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Groups));
     let list = if has_many_groups { GROUP_LIST_WORK_MAX } else { 0 };
-    let limit =
-        world.plan.node.turn_work_max + FRAME_WORK_MAX + close + list + state + transport + token + page;
+    let lanes =
+        if world.plan.hostile.iter().any(|it| it.kind == HostileKind::Mqtt) { LANES_WORK_MAX } else { 0 };
+    let limit = world.plan.node.turn_work_max
+        + FRAME_WORK_MAX
+        + close
+        + list
+        + lanes
+        + state
+        + transport
+        + token
+        + page;
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {
         let work = stats.get(Stat::TurnWorkMax as usize).copied().unwrap_or_default();
         if work > limit {

@@ -48,7 +48,7 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
     let knobs = &world.plan.node;
     let stats = incarnation.stats.borrow();
     // The shards share the budget for messages.
-    let message_bytes = stats.iter().map(|shard| shard[Stat::MessageBytes as usize]).sum();
+    let message_bytes = stats.iter().filter_map(|shard| shard.get(Stat::MessageBytes as usize)).sum();
     let budgets = [
         (
             Stat::MessageBytes,

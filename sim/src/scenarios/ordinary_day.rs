@@ -4,6 +4,7 @@
 use super::BEGIN_MS;
 use crate::plan::StartPlan;
 use crate::plan::StoreKnobs;
+use crate::plan::Target;
 use crate::plan::{ClassPlan, ClientFault, FaultEvent, Interface, NodeFault, NodeKnobs, Plan};
 use crate::random::Random;
 use multibeam_testkit::core::{Class, Storage, built_in_with, catch_all};
@@ -57,6 +58,8 @@ fn adapt_clients(plan: &mut Plan, random: &mut Random) {
     plan.subscribe_with_http(2, Interface::EventStream, random);
     plan.subscribe_with_mqtt_session(3, random);
     for subscriber in &mut plan.workload.subscribers {
+        // Only an operator publishes notices.
+        subscriber.subscriptions.retain(|subscription| subscription.target != Target::System);
         if subscriber.client.interface == Interface::EventStream {
             // An event stream does not say where the replay of a topic on disk ends.
             subscriber.subscriptions.iter_mut().for_each(|subscription| subscription.start = StartPlan::New);

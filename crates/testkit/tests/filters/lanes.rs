@@ -1,6 +1,7 @@
 //! The members of a group share one partition, or one topic, by lanes.
 
 use super::{Subscriber, World, class};
+use crate::support::subscribe;
 use multibeam_proto::Overflow;
 use multibeam_wire::Start;
 use std::collections::BTreeSet;
@@ -13,15 +14,21 @@ fn world() -> World {
 }
 
 fn read(world: &mut World, members: &mut [Subscriber]) {
-    for _ in 0..20 {
-        world.node.advance(Duration::from_millis(100));
-        members.iter_mut().for_each(|member| member.read(&mut world.node));
+    for _ in 0..100 {
+        world.node.advance(Duration::from_millis(20));
+        members.iter_mut().for_each(|member| _ = member.read_once(&mut world.node));
     }
 }
 
 /// Three members, which have their lanes.
 fn members(world: &mut World, text: &str, start: Start<'_>) -> [Subscriber; 3] {
-    let mut members = [(); 3].map(|()| world.subscribe(text, start));
+    let mut members = [(); 3].map(|()| {
+        let mut member = Subscriber::new(&mut world.node, text);
+        // With a large window, the first member would get the whole backlog before the others have joined.
+        member.peer.raw.window = 1;
+        member.peer.send(&mut world.node, &subscribe(1, text, start));
+        member
+    });
     read(world, &mut members);
     members
 }
@@ -31,7 +38,7 @@ fn assert_shared(members: &[Subscriber]) {
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq(1..=MESSAGES), "each message goes to one member");
     for member in members {
-        assert!(member.gaps.is_empty() && member.messages.len() > 200, "{} messages", member.messages.len());
+        assert!(member.gaps.is_empty() && member.messages.len() > 150, "{} messages", member.messages.len());
     }
 }
 

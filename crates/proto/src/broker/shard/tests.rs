@@ -46,7 +46,7 @@ fn alone(config: ShardConfig) -> Shard {
 
 /// The routes of a node, with the default classes.
 fn routes(own: u64, epoch: u64, records: impl Into<BTreeMap<PartitionId, PartitionInfo>>) -> Arc<Routes> {
-    Arc::new(Routes::new(replica(own), epoch, Some(Arc::default()), records.into()))
+    Arc::new(Routes::new(replica(own), epoch, Some(classes().into()), records.into()))
 }
 
 /// A record in which the first of `in_sync` leads.

@@ -467,7 +467,10 @@ impl Comparison<'_> {
             );
             // A gap says that messages may be lost, so it may cover evicted ones that the subscriber has not asked for.
             let is_gap_optional = is_evicted && is_skipped && outcomes.contains(&Outcome::InGap);
+            // Only the memory frees an expired message early.
+            let is_spent = is_evicted && outcomes[1] == Outcome::Expired;
             let may_differ = is_gap_optional
+                || is_spent
                 || self.incomparable.contains(&offset)
                 || (disk.outcome(offset) == Outcome::Skipped && self.is_replaced_last_message(offset));
             prop_assert!(

@@ -252,7 +252,7 @@ fn partition_out_of_reach_holds_no_reply_slots() {
 fn refusal_of_the_upstream_reaches_the_readers() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
-    nodes.shard(1).turn.config.topics_bytes_max = 0;
+    nodes.shard(1).logs.budgets.topics = 0;
     nodes.follow(2, 0, "a.*");
     let is_refused = |command: &ShardCommand| {
         matches!(command, ShardCommand::Followed { result: Err(ErrorCode::TopicsMax), .. })
@@ -264,7 +264,7 @@ fn refusal_of_the_upstream_reaches_the_readers() {
 fn upstream_refuses_the_topics_of_large_users_first() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
-    nodes.shard(1).turn.config.topics_bytes_max = 64 << 10;
+    nodes.shard(1).logs.budgets.topics = 64 << 10;
     let partition = nodes.partition;
     let mut is_refused = |slot, user_bytes| {
         let name = name(&format!("a.{slot}.*"), partition);
@@ -290,7 +290,7 @@ fn readers_continue_at_a_node_that_is_full() {
     let topic = topic();
     nodes.follow(2, 0, &topic);
     nodes.follow(2, 1, "a.*");
-    nodes.shard(1).turn.config.topics_bytes_max = 0;
+    nodes.shard(1).logs.budgets.topics = 0;
     nodes.set_replicas(2, 1, &[1]);
     nodes.publish(1, 1);
     assert_eq!([0, 1].map(|slot| nodes.positions(2, slot)), [vec![(1, 1)], vec![(1, 1)]]);
