@@ -5,8 +5,7 @@
 
 use crate::wires::{Client, Node};
 use multibeam_proto::{Class, Overflow, Pattern, Retention, ShardConfig, ShardId, Stat};
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::shard_config;
+use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::Features;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,8 @@
 //! `multibeam history`: prints retained messages and gaps, oldest first, and exits.
 
-use super::follow;
 use super::format::{self, Gap};
 use super::stop::Stopper;
-use super::{ClientArgs, Failure, client, connected, run_client, values};
+use super::{ClientArgs, Failure, client, connected, follow, run_client, values};
 use clap::Args;
 use multibeam_client::{Client, Cursor, Event, HistoryPage, HistoryRange};
 use multibeam_wire::limits::RECENT_MAX;

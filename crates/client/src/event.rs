@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// An event of a subscription. Events of the same partition, and so of the same topic, arrive in the order of
-/// their positions.
+/// their positions. For a member of a group, that holds within each of its lanes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {

@@ -2,8 +2,7 @@
 
 use crate::cursor::{Cursor, Start};
 use crate::error::HistoryError;
-use crate::event::start_of;
-use crate::event::{Event, GapReason, Message, Part};
+use crate::event::{Event, GapReason, Message, Part, start_of};
 use crate::subscription::{Subscriber, Subscription};
 use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::RECENT_MAX;

@@ -546,11 +546,20 @@ pub fn catch_all() -> Class {
     }
 }
 
-/// The built-in classes of a node whose class `>` is `everything`. Those for the messages of users and for notices inherit its settings.
+/// The built-in classes of a node whose class `>` is `everything`. Those for the messages of users and for notices inherit its
+/// retention, storage and replication.
 #[must_use]
 pub fn built_in_with(everything: Class) -> Vec<Class> {
-    let inheriting =
-        |pattern| Class { pattern: built_in_pattern(pattern), on_connect: false, ..everything.clone() };
+    let is_conflating = everything.overflow == Overflow::Conflate;
+    let burst = if is_conflating { BURST_DEFAULT } else { everything.retain.burst };
+    let inheriting = |pattern| Class {
+        pattern: built_in_pattern(pattern),
+        storage: everything.storage,
+        retain: Retention { burst, ..everything.retain },
+        replicas: everything.replicas,
+        min_in_sync: everything.min_in_sync,
+        ..catch_all()
+    };
     let internal = |pattern, partitions, retain| Class {
         pattern: built_in_pattern(pattern),
         partitions,

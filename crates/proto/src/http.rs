@@ -5,8 +5,9 @@
 use crate::class::PartitionId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use multibeam_wire::Generation;
-use multibeam_wire::{self as wire, CloseClass, CloseCode, ErrorCode, Metadata, Outcome, Position};
+use multibeam_wire::{
+    self as wire, CloseClass, CloseCode, ErrorCode, Generation, Metadata, Outcome, Position,
+};
 use serde::Serialize;
 use std::fmt::{self, Write};
 use time::OffsetDateTime;

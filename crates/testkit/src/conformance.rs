@@ -4,9 +4,8 @@
 //! `multibeam_node::shard::kernel`: reads and writes may be short, calls may be interrupted, edges may be spurious.
 
 use crate::mailboxes::{Mailboxes, ModelMailbox};
-use crate::shard_config;
 use crate::sockets::{Caps, Sockets};
-use crate::{ModelIo, ModelKernel, NoFaults};
+use crate::{ModelIo, ModelKernel, NoFaults, shard_config};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::kernel::{Errno, Event, Io, Kernel, Mailbox, Read, Send, Token};

@@ -3,9 +3,8 @@
 use crate::support::{Node, Peer, hello};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
-use multibeam_testkit::raw_client;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{raw_client, shard_config};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};
 use std::net::IpAddr;
 use std::sync::Arc;

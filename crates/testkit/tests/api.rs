@@ -4,16 +4,13 @@ use crate::support::Node;
 use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::ClassSet;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{
-    AdminCommand, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
-    HistoryRequest, ShardCommand, ShardConfig, Stat,
+    AdminCommand, Call, CallMessage, CallRequest, CallResult, CallSender, ClassSet, HISTORY_BYTES_MAX,
+    HistoryRange, HistoryRequest, ShardCommand, ShardConfig, Stat,
 };
-use multibeam_testkit::detects;
-use multibeam_testkit::example_classes;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{detects, example_classes, shard_config};
 use multibeam_token::Claims;
 use multibeam_wire::{CloseCode, ErrorCode, Outcome};
 use serde_json::Value;

@@ -3,11 +3,8 @@
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::{Access, ClassSet, Overflow, ShardConfig, Stat, Time};
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::example_classes;
-use multibeam_testkit::raw_client;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_token::Policy;
 use multibeam_wire::{
     CloseCode, Cursors, ErrorCode, Features, Generation, Hello, Keys, Payload, Position, Publish, Seq, Start,

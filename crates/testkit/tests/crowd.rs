@@ -4,10 +4,8 @@ use crate::support::{Node, Peer, publish};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{PartitionId, ShardCommand, ShardConfig, Stat, Stored};
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::example_classes;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::Position;
 use std::sync::Arc;
 

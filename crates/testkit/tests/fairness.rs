@@ -5,10 +5,8 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_proto::{ShardCommand, ShardConfig, Stat};
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::example_classes;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::{CloseCode, Payload, Start};
 use std::sync::Arc;
 

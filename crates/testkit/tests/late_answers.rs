@@ -4,10 +4,8 @@ use crate::support::{Node, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::{ShardCommand, Stat, TopicLogName, TopicLogState};
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::raw_client;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, raw_client, shard_config};
 use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, SystemStart};
 
 /// Answers one request to follow a topic log, if there is one. Returns its name.

@@ -12,10 +12,9 @@ use multibeam_proto::{
     Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query, Redirect, Replica, Routes,
     RuntimeCommand, ShardCommand, ShardConfig, Stat,
 };
-use multibeam_testkit::example_classes;
 use multibeam_testkit::raw_client::{self, RawClient};
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::{Caps, SocketId};
+use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::{Claims, Key, Policy, Revocation, Revocations};
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Start, SystemStart};

@@ -4,10 +4,8 @@ use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ShardConfig, Stat};
-use multibeam_testkit::detects;
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{detects, example_class_set, shard_config};
 use multibeam_wire::mqtt::{
     Ack, AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,
     decode, reason,

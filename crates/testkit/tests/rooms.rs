@@ -5,10 +5,8 @@ use crate::tokens::{START_S, assert_holds_unless, claims, client, ended, node, r
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{Class, ShardConfig, Stat};
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::example_classes;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_token::{Claims, Manage};
 use multibeam_wire::{ErrorCode, Payload, Start, SubscriptionId, SubscriptionToken};
 use std::time::Duration;

@@ -5,9 +5,8 @@ use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand, ShardConfig, Stat};
-use multibeam_testkit::detects;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{detects, shard_config};
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};
 use std::time::Duration;
 

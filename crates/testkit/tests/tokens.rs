@@ -6,11 +6,8 @@ use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
     Access, CONSOLE_PREFIX, Class, Replica, Routes, ShardCommand, ShardConfig, Stat, Time, progress_topics,
 };
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::example_classes;
-use multibeam_testkit::raw_client;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_token::{Claims, Key, Limits, Manage, Policy, Revocation, Revocations, SigningKey};
 use multibeam_wire::{
     CloseCode, ErrorCode, Features, Generation, Hello, Keys, Payload, Publish, Seq, Start, SystemStart,

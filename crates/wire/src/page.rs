@@ -3,9 +3,8 @@
 //! Each partition delivers its messages oldest first, and the partitions arrive in any order. The page keeps the oldest or the newest
 //! messages by time, and drops the others as they arrive, so it never holds more than its limits.
 
-use crate::Generation;
 use crate::limits::RECENT_MAX;
-use crate::{GapReason, PartitionId, Position};
+use crate::{GapReason, Generation, PartitionId, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Which end of the history a page keeps.

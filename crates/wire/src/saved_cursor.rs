@@ -7,8 +7,7 @@
 //! ```
 
 use crate::ids::{Generation, Offset, Position};
-use crate::limits::LANE_SHIFT;
-use crate::limits::PARTITIONS_MAX;
+use crate::limits::{LANE_SHIFT, PARTITIONS_MAX};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;

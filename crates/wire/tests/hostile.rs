@@ -2,10 +2,9 @@
 //! canonical encoding of a frame.
 
 use crate::document::document;
-use crate::drawn;
 use crate::drawn::frames;
-use crate::reference;
 use crate::stream::Stream;
+use crate::{drawn, reference};
 use multibeam_wire::{
     COMPACT_HEADER_BYTES_MAX, CloseCode, Decoder, Direction, Fault, Frame, FrameType, Header, Incompatible,
     InvalidPayload, Malformed, Misbehaved, Rejection, Seq, Step, limits::PAYLOAD_BYTES_MAX,

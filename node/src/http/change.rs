@@ -10,12 +10,10 @@ use crate::control::{
     DrainError, RemoveError, Request,
 };
 use axum::body::Body;
-use axum::extract::RawQuery;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use multibeam_proto::Stat;
-use multibeam_proto::{CLASSES_MAX, Class};
+use multibeam_proto::{CLASSES_MAX, Class, Stat};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::time::Duration;

@@ -11,8 +11,9 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{CallMessage, GroupList, GroupRow, MemberRow, NodeId, QueryResult, progress_topics};
-use multibeam_proto::{GroupName, GroupOrder};
+use multibeam_proto::{
+    CallMessage, GroupList, GroupName, GroupOrder, GroupRow, MemberRow, NodeId, QueryResult, progress_topics,
+};
 use multibeam_wire::limits::DEDUP_WINDOW;
 use serde::Deserialize;
 use serde_json::{Value, json};

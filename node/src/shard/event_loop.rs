@@ -133,7 +133,7 @@ pub struct Loop<K: Kernel> {
     /// Slots with a transport that were queued for sending, but had nothing to send.
     unsent: Vec<u32>,
     refusals: RefusalLog,
-    losses: RefusalLog,
+    loss_log: RefusalLog,
     /// `None` unless the shard shares its budgets with others.
     loans: Option<loans::Loans>,
     /// Closed connections, by [`CloseReason::index`].
@@ -200,7 +200,7 @@ impl<K: Kernel> Loop<K> {
             unsent: Vec::new(),
             handshakes: SheddingQueue::default(),
             refusals: RefusalLog::default(),
-            losses: RefusalLog::default(),
+            loss_log: RefusalLog::default(),
             loans: None,
             closed: vec![0; CloseReason::ALL.len()],
             turns_awake: 0,
@@ -287,7 +287,7 @@ impl<K: Kernel> Loop<K> {
 
     fn log_losses(&mut self, now: Time) {
         while let Some(Loss { client, mqtt_id, topic, reason, messages, .. }) = self.shard.poll_loss() {
-            if let Some(omitted) = self.losses.count(now) {
+            if let Some(omitted) = self.loss_log.count(now) {
                 tracing::warn!(
                     client = %client.id,
                     mqtt_id = mqtt_id.as_deref(),

@@ -2,10 +2,9 @@
 //! `is_rough`, the nodes are also restarted in turn. It has no clients of its own, and [P14](crate::oracles::p14_ordinary_day) judges it.
 
 use super::BEGIN_MS;
-use crate::plan::StartPlan;
-use crate::plan::StoreKnobs;
-use crate::plan::Target;
-use crate::plan::{ClassPlan, ClientFault, FaultEvent, Interface, NodeFault, NodeKnobs, Plan};
+use crate::plan::{
+    ClassPlan, ClientFault, FaultEvent, Interface, NodeFault, NodeKnobs, Plan, StartPlan, StoreKnobs, Target,
+};
 use crate::random::Random;
 use multibeam_testkit::core::{Class, Storage, built_in_with, catch_all};
 

@@ -4,10 +4,10 @@ use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use super::{ClassLine, load};
 use crate::values;
+use crate::why::items;
 use clap::Args;
 use multibeam_proto::{Class, ClassSet};
-use serde_json::Value;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -97,8 +97,7 @@ fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<(), Fail
     let mut next_report = Duration::ZERO;
     loop {
         let lagging = difference.lagging_groups(&args.admin)?.into_iter().filter(|group| group.has_members);
-        let lagging: Vec<String> =
-            lagging.map(|group| format!("{} (lag {})", group.name, group.lag)).collect();
+        let lagging: Vec<String> = lagging.map(|group| group.name).collect();
         if lagging.is_empty() {
             return Ok(());
         }
@@ -172,9 +171,8 @@ struct Difference {
 
 /// A consumer group that has not read all messages of topics that move.
 struct LaggingGroup {
-    /// Its name and its topic or filter.
+    /// Its name, its topic or filter, and its lag.
     name: String,
-    lag: u64,
     has_members: bool,
 }
 
@@ -215,13 +213,18 @@ impl Difference {
         let lagging = |group: &Value| {
             let topic = group["topic"].as_str()?;
             let moves = self.after.partitions_of_filter(topic).any(|it| self.present.is_later(it.class));
+            let lag = group["lag"].as_u64().filter(|lag| moves && *lag > 0)?;
             Some(LaggingGroup {
-                name: format!("{} on {topic}", group["group"].as_str()?),
-                lag: group["lag"].as_u64().filter(|lag| moves && *lag > 0)?,
+                name: format!("{} on {topic} (lag {lag})", group["group"].as_str()?),
                 has_members: !group["members"].as_array()?.is_empty(),
             })
         };
-        Ok(answer["groups"].as_array().into_iter().flatten().filter_map(lagging).collect())
+        let mut groups: Vec<_> = items(&answer["groups"]).iter().filter_map(lagging).collect();
+        if answer["truncated"] != false || !items(&answer["silent_nodes"]).is_empty() {
+            let name = "groups that the cluster could not list".to_owned();
+            groups.push(LaggingGroup { name, has_members: true });
+        }
+        Ok(groups)
     }
 
     fn text(&self) -> String {

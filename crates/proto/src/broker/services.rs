@@ -252,7 +252,7 @@ impl Services<'_> {
         self.advance_probe();
         self.advance_groups(now);
         let ServicesState { topics, presence, connection_events, moved_values, .. } = self.state;
-        moved_values.advance(topics, now);
+        moved_values.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics, self.turn);
         // They take one step each, so that none of them gets all the capacity.

@@ -54,8 +54,7 @@ use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use connections::Protocol;
-use multibeam_wire::Position;
-use multibeam_wire::{Offset, ProducerId};
+use multibeam_wire::{Offset, Position, ProducerId};
 
 /// See the module's documentation for the contract.
 #[derive(Debug)]

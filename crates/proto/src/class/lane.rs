@@ -78,6 +78,16 @@ impl Lane {
         self.is_whole() || self.spread != Spread::Offset || self.has_hash_of(&offset.0.to_le_bytes())
     }
 
+    /// The last offset after `after` and up to `to` that [can be in this lane](Lane::has_offset), or `after` if there is none.
+    pub(crate) fn last_offset(self, after: Offset, to: Offset) -> Offset {
+        // A valid lane has one offset in 24, so the limit is only for a name that another node has got wrong.
+        const EXAMINED_MAX: usize = 1024;
+        let offsets = (after.0 + 1..=to.0).rev().map(Offset).enumerate();
+        let mut own =
+            offsets.filter(|(examined, offset)| *examined == EXAMINED_MAX || self.has_offset(*offset));
+        own.next().map_or(after, |(_, offset)| offset)
+    }
+
     /// How many of this many messages of one of its topics are in this lane, on average.
     pub(crate) fn share_of(self, messages: u64) -> u64 {
         if self.spread == Spread::Offset { messages.div_ceil(self.count.max(1).into()) } else { messages }

@@ -6,7 +6,7 @@ mod rules;
 
 use rules::CLASS_NEEDS_KEY;
 pub use rules::RULES;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Gauges;
 use super::series::{Counters, Series, samples_in};
@@ -16,7 +16,6 @@ use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

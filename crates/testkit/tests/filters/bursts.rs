@@ -3,9 +3,7 @@
 use super::{World, class};
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{Class, Overflow, Retention, ShardConfig, Stat};
-use multibeam_testkit::detects;
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::shard_config;
+use multibeam_testkit::{detects, example_class_set, shard_config};
 use multibeam_wire::{GapReason, Position, Start};
 use std::sync::Arc;
 use std::time::Duration;

@@ -74,3 +74,23 @@ fn group_in_one_partition_gives_each_topic_to_one_member_in_order() {
         }
     }
 }
+
+#[test]
+fn member_that_takes_over_gets_no_gap_for_evicted_messages_of_other_lanes() {
+    let mut world = World::new(vec![class("jobs.>", 1, Overflow::Gap, 1)], 64);
+    let mut first = [world.subscribe("jobs.a", Start::UnorderedGroup("g"))];
+    read(&mut world, &mut first);
+    for _ in 0..100 {
+        world.publish(["jobs.a"]);
+        first[0].read(&mut world.node);
+    }
+    let [first] = first;
+    let mut both = [first, world.subscribe("jobs.a", Start::UnorderedGroup("g"))];
+    both[0]
+        .peer
+        .send(&mut world.node, &multibeam_wire::Payload::Unsubscribe(multibeam_wire::SubscriptionId(1)));
+    both[0].peer.receive(&mut world.node);
+    read(&mut world, &mut both[1..]);
+    assert_eq!((both[0].messages.len(), both[1].cursors.len()), (100, 24));
+    assert_eq!(both[1].gaps, []);
+}

@@ -4,8 +4,7 @@ use super::{Subscriber, World, class};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Access, Class, Overflow, ShardConfig, Stat, Time};
 use multibeam_random::Random;
-use multibeam_testkit::example_class_set;
-use multibeam_testkit::shard_config;
+use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::{
     CloseCode, Cursor, Cursors, ErrorCode, GapReason, Offset, Payload, Position, Publish, Replay, Start,
     TopicFilter,

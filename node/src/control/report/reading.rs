@@ -4,11 +4,9 @@ use super::Reporter;
 use crate::linux::monitor::Trouble;
 use crate::platform::Platform;
 use crate::shard::metrics::ShardMetrics;
-use multibeam_proto::PartitionId;
-use multibeam_proto::Stat;
-use multibeam_proto::monitoring::ShardLoad;
-use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading};
+use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading, ShardLoad};
 use multibeam_proto::store::Space;
+use multibeam_proto::{PartitionId, Stat};
 use std::sync::Arc;
 
 impl<P: Platform> Reporter<P> {

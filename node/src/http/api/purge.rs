@@ -7,12 +7,10 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::CallMessage;
-use multibeam_proto::NOTICE_PATTERN;
+use multibeam_proto::{CallMessage, NOTICE_PATTERN};
 use multibeam_token::{Action, Manage};
-use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
-use multibeam_wire::{ErrorCode, TopicName};
+use multibeam_wire::{ErrorCode, TopicFilter, TopicName};
 use serde::Deserialize;
 
 /// JSON may use six bytes for each byte of a text.

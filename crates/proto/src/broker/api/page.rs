@@ -6,8 +6,7 @@ use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::class::PartitionId;
-use crate::http::write_history_since;
-use crate::http::{Event, Message, put};
+use crate::http::{Event, Message, put, write_history_since};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
 

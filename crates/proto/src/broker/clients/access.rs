@@ -46,7 +46,7 @@ pub(super) struct AccessChecks {
 }
 
 /// Whether a topic or filter needs no right. Every client can ask for the notices when it connects, so it may also subscribe to them.
-fn is_for_all(text: &str) -> bool {
+fn needs_no_right(text: &str) -> bool {
     NOTICE_PATTERN.strip_suffix('>').is_some_and(|prefix| text.starts_with(prefix))
 }
 
@@ -105,7 +105,7 @@ impl ClientsState {
     /// Whether a client has the right to subscribe to a topic, by itself or through the token of a subscription.
     pub(crate) fn may_subscribe(&self, slot: ClientSlot, policy: &Policy, topic: &str) -> bool {
         let allows = |token| policy.has_right(token, Action::Subscribe, topic);
-        is_for_all(topic)
+        needs_no_right(topic)
             || allows(self[slot].authorization())
             || self.subscription_tokens.of_client(slot).any(|(_, token)| allows(Some(token)))
     }
@@ -311,7 +311,7 @@ impl Clients<'_> {
         let policy = &self.turn.config.access.policy;
         let own = self.state[id.slot].authorization();
         let is_monitor = || policy.may_manage(own, Manage::Monitor);
-        if id.is_internal() || is_for_all(text) || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
+        if id.is_internal() || needs_no_right(text) || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
             return Ok(());
         }
         // The last segment stands for the users, and is no part of the right.

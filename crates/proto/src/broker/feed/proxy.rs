@@ -4,10 +4,9 @@
 //! Positions are the same on all nodes, so they can switch between the two logs at any time: when this node gets a replica, and
 //! when it loses it.
 
-use super::Opener;
 use super::scans::Task;
 use super::upstream::Interest;
-use super::{Feeds, FeedsState};
+use super::{Feeds, FeedsState, Opener};
 use crate::broker::base::LogSlot;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Reader, ReaderCursor, Source, TopicLog};

@@ -2,8 +2,7 @@
 //!
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
 
-use super::Feeds;
-use super::Opener;
+use super::{Feeds, Opener};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;

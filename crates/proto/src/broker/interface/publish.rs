@@ -11,8 +11,7 @@ use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand}
 use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
-use crate::class::NOTICE_PATTERN;
-use crate::class::PartitionId;
+use crate::class::{NOTICE_PATTERN, PartitionId};
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, ProducerId, Publish, TopicName, fill_template, limits};

@@ -52,7 +52,7 @@ impl StoredBytes {
 }
 
 impl Logs {
-    /// For each budget, the limit that what is stored would just reach.
+    /// How much of each budget is used. Where one limit applies to two kinds of use, the larger one counts.
     pub(crate) fn used(&self) -> StoredBytes {
         StoredBytes {
             messages: self.message_bytes(),

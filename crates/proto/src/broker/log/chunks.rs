@@ -1,4 +1,4 @@
-//! Finds the content of a snapshot chunk in the topic logs, in a time that does not depend on the number of topics.
+//! Finds the content of a snapshot chunk through the index of blocks, so that the leader does not visit all topics for each chunk.
 
 use super::Logs;
 use super::blocks::Block;
@@ -9,7 +9,7 @@ use multibeam_wire::Offset;
 
 /// What the topics of a partition have in a range of offsets.
 #[derive(Debug, Default)]
-pub(crate) struct Found {
+pub(crate) struct ChunkContent {
     /// The end of the range.
     pub(crate) to: Offset,
     /// The offset, the log and the index of each message, in no particular order.
@@ -28,8 +28,8 @@ impl Logs {
         from: Offset,
         to: Offset,
         count_max: usize,
-    ) -> Found {
-        let mut found = Found { to, ..Found::default() };
+    ) -> ChunkContent {
+        let mut found = ChunkContent { to, ..ChunkContent::default() };
         let Some(logs) = self.partitions.get(&partition) else { return found };
         let mut entries = logs.topics.blocks.from(Block::of(Offset(from.0 + 1))).peekable();
         let mut topics = Vec::new();

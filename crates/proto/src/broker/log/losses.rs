@@ -93,7 +93,7 @@ impl Losses {
     }
 
     /// The opening gap that stands for these losses, and ends at an offset. The subscription has not lost those messages.
-    pub(super) fn as_opening_gap(self, end: Offset) -> Self {
+    pub(super) fn into_opening_gap(self, end: Offset) -> Self {
         let moved = |to: Offset| if to > Offset(0) { end } else { to };
         Self {
             to: end,

@@ -120,7 +120,7 @@ impl<E> Page<E> {
             replay.wants_opening_gap = false;
             self.messages.truncate(before_gap);
             self.to = end;
-            self.losses = self.losses.including(gone.as_opening_gap(end));
+            self.losses = self.losses.including(gone.into_opening_gap(end));
         }
     }
 }

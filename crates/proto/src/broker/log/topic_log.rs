@@ -18,20 +18,18 @@ use super::blocks::Block;
 use super::idle::Kept;
 use super::losses::Losses;
 use super::memory::{Owner, PoolKind};
-use crate::broker::base::entry::Entry;
-use crate::broker::base::entry::QOS_HEADER;
+use crate::broker::base::entry::{Entry, QOS_HEADER};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
-use crate::class::PartitionId;
-use crate::class::{Lane, LaneId};
+use crate::class::{Lane, LaneId, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::TopicFilter;
 use multibeam_wire::{
     ChannelId, Decoder, Delivery, Direction, Frame, GapReason, Generation, Offset, Payload, Position, Step,
+    TopicFilter,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -87,7 +85,7 @@ impl TopicLogName {
         if self.filter {
             classes.filter_covers(&self.text, self.partition)
         } else {
-            classes.partition_of(&self.text) == self.partition
+            self.lane.is_whole() && classes.partition_of(&self.text) == self.partition
         }
     }
 }
@@ -329,8 +327,8 @@ impl TopicLog {
     /// Lets a log without messages begin where the same log of another replica does.
     pub(super) fn adopt(&mut self, losses: &Losses) {
         self.begin_after(losses.to);
-        self.uncertain_to = losses.uncertain_to;
-        self.overflow_to = losses.overflow_to;
+        self.uncertain_to = losses.uncertain_to.min(losses.to);
+        self.overflow_to = losses.overflow_to.min(losses.to);
         self.first_index = self.first_index.max(losses.messages_max.min(losses.to.0));
     }
 

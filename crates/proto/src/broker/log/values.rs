@@ -268,7 +268,7 @@ impl Values {
         self.bytes.iter().map(Shares::total).sum()
     }
 
-    /// The limit that the values of clients, or the internal ones, would just reach.
+    /// How much of the budget is used. Internal values count more, because they may take only a fraction of it.
     pub(super) fn budget_used(&self) -> usize {
         self.bytes[0].total().max(INTERNAL_SHARE * self.bytes[1].total())
     }

@@ -4,8 +4,7 @@
 //! from the stored progress and the end of the partition, which other shards report.
 
 use crate::broker::base::identity::ClientInfo;
-use crate::class::PartitionId;
-use crate::class::{GroupOrder, LaneId};
+use crate::class::{GroupOrder, LaneId, PartitionId};
 use crate::ids::Replica;
 use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};

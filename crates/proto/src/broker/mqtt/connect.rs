@@ -1,7 +1,6 @@
 //! CONNECT: admits the client, claims its session, restores its subscriptions, and sends CONNACK.
 
-use super::connection::NAME_BYTES_MAX;
-use super::connection::{Setup, SetupStep, Terms, Wait};
+use super::connection::{NAME_BYTES_MAX, Setup, SetupStep, Terms, Wait};
 use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
 use super::ownership::Ownership;
 use super::replies::Content;

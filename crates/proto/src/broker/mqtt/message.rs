@@ -11,8 +11,7 @@
 //!
 //! A client with a No Local subscription also marks its messages with its public id in `$origin`.
 
-use crate::broker::base::entry::MOVED_HEADER;
-use crate::broker::base::entry::QOS_HEADER;
+use crate::broker::base::entry::{MOVED_HEADER, QOS_HEADER};
 use crate::broker::base::identity::ClientId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -5,10 +5,9 @@ use super::state::AppliedSnapshot;
 use super::{Partitions, PartitionsState};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, work};
-use crate::broker::log::chunks::Found;
+use crate::broker::log::chunks::ChunkContent;
 use crate::broker::log::losses::Losses;
-use crate::broker::mail::replica_message::EMPTIED_MAX;
-use crate::broker::mail::replica_message::TopicStart;
+use crate::broker::mail::replica_message::{EMPTIED_MAX, TopicStart};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -24,7 +23,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Replaces [`CHUNK_BYTES`] if there are so many topics or producers that it takes long to find the messages.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
 
-/// Messages and entries of the index that are examined for one chunk, so that the time does not grow with the whole partition.
+/// Messages and entries of the index that the leader examines for a chunk of [`CHUNK_BYTES`].
 const EXAMINED_MAX: usize = 4 << 10;
 
 /// Sequence numbers of producers in one chunk.
@@ -128,26 +127,27 @@ impl Partitions<'_> {
         let last_entry = known.replication.last_committed();
         let mut evicted_to = self.logs.evicted_to(partition, known.generation());
         let mut looked_at = self.state.producers.len() + self.logs.values.kept_len_max(partition, from);
-        let mut found = Found::default();
-        if let Some(stored) = &stored {
-            to = stored.to;
-            evicted_to = stored.evicted_to;
-        } else {
-            found = self.logs.find_chunk(partition, from, to, EXAMINED_MAX);
-            to = found.to;
-        }
-        self.turn.work += (self.state.producers.len() + found.examined + found.messages.len()) as u64;
-        if evicted_to > from {
+        if stored.is_none() && evicted_to > from {
             // The replica has to look at all its topics for such a chunk.
             looked_at += self.logs.count_of_partition(partition);
         }
         let bytes_max = (8 * looked_at).clamp(CHUNK_BYTES, CHUNK_BYTES_MAX);
+        let scale = bytes_max / CHUNK_BYTES;
+        let mut found = ChunkContent::default();
+        if let Some(stored) = &stored {
+            to = stored.to;
+            evicted_to = stored.evicted_to;
+        } else {
+            found = self.logs.find_chunk(partition, from, to, scale * EXAMINED_MAX);
+            to = found.to;
+        }
+        self.turn.work += (self.state.producers.len() + found.examined + found.messages.len()) as u64;
         let mut numbers = self.state.producers.numbers_between(history, from, to);
         if mutations::on(Mutation::NumbersNotSent) {
             numbers.clear();
         }
         cut(&mut numbers, NUMBERS_MAX, |(_, _, offset)| *offset, &mut to);
-        cut(&mut found.starts, EMPTIED_MAX, |(listed_at, _)| *listed_at, &mut to);
+        cut(&mut found.starts, scale * EMPTIED_MAX, |(listed_at, _)| *listed_at, &mut to);
         let mut values = self.read_values(partition, from, &mut to, bytes_max);
         found.messages.sort_unstable();
         let mut retained = Vec::new();

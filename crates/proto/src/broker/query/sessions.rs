@@ -1,10 +1,9 @@
 //! A shard's report for `multibeam why`: what a client's open and recently closed sessions got of one topic.
 
 use super::{OpenQuery, Queries};
-use crate::broker::base::SubIndex;
 use crate::broker::base::identity::{ClientInfo, ClientName};
 use crate::broker::base::numbers::DeliveryNumber;
-use crate::broker::base::work;
+use crate::broker::base::{SubIndex, work};
 use crate::broker::clients::Client;
 use crate::broker::trace::history::{Event, Recorded};
 use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, SessionReport, Span};

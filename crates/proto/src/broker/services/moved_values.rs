@@ -6,11 +6,12 @@
 use super::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics, ttl_ms};
 use crate::broker::base::Turn;
 use crate::broker::base::entry::{Entry, MOVED_HEADER};
+use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
-use crate::class::PartitionId;
+use crate::class::{NOTICE_PATTERN, PartitionId};
 use crate::time::Time;
 use multibeam_wire::limits::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
-use multibeam_wire::{ErrorCode, Headers};
+use multibeam_wire::{ErrorCode, Headers, TopicFilter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,8 +52,12 @@ impl MovedValues {
     pub(super) fn add(&mut self, moved: Vec<(PartitionId, Arc<Entry>)>, turn: &Turn) {
         let routes = turn.routes();
         for (partition, value) in moved {
+            let first_in_sync = || Some(routes.record(partition)?.in_sync.first()?.node);
+            let is_publisher = routes.leader(partition).or_else(first_in_sync) == Some(routes.own.node);
             // The services publish their own values again.
-            if routes.leader(partition) == Some(routes.own.node) && !value.topic.starts_with('$') {
+            let is_of_service =
+                value.topic.starts_with('$') && !TopicFilter::matches(NOTICE_PATTERN, &value.topic);
+            if is_publisher && !is_of_service {
                 self.bytes += value.bytes();
                 self.waiting.push_back(value);
             }
@@ -74,13 +79,15 @@ impl MovedValues {
     }
 
     #[inline]
-    pub(super) fn advance(&mut self, topics: &mut ServiceTopics, now: Time) {
+    pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
         while let Some(Event::Sent { send, result }) = topics.poll(self.mailbox) {
             let value = self.in_flight.remove(&send).expect("each send has one result");
-            if result.is_err_and(|refusal| refusal.code != ErrorCode::ValueChanged) && now < self.deadline {
+            let has_failed = result.is_err_and(|refusal| refusal.code != ErrorCode::ValueChanged);
+            if has_failed && now < self.deadline {
                 self.paused_until = now + RETRY;
                 self.waiting.push_back(value);
             } else {
+                turn.stats.add(Stat::MessagesLost, has_failed.into());
                 self.bytes -= value.bytes();
             }
         }

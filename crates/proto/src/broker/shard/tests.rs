@@ -11,8 +11,9 @@ use super::*;
 use crate::broker::base::entry::{Entry, EntryPool};
 use crate::broker::base::routes::{PartitionInfo, Routes};
 use crate::broker::log::{PageRequest, TopicLogName, TopicLogState};
-use crate::broker::mail::command::Attempt;
-use crate::broker::mail::command::{Command, LinksCommand, PeerMessages, RuntimeCommand, ShardCommand};
+use crate::broker::mail::command::{
+    Attempt, Command, LinksCommand, PeerMessages, RuntimeCommand, ShardCommand,
+};
 use crate::broker::mail::peer_message::{ForwardResult, PeerMessage, split_first};
 use crate::broker::mail::replica_message::ReplicaMessage;
 use crate::broker::partition::Origin;

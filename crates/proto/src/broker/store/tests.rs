@@ -2,8 +2,10 @@
 //!
 //! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message over all pages.
 
-use super::{Block, Change, Clock, Context, Read, ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary};
-use super::{SweepLimits, read, sweep};
+use super::{
+    Block, Change, Clock, Context, Read, ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary,
+    SweepLimits, read, sweep,
+};
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::identity::UserId;

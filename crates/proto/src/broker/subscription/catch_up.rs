@@ -13,12 +13,11 @@
 
 use super::Subscriptions;
 use super::lookahead::Reads;
-use crate::broker::base::Turn;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
-use crate::broker::base::{ClientSlot, SubIndex, work};
+use crate::broker::base::{ClientSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::SubState;
 use crate::broker::log::losses::Losses;
 use crate::broker::log::pages::Replay;
@@ -140,7 +139,7 @@ impl HeldPage {
                 return None;
             }
             // A message follows the previous one directly, unless a matching message may have been between them.
-            let prev = last.max(losses.to.min(Offset(offset.0 - 1)));
+            let prev = filter.lane.last_offset(last, losses.to.min(Offset(offset.0 - 1)));
             log.append(&Arrival { position: log.position(*offset), prev, entry });
             last = *offset;
         }

@@ -182,7 +182,7 @@ impl Lookahead<'_> {
 
     /// The gap between the last message of a page and its end.
     fn gap_at_end(&self, page: &HeldPage) -> Option<NextStep> {
-        let to = page.losses.to.min(page.to);
+        let to = self.log.lane.last_offset(self.cursor.offset, page.losses.to.min(page.to));
         let reason = match to <= page.losses.uncertain_to {
             true => GapReason::Uncertain,
             false if page.losses.overflow_to <= self.cursor.offset => GapReason::Expired,

@@ -53,9 +53,7 @@ pub(super) fn count(
 ) -> u64 {
     match reason {
         GapReason::Expired | GapReason::Conflated => 0,
-        // A subscription that had no position yet has missed nothing.
-        GapReason::Generation => u64::from(from != Position::default()),
-        GapReason::Uncertain => 1,
+        GapReason::Generation | GapReason::Uncertain => 1,
         GapReason::Overflow => {
             // The offsets of the gap also belong to other topics. The lost messages were probably as dense as those that are left.
             let offsets = to.offset.0 - from.offset.0;

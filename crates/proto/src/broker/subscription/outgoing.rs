@@ -363,7 +363,11 @@ impl<'a> Outgoing<'a> {
             && reason == GapReason::Overflow
             && next_index < log.evicted()
         {
-            return log.evicted() - next_index;
+            return (log.evicted() - next_index).min(to.offset.0 - sub.cursor.offset.0);
+        }
+        // A subscription from a time begins without a position, and has missed nothing. A group has had one, and has lost it.
+        if sub.cursor == Position::default() && !self.client.is_in_group {
+            return 0;
         }
         let messages_max = page.map_or(log.evicted().max(1), |page| page.losses.messages_max);
         missed::count(log, sub.cursor, to, reason, messages_max)

@@ -6,10 +6,9 @@
 use super::catch_up::reads_of;
 use super::lookahead::Reads;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
-use crate::broker::base::Turn;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{LogSlot, SubIndex, work};
+use crate::broker::base::{LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
 use crate::broker::feed::Opener;
@@ -18,8 +17,7 @@ use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::trace::history::Event;
-use crate::class::Lane;
-use crate::class::{ClassSet, PartitionId};
+use crate::class::{ClassSet, Lane, PartitionId};
 use crate::ids::{ConnectionId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{

@@ -1,15 +1,12 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
-use super::names::order_of;
-use super::names::{KEY_PREFIX, name_of};
+use super::names::{KEY_PREFIX, name_of, order_of};
 use super::progress::Progress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
-use crate::broker::mail::groups::{GroupList, MemberRow, NAMED_ENTRIES};
-use crate::broker::mail::groups::{GroupName, LaneLag, offsets_between};
+use crate::broker::mail::groups::{GroupList, GroupName, LaneLag, MemberRow, NAMED_ENTRIES, offsets_between};
 use crate::broker::services::Services;
-use crate::class::LaneId;
-use crate::class::PartitionId;
+use crate::class::{LaneId, PartitionId};
 use multibeam_wire::Position;
 use smol_str::{SmolStr, format_smolstr};
 
