@@ -7,7 +7,10 @@ use crate::node_process::NodeProcess;
 use multibeam_client::{Client, Config, Event, TcpConnector};
 use serde_json::Value;
 use std::fs::File;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
+use std::time::Duration;
 
 fn history(node: &NodeProcess, args: &[&str]) -> Vec<Value> {
     output(client("history", node.clients(), &[args, &["--json"]].concat())).good().json()
@@ -90,4 +93,24 @@ async fn new_class_waits_for_groups_and_keeps_last_values() {
     let args = ["--start", "values", "--count", "200", "--json"];
     let values = Subscriber::start(node.clients(), &["device.*.state"], &args).end();
     assert_eq!(values.bodies(), ["on"; 200]);
+}
+
+/// Each worker writes the first progress of the group, while earlier workers write theirs or take its lanes.
+#[test]
+fn mqtt_workers_that_start_together_all_join_their_shared_subscription() {
+    const CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
+    const SUBSCRIBE: &[u8] = b"\x82\x12\x00\x01\x00\x0d$share/g/jobs\x01";
+    let node = node();
+    let start = |_| {
+        let mut worker = TcpStream::connect(node.clients()).unwrap();
+        worker.write_all(&[CONNECT, SUBSCRIBE].concat()).unwrap();
+        std::thread::sleep(Duration::from_micros(500));
+        worker
+    };
+    let workers: Vec<TcpStream> = (0..20).map(start).collect();
+    for mut worker in &workers {
+        let mut answers = [0; 9];
+        worker.read_exact(&mut answers).unwrap();
+        assert_eq!(&answers, b"\x20\x02\x00\x00\x90\x03\x00\x01\x01");
+    }
 }

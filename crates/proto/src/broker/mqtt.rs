@@ -293,7 +293,9 @@ impl Mqtt<'_> {
                 self.handle_news(id, news);
             }
         }
-        while let Some((id, result)) = self.state.new_groups.poll_result(self.broker.service_context().topics)
+        let now = self.broker.turn().now;
+        while let Some((id, result)) =
+            self.state.new_groups.poll_result(self.broker.service_context().topics, now)
         {
             if self.touch_if_open(id) {
                 self.handle_group_begun(id, result);

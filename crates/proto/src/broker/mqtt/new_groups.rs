@@ -4,11 +4,15 @@ use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::broker::services::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics};
 use crate::ids::ConnectionId;
+use crate::time::Time;
 use multibeam_wire::ErrorCode;
 use std::collections::BTreeMap;
 
 /// Writes without a result. A user that is within its share may begin a further group, however many lanes that has.
 const WRITES: Budget = Budget::lasting(4096);
+
+/// How often a write is repeated after [`ErrorCode::Offline`]. It gets that error while another member begins the same group.
+const RETRIES_MAX: u8 = 10;
 
 #[derive(Debug)]
 pub(super) struct NewGroups {
@@ -22,6 +26,8 @@ pub(super) struct NewGroups {
 struct Writer {
     connection: ConnectionId,
     user: UserId,
+    write: Message,
+    retries: u8,
 }
 
 impl NewGroups {
@@ -50,7 +56,10 @@ impl NewGroups {
         let count = writes.len();
         self.counts.adjust(user, 0, count);
         for write in writes {
-            self.writes.insert(topics.send(self.mailbox, write), Writer { connection, user });
+            self.writes.insert(
+                topics.send(self.mailbox, write.clone()),
+                Writer { connection, user, write, retries: 0 },
+            );
         }
         Ok(count)
     }
@@ -59,15 +68,24 @@ impl NewGroups {
     pub(super) fn poll_result(
         &mut self,
         topics: &mut ServiceTopics,
+        now: Time,
     ) -> Option<(ConnectionId, Result<(), ErrorCode>)> {
-        let Event::Sent { send, result } = topics.poll(self.mailbox)? else {
-            unreachable!("this mailbox has no watches")
-        };
-        let Writer { connection, user } = self.writes.remove(&send).expect("the write is in progress");
-        self.counts.adjust(user, 1, 0);
-        match result {
-            Err(refusal) if refusal.code != ErrorCode::ValueChanged => Some((connection, Err(refusal.code))),
-            Ok(_) | Err(_) => Some((connection, Ok(()))),
+        loop {
+            let Event::Sent { send, result } = topics.poll(self.mailbox)? else {
+                unreachable!("this mailbox has no watches")
+            };
+            let mut writer = self.writes.remove(&send).expect("the write is in progress");
+            let result = match result.map_err(|refusal| refusal.code) {
+                Err(ErrorCode::Offline) if writer.retries < RETRIES_MAX => {
+                    writer.retries += 1;
+                    self.writes.insert(topics.send_again(self.mailbox, writer.write.clone(), now), writer);
+                    continue;
+                }
+                Ok(_) | Err(ErrorCode::ValueChanged) => Ok(()),
+                Err(code) => Err(code),
+            };
+            self.counts.adjust(writer.user, 1, 0);
+            return Some((writer.connection, result));
         }
     }
 }

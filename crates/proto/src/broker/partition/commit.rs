@@ -215,13 +215,17 @@ impl Partitions<'_> {
         let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
         let tail = self.state.known(partition).replication.tail().rev();
         let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
-        let value = uncommitted.or_else(|| self.logs.values.get(partition, &entry.topic));
-        let present = value.filter(|value| value.expires_at().is_none_or(|at| now < at));
-        let body = present.map_or(&[][..], |value| &value.body);
+        let is_present = |value: &&Arc<Entry>| value.expires_at().is_none_or(|at| now < at);
+        let committed = self.logs.values.get(partition, &entry.topic);
+        let body = uncommitted.or(committed).filter(is_present).map_or(&[][..], |value| &value.body);
         let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
         match uncommitted {
             _ if is_met || body == entry.body || mutations::on(Mutation::ConditionIgnored) => {
                 Ok(body == entry.body && uncommitted.is_none())
+            }
+            // The topic has a value whether or not that entry is lost.
+            Some(_) if expected == 0 && committed.filter(is_present).is_some() => {
+                Err(ErrorCode::ValueChanged)
             }
             // That entry may still be lost, so the writer has to ask again.
             Some(_) => Err(ErrorCode::Offline),
