@@ -140,14 +140,14 @@ test("single node", OPTIONS, async (t) => {
     await client.publish("json.topic", new Uint8Array([0xff, 0]));
 
     const from = String(receipt.position);
-    const { events } = await api(`history?topic=json.topic&after=${from}&limit=1000`);
+    const { events, history_since } = await api(`history?topic=json.topic&after=${from}&limit=1000`);
     assert.deepEqual([events[0].type, events.at(-1).base64], ["gap", "/wA="]);
     const received = [];
     for await (const event of client.subscribe("json.topic", { after: from }))
       if (received.push(event) > events.length) break;
     assert.equal(
       JSON.stringify(received),
-      JSON.stringify([{ type: "subscribed", topic: "json.topic" }, ...events]),
+      JSON.stringify([{ type: "subscribed", topic: "json.topic", history_since }, ...events]),
     );
   });
 

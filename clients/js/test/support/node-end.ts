@@ -292,7 +292,7 @@ export function describeHeaders(headers: Pairs = []): string[] {
 }
 
 function readStart(reader: Reader): Start {
-  const kind = reader.number(6);
+  const kind = reader.number(7);
   if (kind === 6) {
     const replay: ReplayKind = reader.number(2);
     return {

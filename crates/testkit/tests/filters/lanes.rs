@@ -25,7 +25,7 @@ fn members(world: &mut World, text: &str, start: Start<'_>) -> [Subscriber; 3] {
     let mut members = [(); 3].map(|()| {
         let mut member = Subscriber::new(&mut world.node, text);
         // With a large window, the first member would get the whole backlog before the others have joined.
-        member.peer.raw.window = 1;
+        member.peer.raw.window = 32;
         member.peer.send(&mut world.node, &subscribe(1, text, start));
         member
     });
