@@ -66,11 +66,12 @@ async def test_messages_gaps_and_receipts_have_the_json_of_the_http_api(client: 
     await client.publish(topic, "é\n", headers={"trace": "7"}, last_value=True)
     await client.publish(topic, b"\xff\0")
 
-    expected = api(f"history?topic={topic}&after={receipt.position}")["events"]
+    page = api(f"history?topic={topic}&after={receipt.position}")
+    expected = page["events"]
     assert [event["type"] for event in expected] == ["gap", "message", "message"]
     subscription = client.subscribe(topic, after=str(receipt.position))
     received = [(await subscription.next()).to_dict() for _ in range(4)]
-    assert received == [{"type": "subscribed", "topic": topic}, *expected]
+    assert received == [{"type": "subscribed", "topic": topic, "history_since": page["history_since"]}, *expected]
 
 
 async def test_last_values_are_replayed_until_the_head(client: Client) -> None:
