@@ -370,6 +370,12 @@ impl<'a> Broker<'a> {
                 Ok(()) => self.displace(),
                 Err(limit) => self.close_at_limit(id, limit),
             }
+            // The connections that have given way may still hold their memory.
+            if self.0.clients.ledger.is_exceeded(&self.0.turn.config)
+                && self.0.clients[id.slot].close_code().is_none()
+            {
+                self.close_at_limit(id, Exceeded::Bytes);
+            }
         }
     }
 

@@ -48,7 +48,10 @@ impl<K: Kernel> Loop<K> {
                 && is_full
                 && self.shard.was_admitted(id)
                 && waits_for_client;
+            let has_no_room = self.shard.is_out_of_memory()
+                && (code == CloseCode::UsersBytesMax || self.has_charged_buffers(slot));
             let overdue = now >= closing.deadline
+                || has_no_room
                 || closing.discarded >= self.limits.linger_bytes_max
                 || is_costly
                 || is_in_the_way;

@@ -386,6 +386,11 @@ impl Ledger {
         budget(config.users_bytes_max).is_short(self.bytes)
     }
 
+    /// Whether more than the whole budget is taken. That can happen because buffers are charged only after they have grown.
+    pub(crate) const fn is_exceeded(&self, config: &ShardConfig) -> bool {
+        self.bytes > config.users_bytes_max
+    }
+
     /// Whether half of the reserve is still taken once the closing connections that do not linger are gone.
     const fn stays_short(&self, config: &ShardConfig) -> bool {
         budget(config.users_bytes_max).is_short(self.bytes - self.closing_bytes)

@@ -168,6 +168,12 @@ impl Shard {
         }
     }
 
+    /// Whether the memory charged to users exceeds its budget, so that closing connections can't wait for their clients.
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
+        self.clients.ledger.is_exceeded(&self.turn.config)
+    }
+
     /// Whether the memory charged to users, including connections that are closing, leaves little of the reserve for smaller users.
     #[must_use]
     pub fn is_short_of_memory(&self) -> bool {
