@@ -120,7 +120,9 @@ impl Liveness {
     pub const fn sent(&mut self, frame: &Frame, now_us: u64) {
         self.sent = frame.seq;
         if self.answered != frame.ack {
-            if self.requested_before_ack.wrapping_sub(self.answered).cast_signed() > 0 {
+            // While a request waits, the node does not read the acknowledgements after it, and so begins its wait anew.
+            let has_waited = now_us > self.received_us;
+            if has_waited || self.requested_before_ack.wrapping_sub(self.answered).cast_signed() > 0 {
                 self.unacked_since_us = None;
             }
             self.answered = frame.ack;
