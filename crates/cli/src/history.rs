@@ -131,15 +131,13 @@ impl Reader<'_> {
         let name = &self.args.topic;
         let json = self.args.client.json;
         for event in events {
-            let line = match *event {
-                Event::Message(ref message) => {
-                    self.has_messages = true;
-                    format::message(json, message)
-                }
-                Event::Gap { partition, from, to, reason } => {
-                    Gap { topic: name, partition, from, to, reason }.line(json)
-                }
-                _ => continue,
+            let line = if let Event::Message(message) = event {
+                self.has_messages = true;
+                format::message(json, message)
+            } else if let Event::Gap { partition, from, to, reason } = *event {
+                Gap { topic: name, partition, from, to, reason }.line(json)
+            } else {
+                continue;
             };
             if !follow::print(&line)? {
                 return Ok(false);

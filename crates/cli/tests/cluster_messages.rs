@@ -188,10 +188,7 @@ fn classes_are_changed_on_all_nodes_while_they_serve() {
     let refused = output(multibeam(&apply));
     assert!(refused.stderr.contains("--yes"), "{refused:?}");
     let printed = output(multibeam(&[&apply[..], &["--yes"]].concat())).good().stdout;
-    assert!(
-        printed.contains("+ many.*\nThis discards the retained messages of all topics in many.*"),
-        "{printed}"
-    );
+    assert!(printed.contains("+ many.*\nThis discards the history of all topics in many.*"), "{printed}");
     let again = output(multibeam(&apply)).good().stdout;
     assert_eq!(again, "the cluster has these classes already\n");
 

@@ -192,10 +192,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     assert_refused(&back_up_metadata(&nodes[0], name), "a backup of another cluster");
     let admin = nodes[0].admin().to_string();
     let unasked = output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes());
-    assert!(
-        unasked.code == Some(1) && unasked.stderr.contains("discards the retained messages"),
-        "{unasked:?}"
-    );
+    assert!(unasked.code == Some(1) && unasked.stderr.contains("discards the history"), "{unasked:?}");
     output_of(multibeam(&["cluster", "restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
     let [classes, revocations] = lasting(&nodes[0]);
     assert_eq!((&classes, revocations.as_object().unwrap().len()), (&kept[0], 2));

@@ -41,7 +41,8 @@ export async function serve(t: TestContext, ...options: string[]): Promise<Singl
 /** As `serve`, for a node whose topics evict their messages also during a burst. */
 export async function serveWithoutBursts(t: TestContext): Promise<SingleNode> {
   const classes = ["user.{id}.msg", ">"].map(
-    (pattern) => `[[class]]\npattern = "${pattern}"\nretain_messages = 256\nretain_bytes = 4194304\nburst_seconds = 0\n`,
+    (pattern) =>
+      `[[class]]\npattern = "${pattern}"\nretain_messages = 256\nretain_bytes = 4194304\nburst_seconds = 0\n`,
   );
   const config = temporaryFile(t, "multibeam.toml", classes.join(""));
   return serve(t, "--config", config);

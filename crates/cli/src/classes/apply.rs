@@ -3,6 +3,7 @@
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use super::{ClassLine, load};
+use crate::load::Stopwatch;
 use crate::values;
 use crate::why::items;
 use clap::Args;
@@ -10,7 +11,7 @@ use multibeam_proto::{Class, ClassSet};
 use serde_json::{Value, json};
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const EXAMPLES: &str = "Examples:
   multibeam classes apply multibeam.toml
@@ -93,7 +94,7 @@ fn parse(answer: &str) -> Value {
 
 /// Waits until the members of the affected groups have acknowledged all messages.
 fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<(), Failure> {
-    let began = Instant::now();
+    let began = Stopwatch::start();
     let mut next_report = Duration::ZERO;
     loop {
         let lagging = difference.lagging_groups(&args.admin)?.into_iter().filter(|group| group.has_members);
@@ -234,7 +235,7 @@ impl Difference {
         let mut text = self.changes.join("\n") + "\n";
         if !self.restarted.is_empty() {
             text += &format!(
-                "This discards the retained messages of all topics in {}, but keeps their last values. \
+                "This discards the history of all topics in {}. Their last values, which MQTT calls retained messages, are kept. \
                  Their subscribers reconnect and are told about the gap.\n",
                 self.restarted.join(", ")
             );

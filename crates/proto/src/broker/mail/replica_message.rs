@@ -93,6 +93,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "a message is encoded or handled at once, and is not queued")]
 pub enum ReplicaMessage<E = Arc<Entry>> {
     /// Leader → replica outside of the in-sync set: asks for its commit offset. Answered by `Have`.
     Ask { generation: Generation, leader_epoch: u64 },
