@@ -8,7 +8,7 @@ import { messageToJSON } from "../json.js";
 import type { PartCursor, Replay, Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
-import { ORIGIN, partitionName, Position } from "../wire/position.js";
+import { ORIGIN, nameWithoutLane, Position } from "../wire/position.js";
 import { hasWildcard, matches, topicFault } from "../wire/topic.js";
 import { type Context, OutputKind } from "./context.js";
 import { Cursor } from "./cursor.js";
@@ -129,12 +129,12 @@ export class Stream {
     const { topic } = this;
     if (lost.length > 0)
       this.#push({
-        event: { type: "unreachable", topic, partitions: [...new Set(lost.map(partitionName))] },
+        event: { type: "unreachable", topic, partitions: [...new Set(lost.map(nameWithoutLane))] },
       });
     if (added.length === 0 && !this.group) return this.notify();
     this.#hasBegun = true;
     const reported = added.map(({ partition, from, head, count, gap }) => {
-      return { partition: partitionName(partition), from, head, replayCount: count, gap };
+      return { partition: nameWithoutLane(partition), from, head, replayCount: count, gap };
     });
     // A generation is the time at which it began.
     const historySince = new Date(Math.max(0, ...added.map(({ head }) => Number(head.generation))));
@@ -156,7 +156,7 @@ export class Stream {
     const event = {
       type: "message",
       topic,
-      partition: partitionName(partition),
+      partition: nameWithoutLane(partition),
       position,
       time: new Date(delivery.timeMs),
       sender,
@@ -256,7 +256,7 @@ export class Stream {
     const event = {
       type: "gap",
       topic: this.topic,
-      partition: partitionName(partition),
+      partition: nameWithoutLane(partition),
       from,
       to,
       reason,

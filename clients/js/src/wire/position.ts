@@ -26,9 +26,13 @@ export class Position {
 }
 
 /** The name that applications see for the number of a partition: `CLASS/INDEX`. */
-// For a member of a group, the number also has a lane above the ten bits of the index.
 export function partitionName(number: number): string {
-  return `${number >>> 16}/${number & 0x3ff}`;
+  return `${number >>> 16}/${number & 0xffff}`;
+}
+
+/** As {@link partitionName}, for a number that may have the lane of a group above the ten bits of its index. */
+export function nameWithoutLane(number: number): string {
+  return partitionName(number & ~0xfc00);
 }
 
 export function partitionNumber(name: string): number {
