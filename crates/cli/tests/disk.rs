@@ -229,7 +229,11 @@ fn purge_reaches_subscribers_filters_and_a_replica_that_was_down() {
         nodes.iter().flat_map(|node| topics.iter().flat_map(|it| [it.0, it.1]).map(move |name| (node, name)))
     {
         let args = [name, "--start", "first", "--count", "2", "--json"];
-        assert_eq!(output(client("sub", node.clients(), &args)).good().bodies(), ["", "later"], "{name}");
+        let ended = output(client("sub", node.clients(), &args)).good();
+        assert_eq!(ended.bodies(), ["", "later"], "{name}");
+        // The purged message is known to be gone, so the opening gap comes first, and no other gap follows.
+        let types: Vec<_> = ended.json().iter().map(|line| line["type"].clone()).collect();
+        assert_eq!(types, ["subscribed", "gap", "message", "message"], "{name}");
     }
     fails(&["purge", "$.a.b", "--admin", &nodes[0].admin().to_string()], 1, &["reserved"]);
 }
