@@ -136,7 +136,7 @@ groups:
           description: "The memory for topics is full. Raise topics_bytes_max, or give short-lived topics a lower retain_seconds."
           runbook: docs/operations/runbook.md#multibeamtopicsevicted
       - alert: MultibeamClassNeedsKey
-        expr: rate(multibeam_busy_microseconds_total[1m]) > 700000 and rate(multibeam_stored_unpartitioned_total[1m]) > 1000
+        expr: rate(multibeam_busy_seconds_total[1m]) > 0.7 and rate(multibeam_stored_unpartitioned_total[1m]) > 1000
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -41,7 +41,14 @@ impl Exposition {
             .one(float(self.started_ms as f64 / 1000.0));
         for &stat in Stat::ALL {
             let values = self.shards.iter().map(|shard| shard.load(stat)).enumerate();
-            out.family(stat.metric(), metric_type(stat.kind()), stat.help()).by("shard", values);
+            let kind = metric_type(stat.kind());
+            match stat.metric().strip_suffix("_microseconds") {
+                // Prometheus expects base units.
+                Some(name) => out
+                    .family(&format!("{name}_seconds"), kind, stat.help())
+                    .by("shard", values.map(|(shard, us)| (shard, seconds(us)))),
+                None => out.family(stat.metric(), kind, stat.help()).by("shard", values),
+            }
         }
         let closed = |&reason: &CloseReason| {
             (reason.label(), self.shards.iter().map(|shard| shard.closed(reason)).sum::<u64>())

@@ -169,7 +169,7 @@ stats! {
     /// Messages that subscribers have missed, counted once for each subscriber. The number is an estimate if the node no longer
     /// knows how many messages a gap stands for. Expired and conflated messages are not counted.
     MessagesLost "messages_lost" Count,
-    /// Time in microseconds that the shard has spent working instead of waiting.
+    /// Time that the shard has spent working instead of waiting.
     BusyMicroseconds "busy_microseconds" Count,
     /// The part of `stored` that belongs to topic classes with a single partition, which one shard has to order.
     StoredUnpartitioned "stored_unpartitioned" Count,
