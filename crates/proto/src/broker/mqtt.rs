@@ -373,7 +373,7 @@ impl SocketProtocol for Mqtt<'_> {
         let client = self.broker.client(id);
         let phase = client.phase();
         if is_unread && phase == Phase::Open {
-            connection.received_at = now;
+            connection.postpone_silence(now);
         }
         let overdue = connection.deadlines(client).find(|(at, _)| *at <= now);
         match (phase, overdue) {

@@ -5,6 +5,11 @@
 use crate::broker::clients::ClientView;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use std::time::Duration;
+
+/// A client whose socket may have unread input does not count as silent for this much longer. It gets no new period, because the socket
+/// may turn out to be empty.
+pub(crate) const UNREAD_GRACE: Duration = Duration::from_millis(250);
 
 /// Result of [`crate::Shard::received`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@ use super::store::Request;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::socket::SocketState;
+use crate::broker::interface::socket::UNREAD_GRACE;
 use crate::broker::interface::{Ordered, PublishOrder, Retry};
 use crate::class::ClassSet;
 use crate::mutations::{self, Mutation};
@@ -222,6 +223,16 @@ impl Connection {
         extras.replay_at = Time::earliest(extras.replay_at, Some(at));
     }
 
+    /// When the client has been silent for one and a half times its keep alive.
+    fn silent_at(&self) -> Time {
+        self.received_at + Duration::from_millis(1500 * u64::from(self.terms.keep_alive_s))
+    }
+
+    /// Gives a client whose socket may have unread input [another moment](UNREAD_GRACE).
+    pub(super) fn postpone_silence(&mut self, now: Time) {
+        self.received_at = self.received_at + (now + UNREAD_GRACE).since(self.silent_at());
+    }
+
     /// The times at which the connection is closed unless something happens, each with its close code.
     pub(super) fn deadlines(
         &self,
@@ -234,10 +245,8 @@ impl Connection {
             // The event loop has a linger deadline.
             Phase::Closing(_) => [None; 4],
             Phase::Open => {
-                let silence = Duration::from_millis(1500 * u64::from(self.terms.keep_alive_s));
                 [
-                    (self.terms.keep_alive_s > 0)
-                        .then(|| (self.received_at + silence, CloseCode::HeartbeatTimeout)),
+                    (self.terms.keep_alive_s > 0).then(|| (self.silent_at(), CloseCode::HeartbeatTimeout)),
                     self.setup.as_ref().map(|setup| (setup.deadline, CloseCode::RequestFailed)),
                     self.extras
                         .as_ref()

@@ -3,13 +3,11 @@
 use crate::broker::base::config::ShardConfig;
 use crate::broker::clients::{ClientView, Phase, Stall};
 use crate::broker::interface::socket::SocketState;
+use crate::broker::interface::socket::UNREAD_GRACE;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{CloseCode, Decoder, Direction, Seq, WindowUnit};
 use std::time::Duration;
-
-/// See [`Session::postpone_silence`].
-const UNREAD_GRACE: Duration = Duration::from_millis(250);
 
 /// Missed heartbeats after which a connection is closed.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
@@ -91,8 +89,7 @@ impl Session {
         self.received_at + config.heartbeat_interval * missed_max
     }
 
-    /// The socket may have input that is not read yet, so the client does not count as silent for another moment. It gets no new
-    /// period, because the socket may turn out to be empty.
+    /// Gives a client whose socket may have unread input [another moment](UNREAD_GRACE).
     pub(super) fn postpone_silence(&mut self, config: &ShardConfig, now: Time) {
         self.received_at = self.received_at + (now + UNREAD_GRACE).since(self.silent_at(config));
     }
