@@ -27,7 +27,7 @@ use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
-use crate::class::{ClassSet, LaneId, PartitionId};
+use crate::class::{ClassId, ClassSet, LaneId, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use budgets::StoredBytes;
@@ -298,7 +298,8 @@ impl Logs {
     /// Returns the last values that have moved, each with the partition that it was in. The caller has to remove the logs that have
     /// moved, and then call [`Logs::end_class_change`].
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) -> Vec<(PartitionId, Arc<Entry>)> {
-        let moved = self.values.remove_moved(|topic| classes.partition_of(topic));
+        let losing: Vec<ClassId> = self.classes.losing_topics_to(&classes).map(|(id, _)| id).collect();
+        let moved = self.values.remove_moved(&losing, |topic| classes.partition_of(topic));
         self.classes = classes;
         self.has_moved_topics = true;
         moved

@@ -8,7 +8,7 @@ use super::pages::with_prefix_of;
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
-use crate::class::{PartitionId, SESSION_SUFFIX, is_internal};
+use crate::class::{ClassId, PartitionId, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, TopicFilter};
@@ -124,13 +124,15 @@ impl Values {
     }
 
     /// Removes the values whose topics belong to another partition after a change of the classes. Returns them with the partitions that
-    /// they were in.
+    /// they were in. Only the values of the `losing` classes are examined.
     pub(super) fn remove_moved(
         &mut self,
+        losing: &[ClassId],
         partition_of: impl Fn(&str) -> PartitionId,
     ) -> Vec<(PartitionId, Arc<Entry>)> {
         let mut moved = Vec::new();
-        for partition in self.partitions.keys().copied().collect::<Vec<_>>() {
+        let affected = self.partitions.keys().filter(|partition| losing.contains(&partition.class));
+        for partition in affected.copied().collect::<Vec<_>>() {
             self.remove_if(partition, |_, value| {
                 let has_moved = partition_of(&value.topic) != partition;
                 moved.extend(has_moved.then(|| (partition, Arc::clone(value))));
