@@ -226,19 +226,9 @@ impl Logs {
     ) -> Option<(FoundPage, usize)> {
         let PageRequest { name, after, replay } = request;
         let step = step as usize;
-        let index = &self.partitions.entry(name.partition).or_default().topics;
-        let missed_to = index.missed_to;
-        let narrow_max = step / 16;
+        let missed_to = self.partitions.entry(name.partition).or_default().topics.missed_to;
         let has_one_topic = name.has_one_topic();
-        let candidates: Vec<LogSlot> = if !has_one_topic {
-            with_prefix_of(&index.names, &name.text, "").map(|(_, slot)| *slot).take(narrow_max + 1).collect()
-        } else {
-            index.names.get(&name.text).copied().into_iter().collect()
-        };
-        let mut examined = candidates.len();
-        let is_wide = !has_one_topic && candidates.len() > narrow_max;
-        let is_match = |slot: &LogSlot| !is_wide && name.selects(&self[*slot].text);
-        let topics: Vec<LogSlot> = candidates.into_iter().filter(is_match).collect();
+        let (topics, mut examined) = self.list_topics(name, step / 16);
 
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
@@ -248,8 +238,7 @@ impl Logs {
         let since_start = match replay.map(|replay| replay.kind) {
             Some(ReplayKind::Seek(seek)) => {
                 let replay_to = replay.map(|replay| replay.to).filter(|to| *to <= end)?;
-                let (next, sought) =
-                    self.seek(request, (!is_wide).then_some(&topics[..]), seek, replay_to, step, now);
+                let (next, sought) = self.seek(request, topics.as_deref(), seek, replay_to, step, now);
                 let to = if next.kind == ReplayKind::Skip { next.to.max(after.offset) } else { after.offset };
                 return Some((Page { to, replay: Some(next), ..page }, examined + sought));
             }
@@ -274,7 +263,6 @@ impl Logs {
             }
             None => None,
         };
-        let uncertain = Losses::uncertain(evicted_to.max(missed_to));
         if let Some(log) = own_log.filter(|_| after.offset < missed_to) {
             to = to.min(end_of_chain(log, *after, step).unwrap_or(to));
         }
@@ -284,36 +272,83 @@ impl Logs {
             _ if has_one_topic => {
                 own_log.map_or(Losses::uncertain(evicted_to), |log| Losses::of_topic_after(log, *after))
             }
-            _ if is_wide => match self.examine_topics(name, step)? {
-                LossTracker { unexamined: Some(_), .. } => return Some((page, step)),
-                tracker => tracker.all.including(uncertain),
-            },
-            _ => topics.iter().map(|slot| Losses::of_topic(&self[*slot])).fold(uncertain, Losses::including),
+            _ => {
+                let uncertain = Losses::uncertain(evicted_to.max(missed_to));
+                match &topics {
+                    Some(topics) => topics
+                        .iter()
+                        .map(|slot| Losses::of_topic(&self[*slot]))
+                        .fold(uncertain, Losses::including),
+                    None => match self.examine_topics(name, step)? {
+                        LossTracker { unexamined: Some(_), .. } => return Some((page, step)),
+                        tracker => tracker.all.including(uncertain),
+                    },
+                }
+            }
         };
         page.losses = since_start.unwrap_or(gone);
 
-        let mut collector = Collector { logs: self, request, page, bytes_left: PAGE_BYTES_PER_STEP * step };
-        if is_wide {
-            examined += collector.scan(&self.partitions[&name.partition].topics, to, step);
+        let (mut page, collected) = self.collect(request, page, topics.as_deref(), to, step);
+        examined += collected;
+        page.end_with_opening_gap(after.offset, gone);
+        self.prepare_next_request(name, &mut page, gone)?;
+        Some((page, examined))
+    }
+
+    /// The topics that a log selects, and the number of names examined. There is no list for a wide filter, which has more than
+    /// `count_max` candidates.
+    fn list_topics(&self, name: &TopicLogName, count_max: usize) -> (Option<Vec<LogSlot>>, usize) {
+        let names = &self.partitions[&name.partition].topics.names;
+        let mut topics: Vec<LogSlot> = if name.has_one_topic() {
+            names.get(&name.text).copied().into_iter().collect()
         } else {
-            collector.merge(&topics, to);
+            with_prefix_of(names, &name.text, "").map(|(_, slot)| *slot).take(count_max + 1).collect()
+        };
+        let examined = topics.len();
+        if !name.has_one_topic() && examined > count_max {
+            return (None, examined);
         }
-        let mut page = collector.page;
+        topics.retain(|slot| name.selects(&self[*slot].text));
+        (Some(topics), examined)
+    }
+
+    /// Adds the messages up to an offset to a page, until it is full. Returns it with the number of entries examined.
+    fn collect(
+        &self,
+        request: &PageRequest,
+        page: FoundPage,
+        topics: Option<&[LogSlot]>,
+        to: Offset,
+        step: usize,
+    ) -> (FoundPage, usize) {
+        let name = &request.name;
+        let mut collector = Collector { logs: self, request, page, bytes_left: PAGE_BYTES_PER_STEP * step };
+        let mut examined = 0;
+        match topics {
+            Some(topics) => _ = collector.merge(topics, to),
+            None => examined += collector.scan(&self.partitions[&name.partition].topics, to, step),
+        }
         if !name.lane.is_whole() {
             examined += step - collector.bytes_left / PAGE_BYTES_PER_STEP;
         }
-        page.end_with_opening_gap(after.offset, gone);
-        if let Some(replay) = &mut page.replay {
-            // Later losses are reported where they are.
-            replay.wants_opening_gap &= gone.known_to > Offset(0);
-        }
-        if let Some(Replay { to, kind: ReplayKind::All(baseline @ None), .. }) = &mut page.replay
-            && page.to < *to
-        {
+        (collector.page, examined)
+    }
+
+    /// Updates the replay of a page for the next request. Returns `None` if its losses have to be tracked, and it has no log here.
+    fn prepare_next_request(
+        &mut self,
+        name: &TopicLogName,
+        page: &mut FoundPage,
+        gone: Losses,
+    ) -> Option<()> {
+        let Some(replay) = &mut page.replay else { return Some(()) };
+        // Later losses are reported where they are.
+        replay.wants_opening_gap &= gone.known_to > Offset(0);
+        if replay.kind == ReplayKind::All(None) && page.to < replay.to {
             let slot = self.open_tracker(name)?;
-            *baseline = self.trackers.get_mut(&slot).map(LossTracker::baseline);
+            replay.kind = ReplayKind::All(self.trackers.get_mut(&slot).map(LossTracker::baseline));
         }
-        Some((page, examined))
+        Some(())
     }
 
     /// As [`Logs::read_page`], if the request is for values.
