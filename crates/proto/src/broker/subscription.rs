@@ -6,6 +6,7 @@
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
 //! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
 //! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
+//! | `lane_progress` | moves the cursors of a lane past the messages of the other lanes |
 //! | `lookahead` | decides what a subscription gets next: messages, gaps or progress |
 //! | `outgoing` | what a client has to get, and moves its cursors once that was sent |
 //! | `delivery` | the loop that passes deliveries to the sink of a protocol |
@@ -16,6 +17,7 @@ mod broadcasts;
 mod catch_up;
 pub(crate) mod delivery;
 mod fan_out;
+mod lane_progress;
 pub(crate) mod lookahead;
 mod missed;
 pub(crate) mod outgoing;
@@ -45,6 +47,7 @@ use crate::class::{LaneId, PartitionId};
 use crate::ids::ConnectionId;
 use broadcasts::Broadcasts;
 use catch_up::CatchUps;
+use lane_progress::LaneProgress;
 use multibeam_wire::{CloseCode, SubscriptionId};
 use std::collections::{BTreeMap, VecDeque};
 
@@ -74,6 +77,7 @@ pub(crate) struct SubscriptionsState {
     matching: Vec<LogSlot>,
     broadcasts: Broadcasts,
     catch_ups: CatchUps,
+    lane_progress: LaneProgress,
     /// Subscriptions to filters that have sent all that they can read, and may need a page.
     exhausted: VecDeque<SubscriberRef>,
     /// The deliveries to a member of a group that its socket has just accepted.
@@ -137,6 +141,7 @@ impl SubscriptionsState {
             Wake::now_if(self.broadcasts.has_backlog()),
             Wake::now_if(!self.starting.is_empty() || !self.exhausted.is_empty()),
             self.catch_ups.wake(turn.config.page_requests_max()),
+            self.lane_progress.wake(),
         ])
     }
 

@@ -96,3 +96,22 @@ fn member_that_takes_over_gets_no_gap_for_evicted_messages_of_other_lanes() {
     assert_eq!((both[0].messages.len(), both[1].cursors.len()), (100, 24));
     assert_eq!(both[1].gaps, []);
 }
+
+#[test]
+fn lane_that_has_caught_up_gets_no_gap_when_the_messages_of_other_lanes_are_gone() {
+    let mut world = World::new(vec![class("jobs.>", 1, Overflow::Gap, 1)], 64);
+    let mut members = vec![world.subscribe("jobs.a", Start::UnorderedGroup("g"))];
+    read(&mut world, &mut members);
+    // The offsets of the other topic fall into all lanes, so an offset does not tell whether a lane has lost a message.
+    for _ in 0..6 {
+        world.publish(["jobs.other"; 40]);
+        world.publish(["jobs.a"]);
+        members[0].read(&mut world.node);
+    }
+    read(&mut world, &mut members);
+    members.push(world.subscribe("jobs.a", Start::UnorderedGroup("g")));
+    read(&mut world, &mut members);
+    assert_eq!((members[0].messages.len(), members[1].cursors.len()), (6, 12));
+    assert!(members.iter().all(|member| member.gaps.is_empty()), "{:?}", members[1].gaps);
+    assert_eq!(world.node.stat(multibeam_proto::Stat::MessagesLost), 0);
+}

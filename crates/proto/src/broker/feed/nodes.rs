@@ -33,7 +33,7 @@ struct NodeReader {
     node: NodeId,
     /// Its number in [`Reader::Node`].
     number: u16,
-    /// Logs with something to send, each with the offset of its next message, or 0 if messages were lost.
+    /// Logs with something to send, each with the offset of its next message, or 0 if a loss or a progress comes first.
     waiting: BTreeSet<(PartitionId, Offset, TopicLogId)>,
     /// Partitions are served round-robin.
     last_served: PartitionId,
@@ -60,7 +60,7 @@ impl NodeReader {
         let log = &logs[slot];
         let offset = match log.next_sent(cursor) {
             Some(NextSent::Message(index)) => log.offset(index).expect("the index is in the log"),
-            Some(NextSent::Lost(_)) | None => Offset(0),
+            Some(NextSent::Lost(_) | NextSent::Progress(_)) | None => Offset(0),
         };
         self.waiting.insert((log.partition, offset, logs.id(slot)));
     }
@@ -80,7 +80,7 @@ impl NodeReader {
             return None;
         };
         let is_expected = match next {
-            NextSent::Lost(_) => offset == Offset(0),
+            NextSent::Lost(_) | NextSent::Progress(_) => offset == Offset(0),
             NextSent::Message(index) => {
                 logs[slot].offset(index) == Some(offset) || mutations::on(Mutation::OtherMessageShared)
             }
@@ -163,6 +163,9 @@ impl Feeds<'_> {
                 None => continue,
                 Some((topic_log, NextSent::Lost(to))) => {
                     return Some((partition, PeerMessage::Lost { topic_log, to }));
+                }
+                Some((topic_log, NextSent::Progress(to))) => {
+                    return Some((partition, PeerMessage::Progress { topic_log, to }));
                 }
                 Some((copy, NextSent::Message(index))) => (copy, index),
             };

@@ -77,7 +77,9 @@ impl Feeds<'_> {
             PeerMessage::Delivered { position, to, .. } => {
                 to.iter().all(|(id, prev)| is_proxied(id) && *prev < position.offset)
             }
-            PeerMessage::Ended { topic_log } | PeerMessage::Lost { topic_log, .. } => is_proxied(topic_log),
+            PeerMessage::Ended { topic_log }
+            | PeerMessage::Lost { topic_log, .. }
+            | PeerMessage::Progress { topic_log, .. } => is_proxied(topic_log),
             PeerMessage::ReadPage(_, request) => {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
                 return is_possible && request.name.partition == partition;

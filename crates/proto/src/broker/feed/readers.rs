@@ -199,8 +199,8 @@ impl Feeds<'_> {
         self.state.shared.release(self.outbox.entries());
     }
 
-    /// Tells all readers of a topic log that messages are lost, or that a new generation has begun.
-    pub(crate) fn send_lost(&mut self, slot: LogSlot) {
+    /// Tells all readers of a topic log of a change other than a new message: a loss, a new generation or a progress.
+    pub(crate) fn send_change(&mut self, slot: LogSlot) {
         for at in 0..self.logs[slot].readers().len() {
             let reader = self.queue(slot, at);
             self.send_to(reader);
@@ -256,6 +256,7 @@ impl Feeds<'_> {
                     }
                     ShardCommand::Lost { topic_log, to }
                 }
+                NextSent::Progress(to) => ShardCommand::Progress { topic_log, to },
                 NextSent::Message(index) => {
                     if has_more {
                         queue.push(self.logs, slot, &cursor);

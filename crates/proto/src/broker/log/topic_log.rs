@@ -14,81 +14,29 @@
 //! The original log of a topic in memory has its history. Other logs only have copies of the latest messages, which all their
 //! subscribers share, see [`super::limits`]. They read earlier ones from the topics, see [`super::pages`].
 
+mod name;
+mod reader;
+
+pub use name::TopicLogName;
+pub(crate) use reader::{NextSent, Reader, ReaderCursor};
+
 use super::blocks::Block;
 use super::idle::Kept;
 use super::losses::Losses;
 use super::memory::{Owner, PoolKind};
 use crate::broker::base::entry::{Entry, QOS_HEADER};
-use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
 use crate::class::{Lane, LaneId, PartitionId};
-use crate::ids::{ShardId, TopicLogId};
+use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{
     ChannelId, Decoder, Delivery, Direction, Frame, GapReason, Generation, Offset, Payload, Position, Step,
-    TopicFilter,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
-
-/// Name of a topic log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct TopicLogName {
-    /// Topic name or filter.
-    pub text: SmolStr,
-    /// Partition of the topic, or one of the partitions of the filter.
-    pub partition: PartitionId,
-    /// Whether the log selects its messages from those of topics. That is so for a filter, and for a lane.
-    pub filter: bool,
-    /// The part of the matching messages that the log has. Only consumer groups divide a partition.
-    pub lane: Lane,
-}
-
-impl TopicLogName {
-    /// The log of a topic.
-    #[must_use]
-    pub const fn of_topic(text: SmolStr, partition: PartitionId) -> Self {
-        Self { text, partition, filter: false, lane: Lane::WHOLE }
-    }
-
-    /// The log of a filter in one of its partitions.
-    pub(crate) const fn of_filter(text: SmolStr, partition: PartitionId) -> Self {
-        Self { text, partition, filter: true, lane: Lane::WHOLE }
-    }
-
-    /// The log that a group on a topic or filter reads in one of its lanes.
-    pub(crate) fn of_lane(text: SmolStr, LaneId { partition, lane }: LaneId) -> Self {
-        Self { filter: !lane.is_whole() || TopicFilter::has_wildcard(&text), text, partition, lane }
-    }
-
-    /// Whether messages of a topic can be in this log, if the topic is in its partition.
-    pub(crate) fn selects(&self, topic: &str) -> bool {
-        TopicFilter::selects(&self.text, topic) && self.lane.has_topic(topic)
-    }
-
-    /// Whether only one topic matches.
-    pub(crate) fn has_one_topic(&self) -> bool {
-        !TopicFilter::has_wildcard(&self.text)
-    }
-
-    /// Tells the log of a filter from the others with the same text.
-    pub(super) const fn key(&self) -> Option<LaneId> {
-        if self.filter { Some(LaneId { partition: self.partition, lane: self.lane }) } else { None }
-    }
-
-    /// Whether the topic or filter maps to this partition. The name may come from a thread with newer or older classes, for which
-    /// the answer is different.
-    pub(crate) fn is_placed(&self, classes: &crate::class::ClassSet) -> bool {
-        if self.filter {
-            classes.filter_covers(&self.text, self.partition)
-        } else {
-            self.lane.is_whole() && classes.partition_of(&self.text) == self.partition
-        }
-    }
-}
 
 /// State of a topic log on its home shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -111,40 +59,6 @@ pub struct TopicLogState {
 pub(crate) struct SubscriberRef {
     pub(crate) client: ClientSlot,
     pub(crate) sub: SubIndex,
-}
-
-/// A shard or node that keeps a copy of a topic log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Reader {
-    /// Another shard of this node.
-    Shard(ShardId),
-    /// The home shard on another node, identified by the number that this shard has assigned to the link.
-    Node(u16),
-}
-
-/// The progress of a reader in a topic log.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ReaderCursor {
-    pub(crate) reader: Reader,
-    /// The reader's copy of the log.
-    pub(crate) topic_log: TopicLogId,
-    /// The user on the reader's shard whose fair share of the ring this reader uses.
-    pub(crate) share: UserKey,
-    /// Everything up to here was sent, or is known to be lost.
-    pub(crate) sent: Position,
-    /// Index of the next message to send.
-    pub(crate) next_index: u64,
-    /// Whether it is in the queue of lagging readers of its shard.
-    pub(crate) queued: bool,
-}
-
-/// What a reader gets next.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NextSent {
-    /// All messages up to this position are lost.
-    Lost(Position),
-    /// The message with this index.
-    Message(u64),
 }
 
 /// Where the messages of a topic log come from.
@@ -195,6 +109,8 @@ pub(crate) struct TopicLog {
     /// Whether it is in its partition's index of topic names.
     pub(super) is_indexed: bool,
     pub(crate) waking: Waking,
+    /// Whether its subscribers and readers are going to be told of its [progress](TopicLog::progress).
+    pub(crate) is_progress_queued: bool,
     /// Unanswered requests for the state of the log that this copy follows.
     pub(crate) pending_replies: u16,
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
@@ -212,6 +128,8 @@ pub(crate) struct TopicLog {
     overflow_to: Offset,
     head: Offset,
     head_prev: Offset,
+    /// See [`TopicLog::progress`].
+    progress_to: Offset,
     first_index: u64,
     /// An empty log allocates no memory.
     frames: Option<Box<Frames>>,
@@ -258,6 +176,7 @@ impl TopicLog {
             pool: PoolKind::Retained,
             is_indexed: false,
             waking: Waking::Done,
+            is_progress_queued: false,
             pending_replies: 0,
             subscribers: SmallVec::new(),
             readers: None,
@@ -269,6 +188,7 @@ impl TopicLog {
             overflow_to: state.start,
             head: state.head,
             head_prev: state.head_prev,
+            progress_to: Offset(0),
             first_index: 0,
             frames: None,
         }
@@ -310,7 +230,19 @@ impl TopicLog {
     pub(crate) fn restart(&mut self, generation: Generation) {
         self.generation = generation;
         self.uncertain_to = Offset(0);
+        self.progress_to = Offset(0);
         self.begin_after(Offset(0));
+    }
+
+    /// The log has no message between its last one and this position. Only a lane has progress: it is the last matching message that
+    /// went to another lane.
+    #[inline]
+    pub(crate) fn progress(&self) -> Position {
+        self.position(self.progress_to)
+    }
+
+    pub(crate) fn advance_progress(&mut self, to: Offset) {
+        self.progress_to = self.progress_to.max(to);
     }
 
     /// Discards all messages: later ones, up to `lost`, may be missing.
@@ -573,39 +505,6 @@ impl TopicLog {
         self.first_index + self.len() as u64
     }
 
-    pub(crate) fn readers(&self) -> &[ReaderCursor] {
-        self.readers.as_ref().map_or(&[], |readers| readers)
-    }
-
-    pub(crate) fn prefetch_readers(&self) {
-        if let Some(readers) = self.readers.as_deref() {
-            crate::broker::base::prefetch::prefetch(readers);
-        }
-    }
-
-    pub(crate) fn readers_mut(&mut self) -> &mut [ReaderCursor] {
-        self.readers.as_mut().map_or(&mut [], |readers| readers)
-    }
-
-    /// Index of a reader among [`TopicLog::readers`].
-    pub(crate) fn find_reader(&self, reader: Reader) -> Option<usize> {
-        self.readers().iter().position(|cursor| cursor.reader == reader)
-    }
-
-    /// As [`TopicLog::find_reader`], if the reader still follows the log with this copy.
-    pub(crate) fn find_copy(&self, reader: Reader, copy: TopicLogId) -> Option<usize> {
-        self.readers().iter().position(|cursor| cursor.reader == reader && cursor.topic_log == copy)
-    }
-
-    pub(crate) fn add_reader(&mut self, cursor: ReaderCursor) {
-        // Most topics that have a reader have only one.
-        self.readers.get_or_insert_with(|| Box::new(Vec::with_capacity(1))).push(cursor);
-    }
-
-    pub(crate) fn remove_reader(&mut self, at: usize) -> ReaderCursor {
-        self.readers.get_or_insert_default().swap_remove(at)
-    }
-
     pub(crate) fn is_proxied(&self) -> bool {
         self.source == Source::Upstream
     }
@@ -631,55 +530,6 @@ impl TopicLog {
 
     pub(crate) const fn lane_id(&self) -> LaneId {
         LaneId { partition: self.partition, lane: self.lane }
-    }
-
-    /// What a reader gets next, or `None` if it has caught up.
-    pub(crate) fn next_sent(&self, reader: &ReaderCursor) -> Option<NextSent> {
-        if reader.sent < self.lost() {
-            return Some(NextSent::Lost(self.lost()));
-        }
-        let mut index = reader.next_index.max(self.first_index);
-        // The reader may already have got this message from another replica.
-        if self.offset(index).is_some_and(|offset| self.position(offset) <= reader.sent)
-            && !mutations::on(Mutation::OldMessagePassedOn)
-        {
-            index = self.index_after(reader.sent);
-        }
-        if index < self.next_index() {
-            return Some(NextSent::Message(index));
-        }
-        // The last messages were evicted, so no `prev` shows that they are missing.
-        (reader.sent < self.last()).then_some(NextSent::Lost(self.last()))
-    }
-
-    /// Records that `next` was sent to the reader at `at`. Returns whether more messages wait for it.
-    pub(crate) fn sent(&mut self, at: usize, next: NextSent) -> bool {
-        let (sent, next_index) = match next {
-            NextSent::Lost(to) => (to, self.readers()[at].next_index.max(self.first_index)),
-            NextSent::Message(index) => {
-                let offset = self.offset(index).unwrap_or_default();
-                (self.position(offset), index + 1)
-            }
-        };
-        let has_more = self.next_index() > next_index;
-        let reader = &mut self.readers_mut()[at];
-        reader.sent = sent;
-        reader.next_index = next_index;
-        reader.queued = has_more;
-        has_more
-    }
-
-    /// Records that the reader at `at` has caught up.
-    pub(crate) fn caught_up(&mut self, at: usize) {
-        let next_index = self.next_index();
-        let reader = &mut self.readers_mut()[at];
-        reader.queued = false;
-        reader.next_index = next_index;
-    }
-
-    /// Removes all readers.
-    pub(crate) fn take_readers(&mut self) -> Vec<ReaderCursor> {
-        self.readers.take().map(|readers| *readers).unwrap_or_default()
     }
 
     /// Whether it has no subscribers and no readers.

@@ -10,8 +10,8 @@
 //!   the slot for the reply. For [`ShardCommand::Call`], whose result may take seconds, it has reserved memory instead,
 //!   and the shard keeps the [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`] works
 //!   in the same way.
-//! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`]. These are sent while the ring has
-//!   capacity. Otherwise the reader's cursor stays where it is in the home shard's log. If messages are evicted
+//! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`], [`ShardCommand::Progress`].
+//!   These are sent while the ring has   capacity. Otherwise the reader's cursor stays where it is in the home shard's log. If messages are evicted
 //!   meanwhile, the reader detects the gap from the `prev` of the next message.
 //! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`], [`ShardCommand::PublishedLate`],
 //!   [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`], [`ShardCommand::Redirect`], [`ShardCommand::Balance`],
@@ -107,6 +107,12 @@ pub enum ShardCommand {
     },
     /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
     Lost {
+        /// The reader's copy of the topic log.
+        topic_log: TopicLogId,
+        to: Position,
+    },
+    /// Home shard → shard: a followed topic log has no further message up to that position.
+    Progress {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         to: Position,
@@ -309,6 +315,7 @@ impl ShardCommand {
             | Self::FromPeer(_)
             | Self::PeerLink { .. }
             | Self::Lost { .. }
+            | Self::Progress { .. }
             | Self::Routes(_)
             | Self::Probe { .. }
             | Self::Redirect(_)

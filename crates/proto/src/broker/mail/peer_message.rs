@@ -57,6 +57,11 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
         topic_log: TopicLogId,
         to: Position,
     },
+    /// As [`crate::broker::ShardCommand::Progress`].
+    Progress {
+        topic_log: TopicLogId,
+        to: Position,
+    },
     /// As [`crate::broker::ShardCommand::ReadPage`], to the upstream node.
     ReadPage(u64, Box<PageRequest>),
     /// As [`crate::broker::ShardCommand::Page`].
@@ -163,6 +168,7 @@ impl PeerMessage {
             }
             PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
+            PeerMessage::Progress { topic_log, to } => Self::Progress { topic_log, to },
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
             PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {

@@ -60,6 +60,7 @@ impl Shard {
                 self.feeds().handle_unfollow(Reader::Shard(from), topic_log, &name)
             }
             ShardCommand::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
+            ShardCommand::Progress { topic_log, to } => self.subscriptions().handle_progress(topic_log, to),
             ShardCommand::ReadPage(number, request) => {
                 self.feeds.queue_page_request(Requester::Shard(from), number, request)
             }

@@ -69,18 +69,22 @@ impl Subscriptions<'_> {
             let last = self.logs[filter].last();
             let lane = self.logs[filter].lane;
             self.turn.work += u64::from(!lane.is_whole());
-            // The other lanes may have copies of the messages that a purge removes.
-            let is_in_lane = lane.has_offset(offset);
             if offset <= last.offset
-                || !(lane.has_topic(&entry.topic) && (is_in_lane || entry.is_purge()))
+                || !lane.has_topic(&entry.topic)
                 || (mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8))
             {
+                continue;
+            }
+            let is_in_lane = lane.has_offset(offset);
+            // The other lanes may have copies of the messages that a purge removes, so they begin anew.
+            if !is_in_lane && !entry.is_purge() {
+                self.pass_over(filter, offset);
                 continue;
             }
             let bytes = ENTRY_BYTES + entry.topic.len() + entry.content_bytes();
             let Some(rest) = bytes_left.checked_sub(bytes).filter(|_| is_in_lane) else {
                 self.logs.lose(filter, offset);
-                self.notify_lost(filter);
+                self.notify_change(filter);
                 continue;
             };
             bytes_left = rest;
@@ -97,7 +101,7 @@ impl Subscriptions<'_> {
     pub(crate) fn add_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
         for (slot, lost) in self.partitions().begin_chunk(partition, chunk) {
             self.logs.lose(slot, lost);
-            self.notify_lost(slot);
+            self.notify_change(slot);
         }
         let mut starts = chunk.starts.iter().peekable();
         for Retained { offset, prev, entry } in &chunk.retained {
@@ -117,7 +121,7 @@ impl Subscriptions<'_> {
         if let Some(slot) = self.partitions().log_for(partition, start.listed_at, &start.topic)
             && self.logs.adopt_start(slot, start.listed_at, &start.losses)
         {
-            self.notify_lost(slot);
+            self.notify_change(slot);
         }
     }
 
@@ -143,7 +147,7 @@ impl Subscriptions<'_> {
             if was_unknown {
                 self.start_waiting(slot, Ok(()));
             }
-            self.notify_lost(slot);
+            self.notify_change(slot);
         }
         // Subscribers of proxied logs may have waited for the replica.
         self.feeds.begin_switch(partition);
@@ -171,7 +175,7 @@ impl Subscriptions<'_> {
     pub(crate) fn handle_lost(&mut self, id: TopicLogId, to: Position) {
         if let Some(slot) = self.feeds().find_copy(id) {
             self.feeds().lose(slot, to);
-            self.notify_lost(slot);
+            self.notify_change(slot);
         }
     }
 
@@ -207,12 +211,12 @@ impl Subscriptions<'_> {
         self.feeds().send_appended(slot, entry);
     }
 
-    /// Tells the subscribers and readers of a topic log, if it still exists, that messages are lost or that a new generation has begun.
-    pub(super) fn notify_lost(&mut self, slot: LogSlot) {
+    /// Tells the subscribers and readers of a topic log, if it still exists, of a loss, a new generation or a progress.
+    pub(super) fn notify_change(&mut self, slot: LogSlot) {
         if self.logs.at(slot).is_some() {
             self.charge_fan_out(slot);
             self.wake(slot, UserId::default());
-            self.feeds().send_lost(slot);
+            self.feeds().send_change(slot);
         }
     }
 

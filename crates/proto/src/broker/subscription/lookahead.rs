@@ -86,7 +86,7 @@ impl Lookahead<'_> {
     #[inline]
     pub(crate) fn next(&mut self) -> Option<Next> {
         let Some(NextStep { gap, expired, message }) = self.step() else {
-            self.cursor = self.end_of_page()?;
+            self.cursor = self.progress()?;
             return Some(Next::Progress(self.cursor));
         };
         if expired.is_some() && self.page.is_some_and(|page| page.omits_messages) {
@@ -159,7 +159,7 @@ impl Lookahead<'_> {
 
     #[inline]
     pub(crate) fn is_at_end(&self) -> bool {
-        self.step().is_none() && self.end_of_page().is_none()
+        self.step().is_none() && self.progress().is_none()
     }
 
     #[inline]
@@ -198,9 +198,15 @@ impl Lookahead<'_> {
             && self.page.is_none_or(|page| page.losses.unreplaced_to <= self.cursor.offset)
     }
 
-    /// The end of the page, unless the cursor has reached it.
-    fn end_of_page(&self) -> Option<Position> {
-        self.page.map(|page| self.log.position(page.to)).filter(|end| self.cursor < *end)
+    /// Where the cursor can move when it has all messages: to the end of its page, or to the progress of its lane.
+    #[inline]
+    fn progress(&self) -> Option<Position> {
+        let to = match self.reads {
+            Reads::Topic => return None,
+            Reads::Latest => Some(self.log.progress()).filter(|_| self.cursor >= self.log.last()),
+            Reads::Pages => self.page.map(|page| self.log.position(page.to)),
+        };
+        to.filter(|to| self.cursor < *to)
     }
 }
 

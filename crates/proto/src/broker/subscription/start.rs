@@ -506,7 +506,7 @@ impl Subscriptions<'_> {
         let was_unknown = !self.logs[slot].has_state();
         if !was_unknown && self.logs[slot].generation() < state.generation {
             self.logs.restart(slot, state.generation);
-            self.notify_lost(slot);
+            self.notify_change(slot);
         }
         self.logs[slot].followed(state);
         if was_unknown && self.logs[slot].is_proxied() {
@@ -561,6 +561,7 @@ impl Subscriptions<'_> {
         }
         self.advance_starts();
         self.wake_last();
+        self.announce_progress();
         self.advance_broadcasts();
         self.feeds().answer_requests();
         self.state.is_end_final = false;
@@ -614,6 +615,6 @@ impl Subscriptions<'_> {
         }
         self.start_waiting(to, Ok(()));
         self.request_state_again(to);
-        self.notify_lost(to);
+        self.notify_change(to);
     }
 }

@@ -1,0 +1,132 @@
+//! The cursors of the shards and nodes that keep a copy of a topic log, and what each of them gets next.
+
+use super::TopicLog;
+use crate::broker::base::fair_queue::UserKey;
+use crate::ids::{ShardId, TopicLogId};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::Position;
+
+/// A shard or node that keeps a copy of a topic log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reader {
+    /// Another shard of this node.
+    Shard(ShardId),
+    /// The home shard on another node, identified by the number that this shard has assigned to the link.
+    Node(u16),
+}
+
+/// The progress of a reader in a topic log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReaderCursor {
+    pub(crate) reader: Reader,
+    /// The reader's copy of the log.
+    pub(crate) topic_log: TopicLogId,
+    /// The user on the reader's shard whose fair share of the ring this reader uses.
+    pub(crate) share: UserKey,
+    /// Everything up to here was sent, or is known to be lost.
+    pub(crate) sent: Position,
+    /// Index of the next message to send.
+    pub(crate) next_index: u64,
+    /// Whether it is in the queue of lagging readers of its shard.
+    pub(crate) queued: bool,
+}
+
+/// What a reader gets next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum NextSent {
+    /// All messages up to this position are lost.
+    Lost(Position),
+    /// The log has no further message up to this position, see [`TopicLog::progress`].
+    Progress(Position),
+    /// The message with this index.
+    Message(u64),
+}
+
+impl TopicLog {
+    pub(crate) fn readers(&self) -> &[ReaderCursor] {
+        self.readers.as_ref().map_or(&[], |readers| readers)
+    }
+
+    pub(crate) fn prefetch_readers(&self) {
+        if let Some(readers) = self.readers.as_deref() {
+            crate::broker::base::prefetch::prefetch(readers);
+        }
+    }
+
+    pub(crate) fn readers_mut(&mut self) -> &mut [ReaderCursor] {
+        self.readers.as_mut().map_or(&mut [], |readers| readers)
+    }
+
+    /// Index of a reader among [`TopicLog::readers`].
+    pub(crate) fn find_reader(&self, reader: Reader) -> Option<usize> {
+        self.readers().iter().position(|cursor| cursor.reader == reader)
+    }
+
+    /// As [`TopicLog::find_reader`], if the reader still follows the log with this copy.
+    pub(crate) fn find_copy(&self, reader: Reader, copy: TopicLogId) -> Option<usize> {
+        self.readers().iter().position(|cursor| cursor.reader == reader && cursor.topic_log == copy)
+    }
+
+    pub(crate) fn add_reader(&mut self, cursor: ReaderCursor) {
+        // Most topics that have a reader have only one.
+        self.readers.get_or_insert_with(|| Box::new(Vec::with_capacity(1))).push(cursor);
+    }
+
+    pub(crate) fn remove_reader(&mut self, at: usize) -> ReaderCursor {
+        self.readers.get_or_insert_default().swap_remove(at)
+    }
+
+    /// What a reader gets next, or `None` if it has caught up.
+    pub(crate) fn next_sent(&self, reader: &ReaderCursor) -> Option<NextSent> {
+        if reader.sent < self.lost() {
+            return Some(NextSent::Lost(self.lost()));
+        }
+        let mut index = reader.next_index.max(self.first_index);
+        // The reader may already have got this message from another replica.
+        if self.offset(index).is_some_and(|offset| self.position(offset) <= reader.sent)
+            && !mutations::on(Mutation::OldMessagePassedOn)
+        {
+            index = self.index_after(reader.sent);
+        }
+        if index < self.next_index() {
+            return Some(NextSent::Message(index));
+        }
+        if reader.sent < self.last() {
+            // The last messages were evicted, so no `prev` shows that they are missing.
+            return Some(NextSent::Lost(self.last()));
+        }
+        (reader.sent < self.progress()).then_some(NextSent::Progress(self.progress()))
+    }
+
+    /// Records that `next` was sent to the reader at `at`. Returns whether more waits for it.
+    pub(crate) fn sent(&mut self, at: usize, next: NextSent) -> bool {
+        let (sent, next_index) = match next {
+            NextSent::Lost(to) | NextSent::Progress(to) => {
+                (to, self.readers()[at].next_index.max(self.first_index))
+            }
+            NextSent::Message(index) => {
+                let offset = self.offset(index).unwrap_or_default();
+                (self.position(offset), index + 1)
+            }
+        };
+        let has_more = self.next_index() > next_index || sent < self.progress();
+        let reader = &mut self.readers_mut()[at];
+        reader.sent = sent;
+        reader.next_index = next_index;
+        reader.queued = has_more;
+        has_more
+    }
+
+    /// Records that the reader at `at` has caught up.
+    pub(crate) fn caught_up(&mut self, at: usize) {
+        let next_index = self.next_index();
+        let reader = &mut self.readers_mut()[at];
+        reader.queued = false;
+        reader.next_index = next_index;
+    }
+
+    /// Removes all readers.
+    pub(crate) fn take_readers(&mut self) -> Vec<ReaderCursor> {
+        self.readers.take().map(|readers| *readers).unwrap_or_default()
+    }
+}
