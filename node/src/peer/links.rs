@@ -179,8 +179,8 @@ pub(crate) struct LinkTable {
     targets: BTreeMap<String, Rc<DialTarget>>,
     pub(crate) names: Names,
     accepted: usize,
-    /// Addresses at which peers of pending inbound handshakes have to prove their identity.
-    proofs: Vec<SmolStr>,
+    /// Addresses at which peers of pending inbound handshakes have to prove their identity, each with the disk that is claimed.
+    proofs: Vec<(SmolStr, DiskId)>,
     /// Pending inbound handshakes, oldest first. Notifying one ends it.
     handshakes: VecDeque<Rc<Notify>>,
     /// [`HANDSHAKES_MAX`] was reached, and more than half of them are still pending.

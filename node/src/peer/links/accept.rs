@@ -92,7 +92,7 @@ impl<C: ControlPlane> Accept<C> {
             return Ok(());
         }
         let addresses = control.agent().borrow().known_addresses(&established.peer);
-        dial::start_proof(control, &addresses);
+        dial::start_proof(control, established.peer.disk, &addresses);
         let proven = async {
             loop {
                 let progress = control.progress().notified();
@@ -103,7 +103,7 @@ impl<C: ControlPlane> Accept<C> {
             }
         };
         let proven = self.in_time(proven).await;
-        dial::end_proof(control, &addresses);
+        dial::end_proof(control, established.peer.disk, &addresses);
         let error = HandshakeError::Unproven(established.peer.node);
         proven.ok_or(Failed { peer: Some(established.peer.node), error })
     }

@@ -35,18 +35,19 @@ const PAUSE_REJECTED: Duration = Duration::from_secs(2);
 /// a while if this node has got its former IP address, so the address is never given up.
 const PAUSE_OWN: Duration = Duration::from_secs(10);
 
-/// Dials addresses at which a peer has to prove its identity, until [`end_proof`].
-pub(super) fn start_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<SmolStr>) {
-    control.links().table.borrow_mut().proofs.extend(addresses.iter().cloned());
+/// Dials addresses at which a peer has to prove that it has this disk, until [`end_proof`].
+pub(super) fn start_proof<C: ControlPlane>(control: &C, disk: DiskId, addresses: &BTreeSet<SmolStr>) {
+    let proofs = addresses.iter().map(|address| (address.clone(), disk));
+    control.links().table.borrow_mut().proofs.extend(proofs);
     update_targets(control);
     let links = control.links().table.borrow();
     addresses.iter().for_each(|address| links.dial_now(address));
 }
 
-pub(super) fn end_proof<C: ControlPlane>(control: &C, addresses: &BTreeSet<SmolStr>) {
+pub(super) fn end_proof<C: ControlPlane>(control: &C, disk: DiskId, addresses: &BTreeSet<SmolStr>) {
     let mut links = control.links().table.borrow_mut();
     for address in addresses {
-        if let Some(at) = links.proofs.iter().position(|other| other == address) {
+        if let Some(at) = links.proofs.iter().position(|(other, of)| other == address && *of == disk) {
             links.proofs.swap_remove(at);
         }
     }
@@ -125,8 +126,12 @@ fn wanted<C: ControlPlane>(control: &C) -> BTreeMap<String, Vec<DiskId>> {
             add(&status.peer.address, status.disk);
         }
     }
-    for address in &control.links().table.borrow().proofs {
-        wanted.entry(address.to_string()).or_default();
+    for (address, disk) in &control.links().table.borrow().proofs {
+        let expected = wanted.entry(address.to_string()).or_default();
+        // The name of a former member may still lead to another node. It is only looked up again if a node is expected there.
+        if expected.is_empty() {
+            expected.push(*disk);
+        }
     }
     wanted.remove(own.address.as_str());
     wanted.retain(|address, _| settings.may_dial(address));
