@@ -117,6 +117,8 @@ struct Group {
     /// The lanes that the group is known to have had, and the watch that still reads them from its progress.
     lanes: BTreeSet<LaneId>,
     lanes_watch: Option<SubscriptionId>,
+    /// Whether a member is known to have read a lane.
+    has_begun: bool,
     due_at: Option<Time>,
 }
 
@@ -189,6 +191,7 @@ impl Groups {
             claims: BTreeMap::new(),
             lanes: BTreeSet::new(),
             lanes_watch: Some(lanes_watch),
+            has_begun: false,
             due_at: None,
         };
         self.all.insert(key.clone(), group);
@@ -322,6 +325,8 @@ impl Groups {
             Watched::Message(body) => {
                 if let Some(Progress { lane, position: Some(_), .. }) = Progress::of_record(body) {
                     group.lanes.insert(lane);
+                    group.has_begun = true;
+                    group.claims.values_mut().for_each(ClaimedLane::mark_late);
                 }
             }
             Watched::Current => {
@@ -577,7 +582,7 @@ impl Services<'_> {
         self.turn.work += work::of_subscribers(members.len() + lanes.len() * members.len().min(lanes.len()));
         let assigned = assignment::assign(&lanes, members);
         for (lane, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
-            group.claims.entry(*lane).or_default();
+            group.claims.entry(*lane).or_insert_with(|| ClaimedLane::new(group.has_begun));
         }
         group.lanes.extend(lanes);
         group.assigned = Some(assigned);

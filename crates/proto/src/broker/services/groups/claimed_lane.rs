@@ -35,6 +35,8 @@ pub(super) struct ClaimedLane {
     ownership: Ownership,
     /// The group has not read the lane before, so it begins with the oldest message and without a gap.
     is_new: bool,
+    /// The group had begun with other lanes before this one was claimed. It is then owed a gap here, even without a progress.
+    is_late: bool,
     /// The highest position that any member is known to have acknowledged. It outlives a claim, because the record may have been lost.
     progress: Option<Position>,
     /// The position that the claim has read, or was last asked to save.
@@ -73,6 +75,14 @@ struct Consumer {
 }
 
 impl ClaimedLane {
+    pub(super) fn new(is_late: bool) -> Self {
+        Self { is_late, ..Self::default() }
+    }
+
+    pub(super) const fn mark_late(&mut self) {
+        self.is_late = true;
+    }
+
     /// The progress of the lane, while a member here reads it.
     pub(super) fn progress_of_consumer(&self) -> Option<Position> {
         self.consumer.as_ref().and(self.progress)
@@ -181,8 +191,8 @@ impl ClaimedLane {
     /// whose partitions were replaced by a change of the classes.
     fn begin_progress(&mut self, turn: &Turn, lane: LaneId, history: History) {
         let of_messages = turn.routes().partition(lane.partition);
-        self.is_new =
-            !(history.may_be_lost || history.has_moved) || mutations::on(Mutation::LostProgressLooksNew);
+        self.is_new = !(self.is_late || history.may_be_lost || history.has_moved)
+            || mutations::on(Mutation::LostProgressLooksNew);
         let has_lost_generation = !self.is_new && (of_messages.is_renewed || history.has_moved);
         let first = Position { generation: of_messages.generation, offset: Offset(0) };
         self.progress = Some(if has_lost_generation { Position::default() } else { first });
@@ -299,6 +309,7 @@ impl Services<'_> {
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
         claim.consumer = Some(Consumer { member, sends: VecDeque::new(), revoked_until: None });
+        group.has_begun = true;
         let name = TopicLogName::of_lane(group.text.clone(), lane);
         let Member { connection, subscription, request } = member;
         self.subscriptions().add_lane(connection, subscription, request, name, cursor);
