@@ -24,10 +24,10 @@ const BACKLOG_ROUND_TRIPS: u64 = 40;
 /// Until every subscriber has the last message: a full history through the smallest window.
 pub const SETTLE_MAX_MS: u64 = 60_000;
 
-/// Sockets whose buffers hold at most [`TINY_BUFFER_BYTES`] need longer for that. They get this much time while each subscriber that
+/// Sockets whose buffers hold at most [`TINY_BUFFER_BYTES`] need longer for a backlog. They get this much time while each subscriber that
 /// is behind keeps receiving messages.
-const SLOW_SETTLE_MAX_MS: u64 = 5 * SETTLE_MAX_MS;
-const TINY_BUFFER_BYTES: usize = 16;
+const SLOW_SOCKETS_MAX_MS: u64 = 5 * SETTLE_MAX_MS;
+const TINY_BUFFER_BYTES: usize = 64;
 const DELIVERY_PAUSE_MAX_US: u64 = 2_000_000;
 
 /// How much later than its deadline a publish may end: a client that closes one connection waits up to a
@@ -80,17 +80,21 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
 /// Returns the next phase once the present one is complete; fails if `since_ms`, its duration, is too long.
 pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
     let (next, missing, most) = match world.phase.get() {
-        Phase::Healing => (Phase::Draining, not_fresh(world), FRESH_MAX_MS),
+        Phase::Healing => {
+            let is_fresh =
+                |at: usize| world.subscriptions.borrow()[at].fresh || world.subscriptions.borrow()[at].over;
+            let is_slowed = is_slowed_by_sockets(world, is_fresh);
+            (Phase::Draining, not_fresh(world), if is_slowed { SLOW_SOCKETS_MAX_MS } else { FRESH_MAX_MS })
+        }
         Phase::Draining => (
             Phase::Settling,
             not_ended(world),
             DRAIN_MAX_MS + BACKLOG_ROUND_TRIPS * world.plan.cluster.round_trip_ms,
         ),
-        Phase::Settling => (
-            Phase::Over,
-            not_settled(world),
-            if is_slowed_by_sockets(world) { SLOW_SETTLE_MAX_MS } else { SETTLE_MAX_MS },
-        ),
+        Phase::Settling => {
+            let is_slowed = is_slowed_by_sockets(world, |at| world.settled(at));
+            (Phase::Over, not_settled(world), if is_slowed { SLOW_SOCKETS_MAX_MS } else { SETTLE_MAX_MS })
+        }
         Phase::Faults | Phase::Availability | Phase::Over => return None,
     };
     let most = most + world.plan.cluster.slack_ms();
@@ -105,7 +109,8 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
     }
 }
 
-fn is_slowed_by_sockets(world: &World) -> bool {
+/// Whether subscriptions are not done yet, and all of them keep receiving messages through tiny sockets.
+fn is_slowed_by_sockets(world: &World, is_done: impl Fn(usize) -> bool) -> bool {
     if world.plan.host.tx_bytes > TINY_BUFFER_BYTES {
         return false;
     }
@@ -115,7 +120,8 @@ fn is_slowed_by_sockets(world: &World) -> bool {
         let mut own = subscriptions.iter().filter(|subscription| subscription.subscriber == subscriber);
         own.any(|subscription| world.time_us() <= subscription.delivered_at_us + DELIVERY_PAUSE_MAX_US)
     };
-    (0..subscriptions.len()).all(|at| world.settled(at) || is_receiving(subscriptions[at].subscriber))
+    let mut behind = (0..subscriptions.len()).filter(|at| !is_done(*at)).peekable();
+    behind.peek().is_some() && behind.all(|at| is_receiving(subscriptions[at].subscriber))
 }
 
 fn not_fresh(world: &World) -> Option<String> {

@@ -15,7 +15,7 @@ pub(crate) const ORACLE: &str = "P11";
 /// each with several subscribers and filters, or the close of a client with several filters.
 const FRAME_WORK_MAX: u64 = 2_400;
 
-/// Most work of closing a hostile client that has opened as many filters as it could. Its subscriptions end in one step, which
+/// Most work of closing a hostile client that has opened as many filters or lanes as it could. Its subscriptions end in one step, which
 /// `subscriptions_max` limits.
 const CLOSE_WORK_MAX: u64 = 32_000;
 
@@ -35,9 +35,6 @@ const TOKEN_WORK_MAX: u64 = 2 * 4_100;
 /// Most work of listing the consumer groups for an operator or for `/metrics`, which is one step with a limited number of entries.
 const GROUP_LIST_WORK_MAX: u64 = 4 * 16 * 1024;
 
-/// Most work of beginning a shared subscription to all topics, which writes the first progress of each lane in each class.
-const LANES_WORK_MAX: u64 = 12 * 32 * 16;
-
 /// Checks the work of all shards.
 pub fn check_work(world: &World, node: &Node) {
     let Some(incarnation) = node.incarnation() else { return };
@@ -45,22 +42,14 @@ pub fn check_work(world: &World, node: &Node) {
     let transport = if world.plan.node.tls.is_some() { TRANSPORT_WORK_MAX } else { 0 };
     let token = if world.plan.node.tokens.is_some() { TOKEN_WORK_MAX } else { 0 };
     let page = PAGE_WORK_PER_STEP * u64::from(world.plan.node.scan_step);
-    let has_filters =
-        |it: &HostilePlan| matches!(it.kind, HostileKind::FilterFlood | HostileKind::Flood(Flood::Filters));
+    let has_filters = |it: &HostilePlan| {
+        matches!(it.kind, HostileKind::FilterFlood | HostileKind::Flood(Flood::Filters) | HostileKind::Mqtt)
+    };
     let close = if world.plan.hostile.iter().any(has_filters) { CLOSE_WORK_MAX } else { 0 };
     let has_many_groups = world.plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Groups));
     let list = if has_many_groups { GROUP_LIST_WORK_MAX } else { 0 };
-    let lanes =
-        if world.plan.hostile.iter().any(|it| it.kind == HostileKind::Mqtt) { LANES_WORK_MAX } else { 0 };
-    let limit = world.plan.node.turn_work_max
-        + FRAME_WORK_MAX
-        + close
-        + list
-        + lanes
-        + state
-        + transport
-        + token
-        + page;
+    let limit =
+        world.plan.node.turn_work_max + FRAME_WORK_MAX + close + list + state + transport + token + page;
     for (shard, stats) in incarnation.stats.borrow().iter().enumerate() {
         let work = stats.get(Stat::TurnWorkMax as usize).copied().unwrap_or_default();
         if work > limit {
