@@ -259,3 +259,20 @@ fn member_is_refused_if_the_progress_cannot_be_stored() {
     assert_eq!(read_group(&mut world).refusal, Some(ErrorCode::ValuesFull as u16));
     assert_eq!(world.node.stat(Stat::Groups), 0);
 }
+
+#[test]
+fn moved_value_is_only_delivered_to_subscriptions_that_want_values() {
+    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 64);
+    world.publish_value("a.1.1", false, None);
+    let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
+    let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
+    classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
+    world.node.set_classes(before.replaced_by(classes).unwrap(), 4);
+    world.node.advance(Duration::from_secs(1));
+    world.publish(["a.1.1"]);
+    for text in TEXTS {
+        assert_eq!(world.read(text, replay(Replay::Values)).numbers(), [1], "{text}");
+        let history = world.read(text, Start::First);
+        assert_eq!((history.numbers(), history.gaps), (vec![2], vec![]), "{text}");
+    }
+}

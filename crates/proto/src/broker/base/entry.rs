@@ -21,6 +21,12 @@ pub(crate) const QOS_HEADER: &str = "$qos";
 /// The header of a last value that a change of the classes has moved. It is only stored if its topic has no value yet.
 pub(crate) const MOVED_HEADER: &str = "$moved";
 
+/// Whether a message only restores a last value that a change of the classes has moved. It was delivered before, in its old partition.
+#[inline]
+pub(crate) fn is_moved_value(metadata: &Metadata<'_>) -> bool {
+    metadata.is_last_value && metadata.headers.iter().any(|(name, _)| name == MOVED_HEADER)
+}
+
 /// The header of a conditional publish, see [`condition`].
 const CONDITION_HEADER: &str = "$if";
 

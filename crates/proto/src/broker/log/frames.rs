@@ -11,7 +11,7 @@
 pub(crate) use super::segment::{ENTRY_BYTES, IndexEntry};
 
 use super::segment::{Segment, frame_bytes_max};
-use crate::broker::base::entry::Ingress;
+use crate::broker::base::entry::{Ingress, is_moved_value};
 use crate::time::Time;
 use multibeam_wire::{Delivery, Offset};
 use std::collections::VecDeque;
@@ -26,6 +26,8 @@ pub(crate) struct Frames {
     /// It has at least one message if there are sealed segments.
     open: Segment,
     sealed: Option<Box<Sealed>>,
+    /// The last [moved value](is_moved_value). Only the messages up to here have to be examined for that.
+    moved_to: Offset,
 }
 
 /// At least one segment that is full. None of them is empty.
@@ -147,11 +149,19 @@ impl Frames {
         self.frame_bytes() + self.len() * ENTRY_BYTES
     }
 
-    /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their segment.
+    /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their segment. It has only
+    /// one frame if a moved value may follow, because most subscriptions skip those.
     #[inline]
     pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
+        let count_max = if self.may_be_moved_value(at) { 1 } else { usize::MAX };
         let (segment, at) = self.locate(at);
-        segment.chain(at, now)
+        segment.chain(at, now).take(count_max)
+    }
+
+    /// Whether the message `at` or a later one is a moved value.
+    #[inline]
+    pub(crate) fn may_be_moved_value(&self, at: usize) -> bool {
+        self.moved_to > Offset(0) && self.entry(at).is_some_and(|entry| entry.offset <= self.moved_to)
     }
 
     /// Length of the frame at `at`.
@@ -187,6 +197,9 @@ impl Frames {
     pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u32) {
         if self.open.occupied_bytes() + frame_bytes_max(delivery) > SEGMENT_BYTES && !self.open.is_empty() {
             self.seal();
+        }
+        if is_moved_value(&delivery.metadata) {
+            self.moved_to = delivery.position.offset;
         }
         self.open.push(delivery, ingress, ttl_ms);
     }

@@ -24,7 +24,7 @@ use super::blocks::Block;
 use super::idle::Kept;
 use super::losses::Losses;
 use super::memory::{Owner, PoolKind};
-use crate::broker::base::entry::{Entry, QOS_HEADER};
+use crate::broker::base::entry::{Entry, QOS_HEADER, is_moved_value};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
@@ -498,6 +498,13 @@ impl TopicLog {
             Ok(Step::Frame(Frame { payload: Payload::Delivery(delivery), .. }, _)) => Some((entry, delivery)),
             other => unreachable!("a stored frame is {other:?}"),
         }
+    }
+
+    /// Whether the message at `index` is a [moved value](is_moved_value).
+    #[inline]
+    pub(crate) fn has_moved_value_at(&self, index: u64) -> bool {
+        self.frames().is_some_and(|frames| frames.may_be_moved_value(self.relative_index(index)))
+            && self.message(index).is_some_and(|(_, delivery)| is_moved_value(&delivery.metadata))
     }
 
     /// Index of the next message to be appended.

@@ -4,6 +4,7 @@ use super::connection::{Connection, Terms};
 use super::output::Limits;
 use super::session::{GAP_FILTER, Packet, Place, Stage, number_of};
 use super::{Buffers, message};
+use crate::broker::base::entry::is_moved_value;
 use crate::broker::base::{SubIndex, Turn, work};
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
@@ -53,6 +54,12 @@ impl Sink for Deliveries<'_> {
             partition: source.log.partition,
             start: self.out.len(),
         };
+    }
+
+    /// The retained messages may have been sent before a moved value was stored again.
+    fn wants_values(&self) -> bool {
+        let subscription = &self.connection.session.subscriptions[self.source.index];
+        subscription.options.wants_retained(true) && names::split_shared(&subscription.filter).0.is_none()
     }
 
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
@@ -236,6 +243,7 @@ impl<'a> Deliveries<'a> {
         Some(Publish {
             qos: options.qos().min(message::qos_of(metadata.headers)),
             is_retained: offered.is_replayed_value()
+                || is_moved_value(&metadata)
                 || (metadata.is_last_value && options.keeps_retain_flag()),
             ..Publish::default()
         })

@@ -18,6 +18,11 @@ pub(crate) trait Sink {
     /// The following deliveries are for this cursor.
     fn begin(&mut self, _source: &CursorView<'_>) {}
 
+    /// Whether this cursor gets moved values although it has not begun with the last values.
+    fn wants_values(&self) -> bool {
+        false
+    }
+
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked>;
 
     fn message(
@@ -136,6 +141,7 @@ impl Outgoing<'_> {
         let mut ahead = self.lookahead(sub).expect("only subscriptions that have started are pending");
         let source = self.cursor(sub);
         sink.begin(&source);
+        ahead.wants_values |= sink.wants_values();
         while let Some(next) = ahead.next() {
             self.turn_mut().work += S::STEP_WORK;
             match next {

@@ -38,6 +38,9 @@ pub(crate) struct Lookahead<'a> {
     pub(super) page: Option<&'a HeldPage>,
     pub(super) overflow: Overflow,
     pub(super) has_delivered: bool,
+    /// It began with the last values, so it also gets those that a change of the classes had not moved yet. Any other subscription
+    /// skips them, because they would repeat old messages.
+    pub(super) wants_values: bool,
     /// Where the subscription is.
     pub(super) sent: Position,
     pub(super) cursor: Position,
@@ -102,6 +105,12 @@ impl Lookahead<'_> {
             }
         }
         let is_conflated = is_overflow && self.is_replaced() && expired.is_none() && message.is_some();
+        // A message that stands for earlier ones has to be delivered.
+        let is_skipped = !is_conflated && message.is_some_and(|index| self.skips(index));
+        if is_skipped && gap.is_none() && expired.is_none() {
+            return Some(self.skip_moved_values());
+        }
+        let message = message.filter(|_| !is_skipped);
         let is_hidden = |reason| {
             is_conflated || (reason == GapReason::Generation && mutations::on(Mutation::GenerationWithoutGap))
         };
@@ -120,6 +129,23 @@ impl Lookahead<'_> {
         self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
         let gaps = if mutations::on(Mutation::GapOmitted) { [None, None] } else { [missing, too_old] };
         Some(Next::Deliver { gaps, message, is_conflated })
+    }
+
+    #[inline]
+    fn skips(&self, index: u64) -> bool {
+        self.log.has_moved_value_at(index) && !self.wants_values
+    }
+
+    /// Moves past the moved values that come next.
+    #[cold]
+    fn skip_moved_values(&mut self) -> Next {
+        while let Some(NextStep { gap: None, expired: None, message: Some(index) }) = self.step()
+            && self.skips(index)
+        {
+            self.next_index = index;
+            self.take(1, false);
+        }
+        Next::Progress(self.cursor)
     }
 
     /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could cover retained messages.

@@ -220,7 +220,8 @@ impl<'a> Outgoing<'a> {
     #[inline]
     pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
         let sub = &self.client.cursors[index];
-        let SubState::Active { mut next_index, mut has_delivered, reads_pages, .. } = sub.state else {
+        let SubState::Active { mut next_index, mut has_delivered, reads_pages, wants_values, .. } = sub.state
+        else {
             return None;
         };
         let log = self.log(index);
@@ -239,6 +240,7 @@ impl<'a> Outgoing<'a> {
             page,
             overflow: class.overflow,
             has_delivered,
+            wants_values,
             sent: cursor,
             cursor,
             next_index,
