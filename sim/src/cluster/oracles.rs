@@ -426,14 +426,24 @@ impl Oracles {
 
     /// P10: whether all nodes are members with a lease again, and no other disk has a vote. Fails if that takes too long.
     pub(crate) fn has_regrouped(&mut self, healed_ms: u64, now_ms: u64) -> bool {
-        let Some(missing) = self.not_regrouped().or_else(|| self.unknown_voter()) else { return true };
+        let Some(missing) =
+            self.not_regrouped().or_else(|| self.at_other_epoch()).or_else(|| self.unknown_voter())
+        else {
+            return true;
+        };
         self.check_recovery_time(missing, healed_ms, now_ms);
         false
     }
 
     /// P10: whether the cluster has been healthy for long enough. Fails if that takes too long.
     pub(crate) fn has_recovered(&mut self, healed_ms: u64, now_ms: u64) -> bool {
-        let mut missing = self.not_regrouped().or_else(|| self.moving()).or_else(|| self.not_settled());
+        // A healthy cluster changes its metadata too, for example for new ticket keys, and the nodes do not learn that at the same time.
+        let is_steady = self.steady_since_ms.is_some_and(|since_ms| now_ms - since_ms >= STEADY_MS);
+        let mut missing = self
+            .not_regrouped()
+            .or_else(|| self.at_other_epoch().filter(|_| !is_steady))
+            .or_else(|| self.moving())
+            .or_else(|| self.not_settled());
         if missing.is_none() {
             let since_ms = *self.steady_since_ms.get_or_insert(now_ms);
             if now_ms - since_ms < STEADY_MS {
@@ -514,14 +524,7 @@ impl Oracles {
             if !self.states[node].leased {
                 return Some(format!("{name} has no lease"));
             }
-            let first = *first.get_or_insert(metadata);
-            if metadata.epoch() != first.epoch() {
-                return Some(format!(
-                    "{name} is at epoch {}, another at {}",
-                    metadata.epoch(),
-                    first.epoch()
-                ));
-            }
+            first.get_or_insert(metadata);
             let own = cluster.own();
             if metadata.members().get(&own.node).is_none_or(|member| member.incarnation != own.incarnation) {
                 return Some(format!("{name} is not a member"));
@@ -544,6 +547,18 @@ impl Oracles {
         }
         let leaderless = metadata.records().iter().find(|(_, record)| record.leader.is_none());
         leaderless.map(|(id, record)| format!("{id:?} has no leader: {record:?}"))
+    }
+
+    /// A node whose metadata differs from that of the first one.
+    fn at_other_epoch(&self) -> Option<String> {
+        let epoch_of = |node: usize| self.states[node].metadata.as_ref().map(|metadata| metadata.epoch());
+        let node = (1..self.world.plan.cluster.nodes).find(|node| epoch_of(*node) != epoch_of(0))?;
+        Some(format!(
+            "{} is at epoch {:?}, another at {:?}",
+            self.world.name(node),
+            epoch_of(node),
+            epoch_of(0)
+        ))
     }
 
     /// What an operator would still wait for: the end of an upgrade, and replicas and voters in as many zones as possible.

@@ -24,7 +24,7 @@ const BACKLOG_ROUND_TRIPS: u64 = 40;
 /// Until every subscriber has the last message: a full history through the smallest window.
 pub const SETTLE_MAX_MS: u64 = 60_000;
 
-/// Sockets whose buffers hold at most [`TINY_BUFFER_BYTES`] need longer for a backlog. They get this much time while each subscriber that
+/// Sockets that take at most [`TINY_BUFFER_BYTES`] at a time need longer for a backlog. They get this much time while each subscriber that
 /// is behind keeps receiving messages.
 const SLOW_SOCKETS_MAX_MS: u64 = 5 * SETTLE_MAX_MS;
 const TINY_BUFFER_BYTES: usize = 64;
@@ -111,7 +111,7 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
 
 /// Whether subscriptions are not done yet, and all of them keep receiving messages through tiny sockets.
 fn is_slowed_by_sockets(world: &World, is_done: impl Fn(usize) -> bool) -> bool {
-    if world.plan.host.tx_bytes > TINY_BUFFER_BYTES {
+    if world.plan.host.tx_bytes.min(world.plan.node.send_bytes) > TINY_BUFFER_BYTES {
         return false;
     }
     // The subscriptions of a subscriber share its socket.

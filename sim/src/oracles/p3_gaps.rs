@@ -95,8 +95,8 @@ enum Step {
 struct Replays {
     /// For each partition, the last of those messages and the start of the subscription.
     of_partition: BTreeMap<u32, (Position, StartPlan)>,
-    /// Topics of which the present process has received a message.
-    begun: BTreeSet<usize>,
+    /// Topics of which the present process has received a message, with its partition. A topic that has moved begins in each separately.
+    begun: BTreeSet<(u32, usize)>,
     /// Partitions in which the subscription has had a gap.
     with_gap: BTreeSet<u32>,
     now_us: u64,
@@ -117,7 +117,8 @@ impl Replays {
         match self.of_partition.get(&partition).filter(|(head, _)| position <= *head) {
             None | Some((_, StartPlan::New)) => false,
             Some((_, StartPlan::First)) => {
-                !self.begun.contains(&message.1) && !known.is_retained_for_filter(message, self.now_us)
+                !self.begun.contains(&(partition, message.1))
+                    && !known.is_retained_for_filter(message, self.now_us)
             }
             Some((_, StartPlan::Last)) => {
                 known.may_be_replaced(message, self.now_us)
@@ -264,7 +265,7 @@ impl SubscriptionLog {
                     if let Some(last) = last.get(partition) {
                         self.step(known, &replays, *partition, *last, *position)?;
                     }
-                    replays.begun.extend(*topic);
+                    replays.begun.extend(topic.map(|topic| (*partition, topic)));
                     last.insert(*partition, *position);
                 }
             }
