@@ -200,6 +200,12 @@ impl PartitionsState {
         Position { generation: partition.generation(), offset: partition.replication.polled() }
     }
 
+    /// As [`PartitionsState::end_of_logs`], if this node has a replica of the partition.
+    pub(crate) fn end_of_replica(&self, id: PartitionId) -> Option<Position> {
+        let partition = self.table.get(id).filter(|partition| !partition.is_proxy)?;
+        Some(Position { generation: partition.generation(), offset: partition.replication.polled() })
+    }
+
     /// Opens a topic log of this node's replica.
     pub(crate) fn open_log(&mut self, logs: &mut Logs, turn: &Turn, name: &TopicLogName) -> LogSlot {
         logs.open_home(name, turn.setup.id, self.end_of_logs(name.partition, turn))

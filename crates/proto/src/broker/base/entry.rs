@@ -146,6 +146,11 @@ impl<'a> PropertiesRef<'a> {
         Headers::from_encoded(self.headers).iter().any(|(name, _)| name == PURGE_HEADER)
     }
 
+    /// See [`is_moved_value`].
+    pub(crate) fn is_moved_value(&self) -> bool {
+        Headers::from_encoded(self.headers).iter().any(|(name, _)| name == MOVED_HEADER)
+    }
+
     pub(crate) const fn user(&self) -> UserId {
         self.user
     }

@@ -256,7 +256,10 @@ impl Feeds<'_> {
                     }
                     ShardCommand::Lost { topic_log, to }
                 }
-                NextSent::Progress(to) => ShardCommand::Progress { topic_log, to },
+                NextSent::Progress(to) => {
+                    debug_assert!(!has_more, "a progress comes after all messages");
+                    ShardCommand::Progress { topic_log, to }
+                }
                 NextSent::Message(index) => {
                     if has_more {
                         queue.push(self.logs, slot, &cursor);

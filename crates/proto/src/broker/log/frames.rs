@@ -158,7 +158,7 @@ impl Frames {
         segment.chain(at, now).take(count_max)
     }
 
-    /// Whether the message `at` or a later one is a moved value.
+    /// Whether the message `at` is not after the last moved value, so that it may be one too.
     #[inline]
     pub(crate) fn may_be_moved_value(&self, at: usize) -> bool {
         self.moved_to > Offset(0) && self.entry(at).is_some_and(|entry| entry.offset <= self.moved_to)

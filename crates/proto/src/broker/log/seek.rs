@@ -61,7 +61,8 @@ impl Search<'_> {
                     self.to = if self.is_found { offset } else { self.to };
                 }
                 Seek::Recent { .. }
-                    if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now)) => {}
+                    if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now))
+                        || logs[slot].has_moved_value_at(index) => {}
                 Seek::Recent { count, start } => {
                     *count = count.saturating_sub(1);
                     *start = self.to;

@@ -109,7 +109,7 @@ pub(crate) struct TopicLog {
     /// Whether it is in its partition's index of topic names.
     pub(super) is_indexed: bool,
     pub(crate) waking: Waking,
-    /// Whether its subscribers and readers are going to be told of its [progress](TopicLog::progress).
+    /// Whether its subscribers and readers are going to be told of its [progress](TopicLog::passed).
     pub(crate) is_progress_queued: bool,
     /// Unanswered requests for the state of the log that this copy follows.
     pub(crate) pending_replies: u16,
@@ -128,8 +128,8 @@ pub(crate) struct TopicLog {
     overflow_to: Offset,
     head: Offset,
     head_prev: Offset,
-    /// See [`TopicLog::progress`].
-    progress_to: Offset,
+    /// See [`TopicLog::passed`].
+    passed_to: Offset,
     first_index: u64,
     /// An empty log allocates no memory.
     frames: Option<Box<Frames>>,
@@ -188,7 +188,7 @@ impl TopicLog {
             overflow_to: state.start,
             head: state.head,
             head_prev: state.head_prev,
-            progress_to: Offset(0),
+            passed_to: Offset(0),
             first_index: 0,
             frames: None,
         }
@@ -230,19 +230,19 @@ impl TopicLog {
     pub(crate) fn restart(&mut self, generation: Generation) {
         self.generation = generation;
         self.uncertain_to = Offset(0);
-        self.progress_to = Offset(0);
+        self.passed_to = Offset(0);
         self.begin_after(Offset(0));
     }
 
-    /// The log has no message between its last one and this position. Only a lane has progress: it is the last matching message that
-    /// went to another lane.
+    /// The log has no message between its last one and this position. Only the log of a lane sets it, when messages have gone to the
+    /// other lanes.
     #[inline]
-    pub(crate) fn progress(&self) -> Position {
-        self.position(self.progress_to)
+    pub(crate) fn passed(&self) -> Position {
+        self.position(self.passed_to)
     }
 
-    pub(crate) fn advance_progress(&mut self, to: Offset) {
-        self.progress_to = self.progress_to.max(to);
+    pub(crate) fn pass_to(&mut self, to: Offset) {
+        self.passed_to = self.passed_to.max(to);
     }
 
     /// Discards all messages: later ones, up to `lost`, may be missing.

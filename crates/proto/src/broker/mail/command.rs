@@ -11,8 +11,8 @@
 //!   and the shard keeps the [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`] works
 //!   in the same way.
 //! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`], [`ShardCommand::Progress`].
-//!   These are sent while the ring has   capacity. Otherwise the reader's cursor stays where it is in the home shard's log. If messages are evicted
-//!   meanwhile, the reader detects the gap from the `prev` of the next message.
+//!   These are sent while the ring has capacity. Otherwise the reader's cursor stays where it is in the home shard's
+//!   log. If messages are evicted meanwhile, the reader detects the gap from the `prev` of the next message.
 //! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`], [`ShardCommand::PublishedLate`],
 //!   [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`], [`ShardCommand::Redirect`], [`ShardCommand::Balance`],
 //!   [`ShardCommand::SpareCapacity`], [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`],

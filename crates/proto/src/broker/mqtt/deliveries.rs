@@ -57,9 +57,12 @@ impl Sink for Deliveries<'_> {
     }
 
     /// The retained messages may have been sent before a moved value was stored again.
-    fn wants_values(&self) -> bool {
+    fn wants_values(&self) -> Option<bool> {
         let subscription = &self.connection.session.subscriptions[self.source.index];
-        subscription.options.wants_retained(true) && names::split_shared(&subscription.filter).0.is_none()
+        Some(
+            subscription.options.wants_retained(true)
+                && names::split_shared(&subscription.filter).0.is_none(),
+        )
     }
 
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {

@@ -325,8 +325,9 @@ impl Groups {
             Watched::Message(body) => {
                 if let Some(Progress { lane, position: Some(_), .. }) = Progress::of_record(body) {
                     group.lanes.insert(lane);
-                    group.has_begun = true;
-                    group.claims.values_mut().for_each(ClaimedLane::mark_late);
+                    if !std::mem::replace(&mut group.has_begun, true) {
+                        group.claims.values_mut().for_each(ClaimedLane::mark_late);
+                    }
                 }
             }
             Watched::Current => {

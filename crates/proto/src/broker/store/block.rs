@@ -60,6 +60,11 @@ impl<'a> Record<'a> {
         self.properties.ttl_ms().is_some_and(|ttl_ms| self.time_ms + u64::from(ttl_ms) <= wall_ms)
     }
 
+    /// Whether it counts among the recent messages, because a subscription would get it.
+    pub(super) fn is_delivered(&self, wall_ms: u64) -> bool {
+        !self.has_expired(wall_ms) && !self.properties.is_moved_value()
+    }
+
     pub(super) fn to_entry(self, clock: Clock) -> Arc<Entry> {
         let mut properties = Properties::default();
         properties.set(self.properties);

@@ -357,7 +357,7 @@ impl<S: Source> Reader<'_, S> {
             let enough = offsets.len() + count as usize;
             let end = self.follow(&head, Offset(0), head.last, true, |record| {
                 offsets
-                    .extend((record.offset <= to && !record.has_expired(wall_ms)).then_some(record.offset));
+                    .extend((record.offset <= to && record.is_delivered(wall_ms)).then_some(record.offset));
                 if offsets.len() < enough { Continue(()) } else { Break(()) }
             })?;
             if matches!(end, ChainEnd::Abandoned) {
@@ -385,7 +385,7 @@ impl<S: Source> Reader<'_, S> {
             let rule = self.rule;
             let records = self.select(&block, block.from, to, |topic| name.selects(topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
-                rule.retains(head, record) && !record.has_expired(rule.wall_ms)
+                rule.retains(head, record) && record.is_delivered(rule.wall_ms)
             };
             for (record, _) in records.iter().rev().filter(counts).take(count as usize) {
                 count -= 1;

@@ -18,9 +18,9 @@ pub(crate) trait Sink {
     /// The following deliveries are for this cursor.
     fn begin(&mut self, _source: &CursorView<'_>) {}
 
-    /// Whether this cursor gets moved values although it has not begun with the last values.
-    fn wants_values(&self) -> bool {
-        false
+    /// Whether this cursor gets moved values. By default that depends on how the subscription began.
+    fn wants_values(&self) -> Option<bool> {
+        None
     }
 
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked>;
@@ -32,7 +32,7 @@ pub(crate) trait Sink {
         message: Offered<'_>,
     ) -> Result<(), Blocked>;
 
-    /// A filter has no further message up to this position.
+    /// The subscription has no further message up to this position.
     fn progress(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position);
 
     /// Whether it takes a further step. By default, each call of [`Outgoing::deliver`] takes one step, so that the subscriptions take
@@ -141,7 +141,7 @@ impl Outgoing<'_> {
         let mut ahead = self.lookahead(sub).expect("only subscriptions that have started are pending");
         let source = self.cursor(sub);
         sink.begin(&source);
-        ahead.wants_values |= sink.wants_values();
+        ahead.wants_values = sink.wants_values().unwrap_or(ahead.wants_values);
         while let Some(next) = ahead.next() {
             self.turn_mut().work += S::STEP_WORK;
             match next {

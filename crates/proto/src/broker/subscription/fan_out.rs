@@ -78,7 +78,7 @@ impl Subscriptions<'_> {
             let is_in_lane = lane.has_offset(offset);
             // The other lanes may have copies of the messages that a purge removes, so they begin anew.
             if !is_in_lane && !entry.is_purge() {
-                self.pass_over(filter, offset);
+                self.pass_over(filter);
                 continue;
             }
             let bytes = ENTRY_BYTES + entry.topic.len() + entry.content_bytes();

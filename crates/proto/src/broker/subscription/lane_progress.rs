@@ -8,7 +8,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, work};
 use crate::ids::TopicLogId;
 use crate::time::Time;
-use multibeam_wire::{Offset, Position};
+use multibeam_wire::Position;
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -28,10 +28,8 @@ impl LaneProgress {
 impl Subscriptions<'_> {
     /// A message of one of the topics of a lane belongs to another lane.
     #[inline]
-    pub(super) fn pass_over(&mut self, slot: LogSlot, offset: Offset) {
-        let log = &mut self.logs[slot];
-        log.advance_progress(offset);
-        if !std::mem::replace(&mut log.is_progress_queued, true) {
+    pub(super) fn pass_over(&mut self, slot: LogSlot) {
+        if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
             self.state.lane_progress.0.push_back((self.turn.now + ANNOUNCE_AFTER, self.logs.id(slot)));
         }
     }
@@ -48,7 +46,10 @@ impl Subscriptions<'_> {
             let Some(slot) = self.logs.slot(id) else { continue };
             let log = &mut self.logs[slot];
             log.is_progress_queued = false;
-            if log.progress() > log.last() {
+            // The node may have lost its replica since, and with it what it knows of the partition.
+            let Some(end) = self.partitions.end_of_replica(log.partition) else { continue };
+            if end.generation == log.generation() && end > log.last() {
+                log.pass_to(end.offset);
                 self.notify_change(slot);
             }
         }
@@ -59,7 +60,7 @@ impl Subscriptions<'_> {
         if let Some(slot) = self.feeds().find_copy(id)
             && self.logs[slot].generation() == to.generation
         {
-            self.logs[slot].advance_progress(to.offset);
+            self.logs[slot].pass_to(to.offset);
             self.notify_change(slot);
         }
     }

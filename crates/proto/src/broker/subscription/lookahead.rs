@@ -41,6 +41,8 @@ pub(crate) struct Lookahead<'a> {
     /// It began with the last values, so it also gets those that a change of the classes had not moved yet. Any other subscription
     /// skips them, because they would repeat old messages.
     pub(super) wants_values: bool,
+    /// It reads a lane, and is to be told how far the other lanes have come.
+    pub(super) follows_lane: bool,
     /// Where the subscription is.
     pub(super) sent: Position,
     pub(super) cursor: Position,
@@ -53,7 +55,7 @@ pub(crate) enum Next {
     /// Up to two gaps, first for missing messages and then for expired ones, and then the message at an index of the log. If
     /// `is_conflated`, that message stands for earlier ones, and no gap is reported for them.
     Deliver { gaps: [Option<Gap>; 2], message: Option<u64>, is_conflated: bool },
-    /// A filter has no further message up to this position.
+    /// The subscription has no further message up to this position.
     Progress(Position),
     /// Nothing until what was found so far has been sent.
     Pause,
@@ -229,7 +231,9 @@ impl Lookahead<'_> {
     fn progress(&self) -> Option<Position> {
         let to = match self.reads {
             Reads::Topic => return None,
-            Reads::Latest => Some(self.log.progress()).filter(|_| self.cursor >= self.log.last()),
+            Reads::Latest => {
+                Some(self.log.passed()).filter(|_| self.follows_lane && self.cursor >= self.log.last())
+            }
             Reads::Pages => self.page.map(|page| self.log.position(page.to)),
         };
         to.filter(|to| self.cursor < *to)

@@ -25,6 +25,10 @@ use multibeam_wire::{GapReason, GoAwayReason, Offset, Position, SubscriptionId};
 use std::collections::VecDeque;
 use std::time::Duration;
 
+/// A member with this many unacknowledged deliveries is not told of the progress of its lanes. A PROGRESS uses no credit, so there would
+/// be no limit to them while the member works on one message.
+const LANE_PROGRESS_IN_FLIGHT_MAX: u64 = 2048;
+
 /// The output of one client.
 pub(crate) struct Outgoing<'a> {
     id: ConnectionId,
@@ -241,11 +245,16 @@ impl<'a> Outgoing<'a> {
             overflow: class.overflow,
             has_delivered,
             wants_values,
+            follows_lane: !log.lane.is_whole() && self.unacknowledged() < LANE_PROGRESS_IN_FLIGHT_MAX,
             sent: cursor,
             cursor,
             next_index,
             now: self.now,
         })
+    }
+
+    fn unacknowledged(&self) -> u64 {
+        self.client.window.acked().distance(self.client.window.sent()).unsigned_abs().into()
     }
 
     /// `None` while the subscription waits for its partition.
@@ -352,7 +361,12 @@ impl<'a> Outgoing<'a> {
     /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
         self.charge_one(sub, to, 0);
-        self.client.cursors[sub].cursor = to;
+        let next = self.log(sub).index_after(to);
+        let sub = &mut self.client.cursors[sub];
+        sub.cursor = to;
+        if let SubState::Active { next_index, .. } = &mut sub.state {
+            *next_index = next;
+        }
     }
 
     /// The number of messages that a subscription loses with the gap that begins at its cursor.

@@ -36,7 +36,7 @@ pub(crate) struct ReaderCursor {
 pub(crate) enum NextSent {
     /// All messages up to this position are lost.
     Lost(Position),
-    /// The log has no further message up to this position, see [`TopicLog::progress`].
+    /// The log has no further message up to this position, see [`TopicLog::passed`].
     Progress(Position),
     /// The message with this index.
     Message(u64),
@@ -95,21 +95,20 @@ impl TopicLog {
             // The last messages were evicted, so no `prev` shows that they are missing.
             return Some(NextSent::Lost(self.last()));
         }
-        (reader.sent < self.progress()).then_some(NextSent::Progress(self.progress()))
+        (reader.sent < self.passed()).then_some(NextSent::Progress(self.passed()))
     }
 
     /// Records that `next` was sent to the reader at `at`. Returns whether more waits for it.
     pub(crate) fn sent(&mut self, at: usize, next: NextSent) -> bool {
         let (sent, next_index) = match next {
-            NextSent::Lost(to) | NextSent::Progress(to) => {
-                (to, self.readers()[at].next_index.max(self.first_index))
-            }
+            NextSent::Lost(to) => (to, self.readers()[at].next_index.max(self.first_index)),
+            NextSent::Progress(to) => (to, self.next_index()),
             NextSent::Message(index) => {
                 let offset = self.offset(index).unwrap_or_default();
                 (self.position(offset), index + 1)
             }
         };
-        let has_more = self.next_index() > next_index || sent < self.progress();
+        let has_more = self.next_index() > next_index || sent < self.passed();
         let reader = &mut self.readers_mut()[at];
         reader.sent = sent;
         reader.next_index = next_index;

@@ -35,7 +35,7 @@ pub(super) struct ClaimedLane {
     ownership: Ownership,
     /// The group has not read the lane before, so it begins with the oldest message and without a gap.
     is_new: bool,
-    /// The group had begun with other lanes before this one was claimed. It is then owed a gap here, even without a progress.
+    /// The group had begun with other lanes before this one was claimed. It then gets a gap here if messages were evicted.
     is_late: bool,
     /// The highest position that any member is known to have acknowledged. It outlives a claim, because the record may have been lost.
     progress: Option<Position>,
