@@ -9,6 +9,8 @@ impl Run {
         let version = if index.is_multiple_of(2) { Version::V3 } else { Version::V5 };
         let mut client_id = format!("i{index}");
         let mut is_missing = true;
+        // A node may handle an abandoned CONNECT much later. That counts as a return of the client, and cancels its will.
+        let mut has_abandoned_connect = false;
         self.ledger.borrow_mut().missing += 1;
         for number in 0.. {
             // A will is due only to the devices that are subscribed when it is set.
@@ -19,6 +21,7 @@ impl Run {
             self.ledger.borrow_mut().add(&will, None);
             let Some((mut link, _)) = self.connect(&client_id, version, Session::Clean, Some(&will)).await
             else {
+                has_abandoned_connect = true;
                 continue;
             };
             while link.idle(Duration::from_millis(500)).await.is_some() {
@@ -29,7 +32,9 @@ impl Run {
             }
             // A client that returns in time cancels its will. So half of them come back under another client id.
             if is_missing && self.stage.draw(0..=1) == 0 {
-                self.ledger.borrow_mut().set_due(&will);
+                if !std::mem::take(&mut has_abandoned_connect) {
+                    self.ledger.borrow_mut().set_due(&will);
+                }
                 client_id = format!("i{index}-{number}");
             }
         }
