@@ -39,7 +39,7 @@ use crate::time::Time;
 use connection_events::ConnectionEvents;
 use groups::Groups;
 use moved_values::MovedValues;
-use multibeam_wire::SubscriptionId;
+use multibeam_wire::{Position, SubscriptionId};
 use presence::Presence;
 use probe::Probe;
 use records::Payer;
@@ -182,6 +182,16 @@ impl Observer for ServicesState {
         is_subscribed: bool,
     ) -> (usize, usize) {
         self.presence.handle_subscription(turn, log, connection, client, id, is_subscribed)
+    }
+
+    fn handle_new_lane(
+        &mut self,
+        client: ClientSlot,
+        id: SubscriptionId,
+        partition: PartitionId,
+        head: Position,
+    ) -> Position {
+        self.groups.beginning(client, id, partition, head)
     }
 
     fn handle_member_left(

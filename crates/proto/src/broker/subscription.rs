@@ -30,7 +30,7 @@ pub(crate) use start::partitions_of;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
-use crate::broker::base::{LogSlot, SubIndex, Turn, work};
+use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
@@ -48,7 +48,7 @@ use crate::ids::ConnectionId;
 use broadcasts::Broadcasts;
 use catch_up::CatchUps;
 use lane_progress::LaneProgress;
-use multibeam_wire::{CloseCode, SubscriptionId};
+use multibeam_wire::{CloseCode, Position, SubscriptionId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// The charge for an entry among the subscribers of a topic log, whose list is at least a quarter full.
@@ -97,6 +97,16 @@ pub(crate) trait Observer {
         id: SubscriptionId,
         is_subscribed: bool,
     ) -> (usize, usize);
+
+    /// A lane that its group has not read before starts, and its partition ends at `head`. Returns where the partition ended when the
+    /// first such lane started.
+    fn handle_new_lane(
+        &mut self,
+        client: ClientSlot,
+        id: SubscriptionId,
+        partition: PartitionId,
+        head: Position,
+    ) -> Position;
 
     /// A subscription of a member of a group ends. With `None`, all its subscriptions do.
     fn handle_member_left(

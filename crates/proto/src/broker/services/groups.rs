@@ -39,12 +39,12 @@ use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
-use crate::class::{GroupOrder, LaneId};
+use crate::class::{GroupOrder, LaneId, PartitionId};
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claimed_lane::ClaimedLane;
-use multibeam_wire::{ErrorCode, SubscriptionId};
+use multibeam_wire::{ErrorCode, Position, SubscriptionId};
 use names::{checked_lanes, key_of, name_of, order_of, progress_topic, right_of};
 use other_shards::OtherShards;
 use progress::{HeldProgress, Progress};
@@ -119,6 +119,8 @@ struct Group {
     lanes_watch: Option<SubscriptionId>,
     /// Whether a member is known to have read a lane.
     has_begun: bool,
+    /// For a new group: where each partition ended when its first lane started on this shard.
+    beginnings: BTreeMap<PartitionId, Position>,
     due_at: Option<Time>,
 }
 
@@ -192,6 +194,7 @@ impl Groups {
             lanes: BTreeSet::new(),
             lanes_watch: Some(lanes_watch),
             has_begun: false,
+            beginnings: BTreeMap::new(),
             due_at: None,
         };
         self.all.insert(key.clone(), group);
@@ -222,6 +225,18 @@ impl Groups {
             }
             self.due.insert((at, key.clone()));
         }
+    }
+
+    /// Where the new group of a member has begun in a partition. It begins at `head` if this is its first lane there.
+    pub(super) fn beginning(
+        &mut self,
+        client: ClientSlot,
+        subscription: SubscriptionId,
+        partition: PartitionId,
+        head: Position,
+    ) -> Position {
+        let key = self.memberships.get(&(client, subscription)).expect("only members have lanes").clone();
+        *self.known(&key).beginnings.entry(partition).or_insert(head)
     }
 
     /// Ends one membership of a client, or all of them. Later acknowledgements do not count, because a client also acknowledges the

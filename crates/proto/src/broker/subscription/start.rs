@@ -332,6 +332,9 @@ impl Subscriptions<'_> {
         let start = if start == StartKind::First && id.is_internal() { StartKind::Oldest } else { start };
         let head = log.head();
         let after = sub.resumes_at().unwrap_or(log.position(Offset(0)));
+        // The lanes of a new group start one after the other. What is evicted in between has to be a gap in the later ones.
+        let beginning = (start == StartKind::Oldest && !log.lane.is_whole())
+            .then(|| self.observer.handle_new_lane(id.slot, sub.id, log.partition, head));
         let reads = reads_of(log, self.turn);
         // The log of a topic may know where the subscription starts, which saves a read.
         let has_everything = !log.filter && log.first_prev().offset == Offset(0);
@@ -350,7 +353,10 @@ impl Subscriptions<'_> {
             // The log does not know what its topics retain.
             (None, StartKind::Last) => Some(Replay::new(ReplayKind::Last, head.offset)),
             (None, StartKind::First) => Some(Replay::from_beginning(head.offset)),
-            (None, StartKind::Oldest) => Some(Replay::new(ReplayKind::All(None), head.offset)),
+            (None, StartKind::Oldest) => {
+                let to = beginning.unwrap_or(head);
+                (to.generation == head.generation).then(|| Replay::new(ReplayKind::All(None), to.offset))
+            }
             (None, StartKind::New | StartKind::After) => None,
         };
         let replay = replay.filter(|replay| after.generation == head.generation && after.offset < replay.to);
@@ -358,11 +364,11 @@ impl Subscriptions<'_> {
             Some(multibeam_wire::Replay::Since(time_ms)) if start == StartKind::Oldest => {
                 may_be_in_lost_generation(time_ms, log, self.turn)
             }
-            Some(_) | None => false,
+            Some(_) | None => beginning.is_some_and(|beginning| beginning.generation < head.generation),
         };
         let cursor = match start {
             _ if has_lost_generation => Position::default(),
-            _ if replay.is_some() => after,
+            _ if replay.is_some() || beginning.is_some() => after,
             StartKind::New => log.head(),
             StartKind::Last => log.before_last(),
             StartKind::First | StartKind::Oldest => log.first_prev(),
