@@ -40,12 +40,12 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::FilterCursorAhead, 0),
     (Mutation::AckReleasesRun, 15),
     (Mutation::FilterNotPaged, 3),
-    (Mutation::WorkUnlimited, 18),
+    (Mutation::WorkUnlimited, 27),
     (Mutation::FilterMissesMessage, 0),
     (Mutation::ReceiptOffByOne, 0),
-    (Mutation::HalfOpenNeverClosed, 3),
+    (Mutation::HalfOpenNeverClosed, 15),
     (Mutation::HeartbeatHasty, 0),
-    (Mutation::DescriptorReserveTaken, 0),
+    (Mutation::DescriptorReserveTaken, 45),
     (Mutation::InternalClientNotWoken, 3),
     (Mutation::FilterIndexFree, 369),
 ];
@@ -78,7 +78,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::ClustersJoined, 5),
     (Mutation::VoteBeforeFsync, 8),
     (Mutation::OneAckEnough, 5),
-    (Mutation::TailKeptByLength, 14),
+    (Mutation::TailKeptByLength, 46),
     (Mutation::TailDelivered, 83),
     (Mutation::OldGenerationKept, 1),
     (Mutation::AbandonedAtOnce, 10),
@@ -94,16 +94,16 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::OpeningGapOmitted, 0),
     (Mutation::PageLossesHidden, 0),
     (Mutation::CaughtUpTooEarly, 1),
-    (Mutation::InterestNotRepeated, 10),
+    (Mutation::InterestNotRepeated, 1),
     (Mutation::ReadersMovedToStart, 4),
-    (Mutation::OtherMessageShared, 25),
+    (Mutation::OtherMessageShared, 2),
     (Mutation::LevelIgnored, 190),
 ];
 
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 15), (Mutation::DamageNotRepaired, 152)];
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 20), (Mutation::DamageNotRepaired, 152)];
 
 const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
 
