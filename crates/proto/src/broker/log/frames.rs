@@ -300,7 +300,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
         fn agrees_with_a_queue(steps in proptest::collection::vec((0usize..400, 0usize..2), 1..300)) {
-            let mut frames = Frames { open: Segment::beginning_at(u32::MAX - 3000), sealed: None };
+            let mut frames = Frames { open: Segment::beginning_at(u32::MAX - 3000), ..Frames::default() };
             let mut queue = VecDeque::new();
             for (offset, (len, pops)) in (1u64..).zip(steps) {
                 let body = vec![offset as u8; len * len / 7];
