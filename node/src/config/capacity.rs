@@ -6,7 +6,7 @@ use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
 
 /// Memory budget of the node for an idle connection with a topic of its own.
-pub const BUDGET_BYTES: usize = 520;
+pub const BUDGET_BYTES: usize = 528;
 
 /// Kernel memory of a connected TCP socket in an epoll set, as measured on Linux 6.
 pub const KERNEL_BYTES: usize = 4100;
@@ -18,7 +18,7 @@ pub const TLS_BYTES: usize = 3400;
 pub const TOKEN_BYTES: usize = 136;
 
 /// The part of [`BUDGET_BYTES`] for that topic, which the ledger charges with the subscription.
-const OWN_TOPIC_BYTES: usize = 168;
+const OWN_TOPIC_BYTES: usize = 176;
 
 /// What the ledger charges for the system subscription, and for one to a topic with another home shard.
 const SUBSCRIPTIONS_BYTES: usize = 704;
