@@ -51,7 +51,8 @@ def expressions():
     alerts = re.findall(r"alert: (\w+)\n +expr: (.*) (?:>|<|==) [\w.]+\n", ALERTS.read_text())
     if [name for name, _ in alerts] != re.findall(r"^## (\w+)$", runbook, re.MULTILINE):
         sys.exit("docs/operations/runbook.md needs one section for each alert, in their order")
-    yield from alerts
+    for name, expression in alerts:
+        yield name, re.sub(r" > [\d.]+ and ", " and ", expression)
 
 
 def start(stack, *command):
