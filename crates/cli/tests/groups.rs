@@ -161,6 +161,8 @@ fn members_and_lag_of_a_group_are_listed_at_every_node_and_in_the_metrics() {
     let printed = Printed::default();
     let members = [0, 1].map(|at| member(&nodes[at].clients().to_string(), &printed));
     publish(&nodes[2], &["device.7.telem", "<1>"]);
+    // The lag is 0 too while the message has not reached the member's node.
+    wait_until("a member has the message", || printed.lock().unwrap().iter().any(|own| own.contains(&1)));
     wait_until("all nodes list two members", || nodes.iter().all(|node| listed(node) == (Some(2), Some(0))));
     wait_until("the metric has them", || metric("multibeam_group_members") == 2);
     wait_until("the progress is stored", || nodes.iter().any(|node| node.metric("multibeam_values", "") > 0));
