@@ -2,6 +2,7 @@
 //! that draws it.
 
 pub mod client_deadlines;
+pub mod copies;
 pub mod disasters;
 mod generations;
 mod moves;

@@ -125,6 +125,8 @@ pub enum What {
     Mqtt(MqttEvent),
     /// The disks of all nodes were restored from a backup.
     Restored,
+    /// A time in which publishes may fail begins or ends, on a day of maintenance.
+    Paused(bool),
     /// All faults have ended.
     Healed,
 }

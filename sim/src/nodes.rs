@@ -64,6 +64,8 @@ pub struct Node {
     up: Cell<bool>,
     /// Whether its disk has ever been emptied.
     pub(crate) was_wiped: Cell<bool>,
+    /// On a day of maintenance, the stranger's host runs only a duplicate of this node.
+    pub(crate) copy_of: Cell<Option<usize>>,
     /// How far its wall clock is ahead.
     pub(crate) wall_error_s: Cell<i64>,
     /// Lets an operator recover the cluster at this node.
@@ -98,6 +100,7 @@ impl Node {
                 resolver: Cell::new(Resolver::Healthy),
                 up: Cell::new(true),
                 was_wiped: Cell::new(false),
+                copy_of: Cell::new(None),
                 wall_error_s: Cell::new(0),
                 recovery: Notify::new(),
                 class_change: Rc::default(),
@@ -172,6 +175,14 @@ impl Node {
         self.was_wiped.set(true);
         self.disks.borrow().values().for_each(|disk| disk.file.wipe());
         self.seen.set((DiskId::default(), self.seen.get().1));
+    }
+
+    pub(crate) fn repair_disks(&self) {
+        for disk in self.disks() {
+            disk.fail(0);
+            disk.stall(false);
+            disk.file.set_volume(None);
+        }
     }
 
     /// Asks the process to stop; it restarts `for_ms` after its exit.
@@ -273,6 +284,16 @@ impl World {
         format!("{}:{LINK_PORT}", self.name(node))
     }
 
+    /// Lets the next process on the stranger's host be a duplicate of a node.
+    pub(crate) fn make_copy(&self, of: usize, with_disk: bool) {
+        let copy = &self.nodes[self.plan.cluster.nodes];
+        copy.copy_of.set(Some(of));
+        copy.wipe();
+        for (disk, original) in copy.disks().iter().zip(self.nodes[of].disks()).filter(|_| with_disk) {
+            disk.file.restore(original.file.copy());
+        }
+    }
+
     fn config(&self, node: usize) -> NodeConfig {
         let mut config = self.initial_config(node);
         if self.plan.operator.contains(&Duty::Reloads) {
@@ -312,7 +333,11 @@ impl World {
         }
         cluster.advertise_clients = Some(format!("{}:{CLIENT_PORT}", self.name(node)));
         let voters = |count: usize| (0..count).map(|voter| self.link_address(voter)).collect();
-        if self.is_stranger(node) {
+        if let Some(original) = self.nodes[node].copy_of.get() {
+            // A node without a name has the id that its address would give as a name.
+            cluster.name = Some(self.link_address(original));
+            cluster.initial_voters = voters(plan.first_voters);
+        } else if self.is_stranger(node) {
             cluster.initial_voters = vec![self.link_address(node)];
             // Only after its own bootstrap: before, it could join this cluster legitimately.
             let bootstrapped = self.nodes[node].incarnations.borrow().len() > 1;
@@ -386,6 +411,9 @@ impl World {
 /// Runs one incarnation of a node on its host.
 pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
     let own = &world.nodes[node];
+    if world.is_stranger(node) && !world.plan.routine.is_empty() {
+        return run_copy(&world, node).await;
+    }
     if own.incarnations.borrow().is_empty() {
         let start_ms = world.plan.cluster.start_ms.get(node).copied().unwrap_or(0);
         tokio::time::sleep(Duration::from_millis(start_ms)).await;
@@ -439,6 +467,19 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
         let why = result.err().map_or_else(|| "without a request".to_owned(), |error| error.to_string());
         world.fail("node", format!("{} exited: {why}", own.name));
     }
+    Ok(())
+}
+
+/// Runs the duplicate of a node, if there is one now. No oracle looks at it, because only the originals have to work.
+async fn run_copy(world: &Rc<World>, node: usize) -> turmoil::Result {
+    if world.nodes[node].copy_of.get().is_none() {
+        return Ok(());
+    }
+    let platform = SimPlatform::new(world, node);
+    let incarnation = Rc::clone(platform.incarnation());
+    incarnation.exit_expected.set(true);
+    let _ = multibeam_node::run(platform, world.config(node), |_, _| {}).await;
+    incarnation.ended.set(true);
     Ok(())
 }
 

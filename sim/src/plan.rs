@@ -9,6 +9,7 @@ mod lasting;
 mod mqtt;
 mod node;
 mod operator;
+mod routine;
 mod store;
 pub(crate) mod tokens;
 mod transports;
@@ -28,6 +29,7 @@ pub use mqtt::MqttKnobs;
 pub use node::NodeKnobs;
 pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
 pub use operator::Duty;
+pub use routine::Procedure;
 pub use store::StoreKnobs;
 pub use tokens::TokenKnobs;
 pub use transports::{TlsKnobs, TransportKind};
@@ -66,6 +68,9 @@ pub struct Plan {
     /// What an operator does at the admin servers meanwhile.
     #[serde(default)]
     pub operator: Vec<Duty>,
+    /// What an operator does with the nodes after the other faults. A plan has either these or lasting faults.
+    #[serde(default)]
+    pub routine: Vec<Procedure>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,11 +1,13 @@
 //! Runs a plan: builds the hosts, applies faults, waits for recovery and checks the history.
 
 mod availability;
+mod routine;
 mod schedule;
 
 pub(crate) use schedule::Schedule;
 
 use availability::Availability;
+use routine::Routine;
 
 use crate::cluster::client_deadlines::ClientDeadlines;
 use crate::cluster::oracles::Oracles;
@@ -259,6 +261,7 @@ fn step_all(
     let mut phase_began_ms = 0;
     let mut healed_ms = None;
     let mut availability: Option<Availability> = None;
+    let mut routine: Option<Routine> = None;
     loop {
         let now_ms = sim.elapsed().as_millis() as u64;
         world.outside_us.set(now_ms * 1000);
@@ -279,8 +282,13 @@ fn step_all(
         } else if let Some(phase) = &mut availability {
             schedule.due(sim, now_ms);
             is_over = phase.advance(sim, &mut schedule, oracles, now_ms);
+        } else if let Some(routine) = &mut routine {
+            schedule.due(sim, now_ms);
+            is_over = routine.advance(sim, &mut schedule, now_ms);
         } else if now_ms < world.plan.heal_at_ms {
             schedule.due(sim, now_ms);
+        } else if !world.plan.routine.is_empty() {
+            routine = Some(Routine::new(world, now_ms));
         } else if world.plan.lasting.is_empty() {
             is_over = true;
         } else {

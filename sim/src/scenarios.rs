@@ -2,7 +2,8 @@
 //!
 //! One of 39 seeds has one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile. Another one of 39 has the story of the `neighbour`,
-//! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`. One of 39 is an `ordinary_day`.
+//! whose only hostile clients are its floods, and one of 117 has that of the `broadcast`. One of 39 is an `ordinary_day`, and another
+//! one a day of `maintenance`.
 //!
 //! The stories of the `journal` and the `devices` are different: they run in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
 
@@ -10,6 +11,7 @@ mod broadcast;
 mod devices;
 mod groups;
 mod journal;
+mod maintenance;
 mod neighbour;
 pub(crate) mod operator;
 mod ordinary_day;
@@ -67,6 +69,7 @@ pub enum Story {
     Neighbour,
     Broadcast,
     OrdinaryDay,
+    Maintenance,
 }
 
 impl Scenario {
@@ -80,6 +83,9 @@ impl Scenario {
         }
         if seed % SEEDS_EACH == SEEDS_EACH / 4 {
             return Some(Self { story: Story::OrdinaryDay, is_rough: number % 2 == 1 });
+        }
+        if seed % SEEDS_EACH == 3 * SEEDS_EACH / 4 {
+            return Some(Self { story: Story::Maintenance, is_rough: false });
         }
         if seed % (3 * SEEDS_EACH) == 3 * SEEDS_EACH - 3 {
             return Some(Self { story: Story::Broadcast, is_rough: false });
@@ -130,6 +136,10 @@ impl Scenario {
             plan.scenario = Some(self);
             return ordinary_day::adapt(plan, self.is_rough, &mut random);
         }
+        if self.story == Story::Maintenance {
+            plan.scenario = Some(self);
+            return maintenance::adapt(plan, plan.seed / SEEDS_EACH, &mut random);
+        }
         let node = &mut plan.node;
         node.keep_messages();
         node.connections_max = 1000;
@@ -170,6 +180,7 @@ impl Scenario {
             | Story::Reload
             | Story::Stations
             | Story::OrdinaryDay
+            | Story::Maintenance
             | Story::Neighbour => NodeFault::SlowLink { a: 0, b: 1, latency_ms: 20, for_ms: 1_000 },
         };
         plan.faults = vec![(BEGIN_MS + random.range(1_500..=2_500), FaultEvent::Node(fault))];
@@ -197,7 +208,8 @@ impl Scenario {
             | Story::Readiness
             | Story::Neighbour
             | Story::Broadcast
-            | Story::OrdinaryDay => {}
+            | Story::OrdinaryDay
+            | Story::Maintenance => {}
         }
     }
 }
@@ -226,7 +238,7 @@ pub(crate) async fn run_host(world: Rc<World>) {
         Story::Stations => ("stations", stations::run(stage).await),
         Story::Neighbour => (crate::oracles::p11_fairness::ORACLE, neighbour::run(stage).await),
         Story::Broadcast => (crate::oracles::p11_fairness::ORACLE, broadcast::run(stage).await),
-        Story::OrdinaryDay => (crate::oracles::p14_ordinary_day::ORACLE, Ok(())),
+        Story::OrdinaryDay | Story::Maintenance => (crate::oracles::p14_ordinary_day::ORACLE, Ok(())),
     };
     if let Err(detail) = result {
         world.fail(oracle, detail);

@@ -76,6 +76,7 @@ pub struct World {
     pub nodes: Vec<Node>,
     pub replicas: RefCell<Replicas>,
     pub disasters: crate::cluster::disasters::Disasters,
+    pub copies: RefCell<crate::cluster::copies::Copies>,
     pub phase: Cell<Phase>,
     /// Open connections to nodes, by client host.
     pub streams: RefCell<BTreeMap<IpAddr, usize>>,
@@ -159,6 +160,7 @@ impl World {
             nodes: Node::all(&plan),
             replicas: RefCell::default(),
             disasters: crate::cluster::disasters::Disasters::default(),
+            copies: RefCell::default(),
             phase: Cell::new(Phase::Faults),
             streams: RefCell::default(),
             subscriptions: RefCell::new(followers),
@@ -261,6 +263,7 @@ impl World {
             | What::Killed { .. }
             | What::HostileEnd(_)
             | What::Restored
+            | What::Paused(_)
             | What::Healed => {}
         }
         self.history.borrow_mut().push(Entry { time_us, what });

@@ -150,6 +150,9 @@ impl Oracles {
         self.check_one_leader(now_ms);
         if let Some(newest) = &self.newest {
             self.world.check_in_sync(newest);
+            let seen = self.world.nodes[..self.world.plan.cluster.nodes].iter().map(|node| node.seen.get().1);
+            let voters = seen.max_by_key(|voters| voters.index).unwrap_or_default();
+            self.world.check_votes(newest, voters.present.disks().len());
         }
     }
 

@@ -176,6 +176,9 @@ impl World {
         {
             self.fail(ORACLE, detail);
         }
+        if !self.is_stranger(node) {
+            self.check_copies(shard);
+        }
     }
 
     /// Checks the in-sync replicas by the newest metadata.

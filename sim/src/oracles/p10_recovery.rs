@@ -70,6 +70,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             | What::HostileEnd(_)
             | What::Mqtt(_)
             | What::Restored
+            | What::Paused(_)
             | What::Healed => {}
         }
     }

@@ -113,6 +113,7 @@ impl<'a> Checker<'a> {
             | What::HostileEnd(_)
             | What::Mqtt(_)
             | What::Restored
+            | What::Paused(_)
             | What::Healed => {}
         }
         Ok(())

@@ -177,6 +177,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
             | What::HostileEnd(_)
             | What::Mqtt(_)
             | What::Restored
+            | What::Paused(_)
             | What::Healed => continue,
         };
         let Some(log) = subscription_logs.get_mut(subscription) else { continue };

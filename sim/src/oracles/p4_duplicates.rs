@@ -98,6 +98,7 @@ impl Checker {
             | What::HostileEnd(_)
             | What::Mqtt(_)
             | What::Restored
+            | What::Paused(_)
             | What::Healed => {}
         }
         Ok(())

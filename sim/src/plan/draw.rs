@@ -39,6 +39,7 @@ impl Plan {
             has_journal: false,
             has_rooms: false,
             operator: Vec::new(),
+            routine: Vec::new(),
             has_devices: false,
             idle_devices: 0,
         };

@@ -215,6 +215,8 @@ impl Availability {
         } else {
             if stops {
                 schedule.expect_drain(node, FOR_GOOD_MS, now_ms);
+            } else {
+                world.note_removal(1);
             }
             let shared = Rc::clone(&world);
             world.nodes[asked].command(async move |cluster| {

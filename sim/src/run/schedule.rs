@@ -101,7 +101,7 @@ impl Schedule {
             world: Rc::clone(world),
             next: 0,
             undo: BTreeMap::new(),
-            stranger: cluster.stranger.then_some(cluster.nodes),
+            stranger: (cluster.stranger && world.plan.routine.is_empty()).then_some(cluster.nodes),
             numbers: 0,
             network: NetworkFaults::default(),
             down: [false; CLIENTS.len()],
@@ -156,6 +156,7 @@ impl Schedule {
     /// An operator drains the node. It restarts `for_ms` after its exit.
     pub(super) fn expect_drain(&mut self, node: usize, for_ms: u64, now_ms: u64) {
         self.world.disturb();
+        self.world.note_removal(1);
         self.changed_ms = now_ms;
         self.excuse(node, now_ms + for_ms);
         self.world.nodes[node].expect_exit_for(for_ms);
@@ -164,12 +165,23 @@ impl Schedule {
     /// Starts a node that is down, with an empty disk.
     pub(super) fn replace(&mut self, node: usize, now_ms: u64) {
         self.world.nodes[node].wipe();
+        self.start(node, now_ms);
+    }
+
+    /// Starts a node that is down.
+    pub(super) fn start(&mut self, node: usize, now_ms: u64) {
+        self.excused_ms[node] = now_ms + self.aftermath_ms();
         let starts = self
             .undo
             .extract_if(.., |_, undo| matches!(undo, Undo::Start { node: down, .. } if *down == node));
         for (_, start) in starts.collect::<Vec<_>>() {
             self.later(now_ms, start);
         }
+    }
+
+    /// Ends the process on the stranger's host, and starts the next one.
+    pub(super) fn restart_stranger(&mut self, sim: &mut Sim<'_>, now_ms: u64) {
+        self.kill(sim, self.world.plan.cluster.nodes, false, now_ms);
     }
 
     fn begin_event(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
@@ -529,13 +541,7 @@ impl Schedule {
                 );
                 sim.set_link_latency(world.name(a), world.name(b), latency);
             }
-            Undo::RepairDisk(node) => {
-                for disk in world.nodes[node].disks() {
-                    disk.fail(0);
-                    disk.stall(false);
-                    disk.file.set_volume(None);
-                }
-            }
+            Undo::RepairDisk(node) => world.nodes[node].repair_disks(),
             Undo::Descriptors(node) => {
                 self.descriptors(node, world.plan.kernel_chance(Fault::OutOfDescriptors));
                 self.clients_ms = now_ms;

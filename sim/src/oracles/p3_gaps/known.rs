@@ -102,6 +102,7 @@ impl<'a> Known<'a> {
                 | What::HostileEnd(_)
                 | What::Mqtt(_)
                 | What::Restored
+                | What::Paused(_)
                 | What::Healed => {}
             }
         }

@@ -49,6 +49,7 @@ impl Schedule {
                 }
                 state.is_rewound.set(true);
                 world.replicas.take();
+                world.note_removal(world.nodes.len());
                 world.record(What::Restored);
                 true
             }
@@ -63,6 +64,7 @@ impl Schedule {
                         world.nodes[node].wipe();
                     }
                 }
+                world.note_removal(world.nodes.len());
                 world.nodes[survivor].recovery.notify_one();
                 true
             }

@@ -1,0 +1,268 @@
+//! The operator of a day of maintenance: carries out the [procedures](Procedure) of the plan while the clients go on.
+//!
+//! Each procedure is a list of [steps](Step). A step that waits fails the run if it takes too long.
+
+use super::Schedule;
+use crate::history::What;
+use crate::oracles::p14_ordinary_day::ORACLE;
+use crate::plan::{NodeFault, Procedure};
+use crate::platform::SimPlatform;
+use crate::world::World;
+use multibeam_node::control::Cluster;
+use multibeam_node::storage::MESSAGES_FILE;
+use multibeam_testkit::core::metadata::{ClusterMetadata, Departure, PartitionRecord};
+use std::collections::VecDeque;
+use std::rc::Rc;
+use turmoil::Sim;
+
+/// Longer than any run: the operator ends the fault.
+const FOR_GOOD_MS: u64 = 1_000_000;
+
+/// Time for a node to stop, to become ready, or to get its replicas back.
+const STEP_MAX_MS: u64 = 20_000;
+
+/// Time in which the other nodes take over from a disk that cannot write.
+const TAKEN_OVER_MAX_MS: u64 = 5_000;
+
+/// Longer than a stopping node waits for its partitions to move.
+const SLOW_COPY_MS: u64 = 7_000;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Fault(NodeFault),
+    StallMessages(usize),
+    RepairDisk(usize),
+    Start(usize),
+    /// Deletes the disk of a node that is down, and starts it.
+    Replace(usize),
+    Drain(usize),
+    StartCopy {
+        of: usize,
+        with_disk: bool,
+    },
+    StopCopy,
+    /// Publishes may fail from now on, or not any more.
+    Pause(bool),
+    Sleep {
+        for_ms: u64,
+    },
+    AwaitExit(usize),
+    AwaitReady(usize),
+    /// Waits until the cluster has recorded that the node is drained.
+    AwaitDrained(usize),
+    /// Waits until every partition on disk has a leader and enough in-sync replicas.
+    AwaitService,
+    /// Waits until no partition on disk uses the node.
+    AwaitTakeover {
+        from: usize,
+        within_ms: u64,
+    },
+    /// Waits until all partitions have all their replicas.
+    AwaitReplicas,
+}
+
+fn steps_of(procedure: Procedure) -> Vec<Step> {
+    let in_order = |first: usize| [first, (first + 1) % 3, (first + 2) % 3];
+    let stop = |node| Step::Fault(NodeFault::Stop { node, for_ms: FOR_GOOD_MS });
+    let mut steps = Vec::new();
+    match procedure {
+        Procedure::StopAll { first, in_turn, missing } => {
+            steps.push(Step::Pause(true));
+            for node in in_order(first) {
+                steps.push(stop(node));
+                steps.extend(in_turn.then_some(Step::AwaitExit(node)));
+            }
+            steps.extend(in_order(first).map(Step::AwaitExit));
+            let [_, one, other] = in_order(missing);
+            steps.extend([
+                Step::Start(one),
+                Step::Start(other),
+                Step::AwaitReady(one),
+                Step::AwaitReady(other),
+            ]);
+            // The clients have to find the nodes again.
+            steps.extend([Step::AwaitService, Step::Sleep { for_ms: 1_000 }, Step::Pause(false)]);
+            steps.extend([Step::Sleep { for_ms: 2_000 }, Step::Replace(missing), Step::AwaitReady(missing)]);
+        }
+        Procedure::ReplaceAll { first, is_orderly } => {
+            for node in in_order(first) {
+                let crash = Step::Fault(NodeFault::Kill { node, for_ms: FOR_GOOD_MS });
+                steps.push(if is_orderly { stop(node) } else { crash });
+                steps.extend([Step::AwaitExit(node), Step::Replace(node), Step::AwaitReady(node)]);
+            }
+        }
+        Procedure::Drain { node } => {
+            let slow = (node + 1) % 3;
+            steps.extend([
+                Step::Pause(true),
+                Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: SLOW_COPY_MS }),
+            ]);
+            steps.extend([
+                Step::AwaitTakeover { from: slow, within_ms: TAKEN_OVER_MAX_MS },
+                Step::Pause(false),
+            ]);
+            steps.extend([Step::Drain(node), Step::AwaitDrained(node), Step::AwaitExit(node)]);
+            steps.extend([Step::Replace(node), Step::AwaitReady(node)]);
+        }
+        Procedure::Duplicate { node, with_disk } => {
+            steps.extend([
+                Step::StartCopy { of: node, with_disk },
+                Step::Sleep { for_ms: 6_000 },
+                Step::StopCopy,
+            ]);
+        }
+        Procedure::FillDisk { node } => {
+            steps = bad_disk(
+                node,
+                Step::Fault(NodeFault::DiskFull { node, for_ms: FOR_GOOD_MS }),
+                TAKEN_OVER_MAX_MS,
+            );
+        }
+        Procedure::StallDisk { node, only_messages: false } => {
+            steps = bad_disk(
+                node,
+                Step::Fault(NodeFault::DiskStalls { node, for_ms: FOR_GOOD_MS }),
+                TAKEN_OVER_MAX_MS,
+            );
+        }
+        // Writes go on until too many wait for the flush.
+        Procedure::StallDisk { node, only_messages: true } => {
+            steps = bad_disk(node, Step::StallMessages(node), 3 * STEP_MAX_MS);
+        }
+    }
+    steps
+}
+
+/// The other nodes take over within this time, and the node gets its replicas back once its disk is repaired.
+fn bad_disk(node: usize, fault: Step, within_ms: u64) -> Vec<Step> {
+    vec![
+        Step::Pause(true),
+        fault,
+        Step::AwaitTakeover { from: node, within_ms },
+        Step::Pause(false),
+        Step::Sleep { for_ms: 3_000 },
+        Step::RepairDisk(node),
+        Step::AwaitReplicas,
+    ]
+}
+
+/// See the module's documentation.
+pub(super) struct Routine {
+    world: Rc<World>,
+    steps: VecDeque<Step>,
+    /// When the present step began.
+    began_ms: u64,
+}
+
+impl Routine {
+    pub(super) fn new(world: &Rc<World>, now_ms: u64) -> Self {
+        let steps = world.plan.routine.iter().copied().flat_map(steps_of);
+        let steps = std::iter::once(Step::AwaitReplicas).chain(steps).collect();
+        Self { world: Rc::clone(world), steps, began_ms: now_ms }
+    }
+
+    /// Returns whether all procedures are done.
+    pub(super) fn advance(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> bool {
+        while let Some(step) = self.steps.front().copied() {
+            if !self.try_step(sim, schedule, step, now_ms) {
+                let within_ms =
+                    if let Step::AwaitTakeover { within_ms, .. } = step { within_ms } else { STEP_MAX_MS };
+                if now_ms - self.began_ms > within_ms {
+                    self.world
+                        .fail(ORACLE, format!("at {now_ms} ms, {step:?} has taken more than {within_ms} ms"));
+                }
+                return false;
+            }
+            self.world.log(now_ms, &format!("operator: {step:?}"));
+            self.steps.pop_front();
+            self.began_ms = now_ms;
+            // The nodes have to run before the effect of this step can be seen.
+            if !matches!(step, Step::Pause(_) | Step::AwaitExit(_) | Step::AwaitReady(_)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Returns whether the step is done.
+    fn try_step(&self, sim: &mut Sim<'_>, schedule: &mut Schedule, step: Step, now_ms: u64) -> bool {
+        let world = &self.world;
+        match step {
+            Step::Fault(fault) => schedule.inject(sim, fault, now_ms),
+            Step::StallMessages(node) => world.nodes[node].disk(MESSAGES_FILE).stall(true),
+            Step::RepairDisk(node) => world.nodes[node].repair_disks(),
+            Step::Start(node) => schedule.start(node, now_ms),
+            Step::Replace(node) => schedule.replace(node, now_ms),
+            Step::Drain(node) => self.drain(schedule, node, now_ms),
+            Step::StartCopy { of, with_disk } => {
+                world.make_copy(of, with_disk);
+                schedule.restart_stranger(sim, now_ms);
+            }
+            Step::StopCopy => {
+                world.nodes[world.plan.cluster.nodes].copy_of.set(None);
+                schedule.restart_stranger(sim, now_ms);
+            }
+            Step::Pause(begins) => world.record(What::Paused(begins)),
+            Step::Sleep { for_ms } => return now_ms - self.began_ms >= for_ms,
+            Step::AwaitExit(node) => return !world.nodes[node].is_up(),
+            Step::AwaitReady(node) => {
+                return self.cluster(node).is_some_and(|it| it.lease_status().not_ready_reason().is_none());
+            }
+            Step::AwaitDrained(node) => return self.is_drained(node),
+            Step::AwaitService => return self.on_disk(has_service),
+            Step::AwaitTakeover { from, .. } => {
+                let Some(from) = self.cluster(from).map(|cluster| cluster.own().node) else { return false };
+                return self.on_disk(|_, record| record.in_sync.iter().all(|replica| replica.node != from));
+            }
+            Step::AwaitReplicas => return self.on_disk(|_, record| record.in_sync.len() == 3),
+        }
+        true
+    }
+
+    fn cluster(&self, node: usize) -> Option<Cluster<SimPlatform>> {
+        self.world.nodes[node].cluster.borrow().clone()
+    }
+
+    /// Whether the records of all partitions on disk meet a condition, at each node that runs.
+    fn on_disk(&self, is_met: impl Fn(&ClusterMetadata, &PartitionRecord) -> bool) -> bool {
+        (0..self.world.plan.cluster.nodes).filter_map(|node| self.cluster(node)).all(|cluster| {
+            let metadata = cluster.metadata();
+            let mut on_disk =
+                metadata.records().iter().filter(|(id, _)| metadata.is_on_disk(**id)).peekable();
+            on_disk.peek().is_some() && on_disk.all(|(_, record)| is_met(&metadata, record))
+        })
+    }
+
+    fn drain(&self, schedule: &mut Schedule, node: usize, now_ms: u64) {
+        schedule.expect_drain(node, FOR_GOOD_MS, now_ms);
+        let world = Rc::clone(&self.world);
+        self.world.nodes[(node + 2) % 3].command(async move |cluster| {
+            if let Err(error) = cluster.operator().drain_member(&world.link_address(node)).await {
+                world.fail(ORACLE, format!("the drain of {} has failed: {error}", world.name(node)));
+            }
+        });
+    }
+
+    /// Fails the run if the node counts as drained although a partition still needs its disk.
+    fn is_drained(&self, node: usize) -> bool {
+        let Some(metadata) = self.cluster((node + 2) % 3).map(|cluster| cluster.metadata()) else {
+            return false;
+        };
+        let address = self.world.link_address(node);
+        let mut departed = metadata.departed().iter();
+        let Some((id, _)) =
+            departed.find(|(_, gone)| gone.address == address && gone.reason == Departure::Drained)
+        else {
+            return false;
+        };
+        if !self.on_disk(|_, record| record.in_sync.iter().all(|replica| replica.node != *id)) {
+            self.world.fail(ORACLE, format!("{address} counts as drained, and still has in-sync replicas"));
+        }
+        true
+    }
+}
+
+fn has_service(metadata: &ClusterMetadata, record: &PartitionRecord) -> bool {
+    let present = record.in_sync.iter().filter(|replica| metadata.is_current(replica));
+    record.leader.is_some() && present.count() >= record.min_in_sync.into()
+}
