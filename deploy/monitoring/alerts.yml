@@ -223,6 +223,21 @@ groups:
           summary: "A sync takes {{ $value | humanizeDuration }} on the disk of {{ $labels.instance }}"
           description: "Publishes to classes on disk wait for it. Check the volume's limits and its other users, or use a faster disk."
           runbook: docs/operations/runbook.md#multibeamslowdisk
+      - alert: MultibeamDiskStalled
+        expr: multibeam_disk_stalled > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of node {{ $labels.instance }} does not complete its writes"
+          description: "Other replicas have taken over if they can. Check the volume, and restart or replace the node."
+          runbook: docs/operations/runbook.md#multibeamdiskstalled
+      - alert: MultibeamCursorsAhead
+        expr: sum by (instance) (increase(multibeam_cursors_ahead_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Subscribers at node {{ $labels.instance }} have cursors past the end of a partition on disk"
+          description: "If the volumes were restored from snapshots, stop all nodes and run 'multibeam mark-restored' on each."
+          runbook: docs/operations/runbook.md#multibeamcursorsahead
       - alert: MultibeamBlocksDamaged
         expr: multibeam_disk_blocks_damaged + increase(multibeam_disk_blocks_repaired_total[15m]) > 0
         labels: {severity: warning}

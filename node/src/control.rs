@@ -22,6 +22,7 @@ mod fences;
 mod identity;
 mod lease;
 mod logins;
+mod logs;
 mod membership;
 mod monitoring;
 mod operator;
@@ -41,8 +42,9 @@ pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
 pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
 pub use monitoring::{Overview, Overviews, Recordings};
 pub use operator::{
-    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, Operator, RecoverError,
-    RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
+    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, DrainProgress, DrainState, MayStop,
+    Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport,
+    RevokeError, UnknownNode,
 };
 pub use queries::ClusterAnswer;
 pub use report::{
@@ -69,6 +71,7 @@ use drain::Drain;
 use fences::Fences;
 use lease::Lease;
 use logins::Logins;
+use logs::StoredLogs;
 use membership::{Membership, Parts};
 use monitoring::Monitoring;
 use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
@@ -215,6 +218,7 @@ impl<P: Platform> Cluster<P> {
         let standing = Rc::new(OwnStanding::load(&base, &lease)?);
         let fences = Rc::new(Fences::open(&base, fences)?);
         let queries = Rc::new(Queries::new(&base));
+        let logs = Rc::new(StoredLogs::new(&queries, Weak::clone(&threads.store)));
         let monitoring = Rc::new(Monitoring::new(&base, &queries, threads.monitor.clone()));
         let parts = Parts {
             lease: Rc::clone(&lease),
@@ -226,6 +230,7 @@ impl<P: Platform> Cluster<P> {
             standing: Rc::clone(&standing),
             balancer: Rc::clone(&balancer),
             queries: Rc::clone(&queries),
+            logs: Rc::clone(&logs),
             monitoring: Rc::clone(&monitoring),
         };
         let membership = Rc::new(Membership::new(&base, parts, classes));
@@ -250,6 +255,7 @@ impl<P: Platform> Cluster<P> {
             standing: Rc::clone(&standing),
             queries: Rc::clone(&queries),
             membership: Rc::clone(&membership),
+            logs,
             messages: threads.store,
         });
         let cluster = Self {
@@ -430,7 +436,7 @@ impl<P: Platform> Cluster<P> {
         self.drain.drain().await;
     }
 
-    /// As [`Cluster::drain`], but it never returns while the node has its vote (R11).
+    /// As [`Cluster::drain`], but it never returns while the node has a replica or its vote (R11).
     pub async fn drain_for_good(&self) {
         self.drain.drain_for_good().await;
     }
@@ -438,6 +444,11 @@ impl<P: Platform> Cluster<P> {
     /// Tells the voters that this node is stopping. The shards have stopped before.
     pub async fn sign_off(&self) {
         self.membership.sign_off().await;
+    }
+
+    /// After the sign-off: waits for a limited time until the cluster has removed this node.
+    pub async fn await_departure(&self) {
+        self.drain.await_departure().await;
     }
 
     pub async fn shutdown(&self) {

@@ -242,6 +242,8 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
     let monitoring = Router::new()
         .route("/metrics", get(metrics))
         .route("/cluster", get(status))
+        .route("/cluster/drain-progress", get(change::drain_progress))
+        .route("/cluster/may-stop", get(change::may_stop))
         .route("/classes", get(classes))
         .route("/why", get(why::why))
         .route("/why/message", get(trace::message))
@@ -379,6 +381,12 @@ async fn healthz(State(admin): State<Admin>) -> Response {
         );
     }
     let health = admin.health().await;
+    // A drained node has stopped its shards. A restart would let it join again.
+    if !health.as_ref().is_some_and(Health::is_good)
+        && admin.cluster.ask(Request::LeaseStatus).await.is_ok_and(|it| it.drained)
+    {
+        return json(StatusCode::OK, &serde_json::json!({ "status": "drained" }));
+    }
     json(ok_if(health.as_ref().is_some_and(Health::is_good)), &health_json(health.as_ref()))
 }
 
@@ -427,6 +435,9 @@ async fn readyz(State(admin): State<Admin>) -> Response {
 /// Why the node does not accept clients; `None` if it does. A stopping node and shards that do not respond
 /// take precedence over a missing lease.
 fn unready(health: Option<&Health>, lease: Option<&LeaseStatus>) -> Option<String> {
+    if let Some(lease) = lease.filter(|lease| lease.drained) {
+        return lease.not_ready_reason();
+    }
     let (Some(health), Some(lease)) = (health, lease) else { return Some("unknown".to_owned()) };
     health_trouble(health).map(str::to_owned).or_else(|| lease.not_ready_reason())
 }
@@ -509,6 +520,8 @@ mod tests {
                 isolated: false,
                 catching_up: 0,
                 draining: false,
+                awaits_vote: false,
+                drained: false,
             }
         };
         for (health, lease_ms, why) in [

@@ -12,6 +12,7 @@ use multibeam_proto::store::{Change, Clock, Context, Space, Write};
 use multibeam_proto::{ClassSet, PartitionId, move_progress};
 use multibeam_store::backup::{Counts, MAGIC, Manifest, Page, read_frame};
 use multibeam_store::{Disk, MessageStore};
+use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset, Position};
 
 use std::collections::BTreeMap;
@@ -81,6 +82,21 @@ pub fn restore<P: Platform, R: Read>(
     }
     load(platform, config, &newest, backups, progress)
         .map_err(|error| format!("{error}; empty {directory} before you use it again").into())
+}
+
+/// Marks the data directory of a stopped node as restored from a snapshot of its volume. Once all nodes have started with this mark,
+/// each partition on disk continues with its best copy in a new generation (D19). Returns the number of replicas that have messages.
+///
+/// # Errors
+/// The directory has no store, the store is damaged, or the disk fails.
+pub fn mark_restored<P: Platform>(platform: &P, config: &NodeConfig) -> Result<usize, Box<dyn Error>> {
+    if platform.open_disk(MESSAGES_FILE)?.is_empty()? {
+        let directory = config.data_dir.display();
+        return Err(format!("{directory} has no file {MESSAGES_FILE}; name the restored data directory with --config or --data-dir").into());
+    }
+    let store = Storage::open(platform, config.store)?.0.store;
+    store.replace_id(StoreId(platform.random()))?;
+    Ok(store.extents().len())
 }
 
 fn load<P: Platform, R: Read>(

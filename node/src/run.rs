@@ -36,8 +36,10 @@ use tokio::sync::oneshot;
 /// Time for a shard to end after `stop_deadline`, before the node exits without it.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
-/// Stands in for the link address of a node that accepts no links.
-pub const NO_LINKS: &str = "-";
+pub use multibeam_proto::cluster::metadata::NO_LINKS;
+
+/// Time for which a drained node still answers, so that a command that asks this node sees the result.
+const DRAINED_LINGER: Duration = Duration::from_secs(2);
 
 /// Time for a single-node cluster to elect itself, which takes a few disk writes.
 const SINGLE_NODE_START_MAX: Duration = Duration::from_secs(10);
@@ -108,7 +110,7 @@ pub async fn run<P: Platform>(
     ready: impl FnOnce(&Ready, &Cluster<P>),
 ) -> Result<(), RunError> {
     // Before anything else, so that no shutdown request is missed.
-    let shutdown = platform.shutdown();
+    let mut shutdown = pin!(platform.shutdown());
     let certificates = Certificates::load(&config, platform.certificate_clock()).map_err(RunError::Keys)?;
     let policy = config.auth.load().map_err(RunError::Keys)?;
     config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
@@ -132,7 +134,8 @@ pub async fn run<P: Platform>(
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended } =
         start(&platform, &config, opened.replica(), restored, &metrics, &lease, settings.clone()).await?;
-    let (stop_store, mut store_ended) = spawn_store(&platform, &config, storage.clone(), store_mailbox)?;
+    let (stop_store, mut store_ended) =
+        spawn_store(&platform, &config, storage.clone(), opened.replica(), store_mailbox)?;
     let data_links =
         spawn_links(&platform, &config, opened.node(), links_mailbox).map_err(RunError::Links)?;
     let (control, requests, from_shards) = runtime::control();
@@ -206,21 +209,30 @@ pub async fn run<P: Platform>(
     ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
 
     let mut ended = pin!(ended);
+    let mut is_drained = false;
     let result = tokio::select! {
         biased;
         end = &mut ended => Err(unexpected_end(end)),
         Ok(Err(error)) = &mut store_ended => Err(storage_error(&config, &error)),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
-        () = drained(&cluster, shutdown, &node) => {
+        for_good = drained(&cluster, &mut shutdown, &node) => {
             let stopped = stop(&platform, &config, &control, ended).await;
             // A shard that still runs may act as leader; without a sign-off other nodes wait for the lease to
             // expire.
             if stopped.is_ok() {
                 cluster.sign_off().await;
+                is_drained = for_good;
             }
             stopped
         }
     };
+    if is_drained {
+        tokio::select! {
+            biased;
+            () = shutdown => {}
+            () = stay_drained(&platform, &config, &cluster) => {}
+        }
+    }
     cluster.shutdown().await;
     drop((stop_admin, stop_store));
     if !store_ended.is_terminated()
@@ -234,8 +246,9 @@ pub async fn run<P: Platform>(
     result
 }
 
-/// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other nodes.
-async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output = ()>, node: &str) {
+/// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other nodes. Returns
+/// whether the node was drained for good, without a signal.
+async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output = ()>, node: &str) -> bool {
     let for_good = async {
         cluster.drain_requested().await;
         tracing::info!(%node, "node stopping");
@@ -246,9 +259,20 @@ async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output
         () = shutdown => {
             tracing::info!(%node, "node stopping");
             cluster.drain().await;
+            false
         }
-        () = for_good => {}
+        () = for_good => true,
     }
+}
+
+/// Keeps the process of a drained node up until it may exit.
+async fn stay_drained<P: Platform>(platform: &P, config: &NodeConfig, cluster: &Cluster<P>) {
+    cluster.await_departure().await;
+    if config.cluster.exits_when_drained {
+        return platform.sleep(DRAINED_LINGER).await;
+    }
+    tracing::info!("this node has left the cluster, and waits to be stopped");
+    std::future::pending().await
 }
 
 /// An address that a client on this machine can connect to.
@@ -341,13 +365,14 @@ fn spawn_store<P: Platform>(
     platform: &P,
     config: &NodeConfig,
     storage: Storage,
+    own: Replica,
     mailbox: P::RuntimeMailbox,
 ) -> Result<(oneshot::Sender<()>, StoreEnded), RunError> {
     let (stop, stopped) = oneshot::channel();
     let (end, ended) = oneshot::channel();
     let shards = config.shards;
     let serve = async move |thread, mailbox| {
-        drop(end.send(storage::serve(thread, mailbox, storage, shards, stopped).await))
+        drop(end.send(storage::serve(thread, mailbox, storage, shards, own.incarnation, stopped).await))
     };
     platform.spawn_thread("store", mailbox, serve).map_err(|error| RunError::Storage(error.to_string()))?;
     Ok((stop, ended))

@@ -10,11 +10,12 @@
 
 use crate::platform::{LinkThread, Platform, RuntimeMailbox};
 use multibeam_proto::latency::Histogram;
-use multibeam_proto::replication::REPLICA_STALL_MAX;
-use multibeam_proto::store::{ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write};
+use multibeam_proto::store::{
+    ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault, WriteHealth,
+};
 use multibeam_proto::{ShardCommand, StoreCommand, Time};
 use multibeam_store::{Disk, DiskJob, MessageStore, StorageError, StoreMetrics, StoreSettings};
-use multibeam_wire::link::StoreId;
+use multibeam_wire::link::{Incarnation, StoreId};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{mpsc, oneshot};
 
@@ -30,6 +31,7 @@ pub struct Storage {
     messages: Arc<dyn Disk>,
     /// How long each batch took to be written and synced.
     sync_times: Arc<Mutex<Histogram>>,
+    is_stalled: Arc<Mutex<bool>>,
 }
 
 impl Storage {
@@ -49,13 +51,26 @@ impl Storage {
             settings,
             StoreId(platform.random()),
         )?;
-        Ok((Self { store: Arc::new(store), journal, messages, sync_times: Arc::default() }, restored))
+        Ok((
+            Self {
+                store: Arc::new(store),
+                journal,
+                messages,
+                sync_times: Arc::default(),
+                is_stalled: Arc::default(),
+            },
+            restored,
+        ))
     }
 
     /// A view for the metrics, which does not keep the files open.
     #[must_use]
     pub fn into_watch(self) -> StorageWatch {
-        StorageWatch { store: Arc::downgrade(&self.store), sync_times: self.sync_times }
+        StorageWatch {
+            store: Arc::downgrade(&self.store),
+            sync_times: self.sync_times,
+            is_stalled: self.is_stalled,
+        }
     }
 }
 
@@ -64,9 +79,16 @@ impl Storage {
 pub struct StorageWatch {
     store: Weak<MessageStore>,
     sync_times: Arc<Mutex<Histogram>>,
+    is_stalled: Arc<Mutex<bool>>,
 }
 
 impl StorageWatch {
+    /// See [`WriteFault::Stalled`].
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        *self.is_stalled.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// `None` once the node has closed the store.
     pub(crate) fn store(&self) -> Option<Arc<MessageStore>> {
         self.store.upgrade()
@@ -103,6 +125,9 @@ struct StoreTask<M> {
     done: mpsc::UnboundedSender<Result<Done, StorageError>>,
     /// The writes for the next batch. Each shard has at most one.
     writes: Vec<(usize, Write)>,
+    /// When the first of them arrived.
+    waiting_since: Option<Time>,
+    health: WriteHealth,
     /// When the batch that is being written began.
     writing_since: Option<Time>,
     is_maintaining: bool,
@@ -110,7 +135,7 @@ struct StoreTask<M> {
     told: Vec<Arc<StoreStatus>>,
 }
 
-/// Runs the store thread until `stop` completes, and then closes the store.
+/// Runs the store thread until `stop` completes, and then closes the store as `process`.
 ///
 /// # Errors
 /// The first error of the store. The node has to stop then.
@@ -119,6 +144,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     mailbox: M,
     storage: Storage,
     shards: usize,
+    process: Incarnation,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), StorageError> {
     // The reply slots of the shards bound the number of jobs.
@@ -129,6 +155,8 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         mailbox,
         done,
         writes: Vec::new(),
+        waiting_since: None,
+        health: WriteHealth::default(),
         writing_since: None,
         is_maintaining: false,
         told,
@@ -136,7 +164,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     loop {
         let now = thread.now();
         let can_wait = task.settle(now);
-        let wake_at = Time::earliest(task.next_maintenance(), task.stalls_at().filter(|at| *at > now));
+        let wake_at = Time::earliest(task.next_maintenance(), task.health.next_update());
         tokio::select! {
             biased;
             _ = &mut stop => break,
@@ -146,7 +174,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
             () = thread.sleep(wake_at.unwrap_or(now).since(now)), if wake_at.is_some() => {}
         }
     }
-    task.storage.messages.run(task.job(|store| store.flush_journal().map(|()| Done::Closed)));
+    task.storage.messages.run(task.job(move |store| store.close(process).map(|()| Done::Closed)));
     // The channel closes with the last job, which has then released the files.
     drop(task);
     while let Some(done) = results.recv().await {
@@ -161,7 +189,10 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         self.mailbox.disarm();
         while let Some((shard, StoreCommand::ToStore(request))) = self.mailbox.receive() {
             match *request {
-                StoreRequest::Write(write) => self.writes.push((shard, write)),
+                StoreRequest::Write(write) => {
+                    self.waiting_since.get_or_insert(now);
+                    self.writes.push((shard, write));
+                }
                 StoreRequest::Read(number, read) => {
                     let job = self.job(move |store| {
                         store.read(&read).map(|result| Done::Read { shard, number, result })
@@ -173,6 +204,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         self.mailbox.drained();
         if self.writing_since.is_none() && !self.writes.is_empty() && !self.storage.store.has_backlog() {
             let (shards, writes) = self.writes.drain(..).unzip();
+            self.waiting_since = None;
             self.writing_since = Some(now);
             self.storage
                 .journal
@@ -188,8 +220,19 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         self.mailbox.is_empty() && has_told_all
     }
 
-    fn stalls_at(&self) -> Option<Time> {
-        self.writing_since.map(|since| since + REPLICA_STALL_MAX)
+    fn update_fault(&mut self, status: &StoreStatus, now: Time) -> Option<WriteFault> {
+        let fault =
+            self.health.update(status.space, Time::earliest(self.writing_since, self.waiting_since), now);
+        let is_stalled = fault == Some(WriteFault::Stalled);
+        let mut was_stalled = self.storage.is_stalled.lock().unwrap_or_else(PoisonError::into_inner);
+        match (std::mem::replace(&mut *was_stalled, is_stalled), is_stalled) {
+            (false, true) => tracing::warn!(
+                "writes to the disk are stalled, so other replicas take over this node's partitions if they can; check the disk"
+            ),
+            (true, false) => tracing::info!("the disk completes writes again"),
+            (false, false) | (true, true) => {}
+        }
+        fault
     }
 
     fn next_maintenance(&self) -> Option<Time> {
@@ -214,8 +257,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     fn tell_status(&mut self, now: Time) -> bool {
         let mut status = self.storage.store.status();
         let mut is_done = true;
-        if self.stalls_at().is_some_and(|at| at <= now) {
-            Arc::make_mut(&mut status).is_stalled = true;
+        if let Some(fault) = self.update_fault(&status, now) {
+            Arc::make_mut(&mut status).fault = Some(fault);
         }
         for (shard, told) in self.told.iter_mut().enumerate().filter(|(_, told)| **told != status) {
             if self.mailbox.free_capacity(shard) > 0 {

@@ -146,6 +146,7 @@ const RETRYABLE: number[] = [
   ErrorCode.GROUPS_UNAVAILABLE,
   ErrorCode.VALUES_FULL,
   ErrorCode.DISK_FULL,
+  ErrorCode.DISK_STALLED,
   ErrorCode.DISK_TOPICS_MAX,
   ErrorCode.VALUE_CHANGED,
   ErrorCode.PREDECESSOR_FAILED,

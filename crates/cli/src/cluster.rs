@@ -4,6 +4,7 @@ mod abandon;
 mod bootstrap;
 mod drain;
 mod init_ca;
+mod may_stop;
 mod recover;
 mod remove;
 mod restore;
@@ -29,9 +30,11 @@ enum ClusterCommand {
     Status(status::StatusArgs),
     /// Move the partitions and clients of a node to other nodes, and stop it.
     Drain(drain::DrainArgs),
+    /// Check whether the cluster keeps serving if a node is stopped now.
+    MayStop(may_stop::MayStopArgs),
     /// Remove a node that is permanently gone, so that another node can replace it as a voter.
     Remove(remove::RemoveArgs),
-    /// Bring offline partitions back into service by discarding their messages, including those on disk.
+    /// Bring offline partitions back into service without their in-sync replicas. Those on disk keep the best copy that is left.
     Abandon(abandon::AbandonArgs),
     /// Rebuild the cluster from a surviving node after most voters have been lost permanently.
     Recover(recover::RecoverArgs),
@@ -46,6 +49,7 @@ pub(super) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Bootstrap(args) => bootstrap::bootstrap(args),
         ClusterCommand::Status(args) => status::status(args),
         ClusterCommand::Drain(args) => drain::drain(args),
+        ClusterCommand::MayStop(args) => may_stop::may_stop(args),
         ClusterCommand::Remove(args) => remove::remove(args),
         ClusterCommand::Abandon(args) => abandon::abandon(args),
         ClusterCommand::Recover(args) => recover::recover(args),

@@ -19,6 +19,7 @@ mod history;
 pub mod load;
 pub mod local_cluster;
 mod log;
+mod mark_restored;
 mod notice;
 mod progress;
 mod publish;
@@ -98,6 +99,8 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Load backups into an empty data directory, from which a node then starts a new cluster.
     Restore(backup::RestoreArgs),
+    /// Mark a data directory that was restored from a volume snapshot. Run it on every node before you start any of them.
+    MarkRestored(mark_restored::MarkRestoredArgs),
     /// Run a cluster of several nodes on this machine, for development.
     Dev(dev::DevArgs),
     /// Measure the throughput and latency of running nodes, and check every delivery.
@@ -176,6 +179,7 @@ pub fn run() -> ExitCode {
         Some(Command::Purge(args)) => purge::purge(&args),
         Some(Command::Backup(args)) => backup::backup(&args),
         Some(Command::Restore(args)) => backup::restore(&args),
+        Some(Command::MarkRestored(args)) => mark_restored::mark_restored(&args),
         Some(Command::Notice(args)) => notice::notice(&args),
         Some(Command::Token(args)) => token::token(args),
         Some(Command::Classes(args)) => classes::classes(&args),

@@ -85,6 +85,7 @@ impl Wire {
         let mut wire = Self::new(TcpStream::connect(node).unwrap(), LinkDirection::ToDialler);
         let address = address.to_string();
         let hello = LinkHello {
+            cluster_name: "",
             identity: identity(cluster),
             purpose: LinkPurpose::Control,
             address: &address,
@@ -316,6 +317,7 @@ fn plain_links_are_limited_to_loopback() {
     let far = "192.0.2.1:7401";
     let mut wire = Wire::new(TcpStream::connect(links).unwrap(), LinkDirection::ToDialler);
     let hello = LinkHello {
+        cluster_name: "",
         identity: identity(ClusterId::default()),
         purpose: LinkPurpose::Control,
         address: far,
@@ -367,6 +369,7 @@ impl ForgedLink {
             let address = address.to_string();
             let purpose = LinkPurpose::Control;
             let hello = frame(LinkPayload::Hello(LinkHello {
+                cluster_name: "",
                 identity,
                 purpose,
                 address: &address,

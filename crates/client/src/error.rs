@@ -51,6 +51,7 @@ impl RefusalError {
                 | ErrorCode::GroupsUnavailable
                 | ErrorCode::ValuesFull
                 | ErrorCode::DiskFull
+                | ErrorCode::DiskStalled
                 | ErrorCode::DiskTopicsMax
                 | ErrorCode::ValueChanged
                 | ErrorCode::PredecessorFailed

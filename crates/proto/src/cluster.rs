@@ -18,6 +18,7 @@ mod balance;
 mod clocks;
 mod config;
 mod controller;
+mod duplicates;
 mod elections;
 mod handshake;
 mod health;
@@ -28,6 +29,7 @@ mod peers;
 mod placement;
 mod proof;
 mod reachability;
+mod readiness;
 mod standing;
 mod standstill;
 mod survivors;
@@ -39,7 +41,10 @@ pub use assignment::Assignment;
 pub use balance::{Balance, REPORT_INTERVAL, Surplus};
 pub use clocks::{CLOCK_DIFFERENCE_MAX_MS, Clocks};
 pub use config::{ClusterConfig, ClusterConfigError};
-pub use controller::{Action, Controller, ControllerInput, PROMOTE_LAG_MAX, RaftState};
+pub use controller::{
+    Action, Controller, ControllerInput, MemberLogs, PROMOTE_LAG_MAX, RaftState, best_copy,
+};
+pub use duplicates::Claim;
 pub use handshake::{HandshakeVerdict, RefusedPeer, check_peer};
 pub use health::Health;
 pub use isolation::Isolation;
@@ -48,6 +53,7 @@ pub use peers::{Contact, PeerState, PeerStatus, Peers};
 pub use placement::{MEMBERS_MAX, Placement, PlacementError, WEIGHT_MAX};
 pub use proof::{LinkCheck, PeerLink, Proof};
 pub use reachability::LinkReport;
+pub use readiness::{Readiness, StopRisk};
 pub use standing::{OwnState, Standing, Witness};
 pub use survivors::NotRecoverable;
 

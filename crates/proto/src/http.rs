@@ -350,6 +350,7 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         | ErrorCode::GroupsMax
         | ErrorCode::GroupsUnavailable
         | ErrorCode::Deadline
+        | ErrorCode::DiskStalled
         | ErrorCode::Offline => 503,
     }
 }

@@ -330,6 +330,24 @@ mutations! {
     UnprovenTailTrusted "unproven-tail-trusted",
     /// A replica deletes itself without the consent of its leader (D11).
     DeletedWithoutDrop "deleted-without-drop",
+    /// A replica that was closed in order counts as proven, although a later process has joined since (D18).
+    EarlierCloseTrusted "earlier-close-trusted",
+    /// A store that is closed in order lists all its replicas as proven (D18).
+    UnprovenReplicaClosed "unproven-replica-closed",
+    /// A replica that was closed in order is unproven after the next start (D18).
+    CloseForgotten "close-forgotten",
+    /// A partition on disk that is given up keeps the copy that is first by node id, and not the best one (D19).
+    AnyCopyKept "any-copy-kept",
+    /// The replica with the best copy discards it when the new generation begins (D19).
+    BestCopyDiscarded "best-copy-discarded",
+    /// A log of an earlier generation is relabelled even after other replicas have joined the in-sync set (D19).
+    LateRelabel "late-relabel",
+    /// A replica that has skipped a chunk of a snapshot commits its tail on the word of the next OPEN.
+    SkippedChunkIgnored "skipped-chunk-ignored",
+    /// A second process with the name or the disk of a node is linked although the first one still answers.
+    DuplicateAccepted "duplicate-accepted",
+    /// A node is ready before it has got the vote that it is due.
+    ReadyWithoutVote "ready-without-vote",
     /// A partition on disk begins a new generation when its replicas have been away for long (D12).
     DiskAbandoned "disk-abandoned",
     /// A change of the classes discards messages on disk without being asked to (D13).

@@ -4,13 +4,14 @@ use crate::error::StorageError;
 use crate::tables::{self, BLOCKS, Key};
 use multibeam_proto::PartitionId;
 use multibeam_proto::store::Summary;
+use multibeam_wire::link::Incarnation;
 use redb::{ReadableTable, WriteTransaction};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Format of both files. Increase it with any change.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
 const FORMAT_KEY: Key = (0, 0);
@@ -21,7 +22,12 @@ const SUMMARIES_MAX: u64 = 256;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Catalog {
+    /// The checksums of the journal cover it.
     pub(crate) id: u64,
+    /// The id that the cluster knows the store by. It is replaced when the volume is restored from a snapshot.
+    pub(crate) store_id: u64,
+    /// The last process that has closed the store in order with proven replicas, and their partitions (D18).
+    pub(crate) closed: Option<(Incarnation, BTreeSet<PartitionId>)>,
     /// The cluster that the messages are from; 0 before the first one.
     pub(crate) origin: u64,
     /// The number of the last batch of the journal that this file has.

@@ -15,7 +15,9 @@ use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
 use crate::settings::StoreSettings;
 use crate::tables::{self, BLOCKS};
-use multibeam_proto::store::{self, Read, ReadResult, Restored, StoreStatus, StoredLog, Write};
+use multibeam_proto::store::{
+    self, LogExtents, Read, ReadResult, Restored, RestoredReplica, StoreStatus, StoredLog, Write,
+};
 use multibeam_proto::{ClassId, Time};
 use multibeam_wire::link::StoreId;
 use redb::{Database, WriteTransaction};
@@ -72,7 +74,7 @@ impl MessageStore {
         let messages = tables::open(&disk, Database::builder().set_cache_size(settings.cache_bytes))?;
         let transaction = begin_write(&messages)?;
         let mut catalog = if is_new {
-            Catalog { id: new_id.0, ..Catalog::default() }
+            Catalog { id: new_id.0, store_id: new_id.0, ..Catalog::default() }
         } else {
             Catalog::read(&transaction)?
         };
@@ -93,8 +95,10 @@ impl MessageStore {
                 state.apply(number, batch, block_bytes)
             })?
         };
+        // Only what this process applies shows that a replica is proven.
+        state.proven.clear();
         let store = Self {
-            id,
+            id: StoreId(catalog.store_id),
             settings,
             journal: Mutex::new(journal),
             messages,
@@ -109,7 +113,11 @@ impl MessageStore {
             summaries.entry(number).or_default().merge(summary);
         }
         let restored = summaries.into_iter().filter_map(|(number, summary)| {
-            Some((lock(&store.catalog).replicas.get(&number)?.partition, summary.into_restored()))
+            let catalog = lock(&store.catalog);
+            let partition = catalog.replicas.get(&number)?.partition;
+            let closed = catalog.closed.as_ref().filter(|(_, proven)| proven.contains(&partition));
+            let closed_by = closed.map(|(process, _)| *process);
+            Some((partition, RestoredReplica { closed_by, ..summary.into_restored() }))
         });
         let restored = restored.collect();
         store.check_space()?;
@@ -137,6 +145,17 @@ impl MessageStore {
     #[must_use]
     pub fn has_messages(&self, class: ClassId) -> bool {
         lock(&self.state).logs().any(|(partition, log)| partition.class == class && !log.is_empty())
+    }
+
+    /// How far the logs of its replicas go.
+    #[must_use]
+    pub fn extents(&self) -> LogExtents {
+        let state = lock(&self.state);
+        state
+            .logs()
+            .filter(|(_, log)| !log.is_empty())
+            .map(|(partition, log)| (partition, log.extent()))
+            .collect()
     }
 
     /// Stores the changes of several shards with one sync. Reads see them once this has returned.

@@ -5,13 +5,15 @@
 //! only that one.
 //!
 //! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with records that they write
-//! themselves.
+//! themselves. [`restarts`] has random histories of a partition on disk.
 
+mod disk;
 mod network;
 mod on_disk;
 mod oracle;
 mod pace;
 mod records;
+mod restarts;
 mod scripts;
 mod world;
 

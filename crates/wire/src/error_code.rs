@@ -121,7 +121,7 @@ error_codes! {
     /// Presence is not enabled for this topic, or the filter is not of the form '$presence.TOPIC.*'. Add the topic to
     /// the node's setting presence.
     PresenceUnavailable = 31 "PRESENCE_UNAVAILABLE",
-    /// The disk of the partition's leader is almost full, or this user has filled most of it. Free some space, enlarge
+    /// A disk that this partition needs is almost full, or this user has filled most of it. Free some space, enlarge
     /// the volume or lower the retention of a class.
     DiskFull = 32 "DISK_FULL",
     /// The topic is new, and the node's topics on disk have reached disk_topics_max or this user's share of it. Raise
@@ -133,4 +133,6 @@ error_codes! {
     /// An earlier message of this HTTP request failed in the same partition, and this one must not overtake it. Handle
     /// that error, and retry with the same Idempotency-Key.
     PredecessorFailed = 35 "PREDECESSOR_FAILED",
+    /// A disk that this partition needs does not complete its writes. Retry later; the log of that node reports the stall.
+    DiskStalled = 36 "DISK_STALLED",
 }

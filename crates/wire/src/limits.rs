@@ -87,7 +87,7 @@ pub const ADDRESS_BYTES_MAX: usize = LISTED_TEXT_BYTES_MAX;
 pub(crate) const LISTED_TEXT_BYTES_MAX: usize = 128;
 
 /// Payload in bytes on a link during its handshake. The longest LINK_HELLO fits.
-pub const LINK_HELLO_BYTES_MAX: usize = 512;
+pub const LINK_HELLO_BYTES_MAX: usize = 576;
 
 /// Voters of a cluster. More would slow down consensus and hardly improve availability.
 pub const VOTERS_MAX: usize = 7;
@@ -151,10 +151,25 @@ const _: () = assert!(BYE_MAX <= HELLO_BYTES_MAX && BYE_MAX <= LINK_HELLO_BYTES_
 /// Longest name of a zone, which is that of a label's value in Kubernetes.
 pub const ZONE_BYTES_MAX: usize = 63;
 
+/// Longest name of a cluster.
+pub const CLUSTER_NAME_BYTES_MAX: usize = 63;
+
 /// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight, zone,
 /// store id.
-const LINK_HELLO_MAX: usize =
-    3 + 16 + 8 + 10 + 10 + 10 + 1 + 2 * (2 + ADDRESS_BYTES_MAX) + 3 + 1 + ZONE_BYTES_MAX + 10;
+const LINK_HELLO_MAX: usize = 3
+    + 16
+    + 8
+    + 10
+    + 10
+    + 10
+    + 1
+    + 2 * (2 + ADDRESS_BYTES_MAX)
+    + 3
+    + 1
+    + ZONE_BYTES_MAX
+    + 10
+    + 1
+    + CLUSTER_NAME_BYTES_MAX;
 const _: () = assert!(LINK_HELLO_MAX <= LINK_HELLO_BYTES_MAX);
 const _: () = assert!(LINK_PART_BYTES_MAX + 5 * 10 <= PAYLOAD_BYTES_MAX);
 

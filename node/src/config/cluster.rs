@@ -8,7 +8,7 @@ use multibeam_consensus::Settings;
 use multibeam_proto::ShardConfig;
 use multibeam_proto::cluster::ClusterConfig;
 use multibeam_proto::cluster::WEIGHT_MAX;
-use multibeam_wire::limits::{VOTERS_MAX, ZONE_BYTES_MAX};
+use multibeam_wire::limits::{CLUSTER_NAME_BYTES_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -65,6 +65,10 @@ pub struct ClusterSettings {
     pub discards: bool,
     /// Name of the node, which determines its id.
     pub name: Option<String>,
+    /// Name of the cluster; empty if it is not set.
+    pub cluster_name: String,
+    /// Whether the process ends when the node is drained, or waits for a signal.
+    pub exits_when_drained: bool,
     /// Link addresses of the first voters.
     pub initial_voters: Vec<String>,
     /// Link addresses of known members.
@@ -94,6 +98,8 @@ impl Default for ClusterSettings {
             announce_nodes: false,
             discards: false,
             name: None,
+            cluster_name: String::new(),
+            exits_when_drained: true,
             initial_voters: Vec::new(),
             join: Vec::new(),
             weight: 1,
@@ -278,6 +284,12 @@ cluster_settings! {
         /// Name of the node, from which its id is derived. To rename a node, start it with an empty data directory. A
         /// node that had no name can be given one, and keeps its id.
         name: String, "`advertise`, when the data directory is new", "a string";
+        /// Name of the cluster. Nodes with different names refuse each other, so that a wrong address cannot mix a test
+        /// system with production. To change it, stop all nodes.
+        cluster_name: String, "none", "a string of at most 63 bytes";
+        /// Whether the process exits once `multibeam cluster drain` has completed. Turn it off where a process that exits
+        /// is started again, as in Kubernetes. The drained node then stays up, and not ready, until it is stopped.
+        exit_when_drained: bool, "`true`", "`true`, `false`";
         /// The group of nodes that may fail together with this one, such as an availability zone or a rack. Replicas
         /// and voters are spread over the zones.
         zone: String, "none", "a string of at most 63 bytes";
@@ -311,13 +323,13 @@ cluster_settings! {
         voter_patience_ms: 1_000 to 604_800_000 => times.voter_patience;
         /// Time in milliseconds that a partition stays offline when all nodes with its replicas are gone. It then
         /// starts again without its messages, and subscribers get a gap. With 0, it waits until a replica returns or an
-        /// operator decides.
+        /// operator decides. Replicas on disk are never given up by this timer.
         abandon_after_ms: 0 to 604_800_000 => times.abandon_after;
         /// Time in milliseconds after which the replicas of an absent node are recreated on other nodes. They are
         /// recreated at once if fewer than `min_in_sync` replicas are left.
         replace_after_ms: 0 to 604_800_000 => times.replace_after;
         /// Maximum time in milliseconds that a stopping node spends handing over its partitions and clients to other
-        /// nodes. With 0, it waits only until the cluster has a majority without its vote.
+        /// nodes. With 0, it waits only until its vote has moved, if that is needed. It does not limit `multibeam cluster drain`.
         drain_ms: 0 to 3_600_000 => drain_max;
         /// Number of clients per second that a node asks to move to another node. It does so when it stops, or when it
         /// has more than 1.2 times the average number of clients.
@@ -333,6 +345,7 @@ cluster_settings! {
 
 // The values of the table below match the checks.
 const _: () = assert!(WEIGHT_MAX == 8 && VOTERS_MAX == 7 && SEEDS_MAX == 32 && ZONE_BYTES_MAX == 63);
+const _: () = assert!(CLUSTER_NAME_BYTES_MAX == 63);
 
 impl ClusterFile {
     pub(super) fn apply(self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
@@ -360,6 +373,13 @@ impl ClusterFile {
             );
             return Err(source.invalid("cluster.zone", detail));
         }
+        settings.cluster_name = self.cluster_name.unwrap_or_default();
+        if settings.cluster_name.len() > CLUSTER_NAME_BYTES_MAX {
+            let detail =
+                format!("cluster.cluster_name: choose a name of at most {CLUSTER_NAME_BYTES_MAX} bytes");
+            return Err(source.invalid("cluster.cluster_name", detail));
+        }
+        settings.exits_when_drained = self.exit_when_drained.unwrap_or(true);
         settings.initial_voters = initial_voters;
         settings.join = join;
         settings.tls = self.tls;

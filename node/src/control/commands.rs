@@ -11,8 +11,9 @@
 use crate::config::Change;
 use crate::control::monitoring::{Monitoring, Overviews, Recordings};
 use crate::control::operator::{
-    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, Operator, RecoverError,
-    RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
+    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, DrainProgress, MayStop, Operator,
+    RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
+    UnknownNode,
 };
 use crate::control::queries::{ClusterAnswer, Queries};
 use crate::control::reload::Reloader;
@@ -75,6 +76,8 @@ pub enum Request {
     UnknownKey(Reply<()>),
     LastKnownRevocations(Reply<Option<Arc<Revocations>>>),
     Reload(Reply<Result<Vec<Change>, String>>),
+    DrainProgress(String, Reply<Result<DrainProgress, UnknownNode>>),
+    MayStop(String, Reply<Result<MayStop, UnknownNode>>),
     Bootstrap(Reply<ChangeResult<Bootstrapped, BootstrapError>>),
     Remove(String, Reply<ChangeResult<(), RemoveError>>),
     DrainMember(String, Reply<ChangeResult<NodeId, DrainError>>),
@@ -162,6 +165,10 @@ async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Re
             Request::Reload(reply) => {
                 answer_later(&server.platform, async move { own.reloader.reload().await }, reply)
             }
+            Request::DrainProgress(node, reply) => {
+                answer_later(&server.platform, async move { own.operator.drain_progress(&node).await }, reply)
+            }
+            Request::MayStop(node, reply) => drop(reply.send(server.operator.may_stop(&node))),
             Request::Bootstrap(reply) => changes.start(async move { own.operator.bootstrap().await }, reply),
             Request::Remove(node, reply) => {
                 changes.start(async move { own.operator.remove(&node).await }, reply)

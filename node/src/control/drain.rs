@@ -12,7 +12,7 @@
 use crate::control::base::Base;
 use crate::control::proposals::Proposer;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{MemberState, Op};
+use multibeam_proto::cluster::metadata::{Departure, MemberState, Op};
 use multibeam_proto::cluster::{Contact, Isolation};
 use multibeam_proto::{NodeId, Redirect, Time};
 use std::cell::Cell;
@@ -25,20 +25,18 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which a node waits until its vote is not needed, even if `drain_max` is shorter.
 const VOTE_MOVED_MAX: Duration = Duration::from_secs(15);
 
+/// Time for which a stopping node waits until the cluster has recorded that. Otherwise it would count as failed.
+const ANNOUNCED_MAX: Duration = Duration::from_secs(1);
+
+/// Interval at which a drain for good logs what it still waits for.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
 /// What a node still has.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Left {
     clients: u64,
     leads: usize,
     replicas: usize,
-}
-
-/// How an attempt to drain has ended.
-enum Drained {
-    /// The node has drained and may stop.
-    Yes,
-    VoteNeeded,
-    NoSuccessor,
 }
 
 /// Drains this node, and tells the shards when to redirect their clients.
@@ -84,54 +82,91 @@ impl<P: Platform> Drain<P> {
     /// Before a stop: gives this node's partitions and clients to other nodes, and its vote if the majority depends on it.
     /// Returns once it has none left, no other node can take them, or `drain_max` has passed.
     pub(super) async fn drain(&self) {
-        if !self.can_drain() {
-            return;
-        }
+        let node = self.base.id();
+        let began = self.base.now();
         // Only `cluster drain` announces the stop before the node does.
-        match self.hand_over(self.is_leaving()).await {
-            Drained::Yes => {}
-            Drained::VoteNeeded => {
-                tracing::warn!(
-                    node = %self.base.id(),
+        let for_good = self.is_leaving();
+        let until = self.can_drain().then(|| self.begin_redirect());
+        if self.base.metadata().members().len() > 1 && !self.base.is_isolated() {
+            self.base.platform.timeout(ANNOUNCED_MAX, self.await_announcement(for_good)).await;
+        }
+        let Some(until) = until else { return };
+        while self.can_drain() {
+            self.announce(for_good).await;
+            let left @ Left { clients, leads, replicas } = self.left(false);
+            let may_stop = self.base.agent.borrow().may_stop(self.base.now());
+            if may_stop && left == Left::default() {
+                return tracing::info!(%node, "drained");
+            }
+            if may_stop && self.base.now() >= until {
+                if !self.base.settings.drain_max.is_zero() {
+                    tracing::warn!(
+                        %node,
+                        clients,
+                        leads,
+                        replicas,
+                        "not drained in time, stopping anyway; raise cluster.drain_ms to allow more time"
+                    );
+                }
+                return;
+            }
+            if self.base.now() >= until.max(began + VOTE_MOVED_MAX) {
+                return tracing::warn!(
+                    %node,
                     "stopping although the cluster still needs this node's vote; it may have no majority \
                      until this node is started again"
-                )
+                );
             }
-            Drained::NoSuccessor => {
-                tracing::warn!(
-                    node = %self.base.id(),
-                    "no other node can take over; stopping without handing over partitions and clients"
-                )
+            self.base.platform.sleep(CHECK_INTERVAL).await;
+        }
+        tracing::info!(%node, "no other node can take over; stopping without handing over partitions and clients");
+    }
+
+    /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has a replica or its vote
+    /// (R11). While no other node can take over, this one serves.
+    pub(super) async fn drain_for_good(&self) {
+        while !self.hand_over_all().await {
+            tracing::warn!(
+                node = %self.base.id(),
+                "no other node can take over, so this node keeps serving; start another node to let the drain finish"
+            );
+            self.deadline.set(None);
+            self.update_redirect();
+            while !self.can_drain() {
+                self.base.platform.sleep(CHECK_INTERVAL).await;
             }
         }
     }
 
-    /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has its vote (R11).
-    /// While no other node can take over, this one serves.
-    pub(super) async fn drain_for_good(&self) {
-        loop {
-            match self.hand_over(true).await {
-                Drained::Yes => return,
-                Drained::VoteNeeded => {
-                    tracing::warn!(
-                        node = %self.base.id(),
-                        "still draining, because no other node has taken over this node's vote; check \
-                         'multibeam cluster status'"
-                    )
-                }
-                Drained::NoSuccessor => {
-                    tracing::warn!(
-                        node = %self.base.id(),
-                        "no other node can take over, so this node keeps serving; start another node to \
-                         let the drain finish"
-                    );
-                    self.deadline.set(None);
-                    self.update_redirect();
-                    while !self.can_drain() {
-                        self.base.platform.sleep(CHECK_INTERVAL).await;
-                    }
-                }
+    /// Returns false if no other node can take over any more.
+    async fn hand_over_all(&self) -> bool {
+        let node = self.base.id();
+        let until = self.begin_redirect();
+        let mut logged_at = self.base.now();
+        while self.can_drain() {
+            self.announce(true).await;
+            let now = self.base.now();
+            let Left { clients, leads, replicas } = self.left(true);
+            let may_stop = self.base.agent.borrow().may_stop(now);
+            if may_stop && replicas == 0 && (clients == 0 || now >= until) {
+                tracing::info!(%node, "drained");
+                return true;
             }
+            if now.since(logged_at) >= LOG_INTERVAL {
+                logged_at = now;
+                tracing::info!(%node, leads, replicas, has_vote = !may_stop, "still draining");
+            }
+            self.base.platform.sleep(CHECK_INTERVAL).await;
+        }
+        false
+    }
+
+    /// After the sign-off: waits until this node has learned that it is no longer a member, for as long as an election may take.
+    pub(super) async fn await_departure(&self) {
+        let own = self.base.own().node;
+        let deadline = self.base.now() + self.proposer.agreed_max();
+        while self.base.metadata().members().contains_key(&own) && self.base.now() < deadline {
+            self.base.platform.sleep(CHECK_INTERVAL).await;
         }
     }
 
@@ -141,60 +176,44 @@ impl<P: Platform> Drain<P> {
         self.has_live_successor(self.base.own().node) && !self.base.is_isolated()
     }
 
-    async fn hand_over(&self, for_good: bool) -> Drained {
-        let own = self.base.own();
-        let began = self.base.now();
-        let until = began + self.base.settings.drain_max;
-        let node = self.base.id();
-        let left = self.left();
-        tracing::info!(
-            %node,
-            clients = left.clients,
-            leads = left.leads,
-            replicas = left.replicas,
-            "draining"
-        );
+    /// Begins to redirect the clients, and returns the deadline for that.
+    fn begin_redirect(&self) -> Time {
+        let Left { clients, leads, replicas } = self.left(true);
+        tracing::info!(node = %self.base.id(), clients, leads, replicas, "draining");
+        let until = self.base.now() + self.base.settings.drain_max;
         self.deadline.set(Some(until));
         self.update_redirect();
-        while self.can_drain() {
-            if !self.is_leaving() {
-                let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good };
-                self.proposer.propose_changes(vec![drain]).await;
-            }
-            let left @ Left { clients, leads, replicas } = self.left();
-            let may_stop = self.base.agent.borrow().may_stop(self.base.now());
-            if may_stop && left == Left::default() {
-                tracing::info!(%node, "drained");
-                return Drained::Yes;
-            }
-            if may_stop && self.base.now() >= until {
-                if until > began {
-                    tracing::warn!(
-                        %node,
-                        clients,
-                        leads,
-                        replicas,
-                        "not drained in time, stopping anyway; raise cluster.drain_ms to allow more time"
-                    );
-                }
-                return Drained::Yes;
-            }
-            if self.base.now() >= until.max(began + VOTE_MOVED_MAX) {
-                return Drained::VoteNeeded;
-            }
-            self.base.platform.sleep(CHECK_INTERVAL).await;
-        }
-        Drained::NoSuccessor
+        until
     }
 
-    fn left(&self) -> Left {
+    /// Tells the controller that this node is about to stop, unless the metadata says so.
+    async fn announce(&self, for_good: bool) {
+        if !self.is_leaving() {
+            let own = self.base.own();
+            let drain = Op::Drain { node: own.node, incarnation: own.incarnation, for_good };
+            self.proposer.propose_changes(vec![drain]).await;
+        }
+    }
+
+    async fn await_announcement(&self, for_good: bool) {
+        while !self.is_leaving() {
+            self.announce(for_good).await;
+            self.base.platform.timeout(CHECK_INTERVAL, self.requested()).await;
+        }
+    }
+
+    /// Unless the node leaves `for_good`, it keeps the replicas that too few members are left to take over.
+    fn left(&self, for_good: bool) -> Left {
         let own = self.base.own().node;
         let metadata = self.base.metadata();
-        let records = || metadata.records().values();
+        let staying = metadata.members().values().filter(|member| member.state == MemberState::Up).count();
+        let records = || metadata.records_of(own).map(|(_, record)| record);
         Left {
             clients: self.base.clients(),
             leads: records().filter(|record| record.leader == Some(own)).count(),
-            replicas: records().filter(|it| it.in_sync.iter().any(|replica| replica.node == own)).count(),
+            replicas: records()
+                .filter(|record| for_good || usize::from(record.min_in_sync) <= staying)
+                .count(),
         }
     }
 
@@ -214,6 +233,14 @@ impl<P: Platform> Drain<P> {
     fn redirect_within(&self, until: Time) -> Duration {
         let rate = f64::from(self.base.settings.redirect_rate.max(1));
         Duration::from_secs_f64(self.base.clients() as f64 / rate).min(until.since(self.base.now()) / 2)
+    }
+
+    /// Whether this process has left the cluster for good.
+    pub(super) fn is_drained(&self) -> bool {
+        let agent = self.base.agent.borrow();
+        let own = agent.own_replica();
+        let departed = agent.metadata().departed().get(&own.node);
+        departed.is_some_and(|gone| gone.incarnation == own.incarnation && gone.reason == Departure::Drained)
     }
 
     pub(super) fn is_draining(&self) -> bool {

@@ -12,6 +12,7 @@ use crate::control::base::Base;
 use crate::control::drain::Drain;
 use crate::control::fences::Fences;
 use crate::control::lease::Lease;
+use crate::control::logs::StoredLogs;
 use crate::control::monitoring::Monitoring;
 use crate::control::proposals::Proposer;
 use crate::control::queries::Queries;
@@ -63,6 +64,7 @@ pub(super) struct Parts<P: Platform> {
     pub(super) standing: Rc<OwnStanding<P>>,
     pub(super) balancer: Rc<Balancer<P>>,
     pub(super) queries: Rc<Queries<P>>,
+    pub(super) logs: Rc<StoredLogs<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
 }
 
@@ -274,6 +276,11 @@ impl<P: Platform> Membership<P> {
                     .handle_action_done(outcome.as_ref(), membership.base.now());
                 let refusal = membership.base.agent.borrow().controller().last_refusal();
                 membership.events.borrow_mut().refusal(refusal);
+                membership.process_outputs();
+            }),
+            Action::RequestLogs => self.base.platform.spawn(async move {
+                let logs = membership.parts.logs.of_members().await;
+                membership.base.agent.borrow_mut().handle_logs(logs, membership.base.now());
                 membership.process_outputs();
             }),
             Action::AddLearner(disk) => self.base.platform.spawn(async move {

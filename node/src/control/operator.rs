@@ -3,6 +3,7 @@
 mod backup;
 mod bootstrap;
 mod classes;
+mod progress;
 mod recovery;
 mod removal;
 mod revocations;
@@ -11,6 +12,7 @@ pub use backup::{RestoreError, RestoreReport};
 pub(super) use bootstrap::resume as resume_bootstrap;
 pub use bootstrap::{BootstrapError, Bootstrapped};
 pub use classes::ClassesError;
+pub use progress::{DrainProgress, DrainState, MayStop, UnknownNode};
 pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, DrainError, RemoveError};
 pub use revocations::RevokeError;
@@ -18,6 +20,7 @@ pub use revocations::RevokeError;
 use crate::control::base::Base;
 use crate::control::drain::Drain;
 use crate::control::lease::Lease;
+use crate::control::logs::StoredLogs;
 use crate::control::membership::Membership;
 use crate::control::proposals::Proposer;
 use crate::control::queries::Queries;
@@ -38,5 +41,6 @@ pub struct Operator<P: Platform> {
     pub(super) standing: Rc<OwnStanding<P>>,
     pub(super) queries: Rc<Queries<P>>,
     pub(super) membership: Rc<Membership<P>>,
+    pub(super) logs: Rc<StoredLogs<P>>,
     pub(super) messages: Weak<MessageStore>,
 }

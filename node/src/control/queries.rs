@@ -30,7 +30,7 @@ impl Permits {
     }
 
     const fn of(&self, kind: u16) -> &Semaphore {
-        if kind == requests::QUERY { &self.queries } else { &self.monitoring }
+        if matches!(kind, requests::QUERY | requests::LOGS) { &self.queries } else { &self.monitoring }
     }
 }
 

@@ -41,6 +41,9 @@ pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
 /// if the receiver is not the controller.
 pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 
+/// A node asks another one how far its logs on disk go, with no bytes. The answer is [`multibeam_proto::store::LogExtents`], or empty.
+pub(super) const LOGS: u16 = OWN_KINDS + 12;
+
 /// How many clients should leave, the client addresses of the nodes that they should use, and the addresses and free capacity of
 /// the other nodes.
 pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, SpareCapacity);

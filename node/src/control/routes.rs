@@ -7,13 +7,14 @@ pub use states::{PartitionCounts, PartitionStatus};
 use crate::control::base::Base;
 use crate::platform::Platform;
 use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
+use multibeam_proto::cluster::Readiness;
 use multibeam_proto::cluster::metadata::{Member, MemberState};
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{PartitionId, Replica, Routes};
 use multibeam_store::MessageStore;
 use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
@@ -25,31 +26,29 @@ const AGREED_STEP_MS: u64 = 1000;
 pub(super) struct RouteSender<P: Platform> {
     base: Rc<Base<P>>,
     messages: Weak<MessageStore>,
-    /// Epoch, number of voters and version of the assignment from which the routes were last computed.
-    routed: Cell<(u64, usize, u64)>,
-    /// Number of partitions whose messages this node still copies after its start; `None` before it is a member.
-    catching_up: Cell<Option<usize>>,
+    /// Epoch and version of the assignment from which the routes were last computed.
+    routed: Cell<(u64, u64)>,
+    readiness: RefCell<Readiness>,
 }
 
 impl<P: Platform> RouteSender<P> {
     pub(super) fn new(base: &Rc<Base<P>>, messages: Weak<MessageStore>) -> Self {
-        Self { base: Rc::clone(base), messages, routed: Cell::default(), catching_up: Cell::default() }
+        Self { base: Rc::clone(base), messages, routed: Cell::default(), readiness: RefCell::default() }
     }
 
     /// Gives the shards the present metadata, unless they have it.
     pub(super) fn update(&self) {
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
-        let voters = agent.voters().present.disks().len();
         let assignment = agent.assignment();
-        let version = (metadata.epoch(), voters, assignment.version());
+        let version = (metadata.epoch(), assignment.version());
         let now = self.base.now();
         let before = self.base.control.routes();
         if before.origin != metadata.origin() && self.has_foreign_messages(metadata.origin()) {
             return self.base.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster; move them away, and start the node again"));
         }
-        let own =
-            Replica { node: agent.node_identity().node, incarnation: agent.node_identity().incarnation };
+        self.readiness.borrow_mut().update_vote(&agent, now);
+        let own = agent.own_replica();
         let agreed_offset_ms =
             self.base.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
         let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
@@ -58,42 +57,13 @@ impl<P: Platform> RouteSender<P> {
         if self.routed.replace(version) == version && !has_time_moved {
             return;
         }
-        let facts = |(id, record): (&PartitionId, &multibeam_proto::cluster::metadata::PartitionRecord)| {
-            let absent = record.in_sync.iter().filter(|replica| !metadata.is_current(replica));
-            let placed = assignment.placed(metadata, *id);
-            let is_up = metadata.is_current(&own) && metadata.members()[&own.node].state == MemberState::Up;
-            let replicas =
-                metadata.classes().map_or(usize::MAX, |classes| classes.class(id.class).replicas.into());
-            let is_elsewhere = is_up
-                && placed.len() >= replicas
-                && !record.in_sync.contains(&own)
-                && placed.iter().all(|replica| record.in_sync.contains(replica));
-            let facts = PartitionInfo {
-                generation: record.generation,
-                is_elsewhere,
-                dead: record.in_sync.iter().filter(|replica| metadata.is_dead(*id, replica)).count(),
-                partition_epoch: record.partition_epoch,
-                leader_epoch: record.leader_epoch,
-                leader: record.leader,
-                absent: absent.copied().collect(),
-                in_sync: record.in_sync.clone(),
-                placed,
-                min_in_sync: usize::from(record.min_in_sync).min(voters / 2 + 1),
-                is_outdated: metadata.is_outdated(*id, record),
-                is_renewed: record.is_renewed,
-            };
-            (*id, facts)
-        };
-
-        let partitions: BTreeMap<PartitionId, PartitionInfo> = metadata.records().iter().map(facts).collect();
-        // Once the node has caught up it stays ready, because a replica that lags later is no reason to reject clients.
-        if metadata.is_current(&own) && self.catching_up.get() != Some(0) {
-            let is_copying = |facts: &&PartitionInfo| {
-                let has_other_leader = facts.leader.is_some_and(|leader| leader != own.node);
-                has_other_leader && facts.placed.contains(&own) && !facts.in_sync.contains(&own)
-            };
-            self.catching_up.set(Some(partitions.values().filter(is_copying).count()));
-        }
+        let records = metadata.records().iter();
+        let partitions: BTreeMap<PartitionId, PartitionInfo> = records
+            .map(|(id, record)| {
+                (*id, metadata.partition_info(own, *id, record, assignment.placed(metadata, *id)))
+            })
+            .collect();
+        self.readiness.borrow_mut().update_replicas(&agent, partitions.values());
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
         routes.origin = metadata.origin();
@@ -115,9 +85,9 @@ impl<P: Platform> RouteSender<P> {
             && self.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)
     }
 
-    /// Number of partitions whose messages this node still copies after its start.
-    pub(super) fn catching_up(&self) -> usize {
-        self.catching_up.get().unwrap_or(0)
+    /// What this node still waits for after its start.
+    pub(super) fn readiness(&self) -> Readiness {
+        *self.readiness.borrow()
     }
 
     pub(super) fn partition_counts(&self) -> PartitionCounts {
@@ -157,6 +127,7 @@ mod tests {
             feature_level: 1,
             state: MemberState::Up,
             joined: 1,
+            predecessor: None,
         };
         let members: BTreeMap<_, _> = (1..=5).map(|node| (NodeId(node), member(node))).collect();
         let addresses = |own| client_addresses(&members, NodeId(own)).collect::<Vec<_>>();

@@ -29,6 +29,7 @@ impl<P: Platform> Ticker<P> {
         let mut wait_until = base.platform.timer()?;
         let mut heartbeat_at = Time::default();
         let mut turns = 0;
+        let mut has_cursor_ahead = false;
         loop {
             let next = base.agent.borrow_mut().next_tick(base.now());
             wait_until(next).await?;
@@ -41,6 +42,14 @@ impl<P: Platform> Ticker<P> {
                 self.tickets.rotate();
                 self.monitoring.record_if_due(|time_ms| self.reporter.reading(time_ms));
                 self.membership.log_slow_replicas(now);
+                if !has_cursor_ahead && base.total(Stat::CursorsAhead) > 0 {
+                    has_cursor_ahead = true;
+                    tracing::warn!(
+                        node = %base.id(),
+                        "a subscriber has a cursor past the end of a partition on disk; if the volumes were restored from \
+                         snapshots, stop all nodes and run 'multibeam mark-restored' on each, or positions will be used twice"
+                    );
+                }
                 let present = base.total(Stat::Turns);
                 if std::mem::replace(&mut turns, present) != present {
                     base.agent.borrow_mut().mark_active();

@@ -18,9 +18,15 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The commands that an operator needs at a node without a cluster, or without a quorum.
-const REPAIRS: [&str; 5] =
-    ["/cluster/bootstrap", "/cluster/recover", "/cluster/backup", "/cluster/restore", "/reload"];
+/// The commands that an operator needs at a node without a cluster or without a quorum, or at one that has just been drained.
+const REPAIRS: [&str; 6] = [
+    "/cluster/bootstrap",
+    "/cluster/drain-progress",
+    "/cluster/recover",
+    "/cluster/backup",
+    "/cluster/restore",
+    "/reload",
+];
 
 /// The charge for any request in progress, whatever its size.
 const REQUEST_BYTES: usize = 4096;

@@ -1,16 +1,18 @@
 //! Cluster commands of the admin server: bootstrap, drain and removal of a node, new generations of partitions that are
-//! offline, and change of the topic classes.
+//! offline, and change of the topic classes. It also answers how far a drain has got, and whether a node may be stopped.
 
+use super::api::query;
 use super::problem::Problem;
 use super::server::LIMITS;
 use super::why::hex;
 use super::{Admin, BODY_TIMEOUT, failed, json, read_json, unanswered};
 use crate::control::{
     AbandonError, BootstrapError, Bootstrapped, CHANGE_MAX, ChangeResult, ClassesError, ControlError,
-    DrainError, RemoveError, Request,
+    DrainError, RemoveError, Request, UnknownNode,
 };
 use axum::body::Body;
-use axum::extract::{RawQuery, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use multibeam_proto::{CLASSES_MAX, Class, Stat};
@@ -28,10 +30,10 @@ const _: () = assert!(BODY_TIMEOUT.as_secs() + CHANGE_MAX.as_secs() < LIMITS.ans
 
 const ONE_NODE_EXPECTED: &str = r#"expected a body such as {"node": "10.0.0.3:7401"}"#;
 
-/// Body of commands about one node.
+/// The body or the query of requests about one node.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct OneNode {
+pub(super) struct OneNode {
     node: String,
 }
 
@@ -130,6 +132,26 @@ pub(super) async fn drain(State(admin): State<Admin>, body: Body) -> Response {
     };
     let answer = admin.cluster.ask(|reply| Request::DrainMember(node, reply)).await;
     respond(answer, |node| json!({ "draining": hex(node) }), status)
+}
+
+pub(super) async fn drain_progress(
+    State(admin): State<Admin>,
+    parameters: Result<Query<OneNode>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let OneNode { node } = query(parameters)?;
+    Ok(about_node(admin.cluster.ask(|reply| Request::DrainProgress(node, reply)).await))
+}
+
+pub(super) async fn may_stop(
+    State(admin): State<Admin>,
+    parameters: Result<Query<OneNode>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let OneNode { node } = query(parameters)?;
+    Ok(about_node(admin.cluster.ask(|reply| Request::MayStop(node, reply)).await))
+}
+
+fn about_node(answer: Result<Result<impl Serialize, UnknownNode>, ControlError>) -> Response {
+    respond(Ok(answer), std::convert::identity, |_| StatusCode::NOT_FOUND)
 }
 
 pub(super) async fn abandon(State(admin): State<Admin>) -> Response {

@@ -145,6 +145,8 @@ struct DialTarget {
     wanted: Cell<bool>,
     /// Whether this node itself has answered there, and no other node since.
     is_own: Cell<bool>,
+    /// Whether the last dial of the control connection has failed.
+    has_failed: Cell<bool>,
     /// The disk that answered last. Kept after the connection closes: two addresses may lead to one node,
     /// which gets one connection for each purpose.
     disk: Cell<Option<DiskId>>,
@@ -303,6 +305,13 @@ impl LinkTable {
         };
         // Another node may have taken over the address.
         has_link && target.expected.borrow().iter().all(|expected| *expected == disk)
+    }
+
+    /// Whether the last dial of an address has failed, or has led to another disk than this one.
+    fn is_vacated(&self, address: &str, disk: DiskId) -> bool {
+        self.targets.get(address).is_some_and(|target| {
+            target.has_failed.get() || target.disk.get().is_some_and(|answered| answered != disk)
+        })
     }
 
     pub(crate) fn is_own(&self, address: &str) -> bool {

@@ -90,6 +90,7 @@ async fn forge_link(world: &Rc<World>, node: usize) {
             let address = "hostile:1";
             let purpose = LinkPurpose::Control;
             let hello = LinkHello {
+                cluster_name: "",
                 identity,
                 purpose,
                 address,

@@ -2,7 +2,8 @@
 //!
 //! Like the liveness mode of TigerBeetle's simulator, it keeps a *core* of healthy nodes that reach each other and have a
 //! majority of the voters. Each fault takes a node out of the core. A fault that would leave the core without a majority is
-//! left out, since P12 promises nothing then. Commands have no such limit: the cluster has to move its votes (R11).
+//! left out, since P12 promises nothing then. Commands only have to leave enough nodes to which the cluster can move its
+//! votes (R11).
 
 use super::Schedule;
 use crate::cluster::oracles::Oracles;
@@ -196,8 +197,12 @@ impl Availability {
         let stops = matches!(kind, LastingKind::Stop | LastingKind::Drain);
         // An operator takes a node out of service only while another healthy one serves.
         let serving: Vec<usize> = self.core.iter().copied().filter(|node| world.is_member(*node)).collect();
+        // A stop does not lower the number of voters, and a drain gives up only its own vote.
+        let voters = serving.first().map_or(0, |node| world.nodes[*node].seen.get().1.present.disks().len());
+        let has_spare_node =
+            serving.len() > 1 && 2 * (serving.len() - 1) > voters - usize::from(kind == LastingKind::Drain);
         let is_fit = |node| {
-            if stops { serving.len() > 1 && serving.contains(&node) } else { !world.nodes[node].is_up() }
+            if stops { has_spare_node && serving.contains(&node) } else { !world.nodes[node].is_up() }
         };
         let node = self.choose(random, is_fit).filter(|_| !serving.is_empty())?;
         let asked = random.pick(&serving);

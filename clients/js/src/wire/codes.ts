@@ -35,6 +35,7 @@ export const ErrorCode = {
   DISK_TOPICS_MAX: 33,
   VALUE_CHANGED: 34,
   PREDECESSOR_FAILED: 35,
+  DISK_STALLED: 36,
 } as const;
 
 /** Whether an error code says that the token lacks a right, which a newer token may have. */

@@ -1,21 +1,29 @@
-//! `multibeam cluster abandon`: discards the messages of partitions without a reachable replica.
+//! `multibeam cluster abandon`: gives up the in-sync replicas of partitions that are offline.
 
 use super::super::Failure;
 use super::super::admin_client::{AdminArgs, Question, ask};
 use clap::Args;
 use serde_json::{Value, json};
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 const EXAMPLES: &str = "A partition on disk stays offline until one of its in-sync replicas returns, or until you run this command. If those
-nodes still have their data directories, start them instead: the command discards their messages permanently.
+nodes still have their data directories, start them instead: the messages that only they have are lost permanently.
 
 Examples:
   multibeam cluster abandon
   multibeam cluster abandon --json --admin 127.0.0.1:7490";
 
+/// What happens to partitions on disk that begin a new generation from a copy.
+pub(super) const COPIES: &str = "Partitions on disk continue with the most complete copy that a running node has. Their subscribers get a gap, and
+then the retained messages again. Purges that the copy has missed are undone.
+";
+
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct AbandonArgs {
+    /// Do not ask for confirmation. The command asks only at a terminal.
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -24,6 +32,14 @@ pub(super) struct AbandonArgs {
 }
 
 pub(super) fn abandon(args: &AbandonArgs) -> Result<(), Failure> {
+    let explanation = format!(
+        "Offline partitions will stop waiting for their in-sync replicas. Those in memory lose their messages.\n{COPIES}"
+    );
+    if !args.yes && std::io::stdin().is_terminal() {
+        super::recover::confirm(&explanation, "give up the replicas")?;
+    } else if !args.json {
+        eprint!("{explanation}");
+    }
     let answer = ask(&args.admin, &Question::Change("/cluster/abandon", json!({})))?;
     let text = if args.json { answer } else { text_of(&answer) };
     // Ignore the error if standard output is closed.
@@ -36,9 +52,7 @@ fn text_of(answer: &str) -> String {
     match answer["abandoned"].as_u64() {
         Some(0) | None => "no partition was offline\n".to_owned(),
         Some(count) => {
-            format!(
-                "{count} partitions are back in service without their messages; subscribers are told about the gap\n"
-            )
+            format!("{count} partitions have begun a new generation; subscribers are told about the gap\n")
         }
     }
 }

@@ -4,16 +4,23 @@ use super::super::admin_client::{AdminArgs, Question};
 use super::super::stop::Stopper;
 use super::super::{Failure, run_client, values};
 use clap::Args;
-use multibeam_node::control::{ClusterStatus, MemberStatus};
+use indicatif::HumanBytes;
+use multibeam_node::control::{ClusterStatus, DrainProgress, DrainState};
 use serde_json::json;
 use std::time::Duration;
 
-const EXAMPLES: &str = "Examples:
+const EXAMPLES: &str =
+    "The command succeeds only when the node has no replica and no vote left. Its disk may then be deleted.
+
+Examples:
   multibeam cluster drain 10.0.0.3:7401
   multibeam cluster drain 1d2bb0ec65c1e6a4 --admin 127.0.0.1:7490";
 
 /// Interval at which the progress of the node is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Polls in a row that may fail.
+const POLLS_FAILED_MAX: u32 = 10;
 
 /// Polls in a row at which the node may be up instead of draining. A node that rejoins in the same process is up for a
 /// moment, and then drains again.
@@ -26,9 +33,10 @@ pub(super) struct DrainArgs {
     node: String,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Fail if the node has not left the cluster after this time, such as 30s or 5m. The node continues to drain.
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = values::span)]
-    within: Duration,
+    /// Fail if the node has not left the cluster after this time, such as 30s or 5m. The node continues to drain. By default
+    /// there is no limit.
+    #[arg(long, value_name = "TIME", value_parser = values::span)]
+    within: Option<Duration>,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -36,7 +44,7 @@ pub(super) struct DrainArgs {
 
 pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
     run_client(async {
-        let mut stopper = Stopper::new(Some(args.within))?;
+        let mut stopper = Stopper::new(args.within)?;
         tokio::select! {
             biased;
             stop = stopper.stopped() => {
@@ -53,63 +61,69 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     let answer = args.admin.request(&ask).await?.good(admin)?;
     let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
     let node = answer["draining"].as_str().unwrap_or_default().to_owned();
+    warn_of_last_node(args).await;
+    let question = Question::Query("/cluster/drain-progress", vec![("node", node.clone())]);
     let mut last = String::new();
-    let mut is_asked = false;
-    let mut has_vote = false;
+    let mut polls_failed = 0;
     let mut polls_up = 0;
     loop {
-        let status: ClusterStatus = match args.admin.request(&Question::Look("/cluster")).await {
-            Ok(answer) => answer.json(admin)?,
-            // The request went to the drained node itself, which has now stopped.
-            Err(_) if is_asked => {
-                if has_vote {
-                    eprintln!(
-                        "note: the node has stopped; before you delete its disk, check with 'multibeam cluster status' \
-                         at another node that it is not listed as a voter"
-                    );
+        match args.admin.request(&question).await.and_then(|answer| answer.json::<DrainProgress>(admin)) {
+            Ok(progress) if progress.state == DrainState::Drained => break,
+            Ok(progress) => {
+                polls_failed = 0;
+                polls_up = if progress.state == DrainState::Up { polls_up + 1 } else { 0 };
+                if progress.state == DrainState::Interrupted || polls_up > POLLS_UP_MAX {
+                    return Err(format!(
+                        "node {node} has stopped, failed or restarted before it was drained, so keep its disk; \
+                         make sure that it runs, and repeat the command"
+                    )
+                    .into());
                 }
-                break;
+                let line = describe(&progress);
+                if line != last && !args.json {
+                    eprintln!("{line}");
+                }
+                last = line;
             }
-            Err(error) => {
-                return Err(format!("the node is draining, but its progress is unknown: {error}").into());
+            Err(error) if polls_failed >= POLLS_FAILED_MAX => {
+                return Err(format!(
+                    "it is unknown whether node {node} is drained ({error}); keep its disk, and repeat the command at another node"
+                )
+                .into());
             }
-        };
-        is_asked = status.node == node;
-        has_vote = status.voters.iter().any(|voter| voter.node == node);
-        if let Some(absent) = status.absent.iter().find(|absent| absent.node == node) {
-            let state = &absent.state;
-            return Err(format!("node {node} is {state}, and was not drained: stop it, and run 'multibeam cluster remove {node}'").into());
+            Err(_) => polls_failed += 1,
         }
-        let Some(member) = status.members.iter().find(|member| member.node == node) else { break };
-        polls_up = if member.state == "up" { polls_up + 1 } else { 0 };
-        if polls_up > POLLS_UP_MAX {
-            return Err(
-                format!("node {node} has restarted and is no longer draining; repeat the command").into()
-            );
-        }
-        if last.is_empty() && status.members.iter().filter(|member| member.state == "up").count() == 1 {
-            eprintln!(
-                "warning: only one node remains, and it will acknowledge messages without a second copy"
-            );
-        }
-        let line = progress(member);
-        if line != last && !args.json {
-            eprintln!("{line}");
-        }
-        last = line;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     if args.json {
         println!("{}", json!({ "drained": node }));
     } else {
-        println!("node {node} has left the cluster");
+        println!("node {node} has left the cluster, and its disk may be deleted");
     }
     Ok(())
 }
 
-fn progress(member: &MemberStatus) -> String {
-    format!(
-        "draining: the node still leads {} partitions and holds {} in-sync replicas",
-        member.leader_of, member.in_sync
-    )
+async fn warn_of_last_node(args: &DrainArgs) {
+    let answer = args.admin.request(&Question::Look("/cluster")).await;
+    if let Ok(status) = answer.and_then(|answer| answer.json::<ClusterStatus>(args.admin.address()))
+        && status.members.iter().filter(|member| member.state != "draining").count() + status.absent.len()
+            == 1
+    {
+        eprintln!("warning: only one node remains, and it will acknowledge messages without a second copy");
+    }
+}
+
+fn describe(progress: &DrainProgress) -> String {
+    let DrainProgress { leads, replicas, bytes_left, has_vote, absent, .. } = progress;
+    let mut line = format!(
+        "draining: {} left to copy; the node still leads {leads} partitions and holds {replicas} in-sync replicas",
+        HumanBytes(*bytes_left)
+    );
+    if *has_vote {
+        line += " and a vote";
+    }
+    if !absent.is_empty() && *bytes_left == 0 {
+        line += &format!("; it may have to wait until you start or remove {}", absent.join(", "));
+    }
+    line
 }

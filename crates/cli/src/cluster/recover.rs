@@ -21,7 +21,8 @@ pub(super) struct RecoverArgs {
     /// Only print what would happen.
     #[arg(long)]
     dry_run: bool,
-    /// Discard the messages of all partitions. Use this if the lost nodes continued to serve after this one was cut off.
+    /// Begin a new generation of all partitions. Those in memory lose their messages, and those on disk keep their best copy.
+    /// Use this if the lost nodes continued to serve after this one was cut off.
     #[arg(long)]
     discard_messages: bool,
     /// Recover even if this node's clock is ahead of the clocks of the lost voters. Check that the clock is correct first.
@@ -57,7 +58,7 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
         return Ok(());
     }
     if !args.yes {
-        confirm(&explanation(&plan))?;
+        confirm(&explanation(&plan), "recover the cluster")?;
     } else if !args.json {
         print(&explanation(&plan));
     }
@@ -66,13 +67,13 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn confirm(explanation: &str) -> Result<(), String> {
-    let _ = write!(std::io::stderr(), "{explanation}Type 'yes' to recover the cluster: ");
+pub(super) fn confirm(explanation: &str, action: &str) -> Result<(), String> {
+    let _ = write!(std::io::stderr(), "{explanation}Type 'yes' to {action}: ");
     let mut answer = String::new();
     match std::io::stdin().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
         Ok(_) | Err(_) => {
-            Err("the recovery was not confirmed, and nothing was changed; scripts can use --yes".to_owned())
+            Err("the command was not confirmed, and nothing was changed; scripts can use --yes".to_owned())
         }
     }
 }
@@ -87,16 +88,17 @@ fn explanation(plan: &RecoveryReport) -> String {
     } else {
         ""
     };
+    let copies = if plan.partitions_from_copies > 0 { super::abandon::COPIES } else { "" };
     format!(
         "Node {node} can't reach a majority of the voters of cluster {cluster}.\n\
          A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
          surviving nodes     {survivors}\n  \
          lost nodes          {lost}\n  \
-         partitions          {partitions_kept} keep their messages, {partitions_lost} lose them and report a gap\n  \
+         partitions          {partitions_kept} keep their messages, {partitions_lost} begin a new generation and report a gap\n  \
          also kept           {classes} topic classes, {revocations} revocations\n\n\
          Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
          there will be two clusters. Changes that did not reach this node are lost, including token revocations.\n\
-         {stale}\n"
+         {copies}{stale}\n"
     )
 }
 

@@ -250,6 +250,16 @@ impl PartitionsState {
         self.table.get(id).map_or_else(Vec::new, numbers)
     }
 
+    /// Whether the topic logs of a partition have still to learn that it keeps its messages in a new generation.
+    pub(crate) fn has_unpolled_relabel(&self, id: PartitionId) -> bool {
+        self.table.get(id).is_some_and(|known| known.replication.has_unpolled_relabel())
+    }
+
+    /// The number of replicas that cannot catch up with the partitions that this shard leads.
+    pub(crate) fn losing_replicas(&self) -> usize {
+        self.replicas().map(|(_, replication)| replication.losing_replicas()).sum()
+    }
+
     pub(crate) const fn publish_bytes(&self) -> usize {
         self.publish_bytes
     }

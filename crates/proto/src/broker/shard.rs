@@ -327,6 +327,11 @@ impl Shard {
                 self.subscriptions().begin_generation(partition, Position { generation, offset: chunk.to });
                 self.subscriptions().add_chunk(partition, &chunk);
             }
+            Some(Committed::Relabelled(start)) => {
+                let kept = self.partitions().kept_state(partition, start.offset);
+                self.subscriptions().begin_generation(partition, start);
+                self.subscriptions().add_chunk(partition, &kept);
+            }
             Some(Committed::Snapshot(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
         }
         true
@@ -440,6 +445,7 @@ impl Shard {
             (Stat::TopicsEvicted, evictions.topics),
             (Stat::EvictedWithTopics, evictions.with_topics),
             (Stat::ValuesMoving, self.services.values_moving() as u64),
+            (Stat::ReplicasFallingBehind, self.partitions.losing_replicas() as u64),
             (Stat::Messages, self.logs.messages() as u64),
             (Stat::MessageBytes, self.logs.message_bytes() as u64),
             (Stat::Values, self.logs.values.len() as u64),

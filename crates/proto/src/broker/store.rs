@@ -33,8 +33,9 @@ mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::mail::store::{
-    Change, Context, Damage, KnownTopics, Read, ReadKind, ReadResult, RefusedUsers, Restored,
-    RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts, Write,
+    Change, Context, Damage, KnownTopics, LogExtent, LogExtents, Read, ReadKind, ReadResult, RefusedUsers,
+    Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts, Write, WriteFault,
+    WriteHealth,
 };
 pub use block::Block;
 pub use reader::{Source, read};

@@ -3,7 +3,8 @@
 use super::assignment::Assignment;
 use super::clocks::Clocks;
 use super::config::ClusterConfig;
-use super::controller::{Action, Controller, ControllerInput, RaftState, may_stop};
+use super::controller::{Action, Controller, ControllerInput, MemberLogs, RaftState, may_stop};
+use super::duplicates::{Claim, check_claim, incumbent};
 use super::elections::Elections;
 use super::handshake::{HandshakeVerdict, check_peer};
 use super::health::Health;
@@ -230,11 +231,26 @@ impl Agent {
 
     /// Whether a connection may be used. Must be called again before it is, since the answer changes.
     #[must_use]
-    pub fn check_link(&self, link: &PeerLink<'_>) -> LinkCheck {
-        check_link(link, self.peers.get(link.peer.disk), &self.metadata)
+    pub fn check_link(&self, link: &PeerLink<'_>, now: Time) -> LinkCheck {
+        let checked = check_link(link, self.peers.get(link.peer.disk), &self.metadata);
+        let is_contested =
+            matches!(checked, LinkCheck::Accepted(_)) && self.check_claim(link, now) != Claim::Accepted;
+        if is_contested { LinkCheck::Contested } else { checked }
     }
 
-    /// Where a peer has to answer after [`LinkCheck::Unproven`].
+    /// Whether a peer may act as the node that it names, although another process may have that node id.
+    #[must_use]
+    pub fn check_claim(&self, link: &PeerLink<'_>, now: Time) -> Claim {
+        check_claim(link, &self.input(), self.clocks.agreed_ms(self.metadata.epoch(), now), now)
+    }
+
+    /// The disk and the address that the metadata has for the node id of a peer.
+    #[must_use]
+    pub fn incumbent(&self, peer: &Identity) -> Option<(DiskId, &str)> {
+        incumbent(&self.metadata, peer).map(|listed| (listed.disk, listed.address))
+    }
+
+    /// Where a peer has to answer after [`LinkCheck::Unproven`] or [`LinkCheck::Contested`].
     #[must_use]
     pub fn known_addresses(&self, peer: &Identity) -> BTreeSet<SmolStr> {
         let listed = self.metadata.listed(peer.node, peer.disk).map(|listed| listed.address.into());
@@ -245,7 +261,7 @@ impl Agent {
     /// A control connection is open. `hello`: the peer's, if the peer dialled; it carries the addresses.
     /// Ignored unless [`Agent::check_link`] accepts it.
     pub fn handle_link_opened(&mut self, link: &PeerLink<'_>, hello: Option<&LinkHello<'_>>, now: Time) {
-        if let LinkCheck::Accepted(proof) = self.check_link(link) {
+        if let LinkCheck::Accepted(proof) = self.check_link(link, now) {
             self.peers.handle_link_opened(link.peer, proof, hello, now);
             self.mark_active();
             self.update(now);
@@ -411,6 +427,12 @@ impl Agent {
         self.update(now);
     }
 
+    /// See [`Controller::handle_logs`].
+    pub fn handle_logs(&mut self, logs: MemberLogs, now: Time) {
+        self.controller.handle_logs(logs, now);
+        self.update(now);
+    }
+
     /// The controller's operation has ended. `outcome`: of a batch, if it is known.
     pub fn handle_action_done(&mut self, outcome: Option<&Outcome>, now: Time) {
         self.controller.handle_action_done(outcome, now);
@@ -507,7 +529,7 @@ impl Agent {
         self.reachability.report()
     }
 
-    /// Whether this node, whose stop the metadata has recorded, may end now without taking the majority with it (R11).
+    /// Whether this node, whose stop the metadata has recorded, may end now, because no change of the voters would help (R11).
     #[must_use]
     pub fn may_stop(&self, now: Time) -> bool {
         // Voters that another node has reported are committed.
@@ -515,7 +537,7 @@ impl Agent {
         (voters != self.raft.voters || self.raft.voters_committed) && may_stop(&self.input(), &voters, now)
     }
 
-    fn input(&self) -> ControllerInput<'_> {
+    pub(super) fn input(&self) -> ControllerInput<'_> {
         controller_input!(self)
     }
 

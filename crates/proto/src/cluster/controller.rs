@@ -12,6 +12,7 @@
 //!  voter lost, leaving or silent for long ─► learner ─► caught up ─► change of voters
 //! ```
 
+mod copies;
 mod exclusion;
 mod fencing;
 mod partitions;
@@ -28,6 +29,7 @@ use crate::cluster::metadata::{Batch, ClusterMetadata, Op, Outcome, Refusal};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+pub use copies::{MemberLogs, best_copy};
 use exclusion::Exclusion;
 use fencing::Fencing;
 use multibeam_wire::link::{DiskId, EntryId, Incarnation, NodeId, Voters};
@@ -37,7 +39,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 pub use voters::PROMOTE_LAG_MAX;
 use voters::VoterChange;
-pub(super) use voters::may_stop;
+pub(super) use voters::{is_gone, may_stop, stays};
 
 /// Maximum number of operations in a batch. With the longest records they fill half of the size limit of a batch.
 const OPS_MAX: usize = 256;
@@ -103,7 +105,7 @@ impl ControllerInput<'_> {
     }
 }
 
-/// Something for the driver to do. [`Controller::handle_action_done`] follows each but `RequestFences`.
+/// Something for the driver to do. [`Controller::handle_action_done`] follows each but `RequestFences` and `RequestLogs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Propose(Batch),
@@ -113,6 +115,8 @@ pub enum Action {
         voter: DiskId,
         requests: Vec<FenceRequest>,
     },
+    /// Ask all members how far their logs on disk go. The answers go to [`Controller::handle_logs`].
+    RequestLogs,
     /// Replicate the Raft log to a node that does not vote.
     AddLearner(DiskId),
     RemoveLearners(Vec<DiskId>),
@@ -231,6 +235,9 @@ impl Controller {
             }
             self.last_refusal = Some(refusal);
         }
+        if self.partitions.copies.poll_request(input.metadata.epoch(), now) {
+            actions.push(Action::RequestLogs);
+        }
         let action = if ops.is_empty() {
             leadership.voter_change.next_step(input, &mut self.resignation, now)
         } else {
@@ -274,6 +281,12 @@ impl Controller {
             // This node's own vote is asked for once the others have voted.
             leadership.fences_requested_at = None;
         }
+    }
+
+    /// The answers to [`Action::RequestLogs`]. Members that have not answered are missing.
+    pub fn handle_logs(&mut self, logs: MemberLogs, now: Time) {
+        self.partitions.copies.handle_logs(logs, now);
+        self.partitions.invalidate();
     }
 
     /// A node, maybe this one, has reported on its links.
@@ -394,15 +407,15 @@ fn supported_level(input: &ControllerInput<'_>) -> u16 {
 /// A `Join` for this node and each connected and proven peer that is not a member in its present incarnation.
 fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
     let own = input.own;
-    let may_join = |node: NodeId, incarnation: Incarnation, disk: DiskId| {
+    let may_join = |node: NodeId, incarnation: Incarnation, disk: DiskId, address: &str| {
         match input.metadata.members().get(&node) {
-            // With another disk, the earlier incarnation has to be removed first: it may still run elsewhere.
-            Some(member) => member.disk == disk && member.incarnation < incarnation,
+            // With another disk or address, the earlier incarnation has to be removed first: it may still run elsewhere.
+            Some(member) => member.is_restarted_as(disk, address) && member.incarnation < incarnation,
             None => true,
         }
     };
     let mut ops = Vec::new();
-    if may_join(own.node, own.incarnation, own.disk) {
+    if may_join(own.node, own.incarnation, own.disk, &own.address) {
         ops.push(Op::Join {
             node: own.node,
             incarnation: own.incarnation,
@@ -427,7 +440,7 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
             && is_proven
             && peer.is_linked()
             && input.peers.contact(peer, now) == Contact::Alive
-            && may_join(peer.node, peer.incarnation, disk)
+            && may_join(peer.node, peer.incarnation, disk, &peer.address)
             && !peer.leaving
             // A peer states its addresses when it dials. Before that, others could not connect to it.
             && !peer.address.is_empty();

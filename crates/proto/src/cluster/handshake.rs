@@ -33,8 +33,21 @@ pub enum RefusedPeer {
          the other node's address there"
     )]
     NotConfigured,
-    #[error("two nodes have the same name (node id {:016x}); give each node its own name", .0.0)]
+    #[error(
+        "two running nodes have the same name (node id {:016x}); give each node its own name and an empty data directory",
+        .0.0
+    )]
     DuplicateNodeId(NodeId),
+    #[error(
+        "the name of node {id:016x} is still taken by a node with another disk and address; if that is gone, run \
+         'multibeam cluster remove {id:016x}'",
+        id = .0.0
+    )]
+    NameTaken(NodeId),
+    #[error(
+        "the nodes have different values of cluster.cluster_name; check the address and both configurations"
+    )]
+    OtherClusterName,
     #[error(
         "two nodes have the same disk id, because a data directory was copied; start one of them with an \
          empty data directory"
@@ -68,7 +81,7 @@ pub fn check_peer(
     invited: bool,
     metadata: &ClusterMetadata,
 ) -> HandshakeVerdict {
-    if (peer.node, peer.disk) == (own.node, own.disk) {
+    if (peer.node, peer.disk, peer.incarnation) == (own.node, own.disk, own.incarnation) {
         return HandshakeVerdict::Refused(RefusedPeer::SelfConnection);
     }
     if own.cluster.succeeds(peer.cluster) || peer.cluster.succeeds(own.cluster) {
@@ -84,11 +97,11 @@ pub fn check_peer(
         let ours = own.cluster;
         return HandshakeVerdict::Refused(RefusedPeer::OtherCluster { theirs, ours });
     }
-    if peer.node == own.node {
-        return HandshakeVerdict::Refused(RefusedPeer::DuplicateNodeId(own.node));
-    }
     if peer.disk == own.disk {
         return HandshakeVerdict::Refused(RefusedPeer::DuplicateDiskId);
+    }
+    if peer.node == own.node {
+        return HandshakeVerdict::Refused(RefusedPeer::DuplicateNodeId(own.node));
     }
     if metadata.last_incarnation(peer.node).is_some_and(|last| peer.incarnation < last) {
         return HandshakeVerdict::Refused(RefusedPeer::StaleIncarnation(peer.node));

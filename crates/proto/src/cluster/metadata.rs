@@ -27,6 +27,7 @@ pub use tickets::TicketKey;
 
 use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
+use crate::replication::PartitionInfo;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
 use multibeam_wire::link::StoreId;
@@ -37,6 +38,9 @@ use std::sync::Arc;
 
 /// Most bytes of a member's address.
 pub const ADDRESS_BYTES_MAX: usize = 255;
+
+/// Stands in for the address of a member that accepts no links.
+pub const NO_LINKS: &str = "-";
 
 /// Former members whose last incarnation is remembered, so that no earlier one joins after it.
 pub const DEPARTED_MAX: usize = 1024;
@@ -113,6 +117,17 @@ pub struct Member {
     pub feature_level: u16,
     /// The epoch in which it joined. Fencing votes about an earlier membership are decided.
     pub joined: u64,
+    /// The incarnation of the node that was a member before this one, if it had the same store (D18).
+    pub predecessor: Option<Incarnation>,
+}
+
+impl Member {
+    /// Whether a later process with this disk and address shows that the member has ended, because it has the lock of the same data
+    /// directory. A copy of the directory has a lock of its own.
+    #[must_use]
+    pub fn is_restarted_as(&self, disk: DiskId, address: &str) -> bool {
+        self.disk == disk && (self.address == address || self.address == NO_LINKS || address == NO_LINKS)
+    }
 }
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
@@ -136,8 +151,10 @@ pub struct PartitionRecord {
     /// so those of removed nodes stay until then.
     pub in_sync: Vec<Replica>,
     /// With fewer in-sync replicas than this, no publish is acknowledged. It is raised to the value of the class when the
-    /// in-sync set first reaches that size in a cluster of at least three nodes.
+    /// in-sync set first reaches that size in a cluster of at least three nodes. Only the commands of an operator lower it.
     pub min_in_sync: u8,
+    /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19). This ends when the set changes.
+    pub keeps_log: bool,
 }
 
 /// A former member.
@@ -153,6 +170,8 @@ pub struct Departed {
     pub feature_level: u16,
     /// The epoch in which it was removed.
     pub at: u64,
+    /// See [`Member::predecessor`].
+    pub predecessor: Option<Incarnation>,
     pub reason: Departure,
 }
 
@@ -263,6 +282,59 @@ impl ClusterMetadata {
     #[must_use]
     pub fn has_successor(&self, node: NodeId) -> bool {
         self.members.iter().any(|(other, member)| *other != node && member.state == MemberState::Up)
+    }
+
+    /// Whether a former member is expected back.
+    #[must_use]
+    pub fn has_absent_nodes(&self) -> bool {
+        self.departed.values().any(|gone| gone.reason.may_return())
+    }
+
+    /// The number of members that do not leave for good, and of former members that are expected back.
+    fn lasting_nodes(&self) -> usize {
+        let staying = self.members.values().filter(|member| member.state != MemberState::Draining);
+        staying.count() + self.departed.values().filter(|gone| gone.reason.may_return()).count()
+    }
+
+    /// The records whose in-sync set names a node.
+    pub fn records_of(&self, node: NodeId) -> impl Iterator<Item = (&PartitionId, &PartitionRecord)> {
+        self.records
+            .iter()
+            .filter(move |(_, record)| record.in_sync.iter().any(|replica| replica.node == node))
+    }
+
+    /// What the process `own` has to know of a partition. `placed` are the replicas that it should have.
+    #[must_use]
+    pub fn partition_info(
+        &self,
+        own: Replica,
+        id: PartitionId,
+        record: &PartitionRecord,
+        placed: Vec<Replica>,
+    ) -> PartitionInfo {
+        let member = self.members.get(&own.node).filter(|_| self.is_current(&own));
+        let replicas =
+            self.classes.as_ref().map_or(usize::MAX, |classes| classes.class(id.class).replicas.into());
+        let is_elsewhere = member.is_some_and(|member| member.state == MemberState::Up)
+            && placed.len() >= replicas
+            && !record.in_sync.contains(&own)
+            && placed.iter().all(|replica| record.in_sync.contains(replica));
+        PartitionInfo {
+            generation: record.generation,
+            partition_epoch: record.partition_epoch,
+            leader_epoch: record.leader_epoch,
+            leader: record.leader,
+            in_sync: record.in_sync.clone(),
+            absent: record.in_sync.iter().filter(|replica| !self.is_current(replica)).copied().collect(),
+            placed,
+            min_in_sync: record.min_in_sync.into(),
+            is_outdated: self.is_outdated(id, record),
+            is_renewed: record.is_renewed,
+            dead: record.in_sync.iter().filter(|replica| self.is_dead(id, replica)).count(),
+            is_elsewhere,
+            keeps_log: record.keeps_log,
+            predecessor: member.and_then(|member| member.predecessor),
+        }
     }
 
     /// Whether the node was excluded (R12) and has not joined again.

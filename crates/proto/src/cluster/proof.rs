@@ -19,6 +19,8 @@ pub struct PeerLink<'a> {
     pub certified: bool,
     /// The configuration of this node names the address.
     pub configured: bool,
+    /// This node's last dial of the address that the metadata has for the peer's node id has failed, or has led to another disk.
+    pub is_address_vacated: bool,
 }
 
 /// What shows that a peer is the node that it says it is.
@@ -39,6 +41,8 @@ pub enum LinkCheck {
     /// Not before the peer has answered at its address: the cluster knows it with other ids, or in an earlier
     /// incarnation.
     Unproven,
+    /// Another process has the peer's node id, and may still answer.
+    Contested,
     /// A later incarnation of the peer is known: this connection is a late one of a process that has ended.
     Obsolete,
 }
@@ -50,7 +54,14 @@ pub(super) fn check_link(
     metadata: &ClusterMetadata,
 ) -> LinkCheck {
     let proof = proof_of(link, existing, metadata);
-    if existing.is_some_and(|existing| outranks(existing, link.peer.incarnation, proof)) {
+    // A duplicate that was accepted while the member was out of reach must not keep it out.
+    let displaces = |existing: &PeerState| {
+        let is_elsewhere = !existing.address.is_empty() && existing.address != link.address;
+        proof > Proof::None && is_elsewhere && metadata.address_of(link.peer.disk) == Some(link.address)
+    };
+    if existing
+        .is_some_and(|existing| outranks(existing, link.peer.incarnation, proof) && !displaces(existing))
+    {
         LinkCheck::Obsolete
     } else if proof > Proof::None || is_plausible(link, existing, metadata) {
         LinkCheck::Accepted(proof)

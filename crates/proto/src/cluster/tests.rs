@@ -61,7 +61,7 @@ fn identity(node: u64) -> Identity {
 
 /// A connection that this node dialled.
 fn dialled<'a>(peer: &'a Identity, address: &'a str) -> PeerLink<'a> {
-    PeerLink { peer, address, dialled: true, certified: false, configured: false }
+    PeerLink { peer, address, dialled: true, certified: false, configured: false, is_address_vacated: true }
 }
 
 /// A connection that the peer dialled.
@@ -71,6 +71,7 @@ fn accepted<'a>(peer: &'a Identity, address: &'a str) -> PeerLink<'a> {
 
 fn hello(identity: Identity, address: &str) -> LinkHello<'_> {
     LinkHello {
+        cluster_name: "",
         identity,
         purpose: LinkPurpose::Control,
         address,

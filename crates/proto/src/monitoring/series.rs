@@ -64,6 +64,7 @@ pub struct Counters {
     pub sync_us: u64,
     pub blocks_repaired: u64,
     pub blocks_lost: u64,
+    pub cursors_ahead: u64,
     pub cpu_us: u64,
     pub latencies: Latencies,
 }
@@ -82,6 +83,7 @@ impl Counters {
             syncs: self.syncs.saturating_sub(earlier.syncs),
             sync_us: self.sync_us.saturating_sub(earlier.sync_us),
             blocks_repaired: self.blocks_repaired.saturating_sub(earlier.blocks_repaired),
+            cursors_ahead: self.cursors_ahead.saturating_sub(earlier.cursors_ahead),
             blocks_lost: self.blocks_lost.saturating_sub(earlier.blocks_lost),
             cpu_us: self.cpu_us.saturating_sub(earlier.cpu_us),
             latencies: self.latencies.since(&earlier.latencies),
@@ -96,6 +98,7 @@ pub struct DiskGauges {
     pub free_bytes: u64,
     pub volume_bytes: u64,
     pub is_full: bool,
+    pub is_stalled: bool,
     pub damaged_blocks: u64,
     /// Since the node has started.
     pub repaired_blocks: u64,

@@ -10,6 +10,7 @@ use multibeam_proto::store::{
     self, Context, Damage, Flush, KnownTopics, Rewrite, Source, Space, Summary, SweepLimits,
 };
 use multibeam_proto::{PartitionId, Time};
+use multibeam_wire::link::{Incarnation, StoreId};
 use redb::WriteTransaction;
 use std::time::Duration;
 
@@ -69,12 +70,49 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn flush_journal(&self) -> Result<(), StorageError> {
+        self.finish(&mut lock(&self.catalog), false)
+    }
+
+    /// As [`MessageStore::flush_journal`], and records that `process` has closed its proven replicas in order (D18). No later write may
+    /// be acknowledged.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn close(&self, process: Incarnation) -> Result<(), StorageError> {
         let mut catalog = lock(&self.catalog);
         let state = lock(&self.state);
-        let is_needed = state.can_flush() && state.applied > state.flushed;
+        let proven = if mutations::on(Mutation::UnprovenReplicaClosed) {
+            state.replicas.keys().copied().collect()
+        } else {
+            state.proven.clone()
+        };
+        drop(state);
+        // A process that has never joined has no proven replica, and leaves the record of its predecessor.
+        let has_proven = !proven.is_empty();
+        if has_proven {
+            catalog.closed = Some((process, proven));
+        }
+        self.finish(&mut catalog, has_proven)
+    }
+
+    /// Gives the store another id from its next start on. The cluster then takes its replicas for lost, and uses their logs only to
+    /// begin new generations (D7, D19).
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn replace_id(&self, new_id: StoreId) -> Result<(), StorageError> {
+        let mut catalog = lock(&self.catalog);
+        catalog.store_id = new_id.0;
+        catalog.closed = None;
+        self.flush(begin_write(&self.messages)?, &mut catalog, Vec::new()).map(drop)
+    }
+
+    fn finish(&self, catalog: &mut Catalog, has_catalog_changed: bool) -> Result<(), StorageError> {
+        let state = lock(&self.state);
+        let is_needed = state.can_flush() && (state.applied > state.flushed || has_catalog_changed);
         drop(state);
         if is_needed {
-            self.flush(begin_write(&self.messages)?, &mut catalog, Vec::new())?;
+            self.flush(begin_write(&self.messages)?, catalog, Vec::new())?;
         }
         lock(&self.journal).trim(catalog.flushed)
     }

@@ -66,7 +66,9 @@ impl Source for ReplicaSource<'_> {
         let mut state = lock(&self.store.state);
         state.metrics.blocks_read += 1;
         let flushed_to = match state.replicas.get(&self.partition) {
-            Some((number, log)) if *number == self.number => log.flushed_to(),
+            Some((number, log)) if (*number, log.generation()) == (self.number, self.generation) => {
+                log.flushed_to()
+            }
             Some(_) | None => return Err(Unreadable::Gone),
         };
         match result.map_err(Unreadable::Failed)? {
@@ -86,7 +88,9 @@ impl Source for ReplicaSource<'_> {
 
     fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Unreadable> {
         let mut state = lock(&self.store.state);
-        let replica = state.replicas.get_mut(&self.partition).filter(|(number, _)| *number == self.number);
+        let replica = state.replicas.get_mut(&self.partition);
+        let replica =
+            replica.filter(|(number, log)| (*number, log.generation()) == (self.number, self.generation));
         replica.map(|(_, log)| work(log)).ok_or(Unreadable::Gone)
     }
 }

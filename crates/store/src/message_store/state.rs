@@ -10,7 +10,7 @@ use multibeam_proto::store::{
     Change, Context, Damage, KnownTopics, RefusedUsers, Space, StoreStatus, StoredLog,
 };
 use multibeam_proto::{PartitionId, Time};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The reserve is at most this part of the volume.
@@ -47,6 +47,8 @@ pub struct StoreMetrics {
 pub(super) struct State {
     /// The replicas, each with its number in the file.
     pub(super) replicas: BTreeMap<PartitionId, (u64, StoredLog)>,
+    /// The replicas that have applied an OPEN since the store was opened (D18).
+    pub(super) proven: BTreeSet<PartitionId>,
     pub(super) last_number: u64,
     /// These two settings can change while the store is open.
     pub(super) reserve_bytes: u64,
@@ -108,7 +110,13 @@ impl State {
         for (partition, change) in &batch.changes {
             if matches!(change, Change::Reset(_) | Change::Delete) {
                 self.replicas.remove(partition);
+                self.proven.remove(partition);
                 self.end_damage(*partition);
+            } else if matches!(change, Change::Relabel(_)) {
+                // The next read finds the block again, and asks for its repair in the new generation.
+                self.end_damage(*partition);
+            } else if matches!(change, Change::Open { .. }) {
+                self.proven.insert(*partition);
             }
             if let Change::Reset(generation) = change {
                 self.last_number += 1;
@@ -184,7 +192,7 @@ impl State {
                 }
                 (Space::Enough, _) => tracing::warn!(
                     free_bytes,
-                    "the disk is almost full, so publishes to classes on disk are refused; free some space, or lower the retention"
+                    "the disk is almost full, so other replicas take over if they can, and otherwise publishes to classes on disk are refused; free some space, or lower the retention"
                 ),
                 (Space::Low | Space::Full, _) => {}
             }

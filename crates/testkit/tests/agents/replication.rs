@@ -395,7 +395,7 @@ impl World {
                 Some(Operation::Learner(index))
             }
             Action::AddLearner(_) | Action::RemoveLearners(_) | Action::ChangeVoters(_) => None,
-            Action::RequestFences { .. } => unreachable!(),
+            Action::RequestFences { .. } | Action::RequestLogs => unreachable!(),
         };
         let Some(operation) = operation else {
             process.agent.handle_action_done(None, now);

@@ -97,6 +97,7 @@ impl World {
         self.connections.insert(name, connection);
         let address = format!("10.0.0.{at}:7500");
         let hello = LinkHello {
+            cluster_name: "",
             identity: identities[0],
             purpose: LinkPurpose::Control,
             address: &address,
@@ -105,8 +106,14 @@ impl World {
             store: Default::default(),
             zone: "",
         };
-        let link =
-            |peer, dialled| PeerLink { peer, address: &address, dialled, certified: true, configured: false };
+        let link = |peer, dialled| PeerLink {
+            is_address_vacated: true,
+            peer,
+            address: &address,
+            dialled,
+            certified: true,
+            configured: false,
+        };
         for (end, verdict) in [at, to].into_iter().zip(verdicts) {
             if let (HandshakeVerdict::Adopt(_), Some(process)) = (verdict, self.process(end)) {
                 process.agent.set_cluster(CLUSTER);

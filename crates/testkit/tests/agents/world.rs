@@ -484,6 +484,7 @@ impl World {
                 self.reached.isolated += u64::from(isolated);
                 tell!(self, "{at} isolated: {isolated}");
             }
+            Output::Action(Action::RequestLogs) => unreachable!("no class of this world is on disk"),
             Output::Action(Action::RequestFences { voter, requests }) => {
                 if let Some(process) = &self.machines[at].process {
                     self.oracle.fences_requested(process.agent.metadata().epoch(), &requests)?;

@@ -189,6 +189,11 @@ impl Network {
                 Committed::Restored(_, chunk) => {
                     assert_eq!(process.state.len() as u64, chunk.to.0, "the state comes from the same disk");
                 }
+                Committed::Relabelled(start) => {
+                    for (offset, entry) in (1..).map(Offset).zip(&process.state) {
+                        self.oracle.committed(start.generation, offset, entry)?;
+                    }
+                }
                 Committed::Snapshot(chunk) => {
                     for Retained { offset, entry, .. } in chunk.retained {
                         self.oracle.committed(generation, offset, &entry)?;
@@ -237,6 +242,7 @@ fn text(message: &ReplicaMessage) -> String {
         | ReplicaMessage::Have { .. }
         | ReplicaMessage::Leave { .. }
         | ReplicaMessage::Drop { .. }
+        | ReplicaMessage::Copied { .. }
         | ReplicaMessage::Ack { .. }
         | ReplicaMessage::Refused { .. } => format!("{message:?}"),
     }

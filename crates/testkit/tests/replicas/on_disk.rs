@@ -1,10 +1,11 @@
 //! The histories that break the rules D1 to D5 and D8 to D11 when they are missing, played by three replicas.
 
+use super::disk::Disk;
 use super::network::{Network, index, node};
 use multibeam_proto::Time;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::replication::{Entry, PartitionInfo, SlowReplicas, SnapshotChunk};
-use multibeam_proto::store::{Change, Clock, RestoredReplica, Space, StoreStatus};
+use multibeam_proto::replication::{Entry, PartitionInfo, SlowReplicas};
+use multibeam_proto::store::{Space, StoreStatus, WriteFault};
 use multibeam_testkit::detects;
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;
@@ -14,34 +15,6 @@ const B: usize = 1;
 const C: usize = 2;
 const NOW: Time = Time(1);
 const GENERATION: Generation = Generation(1);
-
-/// What a store has synced.
-#[derive(Clone, Default)]
-struct Disk {
-    tail_epoch: u64,
-    commit: usize,
-    entries: Vec<Arc<Entry>>,
-}
-
-impl Disk {
-    fn apply(&mut self, change: Change) {
-        match change {
-            Change::Reset(_) | Change::Delete => *self = Self::default(),
-            Change::Append(entries) => self.entries.extend(entries),
-            Change::Open { epoch, after, entries } => {
-                self.entries.truncate(after.0 as usize);
-                self.entries.extend(entries);
-                self.tail_epoch = epoch;
-            }
-            Change::Commit(to) => self.commit = to.0 as usize,
-            Change::Snapshot(chunk) => {
-                let replaced = self.commit..self.entries.len().min(chunk.to.0 as usize);
-                self.entries.splice(replaced, chunk.retained.into_iter().map(|retained| retained.entry));
-                self.commit = chunk.to.0 as usize;
-            }
-        }
-    }
-}
 
 /// Three replicas, their disks and their record. Messages arrive at once, and the time stands still.
 struct Cluster {
@@ -54,7 +27,8 @@ impl Cluster {
     /// The first of these nodes leads, and all of them have accepted it.
     fn new(in_sync: &[usize]) -> Self {
         let record = PartitionInfo { generation: GENERATION, ..PartitionInfo::default() };
-        let mut cluster = Self { network: Network::new(3), disks: Default::default(), record };
+        let mut cluster =
+            Self { network: Network::new(3), disks: [A, B, C].map(|_| Disk::of(GENERATION)), record };
         cluster.network.now = NOW;
         [A, B, C].into_iter().for_each(|node| cluster.lose_power(node));
         cluster.elect(in_sync);
@@ -64,18 +38,8 @@ impl Cluster {
 
     /// Starts the next process of a node with what its disk has synced.
     fn lose_power(&mut self, node: usize) {
-        let Disk { tail_epoch, commit, entries } = self.disks[node].clone();
-        let committed = SnapshotChunk { to: Offset(commit as u64), ..SnapshotChunk::default() };
-        let restored = RestoredReplica {
-            generation: GENERATION,
-            tail_epoch,
-            committed,
-            tail: entries[commit..].iter().cloned().collect(),
-        };
         self.network.crash(node);
-        let process = self.network.start(node);
-        process.state = entries[..commit].to_vec();
-        process.replication.put_on_disk(Some(restored), Clock { now: NOW, wall_ms: 0 });
+        self.disks[node].restore(self.network.start(node), NOW);
         for other in [A, B, C].into_iter().filter(|other| *other != node) {
             self.network.link(node, other);
         }
@@ -352,22 +316,28 @@ fn leader_that_has_just_started_commits_its_tail_although_another_disk_is_full()
 fn idle_leader_whose_disk_is_stalled_hands_over() {
     let mut cluster = Cluster::new(&[A, B]);
     let leader = cluster.network.replication(A);
-    leader.set_store_status(&StoreStatus { is_stalled: true, ..StoreStatus::default() });
+    leader.set_store_status(&StoreStatus { fault: Some(WriteFault::Stalled), ..StoreStatus::default() });
     let proposal = leader.poll_proposal(true, &mut SlowReplicas::default(), NOW);
     assert_eq!(proposal.map(|proposal| proposal.leader), Some(node(B)));
 }
 
 #[test]
-fn idle_follower_is_out_of_sync_while_its_disk_is_stalled() {
-    let mut cluster = Cluster::new(&[A, B, C]);
-    let mut wanted = |is_stalled| {
-        cluster
-            .network
-            .replication(B)
-            .set_store_status(&StoreStatus { is_stalled, ..StoreStatus::default() });
+fn idle_follower_is_out_of_sync_while_its_store_has_a_fault() {
+    let wanted = |in_sync: &[usize], fault| {
+        let mut cluster = Cluster::new(in_sync);
+        cluster.record.placed = cluster.record.in_sync.clone();
+        cluster.set_in_sync(in_sync);
+        cluster.network.replication(B).set_store_status(&StoreStatus { fault, ..StoreStatus::default() });
         cluster.send(B, A);
         let proposal = cluster.network.replication(A).poll_proposal(false, &mut SlowReplicas::default(), NOW);
         proposal.map(|proposal| proposal.in_sync.len())
     };
-    assert_eq!((wanted(false), wanted(true)), (None, Some(2)));
+    assert_eq!(wanted(&[A, B, C], None), None);
+    for fault in [WriteFault::Recovering, WriteFault::Full, WriteFault::Stalled] {
+        assert_eq!(
+            (wanted(&[A, B, C], Some(fault)), wanted(&[A, B], Some(fault))),
+            (Some(2), None),
+            "{fault:?}"
+        );
+    }
 }

@@ -1,7 +1,7 @@
 //! LINK_HELLO and LINK_WELCOME: ids and addresses of both nodes.
 
 use crate::codec::{Reader, Sink, Unreadable};
-use crate::limits::{ADDRESS_BYTES_MAX, ZONE_BYTES_MAX};
+use crate::limits::{ADDRESS_BYTES_MAX, CLUSTER_NAME_BYTES_MAX, ZONE_BYTES_MAX};
 
 const WELCOME_SURVIVOR: u64 = 1;
 
@@ -125,6 +125,8 @@ pub struct LinkHello<'a> {
     pub zone: &'a str,
     /// The dialler's message store.
     pub store: StoreId,
+    /// The name of the cluster in the dialler's configuration; empty if it has none.
+    pub cluster_name: &'a str,
 }
 
 impl<'a> LinkHello<'a> {
@@ -139,6 +141,7 @@ impl<'a> LinkHello<'a> {
         sink.varint(u64::from(self.weight));
         sink.str(self.zone, ZONE_BYTES_MAX);
         sink.varint(self.store.0);
+        sink.str(self.cluster_name, CLUSTER_NAME_BYTES_MAX);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
@@ -154,6 +157,7 @@ impl<'a> LinkHello<'a> {
             weight: reader.varint_u16("weight")?,
             zone: reader.str("zone", ZONE_BYTES_MAX)?,
             store: StoreId(reader.varint("store id")?),
+            cluster_name: reader.str("cluster name", CLUSTER_NAME_BYTES_MAX)?,
         })
     }
 }

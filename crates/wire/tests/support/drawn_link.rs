@@ -116,6 +116,7 @@ fn hello() -> BoxedStrategy<DrawnLink> {
     )
         .prop_map(|(identity, purpose, text, weight)| {
             let hello = LinkHello {
+                cluster_name: "",
                 identity,
                 purpose,
                 address: "",

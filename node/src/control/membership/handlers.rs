@@ -115,6 +115,9 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                 None => Reply::Close,
             },
             requests::ABANDON => Reply::Bytes(requests::encode(&self.abandon_as_controller())),
+            requests::LOGS => {
+                Reply::Bytes(self.parts.logs.own().map(|it| requests::encode(&it)).unwrap_or_default())
+            }
             requests::OVERVIEW => Reply::Bytes(
                 self.parts.monitoring.overview().await.map(|it| requests::encode(&it)).unwrap_or_default(),
             ),

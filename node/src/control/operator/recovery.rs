@@ -47,6 +47,8 @@ pub struct RecoveryReport {
     pub partitions_kept: usize,
     /// Partitions that begin a new generation.
     pub partitions_lost: usize,
+    /// How many of those are on disk. They keep the most complete copy that a survivor has.
+    pub partitions_from_copies: usize,
     pub classes: usize,
     pub revocations: usize,
 }
@@ -144,6 +146,11 @@ impl<P: Platform> Operator<P> {
             lost: addresses(&mut disks.filter(|disk| !recovery.survivors.contains(disk))),
             partitions_kept,
             partitions_lost: after.records().len() - partitions_kept,
+            partitions_from_copies: after
+                .records()
+                .iter()
+                .filter(|it| after.is_on_disk(*it.0) && !is_kept(it))
+                .count(),
             classes: after.classes().map_or(0, |classes| classes.iter().count()),
             revocations: after.revoked().len(),
         }

@@ -33,8 +33,8 @@ pub enum RemoveError {
 #[derive(Debug, thiserror::Error)]
 pub enum DrainError {
     #[error(
-        "no member has the id or address {0}: check 'multibeam cluster status'; a node that is no longer a \
-         member needs no draining, so stop it and run 'multibeam cluster remove'"
+        "no member has the id or address {0}: check 'multibeam cluster status'; a node that is down can't be \
+         drained, so start it first, or give up its messages with 'multibeam cluster remove'"
     )]
     Unknown(String),
     #[error(
@@ -60,7 +60,7 @@ pub enum AbandonError {
 }
 
 /// The member, or else the most recent former member, with that id of 16 digits or that address for links.
-fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId> {
+pub(super) fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId> {
     let by_id = u64::from_str_radix(name, 16).ok().filter(|_| name.len() == 16).map(NodeId);
     let members = metadata.members().iter().map(|(node, member)| (*node, &member.address, u64::MAX));
     let departed = metadata.departed().iter().map(|(node, gone)| (*node, &gone.address, gone.at));
@@ -76,7 +76,15 @@ impl<P: Platform> Operator<P> {
     /// See [`DrainError`].
     pub async fn drain_member(&self, name: &str) -> Result<NodeId, DrainError> {
         let metadata = self.base.metadata();
-        let found = find_node(&metadata, name).and_then(|node| metadata.members().get_key_value(&node));
+        let found = find_node(&metadata, name);
+        // The command may be repeated after the drain is complete.
+        let is_drained = |node: &NodeId| {
+            metadata.departed().get(node).is_some_and(|gone| gone.reason == Departure::Drained)
+        };
+        if let Some(node) = found.filter(is_drained) {
+            return Ok(node);
+        }
+        let found = found.and_then(|node| metadata.members().get_key_value(&node));
         let (node, member) = found.ok_or_else(|| DrainError::Unknown(name.to_owned()))?;
         if !self.drain.has_live_successor(*node) {
             return Err(DrainError::Last);
@@ -130,8 +138,8 @@ impl<P: Platform> Operator<P> {
         node == agent.node_identity().node || peers.any(|status| status.is_alive() && !status.peer.leaving)
     }
 
-    /// Gives up the messages of partitions without a replica among the members, so that they begin a new generation at
-    /// once. Returns how many there were.
+    /// Gives up the in-sync replicas of offline partitions, so that they begin a new generation at once. Those on disk keep the
+    /// best copy that a member has (D19). Returns how many there were.
     ///
     /// # Errors
     /// See [`AbandonError`].

@@ -4,10 +4,10 @@ use super::Reporter;
 use crate::control::base::millis;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::{Departed, Departure};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Departed, Departure, PartitionRecord};
 use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
-use multibeam_wire::link::DiskId;
+use multibeam_proto::{PartitionId, Time};
+use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -50,6 +50,7 @@ pub(super) fn absent(agent: &Agent, now: Time) -> Vec<AbsentStatus> {
 pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<String> {
     let mut warnings: Vec<String> = absent(agent, now).iter().filter_map(absence).collect();
     let metadata = agent.metadata();
+    warnings.extend(metadata.departed().iter().filter_map(|(node, gone)| awaited(metadata, *node, gone)));
     let report = agent.link_report();
     let unreachable =
         report.broken.iter().chain(&report.unstable).filter_map(|node| metadata.members().get(node));
@@ -62,6 +63,26 @@ pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<
     }
     warnings.extend(risks(agent, config, now).into_iter().map(|(_, sentence)| sentence));
     warnings
+}
+
+/// Says which partitions accept no publishes and have an in-sync replica on a node that is away, and how to end the wait.
+fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<String> {
+    let waits = |(id, record): &(&PartitionId, &PartitionRecord)| {
+        let present = record.in_sync.iter().filter(|replica| metadata.is_current(replica)).count();
+        let may_return =
+            record.in_sync.iter().any(|replica| replica.node == node && !metadata.is_dead(**id, replica));
+        may_return && present < record.min_in_sync.into()
+    };
+    let count = metadata.records_of(node).filter(waits).count();
+    let address = &gone.address;
+    (count > 0).then(|| {
+        format!(
+            "{count} partitions accept no publishes, and wait for node {} ({address}), which has in-sync replicas of them. \
+             Start it again. If it is permanently gone, 'multibeam cluster remove {address}' ends the wait, and gives up any \
+             messages that only this node has.",
+            hex(node.0)
+        )
+    })
 }
 
 fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {

@@ -30,8 +30,12 @@ pub struct LeaseStatus {
     pub excluded: bool,
     /// Number of partitions whose messages the node still copies after its start.
     pub catching_up: usize,
+    /// The node has started, and is still due a vote.
+    pub awaits_vote: bool,
     /// The node gives its partitions and clients to others, and stops.
     pub draining: bool,
+    /// The node has left the cluster for good.
+    pub drained: bool,
 }
 
 impl LeaseStatus {
@@ -39,9 +43,10 @@ impl LeaseStatus {
     #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         let copies = || format!("copying the messages of {} partitions", self.catching_up);
-        let drains = || "draining".to_owned();
+        let drains = || if self.drained { "drained" } else { "draining" }.to_owned();
         let reason = self.draining.then(drains).or_else(|| self.no_lease_reason());
-        reason.or_else(|| (self.catching_up > 0).then(copies))
+        let reason = reason.or_else(|| (self.catching_up > 0).then(copies));
+        reason.or_else(|| self.awaits_vote.then(|| "waiting to become a voter".to_owned()))
     }
 
     /// Why the node acknowledges nothing; `None` if it does.
@@ -382,7 +387,9 @@ impl<P: Platform> Reporter<P> {
             missing_for,
             isolated: agent.is_isolated(),
             excluded: agent.isolation() >= Isolation::Excluded,
-            catching_up: self.routes.catching_up(),
+            catching_up: self.routes.readiness().copying(),
+            awaits_vote: self.routes.readiness().awaits_vote(),
+            drained: self.drain.is_drained(),
             draining: self.drain.is_draining(),
         }
     }
@@ -457,7 +464,9 @@ impl ClusterMetrics {
             missing_for: Duration::ZERO,
             isolated: true,
             catching_up: 0,
+            awaits_vote: false,
             draining: false,
+            drained: false,
         };
         Self {
             certificates: None,
@@ -537,7 +546,9 @@ mod tests {
                 isolated,
                 excluded: false,
                 catching_up: 7,
+                awaits_vote: false,
                 draining: false,
+                drained: false,
             }
             .not_ready_reason()
         };

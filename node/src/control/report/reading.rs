@@ -25,6 +25,7 @@ impl<P: Platform> Reporter<P> {
             free_bytes: store.usage.map_or(0, |usage| usage.free_bytes),
             volume_bytes: store.usage.map_or(0, |usage| usage.volume_bytes),
             is_full: store.space > Space::Enough,
+            is_stalled: self.storage.is_stalled(),
             damaged_blocks: store.damaged_blocks,
             repaired_blocks: store.repaired_blocks,
         };
@@ -41,6 +42,7 @@ impl<P: Platform> Reporter<P> {
             sync_us: syncs.sum_us,
             blocks_repaired: store.repaired_blocks,
             blocks_lost: store.lost_blocks,
+            cursors_ahead: sum(Stat::CursorsAhead),
             cpu_us: usage.cpu_time.as_micros() as u64,
             latencies: Latencies::default(),
         };

@@ -7,9 +7,10 @@ use crate::control::routes::{PartitionCounts, PartitionStatus};
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Role, Status};
-use multibeam_proto::Replica;
 use multibeam_proto::cluster::Contact;
 use multibeam_proto::cluster::metadata::MemberState;
+use multibeam_proto::store::Space;
+use multibeam_proto::{Replica, Stat};
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -248,8 +249,29 @@ impl<P: Platform> Reporter<P> {
                 .iter()
                 .filter_map(|slow| self.slow_warning(slow)),
         );
+        warnings.extend(self.disk_warnings());
         warnings.extend(self.recovery_warning());
         warnings.extend(self.clock.warnings());
+        warnings
+    }
+
+    fn disk_warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let takeover = "Other replicas take over its partitions on disk if they can.";
+        if self.storage.is_stalled() {
+            warnings.push(format!("Writes to this node's disk are stalled. {takeover} Check the disk."));
+        } else if self.storage.metrics().space > Space::Enough {
+            warnings.push(format!(
+                "This node's disk is almost full. {takeover} Free some space, or enlarge the volume."
+            ));
+        }
+        let behind = self.base.total(Stat::ReplicasFallingBehind);
+        if behind > 0 {
+            warnings.push(format!(
+                "{behind} replicas of partitions that this node leads cannot catch up, because they copy more slowly than \
+                 messages are published. Check the disks and the network of the nodes with fewer in-sync replicas."
+            ));
+        }
         warnings
     }
 

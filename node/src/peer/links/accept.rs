@@ -6,7 +6,7 @@ use super::{ControlPlane, HANDSHAKES_MAX, RejectedPeer, Stream, dial};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use axum::serve::Listener;
-use multibeam_proto::cluster::LinkCheck;
+use multibeam_proto::cluster::{LinkCheck, RefusedPeer};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
@@ -80,14 +80,11 @@ impl<C: ControlPlane> Accept<C> {
         control.links().table.borrow_mut().accepted -= 1;
     }
 
-    /// Waits until the identity of the peer is proven. For that, this node dials the known address of the peer. The
+    /// Waits until the identity of the peer is proven, and no other process contests it. For that, this node dials the known address of the peer. The
     /// peer has already been sent LINK_WELCOME, because it may be waiting for this node in the same way.
     async fn prove(&self, established: &Established) -> Result<(), Failed> {
         let control = &self.control;
-        let is_unproven = || {
-            let agent = control.agent().borrow();
-            agent.check_link(&established.link(control)) == LinkCheck::Unproven
-        };
+        let is_unproven = || matches!(established.check(control), LinkCheck::Unproven | LinkCheck::Contested);
         if !is_unproven() {
             return Ok(());
         }
@@ -104,8 +101,13 @@ impl<C: ControlPlane> Accept<C> {
         };
         let proven = self.in_time(proven).await;
         dial::end_proof(control, established.peer.disk, &addresses);
-        let error = HandshakeError::Unproven(established.peer.node);
-        proven.ok_or(Failed { peer: Some(established.peer.node), error })
+        let node = established.peer.node;
+        let error = if established.check(control) == LinkCheck::Contested {
+            HandshakeError::Rejected(RefusedPeer::DuplicateNodeId(node))
+        } else {
+            HandshakeError::Unproven(node)
+        };
+        proven.ok_or(Failed { peer: Some(node), error })
     }
 
     fn end_handshake(&self) {

@@ -58,13 +58,35 @@ pub(super) struct Established {
 
 impl Established {
     pub(super) fn link<C: ControlPlane>(&self, control: &C) -> PeerLink<'_> {
-        PeerLink {
-            peer: &self.peer,
-            address: &self.address,
-            dialled: self.dialled,
-            certified: control.links().tls().is_some(),
-            configured: control.links().settings.names(&self.address),
-        }
+        peer_link(control, &self.peer, &self.address, self.dialled)
+    }
+
+    /// Whether the connection may be used now.
+    pub(super) fn check<C: ControlPlane>(&self, control: &C) -> LinkCheck {
+        control.agent().borrow().check_link(&self.link(control), control.links().platform.now())
+    }
+}
+
+/// Describes a connection for the agent.
+pub(super) fn peer_link<'a, C: ControlPlane>(
+    control: &C,
+    peer: &'a Identity,
+    address: &'a str,
+    dialled: bool,
+) -> PeerLink<'a> {
+    let links = control.links();
+    let agent = control.agent().borrow();
+    let is_address_vacated = agent.incumbent(peer).is_none_or(|(disk, address)| {
+        let is_never_dialled = address == agent.node_identity().address || !links.settings.may_dial(address);
+        is_never_dialled || links.table.borrow().is_vacated(address, disk)
+    });
+    PeerLink {
+        peer,
+        address,
+        dialled,
+        certified: links.tls().is_some(),
+        configured: links.settings.names(address),
+        is_address_vacated,
     }
 }
 
@@ -135,7 +157,7 @@ pub(super) async fn run<C: ControlPlane>(
     stream: MaybeTls<Stream<C>>,
     established: Established,
 ) -> Ended {
-    let checked = control.agent().borrow().check_link(&established.link(control));
+    let checked = established.check(control);
     let has_moved = control.agent().borrow().node_identity().cluster.succeeds(established.peer.cluster)
         || control.is_withdrawn();
     if has_moved || !matches!(checked, LinkCheck::Accepted(_)) {
@@ -167,9 +189,11 @@ async fn run_control<C: ControlPlane>(
         weight: established.weight,
         zone: &established.zone,
         store: established.store,
+        cluster_name: &control.links().settings.cluster_name,
     };
     let hello = (!established.dialled).then_some(&hello);
-    control.agent().borrow_mut().handle_link_opened(&established.link(control), hello, now);
+    let link = established.link(control);
+    control.agent().borrow_mut().handle_link_opened(&link, hello, now);
     let node = &control.links().node;
     let peer = hex(established.peer.node.0);
     let dialled = established.dialled;

@@ -166,7 +166,15 @@ impl<C: ControlPlane> Dialler<C> {
     async fn run(self) {
         let mut pause = PAUSE_MIN;
         while self.wait_until_due().await {
-            let (last_error, is_lasting) = match self.dial().await {
+            let dialled = self.dial().await;
+            if self.purpose == LinkPurpose::Control
+                && dialled.is_err()
+                && !self.target.has_failed.replace(true)
+            {
+                // A peer may wait to take the place of the node at this address.
+                self.control.progress().notify_waiters();
+            }
+            let (last_error, is_lasting) = match dialled {
                 Ok((ended, lasted)) => {
                     pause = self.pause_after(&ended, lasted, pause);
                     (ended.to_string(), None)
@@ -402,6 +410,7 @@ impl<C: ControlPlane> Dialler<C> {
         let target = &self.target;
         target.disk.set(Some(established.peer.disk));
         target.is_own.set(false);
+        target.has_failed.set(false);
         target.connected_to.set(Some(at));
         target.name.worked_at(at);
         if target.misdirected_to().is_some() {

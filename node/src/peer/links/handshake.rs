@@ -1,10 +1,11 @@
 //! Link handshake: LINK_HELLO and LINK_WELCOME, and the check whether to accept the peer.
 
-use super::connection::Established;
+use super::connection::{Established, peer_link};
 use super::{ACCEPTED_MAX, ControlPlane};
 use crate::peer::hex;
 use crate::peer::link_tls::LinkTlsError;
-use multibeam_proto::cluster::{HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
+use crate::platform::Platform;
+use multibeam_proto::cluster::{Claim, HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{
     ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
@@ -37,6 +38,9 @@ pub(super) enum HandshakeError {
         .0.0
     )]
     Unproven(NodeId),
+    /// This node has dialled a process while another one with its node id may still answer.
+    #[error("answers as node {:016x}, which the cluster knows at another address", .0.0)]
+    Contested(NodeId),
     #[error("this node has reached its limit of links")]
     Full,
     #[error("can't write to this node's data directory: {0}")]
@@ -78,7 +82,7 @@ impl HandshakeError {
             | Self::Unproven(_)
             | Self::Full
             | Self::Store(_) => true,
-            Self::Io(_) | Self::Closed | Self::Changed => false,
+            Self::Io(_) | Self::Closed | Self::Changed | Self::Contested(_) => false,
         }
     }
 
@@ -92,8 +96,19 @@ impl HandshakeError {
 /// The decoded handshake frame of the peer.
 struct HandshakeFrame {
     identity: Identity,
-    hello: Option<(LinkPurpose, String, String, u16, String, StoreId)>,
+    hello: Option<Hello>,
     welcome: Option<LinkWelcome>,
+}
+
+/// The fields of [`LinkHello`] beside the identity.
+struct Hello {
+    purpose: LinkPurpose,
+    address: String,
+    clients: String,
+    weight: u16,
+    zone: String,
+    store: StoreId,
+    cluster_name: String,
 }
 
 /// The dialling side.
@@ -115,12 +130,19 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         weight: own.weight.into(),
         zone: &own.zone,
         store: own.store,
+        cluster_name: &control.links().settings.cluster_name,
     };
     // Later reports on other connections may overtake the answer.
     let witness = control.witness().borrow().clone();
     send(stream, &LinkPayload::Hello(hello)).await?;
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
+    // A duplicate has no say in whether this node's disk is out of date.
+    match check_claim(control, &received.identity, address, true) {
+        Claim::Accepted => {}
+        Claim::Contested => return Err(HandshakeError::Contested(received.identity.node)),
+        Claim::Refused(refused) => return Err(HandshakeError::Rejected(refused)),
+    }
     check_welcome(control, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
     let invited = control.links().settings.names(address);
     if let Some(cluster_id) = check_peer(control, &received.identity, invited)? {
@@ -137,8 +159,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         store: StoreId::default(),
         input,
     };
-    let checked = control.agent().borrow().check_link(&established.link(control));
-    if checked == LinkCheck::Unproven {
+    if established.check(control) == LinkCheck::Unproven {
         return Err(HandshakeError::Unproven(established.peer.node));
     }
     Ok(established)
@@ -154,13 +175,20 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     if control.is_withdrawn() {
         return Err(HandshakeError::Closed.into());
     }
-    let Some((purpose, address, clients, weight, zone, store)) = received.hello else {
+    let Some(Hello { purpose, address, clients, weight, zone, store, cluster_name }) = received.hello else {
         return Err(HandshakeError::NotALink.into());
     };
     let invited = control.links().settings.names(&address);
     let full = control.links().table.borrow().accepted >= ACCEPTED_MAX;
-    let checked =
-        if full { Err(HandshakeError::Full) } else { check_peer(control, &received.identity, invited) };
+    let checked = if full {
+        Err(HandshakeError::Full)
+    } else if cluster_name != control.links().settings.cluster_name {
+        Err(reject(control, RefusedPeer::OtherClusterName))
+    } else if let Claim::Refused(refused) = check_claim(control, &received.identity, &address, false) {
+        Err(reject(control, refused))
+    } else {
+        check_peer(control, &received.identity, invited)
+    };
     let joined = checked.and_then(|adopted| match adopted {
         Some(cluster_id) if control.links().tls().is_some() => {
             join_cluster(control, &received.identity, cluster_id)
@@ -224,8 +252,7 @@ fn check_welcome<C: ControlPlane>(
         return Err(HandshakeError::Changed);
     }
     if welcome.disk_writes < witness.writes(disk) {
-        control.links().counters.borrow_mut().peers_rejected += 1;
-        return Err(HandshakeError::Rejected(RefusedPeer::RolledBack(node)));
+        return Err(reject(control, RefusedPeer::RolledBack(node)));
     }
     Ok(())
 }
@@ -240,12 +267,24 @@ fn check_peer<C: ControlPlane>(
     let adopted = match agent.check_peer(peer, invited) {
         HandshakeVerdict::Accepted => None,
         HandshakeVerdict::Adopt(adopted) => Some(adopted),
-        HandshakeVerdict::Refused(refused) => {
-            control.links().counters.borrow_mut().peers_rejected += 1;
-            return Err(HandshakeError::Rejected(refused));
-        }
+        HandshakeVerdict::Refused(refused) => return Err(reject(control, refused)),
     };
     if agent.has_capacity(peer.disk) { Ok(adopted) } else { Err(HandshakeError::Full) }
+}
+
+/// Checks whether a peer is a duplicate of another node. [`check_peer`] deals with this node's own id, and with other clusters.
+fn check_claim<C: ControlPlane>(control: &C, peer: &Identity, address: &str, dialled: bool) -> Claim {
+    let agent = control.agent().borrow();
+    let own = agent.node_identity();
+    if peer.node == own.node || ![own.cluster, ClusterId::default()].contains(&peer.cluster) {
+        return Claim::Accepted;
+    }
+    agent.check_claim(&peer_link(control, peer, address, dialled), control.links().platform.now())
+}
+
+fn reject<C: ControlPlane>(control: &C, refused: RefusedPeer) -> HandshakeError {
+    control.links().counters.borrow_mut().peers_rejected += 1;
+    HandshakeError::Rejected(refused)
 }
 
 fn join_cluster<C: ControlPlane>(
@@ -296,24 +335,17 @@ async fn read_frame<S: AsyncRead + Unpin>(
                     LinkPayload::Welcome(welcome) => {
                         HandshakeFrame { identity: welcome.identity, hello: None, welcome: Some(welcome) }
                     }
-                    LinkPayload::Hello(LinkHello {
-                        identity,
-                        purpose,
-                        address,
-                        clients,
-                        weight,
-                        zone,
-                        store,
-                    }) => {
-                        let hello = Some((
-                            purpose,
-                            address.to_owned(),
-                            clients.to_owned(),
-                            weight,
-                            zone.to_owned(),
-                            store,
-                        ));
-                        HandshakeFrame { identity, hello, welcome: None }
+                    LinkPayload::Hello(hello) => {
+                        let owned = Hello {
+                            purpose: hello.purpose,
+                            address: hello.address.to_owned(),
+                            clients: hello.clients.to_owned(),
+                            weight: hello.weight,
+                            zone: hello.zone.to_owned(),
+                            store: hello.store,
+                            cluster_name: hello.cluster_name.to_owned(),
+                        };
+                        HandshakeFrame { identity: hello.identity, hello: Some(owned), welcome: None }
                     }
                     LinkPayload::Bye(bye) => {
                         return Err(HandshakeError::RejectedByPeer(bye.detail.to_owned()));

@@ -36,6 +36,10 @@ pub struct PartitionInfo {
     pub dead: usize,
     /// Whether this node should have no replica, and all nodes that should are in sync.
     pub is_elsewhere: bool,
+    /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19).
+    pub keeps_log: bool,
+    /// The process of this node that was a member before this one, if it had the same store (D18).
+    pub predecessor: Option<multibeam_wire::link::Incarnation>,
 }
 
 impl PartitionInfo {

@@ -72,6 +72,10 @@ stats! {
     ValueBytes "value_bytes" Gauge,
     /// Last values that wait to be stored again, because a change of the topic classes has moved their topics.
     ValuesMoving "values_moving" Gauge,
+    /// Replicas on other nodes that cannot catch up with a partition that this node leads, because they copy too slowly.
+    ReplicasFallingBehind "replicas_falling_behind" Gauge,
+    /// Subscriptions to partitions on disk that were refused because their cursor is past the end of the partition.
+    CursorsAhead "cursors_ahead" Count,
     /// Memory in bytes for the sequence numbers that are kept to detect duplicate publishes. The setting
     /// dedup_bytes_per_shard_max limits it.
     DedupBytes "dedup_bytes" Gauge,

@@ -5,6 +5,7 @@
 
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
 use crate::broker::log::losses::Losses;
+use crate::broker::mail::store::WriteFault;
 use multibeam_wire::{Generation, Offset, ProducerId};
 use smol_str::SmolStr;
 use std::sync::Arc;
@@ -101,14 +102,17 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     ///
     /// Its log goes on to `end`, with entries from the leader of `tail_epoch`. Only replicas on disk use these two (D9).
     Have { generation: Generation, commit: Offset, tail_epoch: u64, end: Offset },
-    /// Leader → replica: a snapshot chunk with committed state that the replica lacks. Answered by `Have`.
+    /// Leader → replica: a snapshot chunk with committed state that the replica lacks. Answered by `Have`. A replica on
+    /// disk answers with `Copied`, unless the leader has to go back.
     Snapshot { generation: Generation, leader_epoch: u64, chunk: SnapshotChunk<E> },
     /// Leader → replica: all entries after `commit`. They replace what the replica has there.
     Open { generation: Generation, leader_epoch: u64, commit: Offset, entries: Vec<E> },
     /// Leader → replica: the next entries, and the new commit offset.
     Entries { commit: Offset, entries: Vec<E> },
-    /// Replica → leader: it has all entries up to `last`. If its disk is stalled, it would hold up the next entry.
-    Ack { leader_epoch: u64, last: Offset, is_disk_stalled: bool },
+    /// Replica → leader: it has all entries up to `last`. With a `fault`, it may not be able to store the next one.
+    Ack { leader_epoch: u64, last: Offset, fault: Option<WriteFault> },
+    /// Replica on disk → leader: it has synced the snapshot up to this offset.
+    Copied { to: Offset },
     /// Replica → leader: it has accepted a later leader.
     Refused { accepted_epoch: u64 },
     /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to delete its messages.
@@ -138,11 +142,18 @@ impl<E> ReplicaMessage<E> {
             Self::Entries { commit, entries } => {
                 ReplicaMessage::Entries { commit, entries: entries.into_iter().map(entry).collect() }
             }
-            Self::Ack { leader_epoch, last, is_disk_stalled } => {
-                ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled }
-            }
+            Self::Ack { leader_epoch, last, fault } => ReplicaMessage::Ack { leader_epoch, last, fault },
+            Self::Copied { to } => ReplicaMessage::Copied { to },
             Self::Refused { accepted_epoch } => ReplicaMessage::Refused { accepted_epoch },
         }
+    }
+}
+
+impl SnapshotChunk {
+    /// The size of its messages and last values.
+    pub(crate) fn bytes(&self) -> usize {
+        let retained = self.retained.iter().map(|retained| &retained.entry);
+        retained.chain(self.values.iter().map(|(_, value)| value)).map(|entry| entry.bytes()).sum()
     }
 }
 

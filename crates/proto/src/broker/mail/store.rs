@@ -2,8 +2,10 @@
 //!
 //! A shard has one [`Write`] in flight at a time, and a few [`Read`]s. Each request has a reserved reply slot.
 
+mod health;
 mod shares;
 
+pub use health::{WriteFault, WriteHealth};
 pub(crate) use shares::UserCells;
 pub use shares::{RefusedUsers, UserAmounts};
 
@@ -11,6 +13,7 @@ use super::replica_message::SnapshotChunk;
 use crate::broker::base::entry::{Clock, Entry};
 use crate::broker::log::{Page, PageRequest, hash};
 use crate::class::{ClassSet, PartitionId};
+use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, Offset};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -67,6 +70,8 @@ pub enum Change {
     Snapshot(Box<SnapshotChunk>),
     /// The node has no replica of the partition any more.
     Delete,
+    /// The replica keeps its messages, and they belong to this generation from now on (D19).
+    Relabel(Generation),
 }
 
 /// A request for committed messages.
@@ -117,7 +122,7 @@ pub struct Damage {
 pub enum Space {
     #[default]
     Enough,
-    /// Only the reserve is left. Leaders refuse publishes.
+    /// Only the reserve is left. Leaders hand their partitions over, or refuse publishes.
     Low,
     /// Half of the reserve is used as well. Replicas take no more entries, so their leaders drop them.
     Full,
@@ -127,8 +132,8 @@ pub enum Space {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StoreStatus {
     pub space: Space,
-    /// A write has been waiting for the disk for [`crate::replication::REPLICA_STALL_MAX`]. Leaders then hand their partitions over.
-    pub is_stalled: bool,
+    /// Why the partitions should not depend on this store now.
+    pub fault: Option<WriteFault>,
     /// The users that have used up their share of the space. Leaders refuse their publishes.
     pub refused_bytes: RefusedUsers,
     /// The users that have used up their share of the topics. Leaders refuse their publishes to topics that are not known.
@@ -166,6 +171,8 @@ pub struct RestoredReplica {
     /// The committed state without its messages, which stay on disk.
     pub committed: SnapshotChunk,
     pub tail: VecDeque<Arc<Entry>>,
+    /// The process that has closed the store in order while this replica was proven (D18).
+    pub closed_by: Option<Incarnation>,
 }
 
 impl RestoredReplica {
@@ -177,3 +184,18 @@ impl RestoredReplica {
 
 /// The replicas that the store had when the node started.
 pub type Restored = BTreeMap<PartitionId, RestoredReplica>;
+
+/// How far the log of a replica goes, as far as it is synced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogExtent {
+    pub generation: Generation,
+    pub commit: Offset,
+    /// The `leader_epoch` of the leader that the entries after `commit` are from.
+    pub tail_epoch: u64,
+    pub end: Offset,
+    /// The size of its committed messages.
+    pub bytes: u64,
+}
+
+/// The replicas of a store that have had a message.
+pub type LogExtents = BTreeMap<PartitionId, LogExtent>;

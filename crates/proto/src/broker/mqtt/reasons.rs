@@ -7,11 +7,19 @@ use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
 /// code, so the connection is closed instead.
 pub(super) const fn is_temporary(code: ErrorCode) -> bool {
     use ErrorCode::{
-        CursorAhead, Deadline, DedupExpired, NumberPassed, NumberReused, Offline, PredecessorFailed,
+        CursorAhead, Deadline, DedupExpired, DiskStalled, NumberPassed, NumberReused, Offline,
+        PredecessorFailed,
     };
     matches!(
         code,
-        Offline | Deadline | NumberPassed | NumberReused | DedupExpired | CursorAhead | PredecessorFailed
+        Offline
+            | DiskStalled
+            | Deadline
+            | NumberPassed
+            | NumberReused
+            | DedupExpired
+            | CursorAhead
+            | PredecessorFailed
     )
 }
 

@@ -4,15 +4,16 @@
 //! lease matters: whatever was committed may be acknowledged and delivered at any later time.
 
 use super::dedup::Verdict;
-use super::replication::{Committed, Entry};
+use super::replication::{Committed, Entry, Writability};
 use super::requests::REPLY_SLOT_MAX;
-use super::state::{InTail, Progress, Publish};
+use super::state::{AppliedSnapshot, InTail, Progress, Publish};
 use super::{Origin, Partitions, Reply};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::command::{Attempt, Predecessor, PublishRefusal, RuntimeCommand, Stored};
+use crate::broker::mail::store::WriteFault;
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
@@ -80,7 +81,14 @@ impl Partitions<'_> {
                 );
                 Advance::Appended
             }
-            Ok(None) if is_late || is_full => self.refuse_waiting(partition, ErrorCode::Offline),
+            Ok(None) if is_late || is_full => {
+                let writability = self.state.known(partition).replication.writability(now);
+                let is_stalled = writability == Writability::Blocked(WriteFault::Stalled);
+                self.refuse_waiting(
+                    partition,
+                    if is_stalled { ErrorCode::DiskStalled } else { ErrorCode::Offline },
+                )
+            }
             Ok(None) => Advance::Waits { leads },
             Err(code) => self.refuse_waiting(partition, code),
         }
@@ -162,7 +170,13 @@ impl Partitions<'_> {
                 return Ok(replication.acked());
             }
         }
-        if let Err(code) = self.check_capacity(partition, &entry) {
+        let replication = &self.state.known(partition).replication;
+        let is_disk_full = match replication.is_on_disk().then(|| replication.writability(now)) {
+            Some(Writability::HandingOver | Writability::Blocked(WriteFault::Stalled)) => return Ok(None),
+            Some(Writability::Blocked(_)) => true,
+            Some(Writability::Writable) | None => false,
+        };
+        if let Err(code) = self.check_capacity(partition, &entry, is_disk_full) {
             self.state.known(partition).note_full(producer, number);
             return Err(code);
         }
@@ -187,12 +201,18 @@ impl Partitions<'_> {
             || self.state.producers.has_reached(history, producer, number)
     }
 
+    /// `is_disk_full` says whether the partition depends on a replica whose disk is full.
     #[inline]
-    fn check_capacity(&mut self, partition: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
+    fn check_capacity(
+        &mut self,
+        partition: PartitionId,
+        entry: &Entry,
+        is_disk_full: bool,
+    ) -> Result<(), ErrorCode> {
         if self.state.known(partition).replication.is_on_disk() {
             let is_known =
                 || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
-            self.state.storage.check_capacity(entry, is_known)?;
+            self.state.storage.check_capacity(entry, is_disk_full, is_known)?;
         }
         if entry.properties.is_last_value
             && !self.logs.values.has_capacity(partition, entry, self.logs.budgets.values)
@@ -277,6 +297,7 @@ impl Partitions<'_> {
                 }
             }
             Committed::Reset(_) | Committed::Restored(..) => known.reset(),
+            Committed::Relabelled(_) => known.applied_snapshot = AppliedSnapshot::default(),
             Committed::Snapshot(_) => {}
         }
         Some(committed)

@@ -122,7 +122,7 @@ impl Partitions<'_> {
         now: Time,
     ) -> Option<Option<ReplicaMessage>> {
         let mut chunk = match self.state.table.get(partition)?.replication.snapshot_needed(to) {
-            Some(after) => Some(self.next_chunk(partition, after, now)?),
+            Some(after) => Some(self.next_chunk(partition, to, after, now)?),
             None => None,
         };
         Some(self.state.known(partition).replication.poll_message(to, |_| chunk.take().unwrap_or_default()))

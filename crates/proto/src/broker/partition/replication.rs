@@ -23,21 +23,24 @@ mod leader;
 mod on_disk;
 mod pace;
 mod proof;
+mod transfer;
 
 pub use crate::broker::base::entry::Entry;
 pub use crate::broker::base::routes::{PartitionInfo, Proposal};
 pub use crate::broker::mail::replica_message::{EntryId, ReplicaMessage, Retained, SnapshotChunk};
-pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX};
+pub use leader::{
+    HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX, Writability,
+};
 pub use pace::{PROBATION_MAX, STEP as PROBE_STEP, SlowReplicas};
 
-use crate::broker::mail::store::Change;
+use crate::broker::mail::store::{Change, WriteFault};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use durability::{Durability, Leave};
 use leader::{Leader, TailRange};
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{Generation, Offset};
+use multibeam_wire::{Generation, Offset, Position};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -48,6 +51,8 @@ pub enum Committed {
     Reset(Generation),
     /// The replica continues with the state that its node's store has: a generation, and all of its snapshot but the messages.
     Restored(Generation, SnapshotChunk),
+    /// A new generation begins that keeps the messages up to this position, which are on disk (D19).
+    Relabelled(Position),
     Snapshot(SnapshotChunk),
     Entry(Offset, Arc<Entry>),
 }
@@ -119,7 +124,7 @@ impl Replication {
     #[must_use]
     pub fn polled(&self) -> Offset {
         match self.changes.front() {
-            Some(Committed::Reset(_) | Committed::Restored(..)) => Offset(0),
+            Some(Committed::Reset(_) | Committed::Restored(..) | Committed::Relabelled(_)) => Offset(0),
             Some(Committed::Snapshot(chunk)) => chunk.from,
             Some(Committed::Entry(..)) | None => self.applied,
         }
@@ -157,9 +162,9 @@ impl Replication {
             };
             disk.leave = info.leader.filter(|_| info.is_elsewhere).map(leave);
         }
+        self.check_close(info.predecessor);
         if !leads {
             self.leader = None;
-
             return;
         }
         if self.leader.as_ref().is_none_or(|leader| leader.epoch() != info.leader_epoch) {
@@ -172,14 +177,19 @@ impl Replication {
             self.source = None;
             // An acknowledgement that is sent after `now` would let the former leader commit for too long, see `HandOver`.
             self.answers.clear();
+            if info.keeps_log && !mutations::on(Mutation::BestCopyDiscarded) {
+                self.relabel(info.generation);
+            }
             self.begin(info.generation);
             if mutations::on(Mutation::InheritedTailCommitted) {
                 self.commit = self.end();
             }
-            self.leader = Some(Leader::new(self.own, self.is_proven(), now));
+            self.leader = Some(Leader::new(self.own, self.is_on_disk(), self.is_proven(), now));
         }
         let end = self.end();
+        let fault = self.write_fault();
         if let Some(leader) = &mut self.leader {
+            leader.fault = fault;
             leader.update(info, &self.connected, end, now);
         }
         self.check_proof();
@@ -248,8 +258,8 @@ impl Replication {
                     self.leader = None;
                     self.source = None;
                     self.begin(generation);
-                    self.apply_chunk(chunk);
-                    self.answer_have(from.node, generation);
+                    let is_applied = self.apply_chunk(chunk);
+                    self.answer_chunk(from.node, is_applied);
                 }
             }
             ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {
@@ -263,19 +273,22 @@ impl Replication {
             ReplicaMessage::Have { generation, commit, tail_epoch, end } => {
                 let commit = if generation == self.generation { commit } else { Offset(0) };
                 let is_ahead = end > Offset(0) && (generation, tail_epoch, end) > self.log_end();
-                let is_on_disk = self.is_on_disk();
                 if let Some(leader) = &mut self.leader {
                     leader.has(from, commit, self.applied, now);
-                    if is_on_disk {
-                        leader.handle_have_on_disk(from, is_ahead);
-                    }
+                    leader.handle_have_on_disk(from, is_ahead);
                 }
                 self.check_proof();
             }
-            ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled } => {
+            ReplicaMessage::Copied { to } => {
+                let readable = self.readable().offset;
+                if let Some(leader) = &mut self.leader {
+                    leader.copied(from, to, readable, self.applied, now);
+                }
+            }
+            ReplicaMessage::Ack { leader_epoch, last, fault } => {
                 let tail = TailRange { applied: self.applied, end: self.end() };
                 if let Some(leader) = &mut self.leader {
-                    leader.acked(from, leader_epoch, last, is_disk_stalled, tail, now);
+                    leader.acked(from, leader_epoch, last, fault, tail, now);
                 }
             }
             ReplicaMessage::Refused { accepted_epoch } => {
@@ -311,13 +324,17 @@ impl Replication {
         self.answer(to, ReplicaMessage::Have { generation, commit, tail_epoch, end });
     }
 
-    /// Applies a snapshot chunk. The tail after it is kept, because the record may already list this replica as in sync.
-    fn apply_chunk(&mut self, mut chunk: SnapshotChunk) {
+    /// Applies a snapshot chunk. The tail after it is kept, because the record may already list this replica as in sync. Returns
+    /// false if the replica still lacks some of the chunk.
+    fn apply_chunk(&mut self, mut chunk: SnapshotChunk) -> bool {
         debug_assert!(self.applied == self.commit, "committed entries have to be applied first");
-        // A chunk that begins later was read before this replica was deleted.
+        if chunk.to <= self.applied {
+            return true;
+        }
+        // A chunk that begins later follows a refused one, or was read before this replica was deleted.
         let is_unusable = self.is_on_disk() && (chunk.from > self.applied || !chunk.is_ordered());
-        if chunk.to <= self.applied || is_unusable || self.refuses_up_to(chunk.to) {
-            return;
+        if is_unusable || self.refuses_up_to(chunk.to) {
+            return false;
         }
         chunk.from = chunk.from.max(self.applied);
         chunk.retained.retain(|retained| retained.offset > self.applied);
@@ -333,6 +350,7 @@ impl Replication {
         self.applied = chunk.to;
         self.commit = chunk.to;
         self.changes.push_back(Committed::Snapshot(chunk));
+        true
     }
 
     /// R4: replaces everything after the commit offset by the leader's tail.
@@ -347,12 +365,7 @@ impl Replication {
         self.accepted_epoch = leader_epoch;
         self.leader = None;
         self.begin(generation);
-        // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10).
-        let trusted_to = if self.is_proven() || mutations::on(Mutation::UnprovenTailTrusted) {
-            self.end()
-        } else {
-            self.commit
-        };
+        let trusted_to = if self.may_commit_tail() { self.end() } else { self.commit };
         if commit > trusted_to || self.refuses_up_to(Offset(commit.0.saturating_add(entries.len() as u64))) {
             // The leader believed this replica to be in sync, or able to take entries.
             self.source = None;
@@ -376,6 +389,8 @@ impl Replication {
         if let Some(disk) = &mut self.disk {
             let entries = self.tail.iter().skip((kept.0 - self.applied.0) as usize).cloned().collect();
             disk.record(Change::Open { epoch: leader_epoch, after: kept, entries });
+            disk.copies_from = None;
+            disk.has_skipped_chunk = false;
         }
         self.answer_ack(from);
     }
@@ -406,11 +421,11 @@ impl Replication {
     }
 
     fn answer_ack(&mut self, to: NodeId) {
-        match self.durable() {
+        let fault = self.write_fault();
+        // A stalled replica says so at once, so that a new leader need not wait for its sync.
+        match self.durable().or((fault == Some(WriteFault::Stalled)).then_some(Offset(0))) {
             Some(last) => {
-                let leader_epoch = self.accepted_epoch;
-                let is_disk_stalled = self.is_disk_stalled();
-                self.answer(to, ReplicaMessage::Ack { leader_epoch, last, is_disk_stalled });
+                self.answer(to, ReplicaMessage::Ack { leader_epoch: self.accepted_epoch, last, fault })
             }
             // The OPEN has made any earlier answer obsolete.
             None => self.answers.retain(|(node, _)| *node != to),
@@ -475,7 +490,10 @@ impl Replication {
     #[must_use]
     pub fn snapshot_needed(&self, to: NodeId) -> Option<Offset> {
         let is_answered = self.answers.iter().any(|(node, answer)| *node == to && !self.delays(answer));
-        self.leader.as_ref().filter(|_| !is_answered)?.snapshot_needed(to, self.applied)
+        self.leader
+            .as_ref()
+            .filter(|_| !is_answered && !self.is_relabel_unsynced())?
+            .snapshot_needed(to, self.applied)
     }
 
     /// Returns the next message to a node. `make_chunk` builds the snapshot chunk that starts after an offset.
@@ -486,6 +504,9 @@ impl Replication {
     ) -> Option<ReplicaMessage> {
         if let Some(at) = self.answers.iter().position(|(node, answer)| *node == to && !self.delays(answer)) {
             return Some(self.answers.swap_remove(at).1);
+        }
+        if self.is_relabel_unsynced() {
+            return None;
         }
         let leader = self.leader.as_mut()?;
         leader.poll_message(to, self.generation, self.applied, &self.tail, make_chunk)

@@ -11,6 +11,7 @@ use crate::broker::mail::replica_message::{EMPTIED_MAX, TopicStart};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::link::NodeId;
 use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -34,6 +35,9 @@ const BYTE_INTERVAL: Duration = Duration::from_nanos(15);
 
 /// Chunks that are expensive to make take at most one part in this many of a shard's time.
 const TIME_SHARE: u32 = 4;
+
+/// With so many bytes of chunks in flight to one node, each partition of a shard waits until the node has synced its last chunk.
+const IN_FLIGHT_BYTES_MAX: usize = 12 << 20;
 
 /// Limits how fast a shard sends snapshots.
 #[derive(Debug, Default)]
@@ -80,15 +84,23 @@ impl PartitionsState {
 }
 
 impl Partitions<'_> {
-    /// The chunk that begins after an offset, unless the rate limit delays it. A chunk that commits wait for is only delayed
-    /// until the next turn.
+    /// The chunk for a node that begins after an offset, unless a limit delays it. The rate limit delays an urgent chunk only until
+    /// the next turn.
     pub(super) fn next_chunk(
         &mut self,
         partition: PartitionId,
+        to: NodeId,
         from: Offset,
         now: Time,
     ) -> Option<SnapshotChunk> {
-        let is_urgent = self.state.known(partition).replication.awaits_join();
+        let replication = &self.state.known(partition).replication;
+        let is_urgent = replication.is_snapshot_urgent(to);
+        if replication.chunk_bytes_in_flight(to) > 0
+            && self.state.replicas().map(|(_, it)| it.chunk_bytes_in_flight(to)).sum::<usize>()
+                >= IN_FLIGHT_BYTES_MAX
+        {
+            return None;
+        }
         let catch_up = &mut self.state.catch_up;
         let is_delayed = if is_urgent { catch_up.is_chunk_made } else { now < catch_up.next_at };
         if is_delayed {
@@ -105,10 +117,10 @@ impl Partitions<'_> {
         let before = self.turn.work;
         let chunk = self.read_chunk(partition, from, stored);
         let took = work::UNIT * u32::try_from(self.turn.work - before).unwrap_or(u32::MAX);
-        let retained = chunk.retained.iter().map(|retained| &retained.entry);
-        let bytes: usize =
-            retained.chain(chunk.values.iter().map(|(_, value)| value)).map(|entry| entry.bytes()).sum();
-        let bytes = bytes + chunk.kept_values.as_ref().map_or(0, Vec::len);
+        if is_on_disk && chunk.to < end {
+            self.state.storage.read_chunk(partition, Position { offset: chunk.to, ..after }, end);
+        }
+        let bytes = chunk.bytes() + chunk.kept_values.as_ref().map_or(0, Vec::len);
         self.state.catch_up.next_at = now + (BYTE_INTERVAL * bytes as u32).max(took * TIME_SHARE);
         Some(chunk)
     }
@@ -189,6 +201,20 @@ impl Partitions<'_> {
             kept_values,
             time_ms,
             last_entry: last_entry.filter(|entry| entry.offset() == to),
+        }
+    }
+
+    /// What a partition on disk has to keep in memory when its log is relabelled, as one chunk up to its commit offset (D19).
+    pub(crate) fn kept_state(&mut self, partition: PartitionId, to: Offset) -> SnapshotChunk {
+        let values = self.logs.values.after(partition, Offset(0));
+        SnapshotChunk {
+            to,
+            evicted_to: to,
+            values: values.map(|(offset, value)| (offset, Arc::clone(value))).collect(),
+            // Any value may have been deleted, so the snapshots of this replica have to list those that are left.
+            kept_values: Some(Vec::new()),
+            time_ms: self.state.known(partition).times.last_ms(),
+            ..SnapshotChunk::default()
         }
     }
 

@@ -11,7 +11,7 @@ use crate::broker::mail::command::StoreCommand;
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::mail::store::{
     Change, Context, Damage, KnownTopics, Read, ReadKind, ReadResult, Restored, Space, StoreReply,
-    StoreRequest, StoreStatus, Write,
+    StoreRequest, StoreStatus, Write, WriteFault,
 };
 use crate::class::{PartitionId, is_internal};
 use crate::time::Time;
@@ -127,26 +127,37 @@ impl Storage {
         from: Position,
         end: Offset,
     ) -> Option<SnapshotChunk> {
-        if let Some(at) = self.chunks.iter().position(|(of, after, _)| (*of, *after) == (partition, from)) {
-            return Some(*self.chunks.remove(at).2);
+        self.read_chunk(partition, from, end);
+        let at = self.chunks.iter().position(|(of, after, _)| (*of, *after) == (partition, from))?;
+        Some(*self.chunks.remove(at).2)
+    }
+
+    /// Begins to read the messages for the snapshot chunk after a position, unless they are at hand.
+    pub(super) fn read_chunk(&mut self, partition: PartitionId, from: Position, end: Offset) {
+        let is_read = self.chunks.iter().any(|(of, after, _)| (*of, *after) == (partition, from));
+        // A read of a damaged block might fail again and again. The status changes when it is repaired, and that wakes the partition.
+        if !is_read && !self.is_damaged(partition) {
+            let needs = Position { offset: Offset(from.offset.0 + 1), ..from };
+            self.read(
+                Reader::Snapshot(partition, from),
+                partition,
+                needs,
+                end,
+                ReadKind::Snapshot(from.offset),
+            );
         }
-        // The read might fail again and again. The status changes when the block is repaired, and that wakes the partition.
-        if self.is_damaged(partition) {
-            return None;
-        }
-        let needs = Position { offset: Offset(from.offset.0 + 1), ..from };
-        self.read(Reader::Snapshot(partition, from), partition, needs, end, ReadKind::Snapshot(from.offset));
-        None
     }
 
     fn is_damaged(&self, partition: PartitionId) -> bool {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }
 
-    /// Whether a leader may store a message. `is_known` says whether its topic is known to have had one.
+    /// Whether a leader may store a message. `is_disk_full` says whether it depends on a replica whose disk is full, and `is_known`
+    /// whether the topic is known to have had a message.
     pub(super) fn check_capacity(
         &self,
         entry: &Entry,
+        is_disk_full: bool,
         is_known: impl FnOnce() -> bool,
     ) -> Result<(), ErrorCode> {
         let status = &*self.status;
@@ -154,7 +165,9 @@ impl Storage {
         // Purges and the progress of groups may use half of the reserve, so that workers can go on and operators can clean up.
         let uses_reserve = || status.space < Space::Full && (entry.is_purge() || is_internal(&entry.topic));
         let is_new = |known: &Arc<KnownTopics>| !known.contains(&entry.topic) && !is_known();
-        if (status.space > Space::Enough || status.refused_bytes.contains(user)) && !uses_reserve() {
+        if (is_disk_full || status.space > Space::Enough || status.refused_bytes.contains(user))
+            && !uses_reserve()
+        {
             Err(ErrorCode::DiskFull)
         } else if status.refused_topics.contains(user) && status.known_topics.as_ref().is_some_and(is_new) {
             Err(ErrorCode::DiskTopicsMax)
@@ -223,7 +236,7 @@ impl PartitionsState {
 
     /// Whether a write has been waiting for the disk for longer than a replica may.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.storage.status.is_stalled
+        self.storage.status.fault == Some(WriteFault::Stalled)
     }
 
     pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>) {

@@ -183,6 +183,10 @@ impl Shard {
                 self.commit_next(partition, false);
                 self.turn.work = work;
             }
+            // The same holds for a log that continues in a new generation.
+            while self.partitions.has_unpolled_relabel(partition) {
+                self.commit_next(partition, false);
+            }
             self.feeds().choose_upstream(partition);
             self.partitions.queue_commit(partition);
         }

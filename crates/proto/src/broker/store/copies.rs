@@ -49,17 +49,19 @@ impl<S: Source> Reader<'_, S> {
             },
         )?;
         let (evicted_to, mut swept) = self.source.with_log(|log| {
-            let heads = log.heads.iter().take_while(|_| log.header.sweeps.removed.0 > from);
-            let swept =
-                heads.filter(|(_, head)| head.start > from).map(|(topic, head)| (head.start, topic.clone()));
-            (log.header.evicted_to, swept.collect::<Vec<_>>())
+            let listed_max = if is_repair { REPAIR_TOPICS_MAX } else { EMPTIED_MAX };
+            let mut swept = log.starts.range((Offset(from.0 + 1), SmolStr::default())..).cloned();
+            let mut listed: Vec<_> = swept.by_ref().take(listed_max + 1).collect();
+            // Topics with the same start have to be in the same chunk.
+            let last = listed.last().map(|(start, _)| *start);
+            listed.extend(swept.take_while(|(start, _)| Some(*start) == last));
+            (log.header.evicted_to, listed)
         })?;
         if swept.len() > REPAIR_TOPICS_MAX && is_repair {
             chunk.evicted_to = chunk.to;
             swept = Vec::new();
         } else if swept.len() > EMPTIED_MAX && !is_repair {
             // The other topics follow in later chunks.
-            swept.sort_unstable();
             chunk.to = chunk.to.min(swept[EMPTIED_MAX - 1].0);
             swept.retain(|(start, _)| *start <= chunk.to);
         }

@@ -7,11 +7,11 @@ use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::SnapshotChunk;
-use crate::broker::mail::store::{Change, UserAmounts, UserCells};
+use crate::broker::mail::store::{Change, LogExtent, UserAmounts, UserCells};
 use crate::class::Retention;
 use multibeam_wire::{Generation, Offset};
 use smol_str::SmolStr;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// One generation of a replica: its heads, its tail, and what was committed since the last flush.
@@ -21,6 +21,8 @@ use std::sync::Arc;
 pub struct StoredLog {
     pub(super) header: ReplicaState,
     pub(super) heads: BTreeMap<SmolStr, Head>,
+    /// The topics that have lost messages, by their log start offsets. A snapshot lists them in this order.
+    pub(super) starts: BTreeSet<(Offset, SmolStr)>,
     topics_by_user: UserAmounts,
     /// The blocks that are not flushed yet.
     pub(super) unflushed: Blocks,
@@ -44,6 +46,7 @@ impl StoredLog {
         Self {
             header: ReplicaState { generation, ..ReplicaState::default() },
             heads: BTreeMap::new(),
+            starts: BTreeSet::new(),
             topics_by_user: UserAmounts::default(),
             unflushed: Blocks::new(Offset(0), block_bytes),
             changes: Some(Summary::default()),
@@ -60,7 +63,9 @@ impl StoredLog {
         heads.retain(|_, head| !head.is_evicted(&header));
         let mut topics_by_user = UserAmounts::default();
         heads.values().for_each(|head| topics_by_user.add(head.creator, 1));
+        let shortened = heads.iter().filter(|(_, head)| head.start > Offset(0));
         Self {
+            starts: shortened.map(|(topic, head)| (head.start, topic.clone())).collect(),
             unflushed: Blocks::new(header.commit, block_bytes),
             header,
             heads,
@@ -102,6 +107,18 @@ impl StoredLog {
     #[must_use]
     pub const fn commit(&self) -> Offset {
         self.header.commit
+    }
+
+    #[must_use]
+    pub fn extent(&self) -> LogExtent {
+        let ReplicaState { generation, commit, tail_epoch, ref tail, .. } = self.header;
+        LogExtent {
+            generation,
+            commit,
+            tail_epoch,
+            end: Offset(commit.0 + tail.len() as u64),
+            bytes: self.bytes(),
+        }
     }
 
     pub fn topics(&self) -> impl ExactSizeIterator<Item = &SmolStr> {
@@ -158,6 +175,7 @@ impl StoredLog {
                 }
             }
             Change::Snapshot(chunk) => self.apply_chunk(chunk, retention),
+            Change::Relabel(generation) => self.header.generation = *generation,
             Change::Reset(_) | Change::Delete => unreachable!("the store replaces or removes the replica"),
         }
     }
@@ -238,8 +256,14 @@ impl StoredLog {
     fn set_head(&mut self, topic: SmolStr, head: Head) {
         self.changes().heads.insert(topic.clone(), head);
         self.topics_by_user.add(head.creator, 1);
-        if let Some(before) = self.heads.insert(topic, head) {
+        let before = self.heads.insert(topic.clone(), head);
+        if let Some(before) = before {
             self.topics_by_user.subtract(before.creator, 1);
+        }
+        let start_before = before.map_or(Offset(0), |before| before.start);
+        if head.start != start_before {
+            self.starts.remove(&(start_before, topic.clone()));
+            self.starts.insert((head.start, topic));
         }
     }
 
@@ -263,7 +287,10 @@ impl StoredLog {
     /// Evicts the heads of the topics without messages. Subscribers whose cursor is before the last of them get a gap.
     pub fn evict_empty_topics(&mut self) {
         let evicted = self.heads.extract_if(.., |_, head| head.is_empty());
-        let evicted = evicted.inspect(|(_, head)| self.topics_by_user.subtract(head.creator, 1));
+        let evicted = evicted.inspect(|(topic, head)| {
+            self.topics_by_user.subtract(head.creator, 1);
+            self.starts.remove(&(head.start, topic.clone()));
+        });
         if let Some(last) = evicted.map(|(_, head)| head.last).max() {
             self.header.evicted_to = self.header.evicted_to.max(last);
             self.changes();

@@ -176,6 +176,6 @@ impl Summary {
             last_entry,
             ..SnapshotChunk::default()
         };
-        RestoredReplica { generation, tail_epoch, committed, tail: self.header.tail }
+        RestoredReplica { generation, tail_epoch, committed, tail: self.header.tail, closed_by: None }
     }
 }

@@ -279,11 +279,12 @@ impl Subscriptions<'_> {
         if ready.is_empty() && unreachable.is_empty() {
             return Ok(());
         }
-        if ready.iter().any(|(_, sub)| self.is_ahead(sub)) {
+        if let Some((_, ahead)) = ready.iter().find(|(_, sub)| self.is_ahead(sub)) {
             if !self.state.is_end_final {
                 self.state.ahead.push((id, subscription));
                 return Ok(());
             }
+            self.count_cursor_ahead(ahead.log);
             self.end(id, subscription);
             return Err(ErrorCode::CursorAhead);
         }
@@ -532,10 +533,17 @@ impl Subscriptions<'_> {
             };
             if let Some(sub) = self.clients.sub(subscriber).filter(is_ahead).copied() {
                 let id = self.clients.id(subscriber.client);
+                self.count_cursor_ahead(slot);
                 self.end(id, sub.id);
                 self.report_refusal(id, sub.request(), ErrorCode::CursorAhead);
             }
         }
+    }
+
+    /// On disk, such a cursor may mean that the volumes were restored from snapshots, and that positions are used again.
+    fn count_cursor_ahead(&mut self, slot: LogSlot) {
+        let is_on_disk = self.turn.is_on_disk(self.logs[slot].partition.class);
+        self.turn.stats.add(Stat::CursorsAhead, is_on_disk.into());
     }
 
     /// Requests the state again if a subscription still waits that has come after the last request.

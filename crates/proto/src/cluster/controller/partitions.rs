@@ -1,5 +1,6 @@
 //! Partition records that need a leader, a new generation, or to be created.
 
+use super::copies::{Copies, best_copy};
 use super::{ControllerInput, OPS_MAX};
 use crate::class::PartitionId;
 use crate::cluster::assignment::Assignment;
@@ -16,11 +17,11 @@ pub(super) struct Partitions {
     assignment: Assignment,
     /// Epoch of metadata in which all records were found complete.
     settled: Option<u64>,
-    /// Partitions that may still have a replica, and since when this controller has found none of them among the
-    /// members.
+    /// Partitions without an in-sync replica among the members, and since when this controller has seen that.
     offline: BTreeMap<PartitionId, Time>,
     /// The offline partitions that an operator has abandoned, so that they do not wait any longer.
     abandoned: BTreeSet<PartitionId>,
+    pub(super) copies: Copies,
 }
 
 impl Partitions {
@@ -89,21 +90,24 @@ impl Partitions {
                 };
                 // The same holds for messages on disk (D12).
                 let is_on_disk = metadata.is_on_disk(*id) && !mutations::on(Mutation::DiskAbandoned);
-                let since = if is_overdue(&since) && (is_on_disk || record.in_sync.iter().any(is_kept)) {
-                    now
-                } else {
-                    since
+                let is_protected = !is_dead && (is_on_disk || record.in_sync.iter().any(is_kept));
+                let since = if is_overdue(&since) && is_protected { now } else { since };
+                offline.insert(*id, since);
+                // A node that is away may have the best of the copies that were not in sync.
+                let may_have_copy = || {
+                    let replicas = metadata.classes().map_or(1, |classes| classes.class(id.class).replicas);
+                    is_on_disk && replicas > 1 && metadata.has_absent_nodes()
                 };
-                if !is_dead {
-                    offline.insert(*id, since);
+                let is_given_up = (is_dead && !may_have_copy())
+                    || is_overdue(&since)
+                    || self.abandoned.contains(id)
+                    || (!is_on_disk && mutations::on(Mutation::AbandonedAtOnce));
+                if !is_given_up {
+                    return None;
                 }
-                let reason = match is_dead {
-                    true => RenewReason::Dead,
-                    false if is_overdue(&since) || self.abandoned.contains(id) => RenewReason::Away,
-                    false if !is_on_disk && mutations::on(Mutation::AbandonedAtOnce) => RenewReason::Away,
-                    false => return None,
-                };
-                renew(metadata, assignment, *id, record, reason)
+                let best =
+                    if is_on_disk { best_copy(*id, record, self.copies.of_all(metadata)?) } else { None };
+                renew(metadata, assignment, *id, record, best)
             });
             if ops.len() < OPS_MAX {
                 ops.extend(op);
@@ -121,7 +125,7 @@ impl Partitions {
             let Some(leader) = in_sync.first().map(|replica| replica.node) else { break };
             ops.push(Op::Create { partition, leader, in_sync });
         }
-        if ops.is_empty() {
+        if ops.is_empty() && !self.copies.is_wanted() {
             self.settled = Some(input.metadata.epoch());
         }
         refused
@@ -142,14 +146,27 @@ fn elect(
     Some(Op::Elect { partition, if_epoch: record.partition_epoch, leader })
 }
 
+/// Begins a new generation, with the log of the member that has the `best` copy or else without messages.
 fn renew(
     metadata: &ClusterMetadata,
     assignment: &Assignment,
     partition: PartitionId,
     record: &PartitionRecord,
-    reason: RenewReason,
+    best: Option<NodeId>,
 ) -> Option<Op> {
-    let in_sync = assignment.placed(metadata, partition);
+    let in_sync = match best {
+        Some(node) => vec![Replica { node, incarnation: metadata.members().get(&node)?.incarnation }],
+        None => assignment.placed(metadata, partition),
+    };
     let leader = in_sync.first()?.node;
-    Some(Op::Renew { partition, if_epoch: record.partition_epoch, leader, in_sync, reason })
+    let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(partition, replica));
+    let reason = if is_dead { RenewReason::Dead } else { RenewReason::Away };
+    Some(Op::Renew {
+        partition,
+        if_epoch: record.partition_epoch,
+        leader,
+        in_sync,
+        keeps_log: best.is_some(),
+        reason,
+    })
 }

@@ -3,7 +3,8 @@
 //! A candidate first gets the log as a learner. It votes only once it has nearly all of it and is heard: a
 //! dead voter could block every decision. The number of voters grows from one odd number to the next.
 //!
-//! Votes leave before their nodes do (R11). A node that stops waits for that; see [`may_stop`].
+//! Votes leave before their nodes do (R11). A node that stops waits for that if other members can take the votes; see
+//! [`may_stop`]. Only a voter that is gone for good makes the set smaller.
 
 use super::resignation::Resignation;
 use super::{Action, ControllerInput};
@@ -13,14 +14,9 @@ use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{DiskId, Voters};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// Entries that a learner may lack when it becomes a voter: a busy cluster commits as many in a moment.
 pub const PROMOTE_LAG_MAX: u64 = 8;
-
-/// Time before the number of voters is reduced for a node that stops. Meanwhile a voter that restarts comes back, or it turns
-/// out that all nodes are being stopped.
-const SHRINK_AFTER: Duration = Duration::from_secs(2);
 
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
@@ -29,8 +25,6 @@ pub(super) struct VoterChange {
     silent: Vec<(DiskId, Time)>,
     /// Learners that lack too much of the log to vote, and since when.
     lagging: BTreeMap<DiskId, Time>,
-    /// Since when the majority has depended on voters that are about to stop or excluded.
-    endangered_since: Option<Time>,
 }
 
 impl VoterChange {
@@ -72,13 +66,13 @@ impl VoterChange {
         let any_stops = voters.iter().any(|disk| is_stopping(input, *disk));
         let is_endangered = (any_stops || voters.iter().copied().any(is_excluded))
             && !raft.voters.majority(|disk| stays(input, disk, now));
-        self.endangered_since = is_endangered.then(|| self.endangered_since.unwrap_or(now));
-        let may_shrink =
-            any_stops && self.endangered_since.is_some_and(|since| now.since(since) >= SHRINK_AFTER);
         let wanted = if is_endangered {
-            self.with_majority(input, now).filter(|wanted| wanted.len() == voters.len() || may_shrink)
+            self.with_majority(input, now).or_else(|| self.without_gone(input, now))
         } else {
-            self.replaced(input, now).or_else(|| self.grown(input, now)).or_else(|| self.spread(input, now))
+            self.without_gone(input, now)
+                .or_else(|| self.without_silent(input, now))
+                .or_else(|| self.grown(input, now))
+                .or_else(|| self.spread(input, now))
         }?;
         let working =
             wanted.iter().filter(|disk| input.is_working(**disk, now) && !is_stopping(input, **disk));
@@ -101,26 +95,30 @@ impl VoterChange {
         if resignation.resign(input, now) { None } else { change_to(input, wanted) }
     }
 
-    /// The voters without one that will not return, or that has been silent for too long.
-    fn replaced(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+    /// The voters without those that will not return. The set is smaller than the present one if too few members can take a vote.
+    fn without_gone(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.raft.voters.present.disks();
-        let gone = voters.iter().copied().find(|disk| is_gone(input, *disk));
-        let silent = self.silent.iter().find(|(_, since)| now.since(*since) >= input.config.voter_patience);
-        let replaced = gone.or(silent.map(|(disk, _)| *disk))?;
-        let others = voters.iter().copied().filter(|disk| *disk != replaced).collect();
-        let wanted = self.filled(input, others, voters.len(), now);
-        // Without a candidate, a silent voter keeps its vote, since it may return.
-        (wanted.len() == voters.len() || (gone.is_some() && !wanted.is_empty())).then_some(wanted)
+        let others: Vec<DiskId> = voters.iter().copied().filter(|disk| !is_gone(input, *disk)).collect();
+        (others.len() < voters.len()).then(|| self.filled(input, others, voters.len(), now))
     }
 
-    /// A set of voters of which a majority stays. It is smaller than the present one if too few members can take a vote.
+    /// The voters with another member in place of one that has been silent for too long. Without a candidate it keeps its vote.
+    fn without_silent(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
+        let voters = input.raft.voters.present.disks();
+        let (silent, _) =
+            self.silent.iter().find(|(_, since)| now.since(*since) >= input.config.voter_patience)?;
+        let others = voters.iter().copied().filter(|disk| disk != silent).collect();
+        Some(self.filled(input, others, voters.len(), now)).filter(|wanted| wanted.len() == voters.len())
+    }
+
+    /// As many voters as now, of which a majority stays. `None` if too few members can take a vote.
     fn with_majority(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.raft.voters.present.disks();
         let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
         let mut wanted = self.filled(input, staying, voters.len(), now);
         let seats = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
         wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(seats));
-        Some(wanted)
+        (wanted.len() == voters.len()).then_some(wanted)
     }
 
     /// The next odd number of voters, up to the configured one.
@@ -182,12 +180,16 @@ impl VoterChange {
     }
 }
 
-/// Whether this node, which has announced its stop, may end without taking the majority with it. `voters`: the newest
-/// committed ones.
+/// Whether this node, which has announced its stop, may end: it does not take the majority with it, or too few members stay to
+/// form one. `voters`: the newest committed ones.
 pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters, now: Time) -> bool {
     let own = input.own.disk;
     let others_suffice = voters.before.is_empty() && voters.majority(|disk| stays(input, disk, now));
-    let is_dispensable = !voters.contains(own) || (others_suffice && !is_gone(input, own));
+    let staying = input.metadata.members().values().filter(|member| stays(input, member.disk, now)).count();
+    let lasting = voters.present.disks().iter().filter(|disk| !is_gone(input, **disk)).count();
+    let can_move_votes = 2 * staying > lasting;
+    let is_dispensable =
+        !voters.contains(own) || ((others_suffice || !can_move_votes) && !is_gone(input, own));
     is_stopping(input, own) && is_dispensable
 }
 
@@ -196,13 +198,13 @@ pub(super) fn is_stopping(input: &ControllerInput<'_>, disk: DiskId) -> bool {
 }
 
 /// Whether the node of a disk is a member that works and is not about to stop.
-fn stays(input: &ControllerInput<'_>, disk: DiskId, now: Time) -> bool {
+pub(in crate::cluster) fn stays(input: &ControllerInput<'_>, disk: DiskId, now: Time) -> bool {
     let is_up = input.metadata.member_with(disk).is_some_and(|member| member.state == MemberState::Up);
     is_up && input.is_working(disk, now) && input.is_dialled(disk)
 }
 
 /// Whether a disk is lost, or its node leaves or has left for good.
-fn is_gone(input: &ControllerInput<'_>, disk: DiskId) -> bool {
+pub(in crate::cluster) fn is_gone(input: &ControllerInput<'_>, disk: DiskId) -> bool {
     let metadata = input.metadata;
     let is_drained = match metadata.member_with(disk) {
         Some(member) => member.state == MemberState::Draining,

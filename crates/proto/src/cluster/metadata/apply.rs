@@ -45,7 +45,8 @@ pub enum Op {
     Remove {
         node: NodeId,
         incarnation: Incarnation,
-        /// [`Departure::Stopped`] is recorded as [`Departure::Drained`] if the member was draining.
+        /// [`Departure::Stopped`] is recorded as [`Departure::Drained`] if the member was draining and no in-sync set names it. A member
+        /// that has announced its stop is always recorded as stopped.
         reason: Departure,
     },
     /// An operator declares a former member lost: its disk and its replicas will not return, and that
@@ -88,8 +89,10 @@ pub enum Op {
         if_epoch: u64,
         /// One of `in_sync`.
         leader: NodeId,
-        /// Initial in-sync replicas; the log is empty.
+        /// Initial in-sync replicas. Their logs are empty, unless `keeps_log` is set.
         in_sync: Vec<Replica>,
+        /// The leader is the only replica, and keeps the log that it has on disk (D19).
+        keeps_log: bool,
         reason: RenewReason,
     },
     /// All nodes use the formats and rules of that level from now on. Refused unless all members support it.
@@ -185,7 +188,7 @@ pub enum Refusal {
          messages", .0.0)]
     DeclaredLost(NodeId),
     /// The earlier process may still run, and is not fenced.
-    #[error("node {:016x} is already a member with a different data directory; that member must be removed first", .0.0)]
+    #[error("node {:016x} is already a member with a different data directory or address; that member must be removed first", .0.0)]
     OtherDisk(NodeId),
     #[error("node {:016x} cannot leave the cluster, because all other members are leaving too", .0.0)]
     LastMember(NodeId),
@@ -237,6 +240,7 @@ impl ClusterMetadata {
                     state: MemberState::Up,
                     feature_level: *feature_level,
                     joined: self.epoch,
+                    predecessor: None,
                 };
                 self.join(*node, member)
             }
@@ -247,6 +251,7 @@ impl ClusterMetadata {
                 let gone = gone.ok_or(Refusal::NotFormerMember(*node))?;
                 let before = std::mem::replace(&mut gone.reason, Departure::Lost);
                 let disk = gone.disk;
+                self.lower_min_in_sync();
                 Ok(self.declare_lost(disk) || before != Departure::Lost)
             }
             Op::SetClasses { classes } => self.set_classes(classes),
@@ -263,16 +268,16 @@ impl ClusterMetadata {
                 }
                 let in_sync = self.current_set(in_sync)?;
                 check_in_sync(*leader, &in_sync)?;
-                let mut record = PartitionRecord {
+                let record = PartitionRecord {
                     generation: Generation(self.epoch),
                     is_renewed: self.has_lost_progress,
                     partition_epoch: 1,
                     leader_epoch: 1,
                     leader: Some(*leader),
-                    in_sync: Vec::new(),
-                    min_in_sync: 1,
+                    in_sync,
+                    min_in_sync: self.min_in_sync(*partition).min(self.copies_max()),
+                    keeps_log: false,
                 };
-                record.set_in_sync(in_sync, self.min_in_sync(*partition));
                 self.records.insert(*partition, record);
                 Ok(true)
             }
@@ -280,13 +285,13 @@ impl ClusterMetadata {
             Op::Change { partition, if_epoch, proposer, leader, in_sync } => {
                 self.change(*partition, *if_epoch, *proposer, *leader, in_sync)
             }
-            Op::Renew { partition, if_epoch, leader, in_sync, reason } => {
-                self.renew(*partition, *if_epoch, *leader, in_sync, *reason)
+            Op::Renew { partition, if_epoch, leader, in_sync, keeps_log, reason } => {
+                self.renew(*partition, *if_epoch, *leader, in_sync, *keeps_log, *reason)
             }
         }
     }
 
-    fn join(&mut self, node: NodeId, member: Member) -> Result<bool, Refusal> {
+    fn join(&mut self, node: NodeId, mut member: Member) -> Result<bool, Refusal> {
         let Member { incarnation, disk, ref address, ref clients, weight, .. } = member;
         let fits = (1..=ADDRESS_BYTES_MAX).contains(&address.len())
             && clients.len() <= ADDRESS_BYTES_MAX
@@ -299,8 +304,10 @@ impl ClusterMetadata {
             return Err(Refusal::TooOld(node, self.feature_level()));
         }
         let existing = self.members.get(&node);
-        if existing.is_some_and(|existing| *existing == Member { joined: existing.joined, ..member.clone() })
-        {
+        if existing.is_some_and(|existing| {
+            *existing
+                == Member { joined: existing.joined, predecessor: existing.predecessor, ..member.clone() }
+        }) {
             return Ok(false);
         }
         if let Some(existing) = existing
@@ -308,8 +315,7 @@ impl ClusterMetadata {
         {
             return Err(Refusal::StaleIncarnation(node, existing.incarnation));
         }
-        // A disk has one process at a time; with another disk, the earlier process may still run.
-        if existing.is_some_and(|existing| existing.disk != disk) {
+        if existing.is_some_and(|existing| !existing.is_restarted_as(disk, address)) {
             return Err(Refusal::OtherDisk(node));
         }
         // A removed node may join again in the same incarnation: it may have the last replica of a partition.
@@ -339,15 +345,19 @@ impl ClusterMetadata {
             self.declare_lost(before);
         }
         self.lost.retain(|lost| *lost != disk);
-        let departed = self.departed.remove(&node).map(|gone| (gone.incarnation, gone.store));
-        let store = member.store;
+        let departed =
+            self.departed.remove(&node).map(|gone| (gone.incarnation, gone.store, gone.predecessor));
         let earlier =
-            self.members.insert(node, member).map(|before| (before.incarnation, before.store)).or(departed);
-        let is_same_store = |(_, before): &(Incarnation, StoreId)| {
-            (*before == store || mutations::on(Mutation::OtherStoreKept))
+            self.members.get(&node).map(|before| (before.incarnation, before.store, before.predecessor));
+        let earlier = earlier.or(departed).filter(|(_, store, _)| {
+            (*store == member.store || mutations::on(Mutation::OtherStoreKept))
                 && !mutations::on(Mutation::SameStoreDropped)
-        };
-        let continued = earlier.filter(is_same_store).map(|(incarnation, _)| Replica { node, incarnation });
+        });
+        let continued = earlier.map(|(incarnation, ..)| Replica { node, incarnation });
+        member.predecessor = earlier.and_then(
+            |(before, _, predecessor)| if before == incarnation { predecessor } else { Some(before) },
+        );
+        self.members.insert(node, member);
         self.origin = if self.origin == 0 { self.epoch } else { self.origin };
         self.end_leadership(node);
         for (partition, record) in &mut self.records {
@@ -380,15 +390,36 @@ impl ClusterMetadata {
             return Err(Refusal::LastMember(node));
         }
         let state = member.state.max(if for_good { MemberState::Draining } else { MemberState::Stopping });
-        Ok(std::mem::replace(&mut member.state, state) != state)
+        let has_changed = std::mem::replace(&mut member.state, state) != state;
+        if has_changed && for_good {
+            self.lower_min_in_sync();
+        }
+        Ok(has_changed)
+    }
+
+    /// The most copies that a message can have with the nodes that stay or may return.
+    fn copies_max(&self) -> u8 {
+        u8::try_from(self.lasting_nodes()).unwrap_or(u8::MAX).max(1)
+    }
+
+    /// An operator has taken a node out of the cluster, so partitions cannot need more copies than there are nodes left.
+    fn lower_min_in_sync(&mut self) {
+        let copies_max = self.copies_max();
+        self.records.values_mut().for_each(|record| record.min_in_sync = record.min_in_sync.min(copies_max));
     }
 
     fn remove(&mut self, node: NodeId, incarnation: Incarnation, reason: Departure) -> Result<bool, Refusal> {
         let member = self.members.get(&node).filter(|member| member.incarnation == incarnation);
-        let Member { disk, store, address, zone, feature_level, state, .. } =
+        let Member { disk, store, address, zone, feature_level, state, predecessor, .. } =
             member.ok_or(Refusal::NoSuchMember(node))?.clone();
-        let is_drained = reason == Departure::Stopped && state == MemberState::Draining;
-        let reason = if is_drained { Departure::Drained } else { reason };
+        let reason = match (state, reason) {
+            (MemberState::Draining, Departure::Stopped) if self.records_of(node).next().is_none() => {
+                Departure::Drained
+            }
+            // If all nodes stop together, no controller is left to get their sign-offs.
+            (MemberState::Stopping, Departure::Failed | Departure::Excluded) => Departure::Stopped,
+            _ => reason,
+        };
         self.members.remove(&node);
         if self.departed.len() >= DEPARTED_MAX
             && let Some((oldest, _)) = self.departed.iter().min_by_key(|(_, departed)| departed.at)
@@ -398,7 +429,17 @@ impl ClusterMetadata {
         }
         self.departed.insert(
             node,
-            Departed { incarnation, disk, store, address, zone, feature_level, at: self.epoch, reason },
+            Departed {
+                incarnation,
+                disk,
+                store,
+                address,
+                zone,
+                feature_level,
+                at: self.epoch,
+                predecessor,
+                reason,
+            },
         );
         self.end_leadership(node);
         if mutations::on(Mutation::RemovedLeavesInSync) {
@@ -451,13 +492,14 @@ impl ClusterMetadata {
     /// Whether a change of the record, even to the same replicas, would raise its `min_in_sync`.
     #[must_use]
     pub fn is_outdated(&self, partition: PartitionId, record: &PartitionRecord) -> bool {
-        record.min_in_sync < self.min_in_sync(partition).min(record.in_sync.len() as u8)
+        record.min_in_sync < record.in_sync.len() as u8 && record.min_in_sync < self.min_in_sync(partition)
     }
 
-    /// Minimum number of in-sync replicas of a partition. A cluster of two nodes has to continue with one.
+    /// Minimum number of in-sync replicas of a partition. A cluster of two nodes has to continue with one. Nodes that are
+    /// only away count too.
     pub(in crate::cluster) fn min_in_sync(&self, partition: PartitionId) -> u8 {
         let of_class = self.classes.as_ref().map_or(2, |classes| classes.class(partition.class).min_in_sync);
-        if self.members.len() >= 3 { of_class } else { 1 }
+        if self.lasting_nodes() >= 3 { of_class } else { 1 }
     }
 
     /// Records a disk as lost. Returns whether that is new.
@@ -568,6 +610,7 @@ impl ClusterMetadata {
         if_epoch: u64,
         leader: NodeId,
         in_sync: &[Replica],
+        keeps_log: bool,
         reason: RenewReason,
     ) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
@@ -598,8 +641,8 @@ impl ClusterMetadata {
         record.is_renewed = true;
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
-        record.min_in_sync = 1;
         record.set_in_sync(in_sync, min_in_sync);
+        record.keeps_log = keeps_log && record.in_sync.len() == 1;
         Ok(true)
     }
 }
@@ -629,6 +672,7 @@ impl PartitionRecord {
     /// Sets the in-sync set. `min_in_sync` applies once the set has had that many replicas.
     fn set_in_sync(&mut self, in_sync: Vec<Replica>, min_in_sync: u8) {
         self.min_in_sync = self.min_in_sync.max(min_in_sync.min(in_sync.len() as u8));
+        self.keeps_log &= in_sync == self.in_sync || mutations::on(Mutation::LateRelabel);
         self.in_sync = in_sync;
     }
 }

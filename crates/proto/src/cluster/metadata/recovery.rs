@@ -3,7 +3,7 @@
 
 use super::apply::advanced;
 use super::codec::EPOCH_MAX;
-use super::{Batch, ClusterMetadata, Departure, FEATURE_LEVEL, Op};
+use super::{Batch, ClusterMetadata, Departure, FEATURE_LEVEL, NO_LINKS, Op};
 use crate::class::{Class, ClassError, ClassSet, PartitionId};
 use crate::ids::Replica;
 use crate::stable_hash;
@@ -36,7 +36,7 @@ pub struct Recovery {
     pub cluster: ClusterId,
     /// Disks of the nodes that go on. All others are declared lost.
     pub survivors: BTreeSet<DiskId>,
-    /// All partitions begin a new generation, also those that a survivor has in sync.
+    /// All partitions begin a new generation, also those that a survivor has in sync. Those on disk keep their best copy (D19).
     pub discards_messages: bool,
     /// Milliseconds since 1970 (R13).
     pub time_ms: u64,
@@ -212,7 +212,7 @@ impl ClusterMetadata {
             incarnation,
             disk,
             store,
-            address: "-".into(),
+            address: NO_LINKS.into(),
             clients: "".into(),
             weight: 1,
             zone: "".into(),

@@ -498,7 +498,14 @@ impl Draw {
                 let leader = leader.or(present).unwrap_or(id);
                 Op::Change { partition, if_epoch, proposer, leader, in_sync }
             }
-            _ => Op::Renew { partition, if_epoch, leader: some_leader, in_sync, reason: self.reason },
+            _ => Op::Renew {
+                partition,
+                if_epoch,
+                leader: some_leader,
+                in_sync,
+                keeps_log: false,
+                reason: self.reason,
+            },
         }
     }
 }

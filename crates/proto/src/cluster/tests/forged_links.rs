@@ -13,14 +13,14 @@ fn incarnation(of: u64) -> Identity {
 /// Opens a connection on which the peer states these ids and this address.
 fn claim(agent: &mut Agent, peer: Identity, address: &str, now: Time) -> LinkCheck {
     let link = accepted(&peer, address);
-    let check = agent.check_link(&link);
+    let check = agent.check_link(&link, now);
     agent.handle_link_opened(&link, Some(&hello(peer, address)), now);
     check
 }
 
 fn dial(agent: &mut Agent, peer: Identity, address: &str, now: Time) -> LinkCheck {
     let link = dialled(&peer, address);
-    let check = agent.check_link(&link);
+    let check = agent.check_link(&link, now);
     agent.handle_link_opened(&link, None, now);
     check
 }

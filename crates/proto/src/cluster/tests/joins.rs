@@ -35,7 +35,7 @@ fn late_handshake_of_an_earlier_incarnation_is_ignored() {
     agent.handle_link_opened(&certified(dialled(&earlier, "b:1")), None, ms(10));
     assert_eq!(peers(&agent), before);
     let third = Identity { incarnation: Incarnation(3), ..earlier };
-    let check = |peer| agent.check_link(&certified(accepted(peer, "c:1")));
+    let check = |peer| agent.check_link(&certified(accepted(peer, "c:1")), ms(10));
     let expected =
         [LinkCheck::Obsolete, LinkCheck::Accepted(Proof::Trusted), LinkCheck::Accepted(Proof::Trusted)];
     assert_eq!([&earlier, &later, &third].map(check), expected);

@@ -32,6 +32,7 @@ fn proposal(agent: &mut Agent, from: u64, until: u64) -> Option<(u64, Vec<Op>)> 
         operations(agent).into_iter().find_map(|action| match action {
             Action::Propose(batch) => Some((at, batch.ops)),
             Action::AddLearner(_)
+            | Action::RequestLogs
             | Action::RemoveLearners(_)
             | Action::ChangeVoters(_)
             | Action::RequestFences { .. } => None,

@@ -59,6 +59,7 @@ fn fence_votes_about_an_earlier_membership_are_ignored() {
             Action::RequestFences { requests, .. } => Some(requests),
             Action::Propose(_)
             | Action::AddLearner(_)
+            | Action::RequestLogs
             | Action::RemoveLearners(_)
             | Action::ChangeVoters(_) => None,
         });
@@ -139,6 +140,7 @@ fn controller_that_stood_still_listens_before_it_fences() {
             Action::RequestFences { requests, .. } => Some(requests.len()),
             Action::Propose(_)
             | Action::AddLearner(_)
+            | Action::RequestLogs
             | Action::RemoveLearners(_)
             | Action::ChangeVoters(_) => None,
         });

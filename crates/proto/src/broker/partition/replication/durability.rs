@@ -3,16 +3,16 @@
 use super::TAIL_BYTES_MAX;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
-use crate::broker::mail::store::Change;
+use crate::broker::mail::store::{Change, WriteFault};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::link::NodeId;
+use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{Generation, Offset, Position};
 use std::sync::Arc;
 
 /// A replica takes no more entries while so many bytes wait for the disk. Commits never get this far ahead of a replica that they
 /// wait for, so this only stops one that is outside of the in-sync set.
-const UNSYNCED_BYTES_MAX: usize = 3 * TAIL_BYTES_MAX;
+pub(super) const UNSYNCED_BYTES_MAX: usize = 3 * TAIL_BYTES_MAX;
 
 /// The state of a replica that only one on disk has.
 #[derive(Debug, Default)]
@@ -31,10 +31,18 @@ pub(super) struct Durability {
     pub(super) tail_epoch: u64,
     /// Whether a leader has confirmed the log since this process started. Until then, the disk may have gone back to an earlier state.
     pub(super) is_proven: bool,
+    /// See [`crate::store::RestoredReplica::closed_by`].
+    pub(super) closed_by: Option<Incarnation>,
+    /// The generation that this replica has last given to its log (D19).
+    pub(super) relabelled_to: Generation,
+    /// The leader that sends a snapshot, and is told after each write how much of it is synced.
+    pub(super) copies_from: Option<NodeId>,
+    /// Whether a chunk was not applied since the last OPEN.
+    pub(super) has_skipped_chunk: bool,
     /// The last committed entry, if it is known.
     pub(super) last_committed: Option<EntryId>,
     pub(super) is_disk_full: bool,
-    pub(super) is_disk_stalled: bool,
+    pub(super) fault: Option<WriteFault>,
     /// Whether it has refused the last entries of its leader.
     pub(super) has_refused: bool,
     pub(super) leave: Option<Leave>,
@@ -82,14 +90,15 @@ impl Durability {
                 }
             }
             Change::Snapshot(chunk) => {
-                let retained = chunk.retained.iter().map(|retained| &retained.entry);
-                self.changes_bytes +=
-                    1 + bytes_of(retained.chain(chunk.values.iter().map(|(_, value)| value)));
+                self.changes_bytes += 1 + chunk.bytes();
                 self.commit = chunk.to;
                 self.last_committed = chunk.last_entry;
             }
             Change::Commit(to) => self.commit = *to,
+            Change::Relabel(generation) => self.relabelled_to = *generation,
             Change::Reset(_) | Change::Delete => {
+                self.relabelled_to = Generation(0);
+                self.copies_from = None;
                 self.commit = Offset(0);
                 self.tail_epoch = 0;
                 self.last_committed = None;
@@ -181,7 +190,7 @@ impl Durability {
         self.has_refused
     }
 
-    /// Whether it may ask the leader for more. This paces snapshots to the speed of the disk.
+    /// Whether it may tell the leader how far its log goes, and so ask for more.
     pub(super) fn is_idle(&self) -> bool {
         !(self.is_disk_full && self.has_refused) && self.unsynced_bytes() == 0
     }

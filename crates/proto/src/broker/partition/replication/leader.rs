@@ -12,7 +12,9 @@
 use super::hand_over::HandOver;
 use super::pace::{Probe, Sample, SlowReplicas};
 use super::proof::Proof;
+use super::transfer::Transfer;
 use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, Replication, SnapshotChunk};
+use crate::broker::mail::store::WriteFault;
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -37,6 +39,9 @@ pub const HAND_OVER_AFTER: Duration = Duration::from_secs(5);
 const JOIN_WAIT_MIN: Duration = Duration::from_millis(100);
 const JOIN_WAIT_MAX: Duration = Duration::from_millis(800);
 
+/// Replaces [`JOIN_WAIT_MAX`] on disk, where a replica may need two slow syncs.
+const JOIN_WAIT_ON_DISK_MAX: Duration = Duration::from_millis(1600);
+
 /// Time from the end of one such wait to the next.
 const JOIN_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -59,6 +64,18 @@ pub enum PublishStop {
     TooFewReplicas,
     /// The other replicas are behind.
     TailFull,
+    /// A replica that catches up needs the publishers to slow down.
+    Braking,
+}
+
+/// Whether the disks of a partition let its leader store a publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writability {
+    Writable,
+    /// The leader's own store cannot write, and another replica is about to lead.
+    HandingOver,
+    /// Too few of the in-sync replicas can write, or the leader cannot and has no successor.
+    Blocked(WriteFault),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +86,7 @@ enum Phase {
     Linked,
     /// The leader is waiting for HAVE.
     Asked,
-    /// The replica has everything up to this offset.
+    /// The replica has everything up to this offset, once the chunks in flight have arrived.
     Has(Offset),
     /// OPEN was sent, and the replica now gets ENTRIES.
     Open { sent: Offset, commit_sent: Offset },
@@ -84,8 +101,9 @@ struct Follower {
     acked: Option<Offset>,
     /// Since when the replica has been behind without making progress.
     behind_since: Option<Time>,
-    /// Whether its last acknowledgement reported a stalled disk. This lets an idle partition drop it before a publish is delayed.
-    is_disk_stalled: bool,
+    /// The fault in its last acknowledgement. This lets an idle partition drop it before a publish is delayed.
+    fault: Option<WriteFault>,
+    transfer: Transfer,
     probe: Option<Probe>,
     /// The result of the last probe, until it is passed to [`SlowReplicas`].
     sample: Option<Sample>,
@@ -94,13 +112,14 @@ struct Follower {
 }
 
 impl Follower {
-    const fn new(replica: Replica, phase: Phase, now: Time) -> Self {
+    fn new(replica: Replica, phase: Phase, now: Time) -> Self {
         Self {
             replica,
             phase,
             acked: None,
             behind_since: Some(now),
-            is_disk_stalled: false,
+            fault: None,
+            transfer: Transfer::default(),
             probe: None,
             sample: None,
             slow_until: None,
@@ -108,13 +127,17 @@ impl Follower {
     }
 
     fn is_stalled(&self, now: Time) -> bool {
-        self.is_disk_stalled || self.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX)
+        self.fault == Some(WriteFault::Stalled)
+            || self.behind_since.is_some_and(|since| now.since(since) >= REPLICA_STALL_MAX)
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Leader {
     own: Replica,
+    is_on_disk: bool,
+    /// The fault of this node's store.
+    pub(super) fault: Option<WriteFault>,
     info: PartitionInfo,
     followers: Vec<Follower>,
     /// Replicas that unsettled proposals would add (R2).
@@ -152,9 +175,11 @@ pub(super) struct TailRange {
 }
 
 impl Leader {
-    pub(super) fn new(own: Replica, is_proven: bool, now: Time) -> Self {
+    pub(super) fn new(own: Replica, is_on_disk: bool, is_proven: bool, now: Time) -> Self {
         Self {
             own,
+            is_on_disk,
+            fault: None,
             info: PartitionInfo::default(),
             followers: Vec::new(),
             proposed: Vec::new(),
@@ -187,7 +212,8 @@ impl Leader {
             proof.add_answer(from, is_ahead);
         }
         // It may have deleted what it had acknowledged (D11).
-        if !self.required().any(|required| required == from)
+        if self.is_on_disk
+            && !self.required().any(|required| required == from)
             && let Some(follower) = self.follower(from)
         {
             follower.acked = None;
@@ -240,12 +266,14 @@ impl Leader {
     pub(super) fn connected(&mut self, peer: Replica) {
         for follower in self.followers.iter_mut().filter(|follower| follower.replica == peer) {
             follower.phase = Phase::Linked;
+            follower.transfer = Transfer::default();
         }
     }
 
     pub(super) fn disconnected(&mut self, node: NodeId) {
         for follower in self.followers.iter_mut().filter(|follower| follower.replica.node == node) {
             follower.phase = Phase::Unlinked;
+            follower.transfer = Transfer::default();
         }
         self.end_probes(false, |follower, _| follower.node == node);
         self.end_join(|joining, _| joining.node == node);
@@ -270,24 +298,35 @@ impl Leader {
             return;
         };
         follower.phase = Phase::Has(commit);
+        follower.transfer.go_back();
         self.time_answer(from, commit, now);
-        self.begin_join(from, commit, applied, now);
+        if is_near(commit, applied) {
+            self.begin_join(from, now);
+        }
     }
 
-    /// Lets commits wait for a replica that has everything up to `last`, if it has almost caught up.
-    fn begin_join(&mut self, replica: Replica, last: Offset, applied: Offset, now: Time) {
+    /// Handles COPIED: the replica has synced the snapshot up to `to`. The leader's store can read the messages up to `readable`.
+    pub(super) fn copied(&mut self, from: Replica, to: Offset, readable: Offset, applied: Offset, now: Time) {
+        let Some(follower) = self.follower(from) else { return };
+        let Phase::Has(sent) = follower.phase else { return };
+        follower.transfer.handle_copied(to, applied, now);
+        self.time_answer(from, to, now);
+        // Under load, the store can never read the newest commits.
+        if is_near(sent, applied) || sent >= readable {
+            self.begin_join(from, now);
+        }
+    }
+
+    /// Lets commits wait for a replica that has almost caught up.
+    fn begin_join(&mut self, replica: Replica, now: Time) {
         let is_wanted = self.info.placed.contains(&replica) && !self.info.in_sync.contains(&replica);
-        let is_near = applied.0.saturating_sub(last.0) <= JOIN_DISTANCE_MAX;
-        if is_wanted
-            && is_near
-            && !self.is_left_out(replica, now)
-            && self.proposed_at.is_none()
-            && now >= self.next_join
+        if is_wanted && !self.is_left_out(replica, now) && self.proposed_at.is_none() && now >= self.next_join
         {
             let until = now + self.join_wait;
             self.joining = Some((replica, until));
             self.next_join = until + JOIN_WAIT_INTERVAL;
-            self.join_wait = (self.join_wait * 2).min(JOIN_WAIT_MAX);
+            let wait_max = if self.is_on_disk { JOIN_WAIT_ON_DISK_MAX } else { JOIN_WAIT_MAX };
+            self.join_wait = (self.join_wait * 2).min(wait_max);
         }
     }
 
@@ -297,7 +336,7 @@ impl Leader {
         from: Replica,
         leader_epoch: u64,
         last: Offset,
-        is_disk_stalled: bool,
+        fault: Option<WriteFault>,
         tail: TailRange,
         now: Time,
     ) {
@@ -306,7 +345,7 @@ impl Leader {
             return;
         }
         let Some(follower) = self.follower(from) else { return };
-        follower.is_disk_stalled = is_disk_stalled;
+        follower.fault = fault;
         if follower.acked.is_none_or(|acked| acked < last) {
             follower.acked = Some(last);
             follower.behind_since = Some(now);
@@ -315,8 +354,10 @@ impl Leader {
             follower.behind_since = None;
         }
         self.time_answer(from, last, now);
-        if last < applied {
-            self.begin_join(from, last, applied, now);
+        // A replica on disk takes no entries while it is far behind.
+        if last < applied && (is_near(last, applied) || self.is_on_disk) && fault != Some(WriteFault::Stalled)
+        {
+            self.begin_join(from, now);
         }
     }
 
@@ -426,8 +467,9 @@ impl Leader {
     pub(super) fn snapshot_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
         // An earlier incarnation may still be in the set.
         let is_linked = |known: &&Follower| known.replica.node == to && known.phase != Phase::Unlinked;
-        match self.followers.iter().find(is_linked).filter(|_| self.proof.is_none())?.phase {
-            Phase::Has(offset) if offset < applied => Some(offset),
+        let follower = self.followers.iter().find(is_linked).filter(|_| self.proof.is_none())?;
+        match follower.phase {
+            Phase::Has(offset) if offset < applied && follower.transfer.may_send_chunk() => Some(offset),
             Phase::Open { sent, commit_sent } if sent < applied => Some(commit_sent),
             Phase::Unlinked | Phase::Linked | Phase::Asked | Phase::Has(_) | Phase::Open { .. } => None,
         }
@@ -445,6 +487,15 @@ impl Leader {
         let is_linked = |known: &&mut Follower| known.replica.node == to && known.phase != Phase::Unlinked;
         let follower = self.followers.iter_mut().find(is_linked)?;
         let end = Offset(applied.0 + tail.len() as u64);
+        let is_on_disk = self.is_on_disk;
+        let send_chunk = |follower: &mut Follower, from| {
+            let chunk = make_chunk(from);
+            follower.phase = if is_on_disk { Phase::Has(chunk.to) } else { Phase::Asked };
+            if is_on_disk {
+                follower.transfer.handle_sent(chunk.to, chunk.bytes());
+            }
+            ReplicaMessage::Snapshot { generation, leader_epoch, chunk }
+        };
         match follower.phase {
             Phase::Asked if mutations::on(Mutation::CommitBeforeOpen) => {
                 Some(ReplicaMessage::Entries { commit: applied, entries: Vec::new() })
@@ -457,23 +508,21 @@ impl Leader {
                 Some(ReplicaMessage::Ask { generation, leader_epoch })
             }
             Phase::Has(offset) if offset < applied => {
-                follower.phase = Phase::Asked;
-                Some(ReplicaMessage::Snapshot { generation, leader_epoch, chunk: make_chunk(offset) })
+                follower.transfer.may_send_chunk().then(|| send_chunk(follower, offset))
             }
+            Phase::Has(_) if !follower.transfer.may_send_tail() => None,
             Phase::Has(_) | Phase::Linked if mutations::on(Mutation::TailClearedFirst) => {
                 follower.phase = Phase::Open { sent: applied, commit_sent: applied };
                 Some(ReplicaMessage::Open { generation, leader_epoch, commit: applied, entries: Vec::new() })
             }
             Phase::Has(_) | Phase::Linked => {
                 follower.phase = Phase::Open { sent: end, commit_sent: applied };
+                follower.transfer = Transfer::default();
                 let entries = tail.iter().cloned().collect();
                 Some(ReplicaMessage::Open { generation, leader_epoch, commit: applied, entries })
             }
             // The replica is not required, and so much was committed meanwhile that the tail has a gap.
-            Phase::Open { sent, commit_sent } if sent < applied => {
-                follower.phase = Phase::Asked;
-                Some(ReplicaMessage::Snapshot { generation, leader_epoch, chunk: make_chunk(commit_sent) })
-            }
+            Phase::Open { sent, commit_sent } if sent < applied => Some(send_chunk(follower, commit_sent)),
             Phase::Open { sent, commit_sent } if sent < end || commit_sent < applied => {
                 follower.phase = Phase::Open { sent: end, commit_sent: applied };
                 let first = usize::try_from(sent.0 - applied.0).unwrap_or(usize::MAX);
@@ -514,15 +563,49 @@ impl Leader {
         self.info.min_in_sync.max(COPIES_WITHOUT_SLOW_MIN)
     }
 
-    /// Whether a replica is slow, and enough healthy replicas are in sync without it.
+    fn fault_of(&self, replica: Replica) -> Option<WriteFault> {
+        if replica == self.own { self.fault } else { self.known(replica)?.fault }
+    }
+
+    /// Whether a replica is slow or its store has a fault, and enough healthy replicas are in sync without it.
     fn is_left_out(&self, replica: Replica, now: Time) -> bool {
+        let copies = if self.fault_of(replica).is_some() {
+            self.info.min_in_sync.max(1)
+        } else if self.is_slow(replica) {
+            self.copies_without_slow()
+        } else {
+            return false;
+        };
         let is_linked = |other| self.known(other).is_some_and(|known| known.phase != Phase::Unlinked);
         let is_sound = |other: &&Replica| {
             let keeps_up = || is_linked(**other) && self.is_present(**other, now) && !self.is_slow(**other);
-            self.info.placed.contains(other) && (**other == self.own || keeps_up())
+            self.info.placed.contains(other)
+                && self.fault_of(**other).is_none()
+                && (**other == self.own || keeps_up())
         };
-        self.is_slow(replica)
-            && self.info.in_sync.iter().filter(is_sound).count() >= self.copies_without_slow()
+        self.info.in_sync.iter().filter(is_sound).count() >= copies
+    }
+
+    fn cannot_write(&self) -> bool {
+        self.fault > Some(WriteFault::Recovering)
+    }
+
+    fn writability(&self, now: Time) -> Writability {
+        let present = || self.info.in_sync.iter().filter(|replica| !self.info.absent.contains(replica));
+        let faults = || {
+            present()
+                .filter_map(|replica| self.fault_of(*replica))
+                .filter(|fault| *fault > WriteFault::Recovering)
+        };
+        let Some(worst) = faults().max() else { return Writability::Writable };
+        if present().count() - faults().count() < self.info.min_in_sync {
+            return Writability::Blocked(worst);
+        }
+        match self.fault.filter(|_| self.cannot_write()) {
+            None => Writability::Writable,
+            Some(_) if self.healthy_follower(now).is_some() => Writability::HandingOver,
+            Some(fault) => Writability::Blocked(fault),
+        }
     }
 
     /// Whether a replica is no longer needed: it is not in the placement, and all that are in it are in sync or left out.
@@ -541,7 +624,9 @@ impl Leader {
         !self.info.in_sync.contains(&replica)
             && !self.is_left_out(replica, now)
             && self.known(replica).is_some_and(|known| {
-                matches!(known.phase, Phase::Open { .. }) && has_all(known) && !known.is_disk_stalled
+                matches!(known.phase, Phase::Open { .. })
+                    && has_all(known)
+                    && known.fault != Some(WriteFault::Stalled)
             })
     }
 
@@ -570,12 +655,12 @@ impl Leader {
         set
     }
 
-    /// The preferred leader among the in-sync replicas, if it is not this node. A slow replica is chosen only if this node has to
-    /// give up the partition and all others are slow too.
+    /// The preferred leader among the in-sync replicas, if it is not this node. A replica that is slow, or whose store has a
+    /// fault, is chosen only if this node has to give up the partition and all others are no better.
     fn preferred(&self, now: Time) -> Option<NodeId> {
         let is_other = |first: &&Replica| **first != self.own;
         let placed = &self.info.placed;
-        let is_quick = |replica: &&Replica| !self.is_slow(**replica);
+        let is_quick = |replica: &&Replica| !self.is_slow(**replica) && self.fault_of(**replica).is_none();
         let first = if placed.contains(&self.own) {
             placed.first().filter(is_quick)
         } else {
@@ -585,14 +670,27 @@ impl Leader {
         (self.info.in_sync.contains(first) && self.stays(*first, now)).then_some(first.node)
     }
 
-    /// An in-sync replica that has acknowledged all entries.
+    /// An in-sync replica that can write and makes progress. It prefers one that has had no fault lately, and then follows the placement.
     fn healthy_follower(&self, now: Time) -> Option<NodeId> {
         let is_healthy = |known: &&Follower| {
-            known.behind_since.is_none()
+            known.acked.is_some()
+                && matches!(known.phase, Phase::Open { .. })
+                && known.fault <= Some(WriteFault::Recovering)
                 && self.info.in_sync.contains(&known.replica)
                 && self.stays(known.replica, now)
         };
-        self.followers.iter().find(is_healthy).map(|known| known.replica.node)
+        let rank = |known: &&Follower| {
+            (
+                known.fault,
+                self.info.placed.iter().position(|placed| *placed == known.replica).unwrap_or(usize::MAX),
+            )
+        };
+        self.followers.iter().filter(is_healthy).min_by_key(rank).map(|known| known.replica.node)
+    }
+
+    /// The offset up to which the replicas that catch up let the leader append now.
+    fn append_limit(&self, now: Time) -> Option<Offset> {
+        self.followers.iter().filter_map(|known| known.transfer.append_limit(now)).min()
     }
 
     /// When leadership may be handed to [`Leader::preferred`]: at once by a node that should not have a replica any more,
@@ -665,7 +763,40 @@ impl Leader {
     }
 }
 
+/// Whether a replica that has everything up to `last` has almost caught up.
+const fn is_near(last: Offset, applied: Offset) -> bool {
+    applied.0.saturating_sub(last.0) <= JOIN_DISTANCE_MAX
+}
+
 impl Replication {
+    /// As leader: whether the disks let it store a publish now.
+    #[must_use]
+    pub fn writability(&self, now: Time) -> Writability {
+        self.leader.as_ref().map_or(Writability::Writable, |leader| leader.writability(now))
+    }
+
+    fn transfers(&self) -> impl Iterator<Item = (NodeId, &Transfer)> {
+        self.leader
+            .iter()
+            .flat_map(|leader| &leader.followers)
+            .map(|known| (known.replica.node, &known.transfer))
+    }
+
+    /// As leader: the size of the snapshot chunks that a node has not synced yet.
+    pub(crate) fn chunk_bytes_in_flight(&self, to: NodeId) -> usize {
+        self.transfers().filter(|(node, _)| *node == to).map(|(_, transfer)| transfer.bytes()).sum()
+    }
+
+    /// Whether the snapshot for a node is exempt from the rate limit, because commits wait for it or the replica does not gain.
+    pub(crate) fn is_snapshot_urgent(&self, to: NodeId) -> bool {
+        self.awaits_join() || self.transfers().any(|(node, transfer)| node == to && transfer.is_urgent())
+    }
+
+    /// As leader: the number of replicas that copy more slowly than messages are published, and so cannot catch up.
+    pub(crate) fn losing_replicas(&self) -> usize {
+        self.transfers().filter(|(_, transfer)| transfer.is_losing()).count()
+    }
+
     /// Whether commits wait for a replica that has almost caught up.
     #[must_use]
     pub fn awaits_join(&self) -> bool {
@@ -689,7 +820,11 @@ impl Replication {
         if self.tail_bytes >= TAIL_BYTES_MAX {
             return Err(PublishStop::TailFull);
         }
-        leader.appended(Offset(self.applied.0 + self.tail.len() as u64 + 1), now);
+        let offset = Offset(self.applied.0 + self.tail.len() as u64 + 1);
+        if leader.is_on_disk && leader.append_limit(now).is_some_and(|limit| offset > limit) {
+            return Err(PublishStop::Braking);
+        }
+        leader.appended(offset, now);
         self.add_entry(entry);
         Ok(self.end())
     }
@@ -750,15 +885,14 @@ impl Replication {
         now: Time,
     ) -> Option<Proposal> {
         self.ask_to_leave(now);
-        let is_stalled = self.is_disk_stalled();
         let leader = self.leader.as_mut()?;
         leader.update_paces(slow, now);
-        let successor = if is_stalled {
+        let successor = if leader.cannot_write() {
             leader.healthy_follower(now)
         } else {
             leader.preferred(now).filter(|_| now >= leader.hand_over_at())
         };
-        if may_hand_over
+        if (may_hand_over || leader.cannot_write())
             && leader.proposed_at.is_none()
             && let Some(successor) = successor
         {
@@ -771,8 +905,9 @@ impl Replication {
     #[must_use]
     pub fn next_proposal(&self) -> Option<Time> {
         let Some(leader) = &self.leader else { return self.next_leave() };
-        // It keeps looking for a successor.
-        if self.is_disk_stalled() { Some(Time(0)) } else { leader.next_proposal() }
+        // It keeps looking for a successor, or for the time at which it may append again.
+        let is_braking = || self.transfers().any(|(_, transfer)| transfer.is_braking());
+        if leader.cannot_write() || is_braking() { Some(Time(0)) } else { leader.next_proposal() }
     }
 }
 
@@ -796,7 +931,7 @@ mod tests {
             if follows {
                 leader.handle(
                     replica(3),
-                    ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0), is_disk_stalled: false },
+                    ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0), fault: None },
                     now,
                 );
             }
@@ -812,7 +947,7 @@ mod tests {
         let [own, next] = [1, 2].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
         let mut leader = Replication::new(own);
         let mut now = Time(1_000_000);
-        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last, is_disk_stalled: false };
+        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last, fault: None };
         leader.update(PartitionInfo::of_two([own, next]), now);
         leader.connected(next);
         leader.poll_message(next.node, |_| unreachable!("it is in sync"));

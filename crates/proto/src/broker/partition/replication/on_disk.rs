@@ -1,15 +1,15 @@
 //! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
 //!
-//! The rules D1 to D17 are in `docs/internals/storage.md`.
+//! The rules D1 to D19 are in `docs/internals/storage.md`.
 
 use super::durability::{Durability, Leave};
 use super::{Committed, EntryId, PROPOSAL_RETRY, ReplicaMessage, Replication};
 use crate::broker::base::entry::Clock;
-use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus};
+use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus, WriteFault};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-
+use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{Generation, Offset, Position};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,12 +24,15 @@ impl Replication {
     /// If the replica is not empty.
     pub fn put_on_disk(&mut self, restored: Option<RestoredReplica>, clock: Clock) {
         assert_eq!(self.generation, Generation(0), "only an empty replica can move to the disk");
-        let Some(RestoredReplica { generation, tail_epoch, mut committed, tail }) = restored else {
+        let Some(RestoredReplica { generation, tail_epoch, mut committed, tail, closed_by }) = restored
+        else {
             self.disk = Some(Box::default());
             return;
         };
         let commit = Position { generation, offset: committed.to };
-        self.disk = Some(Box::new(Durability::restored(commit, committed.last_entry, tail_epoch)));
+        let mut disk = Durability::restored(commit, committed.last_entry, tail_epoch);
+        disk.closed_by = closed_by;
+        self.disk = Some(Box::new(disk));
         self.generation = generation;
         self.applied = commit.offset;
         self.commit = commit.offset;
@@ -59,6 +62,49 @@ impl Replication {
     #[must_use]
     pub fn is_proven(&self) -> bool {
         self.disk.as_ref().is_none_or(|disk| disk.is_proven)
+    }
+
+    /// D18: the replica is proven if the process that has closed it was this node's last member before this one.
+    pub(super) fn check_close(&mut self, predecessor: Option<Incarnation>) {
+        let after = self.end();
+        let Some(disk) = self.disk.as_mut().filter(|_| predecessor.is_some()) else { return };
+        let is_last =
+            |closed_by| Some(closed_by) == predecessor || mutations::on(Mutation::EarlierCloseTrusted);
+        if disk.closed_by.take().is_some_and(is_last)
+            && !disk.is_proven
+            && !mutations::on(Mutation::CloseForgotten)
+        {
+            // This leaves the log as it is, and tells the store that it is proven.
+            disk.record(Change::Open { epoch: disk.tail_epoch, after, entries: Vec::new() });
+        }
+    }
+
+    /// Whether the tail may be committed on the word of a leader's OPEN.
+    pub(super) fn may_commit_tail(&self) -> bool {
+        // The leader has sent the OPEN after a chunk, and assumes that this has replaced the tail.
+        let has_skipped_chunk = self.disk.as_ref().is_some_and(|disk| disk.has_skipped_chunk)
+            && !mutations::on(Mutation::SkippedChunkIgnored);
+        // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10).
+        !has_skipped_chunk && (self.is_proven() || mutations::on(Mutation::UnprovenTailTrusted))
+    }
+
+    /// D19: lets the log continue in a later generation. Its tail stays uncommitted.
+    pub(super) fn relabel(&mut self, generation: Generation) {
+        if self.is_on_disk() && self.end() > Offset(0) && generation > self.generation {
+            self.generation = generation;
+            self.record(|| Change::Relabel(generation));
+            self.changes.push_back(Committed::Relabelled(Position { generation, offset: self.applied }));
+        }
+    }
+
+    /// Whether [`Replication::poll_commit`] has still to return [`Committed::Relabelled`].
+    pub(crate) fn has_unpolled_relabel(&self) -> bool {
+        matches!(self.changes.back(), Some(Committed::Relabelled(_)))
+    }
+
+    /// No other replica may join the in-sync set before the new generation is synced, because the record then no longer allows a relabel.
+    pub(super) fn is_relabel_unsynced(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.readable.generation < disk.relabelled_to)
     }
 
     /// The last committed entry of a replica on disk, if it is known.
@@ -141,34 +187,61 @@ impl Replication {
         if self.disk.as_mut().is_some_and(|disk| disk.end_write()) {
             self.acknowledge_again();
         }
+        self.report_copied();
+    }
+
+    /// Whether a node waits for a HAVE, which no other answer may replace.
+    fn owes_have(&self, to: NodeId) -> bool {
+        self.answers.iter().any(|(node, answer)| *node == to && matches!(answer, ReplicaMessage::Have { .. }))
     }
 
     fn acknowledge_again(&mut self) {
-        // An acknowledgement must not replace a HAVE that the leader waits for.
-        let is_asked = |to| {
-            self.answers
-                .iter()
-                .any(|(node, answer)| *node == to && matches!(answer, ReplicaMessage::Have { .. }))
-        };
-        if let Some(source) = self.source.filter(|source| !is_asked(*source)) {
+        if let Some(source) = self.source.filter(|source| !self.owes_have(*source)) {
             self.answer_ack(source);
         }
     }
 
-    /// While the disk is full, this replica takes no entries of other nodes. While it is stalled, this replica gives up leading,
-    /// and tells its leader so.
+    /// A leader waits for HAVE after each chunk for a replica in memory. It goes on sending to one on disk, until HAVE lets it go back.
+    pub(super) fn answer_chunk(&mut self, to: NodeId, is_applied: bool) {
+        let Some(disk) = &mut self.disk else { return self.answer_have(to, self.generation) };
+        disk.copies_from = is_applied.then_some(to);
+        disk.has_skipped_chunk |= !is_applied;
+        if !is_applied {
+            self.answer_have(to, self.generation);
+        } else if !disk.has_changes() {
+            // It had the chunk already, so no write may follow.
+            self.report_copied();
+        }
+    }
+
+    fn report_copied(&mut self) {
+        let Some(disk) = &self.disk else { return };
+        let is_waiting = |leader: &NodeId| {
+            self.connected.iter().any(|peer| peer.node == *leader) && !self.owes_have(*leader)
+        };
+        if let Some(leader) = disk.copies_from.filter(is_waiting)
+            && disk.readable.generation == self.generation
+            && self.leader.is_none()
+        {
+            self.answer(leader, ReplicaMessage::Copied { to: disk.readable.offset });
+        }
+    }
+
+    /// While the disk is full, this replica takes no entries of other nodes. While the store has a fault, this replica gives up leading,
+    /// and tells its leader.
     pub fn set_store_status(&mut self, status: &StoreStatus) {
         let Some(disk) = &mut self.disk else { return };
         disk.is_disk_full = status.space == Space::Full;
-        if std::mem::replace(&mut disk.is_disk_stalled, status.is_stalled) != status.is_stalled
-            && self.durable().is_some()
-        {
+        if let Some(leader) = &mut self.leader {
+            leader.fault = status.fault;
+        }
+        if std::mem::replace(&mut disk.fault, status.fault) != status.fault {
             self.acknowledge_again();
         }
     }
 
-    pub(super) fn is_disk_stalled(&self) -> bool {
-        self.disk.as_ref().is_some_and(|disk| disk.is_disk_stalled)
+    pub(super) fn write_fault(&self) -> Option<WriteFault> {
+        self.disk.as_ref()?.fault
     }
 
     /// Whether the log would grow if it went on to `end`, and the disk can't take that now.

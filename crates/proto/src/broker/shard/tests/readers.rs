@@ -198,8 +198,10 @@ fn requests_for_pages_are_answered_while_the_disk_hangs() {
             .collect::<Vec<_>>()
     };
 
-    let stalled =
-        ShardCommand::StoreStatus(Arc::new(StoreStatus { is_stalled: true, ..StoreStatus::default() }));
+    let stalled = ShardCommand::StoreStatus(Arc::new(StoreStatus {
+        fault: Some(crate::store::WriteFault::Stalled),
+        ..StoreStatus::default()
+    }));
     assert!(
         refused(vec![(store_thread, stalled), read(7)], 0).is_empty(),
         "a slow sync alone delays no read"

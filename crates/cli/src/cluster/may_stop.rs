@@ -1,0 +1,69 @@
+//! `multibeam cluster may-stop`: tells automation whether the cluster keeps serving without a node.
+
+use super::super::admin_client::{AdminArgs, Question};
+use super::super::{Failure, run_client, values};
+use clap::Args;
+use multibeam_node::control::MayStop;
+use serde_json::json;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+const EXAMPLES: &str = "It exits with 0 if a majority of the voters, and min_in_sync replicas of each partition, remain without the node.
+Otherwise it exits with 1, and says why.
+
+Examples:
+  multibeam cluster may-stop 10.0.0.3:7401
+  multibeam cluster may-stop 1d2bb0ec65c1e6a4 --wait 10m --admin 127.0.0.1:7490";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct MayStopArgs {
+    /// The node: its 16-digit id or its link address, as shown by 'multibeam cluster status'.
+    node: String,
+    /// If the node may not be stopped yet, keep checking for this long, such as 30s or 5m.
+    #[arg(long, value_name = "TIME", value_parser = values::span)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn may_stop(args: &MayStopArgs) -> Result<(), Failure> {
+    run_client(async {
+        let deadline = Instant::now() + args.wait.unwrap_or_default();
+        let mut last = Vec::new();
+        let answer = loop {
+            let answer = check(args).await;
+            if answer.as_ref().is_ok_and(|answer| answer.may_stop) || Instant::now() >= deadline {
+                break answer?;
+            }
+            let reasons = answer.map_or_else(|error| vec![error], |answer| answer.reasons);
+            if reasons != last && !args.json {
+                eprintln!("waiting: {}", reasons.join("; "));
+            }
+            last = reasons;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        if args.json {
+            println!("{}", json!(answer));
+        }
+        if !answer.may_stop {
+            return Err(
+                format!("node {} may not be stopped now: {}", args.node, answer.reasons.join("; ")).into()
+            );
+        }
+        if !args.json {
+            println!("node {} may be stopped", args.node);
+        }
+        Ok(())
+    })
+}
+
+async fn check(args: &MayStopArgs) -> Result<MayStop, String> {
+    let question = Question::Query("/cluster/may-stop", vec![("node", args.node.clone())]);
+    args.admin.request(&question).await?.json(args.admin.address())
+}

@@ -1,0 +1,50 @@
+//! `multibeam mark-restored`: the step that makes it safe to restore all nodes from snapshots of their volumes.
+
+use super::Failure;
+use super::admin_client::print_answer;
+use clap::Args;
+use multibeam_node::config::{NodeConfig, Overrides};
+use multibeam_node::linux::os::OsPlatform;
+use multibeam_node::restore;
+use serde_json::json;
+use std::path::PathBuf;
+
+const EXAMPLES: &str = "Without this step, a restored cluster gives the positions of lost messages to new ones, and subscribers miss those without a gap.
+With it, each partition on disk keeps its messages in a new generation. Subscribers get a gap, and then the retained
+messages again.
+
+Examples:
+  multibeam mark-restored --config /etc/multibeam/multibeam.toml
+  multibeam mark-restored --data-dir /var/lib/multibeam";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct MarkRestoredArgs {
+    /// The configuration file of the node.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The data directory, in place of the one in the configuration.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn mark_restored(args: &MarkRestoredArgs) -> Result<(), Failure> {
+    let mut overrides = Overrides::default();
+    if let Some(path) = &args.data_dir {
+        overrides.set("--data-dir", "data_dir", path)?;
+    }
+    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))
+        .map_err(|error| error.to_string())?;
+    let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
+    let partitions = restore::mark_restored(&platform, &config).map_err(|error| error.to_string())?;
+    print_answer(&format!("{}\n", json!({ "partitions": partitions })), args.json, |_| {
+        format!(
+            "marked {} as restored; it has messages of {partitions} partitions\nMark all other nodes too before you start any of them.\n",
+            config.data_dir.display()
+        )
+    });
+    Ok(())
+}

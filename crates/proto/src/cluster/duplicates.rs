@@ -1,0 +1,78 @@
+//! Duplicates of a node: a second process with its name or a copy of its disk must not disturb a first one that still answers.
+//!
+//! The process that the metadata lists for a node is the *incumbent*, and any other one with its node id is a *claimant*. A claimant
+//! is usually the same node after a restart, so it is accepted as soon as the incumbent's address leads to it, or to no node at all.
+
+use super::controller::ControllerInput;
+use super::handshake::RefusedPeer;
+use super::metadata::{ClusterMetadata, ListedNode};
+use super::peers::Contact;
+use super::proof::PeerLink;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::link::Identity;
+
+/// Whether a peer may act as the node that it names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Claim {
+    Accepted,
+    /// Not before the incumbent's address has been dialled, and has not led to the incumbent.
+    Contested,
+    Refused(RefusedPeer),
+}
+
+/// The member or former member with the node id of a peer.
+pub(super) fn incumbent<'a>(metadata: &'a ClusterMetadata, peer: &Identity) -> Option<ListedNode<'a>> {
+    metadata.listed(peer.node, peer.disk).find(|listed| listed.node == peer.node)
+}
+
+/// `agreed_ms` is the agreed time, if it is known.
+pub(super) fn check_claim(
+    link: &PeerLink<'_>,
+    input: &ControllerInput<'_>,
+    agreed_ms: Option<u64>,
+    now: Time,
+) -> Claim {
+    let peer = link.peer;
+    let Some(listed) =
+        incumbent(input.metadata, peer).filter(|_| !mutations::on(Mutation::DuplicateAccepted))
+    else {
+        return Claim::Accepted;
+    };
+    let is_incumbent = (listed.disk, listed.incarnation) == (peer.disk, peer.incarnation);
+    let has_same_address = listed.address == link.address;
+    let was_accepted = input.peers.get(peer.disk).is_some_and(|known| known.is_same_process(peer));
+    if is_incumbent
+        || (has_same_address && link.dialled)
+        || (was_accepted && (has_same_address || listed.disk == peer.disk))
+    {
+        return Claim::Accepted;
+    }
+    if let Some(other) = input.peers.get(listed.disk).filter(|other| other.dialled) {
+        // A restarted node may arrive before the end of its earlier connection is noticed.
+        let answers = other.is_watched() && input.peers.contact(other, now) == Contact::Alive;
+        let is_duplicate = answers && !has_same_address && other.address == listed.address;
+        return if is_duplicate {
+            Claim::Refused(RefusedPeer::DuplicateNodeId(peer.node))
+        } else {
+            Claim::Contested
+        };
+    }
+    if !has_same_address && listed.disk != peer.disk && is_expected_back(peer, input, agreed_ms) {
+        return Claim::Refused(RefusedPeer::NameTaken(peer.node));
+    }
+    if was_accepted || link.is_address_vacated { Claim::Accepted } else { Claim::Contested }
+}
+
+/// Whether the incumbent may only be restarting. A copy of its configuration would otherwise take its place then.
+fn is_expected_back(peer: &Identity, input: &ControllerInput<'_>, agreed_ms: Option<u64>) -> bool {
+    // A peer with later metadata may have replaced the incumbent while this node was down.
+    if peer.epoch.0 > input.metadata.epoch() {
+        return false;
+    }
+    input.metadata.departed().get(&peer.node).is_none_or(|gone| {
+        // An epoch is also the time of its change.
+        let away_ms = agreed_ms.map_or(0, |now_ms| now_ms.saturating_sub(gone.at));
+        gone.reason.may_return() && u128::from(away_ms) < input.config.replace_after.as_millis()
+    })
+}

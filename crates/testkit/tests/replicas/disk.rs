@@ -1,0 +1,73 @@
+//! [`Disk`]: what the store of one node has synced of a partition.
+
+use super::network::Process;
+use multibeam_proto::Time;
+use multibeam_proto::replication::{Entry, SnapshotChunk};
+use multibeam_proto::store::{Change, Clock, LogExtent, RestoredReplica};
+use multibeam_wire::link::Incarnation;
+use multibeam_wire::{Generation, Offset};
+use std::sync::Arc;
+
+#[derive(Clone, Default)]
+pub(crate) struct Disk {
+    pub(crate) generation: Generation,
+    tail_epoch: u64,
+    pub(crate) commit: usize,
+    pub(crate) entries: Vec<Arc<Entry>>,
+    /// Whether the present process has applied an OPEN.
+    pub(crate) is_proven: bool,
+    pub(crate) closed_by: Option<Incarnation>,
+}
+
+impl Disk {
+    pub(crate) fn of(generation: Generation) -> Self {
+        Self { generation, ..Self::default() }
+    }
+
+    pub(crate) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Reset(generation) => *self = Self { closed_by: self.closed_by, ..Self::of(generation) },
+            Change::Delete => *self = Self::default(),
+            Change::Relabel(generation) => self.generation = generation,
+            Change::Append(entries) => self.entries.extend(entries),
+            Change::Open { epoch, after, entries } => {
+                self.entries.truncate(after.0 as usize);
+                self.entries.extend(entries);
+                self.tail_epoch = epoch;
+                self.is_proven = true;
+            }
+            Change::Commit(to) => self.commit = to.0 as usize,
+            Change::Snapshot(chunk) => {
+                let replaced = self.commit..self.entries.len().min(chunk.to.0 as usize);
+                self.entries.splice(replaced, chunk.retained.into_iter().map(|retained| retained.entry));
+                self.commit = chunk.to.0 as usize;
+            }
+        }
+    }
+
+    /// Gives the log to a process that has just started.
+    pub(crate) fn restore(&mut self, process: &mut Process, now: Time) {
+        self.is_proven = false;
+        let restored = RestoredReplica {
+            generation: self.generation,
+            tail_epoch: self.tail_epoch,
+            committed: SnapshotChunk { to: Offset(self.commit as u64), ..SnapshotChunk::default() },
+            tail: self.entries[self.commit..].iter().cloned().collect(),
+            closed_by: self.closed_by,
+        };
+        process.state = self.entries[..self.commit].to_vec();
+        let restored = Some(restored).filter(|_| self.generation > Generation(0));
+        process.replication.put_on_disk(restored, Clock { now, wall_ms: 0 });
+    }
+
+    /// `None` if it has no message.
+    pub(crate) fn extent(&self) -> Option<LogExtent> {
+        (!self.entries.is_empty()).then_some(LogExtent {
+            generation: self.generation,
+            commit: Offset(self.commit as u64),
+            tail_epoch: self.tail_epoch,
+            end: Offset(self.entries.len() as u64),
+            bytes: 0,
+        })
+    }
+}
