@@ -19,6 +19,9 @@ data:
     keys = ["/etc/multibeam/secrets/token.key"]
 
     [cluster]
+    cluster_name = "multibeam"
+    # A drained pod that exits would be restarted, and join again.
+    exit_when_drained = false
     listen = "0.0.0.0:7401"
     initial_voters = ["multibeam-0.multibeam-nodes:7401", "multibeam-1.multibeam-nodes:7401", "multibeam-2.multibeam-nodes:7401"]
 

@@ -20,6 +20,7 @@ pub(super) const CASES: &[Case] = cases![
     neighbour_does_not_wait_for_a_broadcast,
     ordinary_day_has_no_gap,
     rolling_restart_on_an_ordinary_day_has_no_gap,
+    day_of_maintenance_has_no_gap,
 ];
 
 /// Seeds that are tried for a mutation.
@@ -103,4 +104,8 @@ fn ordinary_day_has_no_gap() {
 
 fn rolling_restart_on_an_ordinary_day_has_no_gap() {
     check(Story::OrdinaryDay, true, &[]);
+}
+
+fn day_of_maintenance_has_no_gap() {
+    check(Story::Maintenance, false, &[Mutation::DuplicateAccepted, Mutation::ReadyWithoutVote]);
 }
