@@ -37,6 +37,7 @@ impl<P: Platform> Ticker<P> {
             if heartbeat_at <= now {
                 heartbeat_at = now.next_multiple(base.settings.times.heartbeat);
                 self.clock.read();
+                base.agent.borrow_mut().set_store_stalled(self.reporter.storage.is_stalled());
                 // The age of the last quorum acknowledgement changes without a notification.
                 self.membership.update_consensus();
                 self.tickets.rotate();

@@ -452,6 +452,11 @@ impl Agent {
         count
     }
 
+    /// Whether a write of messages is stalled on this node. To be called once per heartbeat.
+    pub const fn set_store_stalled(&mut self, is_stalled: bool) {
+        self.controller.set_store_stalled(is_stalled);
+    }
+
     /// This incarnation of the node gives up its lease for good.
     pub const fn sign_off(&mut self) {
         self.signed_off = true;

@@ -161,6 +161,7 @@ pub struct Controller {
     exclusion: Exclusion,
     resignation: Resignation,
     last_refusal: Option<Refusal>,
+    is_store_stalled: bool,
 }
 
 impl Controller {
@@ -181,7 +182,7 @@ impl Controller {
         }
         // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
         let is_working = |voter| input.is_working(voter, now);
-        let is_unfit = !is_working(input.own.disk) || self.observed.dropouts.is_repeated(now);
+        let is_unfit = self.has_stalled_disk(input, now) || self.observed.dropouts.is_repeated(now);
         if is_unfit && input.raft.voters.all().any(is_working) {
             self.resignation.resign(input, now);
         }
@@ -294,6 +295,18 @@ impl Controller {
         self.exclusion.handle_report(from, report, now);
     }
 
+    /// Whether a write of messages is stalled on this node.
+    pub(super) const fn set_store_stalled(&mut self, is_stalled: bool) {
+        self.is_store_stalled = is_stalled;
+    }
+
+    /// Whether this node's disk hangs. If it holds up messages too, their partitions wait for the controller to move them, so a slow
+    /// write of the consensus is evidence enough.
+    fn has_stalled_disk(&self, input: &ControllerInput<'_>, now: Time) -> bool {
+        let is_slow = Duration::from_millis(input.raft.write_ms.into()) > input.config.write_time_max();
+        !input.is_working(input.own.disk, now) || (self.is_store_stalled && is_slow)
+    }
+
     /// Whether this controller waits for another voter to take over.
     pub(super) fn is_resigning(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         self.resignation.is_under_way(input, now)
@@ -302,7 +315,7 @@ impl Controller {
     /// Whether this node should be controller only if no other voter can.
     pub(super) fn is_reluctant(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         self.resignation.is_recent(now)
-            || !input.is_working(input.own.disk, now)
+            || self.has_stalled_disk(input, now)
             || self.observed.dropouts.is_repeated(now)
             || input.metadata.is_excluded(input.own.node)
             || voters::is_stopping(input, input.own.disk)
