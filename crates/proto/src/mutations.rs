@@ -342,8 +342,6 @@ mutations! {
     BestCopyDiscarded "best-copy-discarded",
     /// A log of an earlier generation is relabelled even after other replicas have joined the in-sync set (D19).
     LateRelabel "late-relabel",
-    /// A replica that has skipped a chunk of a snapshot commits its tail on the word of the next OPEN.
-    SkippedChunkIgnored "skipped-chunk-ignored",
     /// A second process with the name or the disk of a node is linked although the first one still answers.
     DuplicateAccepted "duplicate-accepted",
     /// A node is ready before it has got the vote that it is due.

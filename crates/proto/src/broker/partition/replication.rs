@@ -365,7 +365,13 @@ impl Replication {
         self.accepted_epoch = leader_epoch;
         self.leader = None;
         self.begin(generation);
-        let trusted_to = if self.may_commit_tail() { self.end() } else { self.commit };
+        // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10). An OPEN that
+        // follows a refused chunk needs no such care, because it begins after the end of this log.
+        let trusted_to = if self.is_proven() || mutations::on(Mutation::UnprovenTailTrusted) {
+            self.end()
+        } else {
+            self.commit
+        };
         if commit > trusted_to || self.refuses_up_to(Offset(commit.0.saturating_add(entries.len() as u64))) {
             // The leader believed this replica to be in sync, or able to take entries.
             self.source = None;
@@ -390,7 +396,6 @@ impl Replication {
             let entries = self.tail.iter().skip((kept.0 - self.applied.0) as usize).cloned().collect();
             disk.record(Change::Open { epoch: leader_epoch, after: kept, entries });
             disk.copies_from = None;
-            disk.has_skipped_chunk = false;
         }
         self.answer_ack(from);
     }

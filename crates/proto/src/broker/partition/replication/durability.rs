@@ -37,8 +37,6 @@ pub(super) struct Durability {
     pub(super) relabelled_to: Generation,
     /// The leader that sends a snapshot, and is told after each write how much of it is synced.
     pub(super) copies_from: Option<NodeId>,
-    /// Whether a chunk was not applied since the last OPEN.
-    pub(super) has_skipped_chunk: bool,
     /// The last committed entry, if it is known.
     pub(super) last_committed: Option<EntryId>,
     pub(super) is_disk_full: bool,

@@ -79,15 +79,6 @@ impl Replication {
         }
     }
 
-    /// Whether the tail may be committed on the word of a leader's OPEN.
-    pub(super) fn may_commit_tail(&self) -> bool {
-        // The leader has sent the OPEN after a chunk, and assumes that this has replaced the tail.
-        let has_skipped_chunk = self.disk.as_ref().is_some_and(|disk| disk.has_skipped_chunk)
-            && !mutations::on(Mutation::SkippedChunkIgnored);
-        // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10).
-        !has_skipped_chunk && (self.is_proven() || mutations::on(Mutation::UnprovenTailTrusted))
-    }
-
     /// D19: lets the log continue in a later generation. Its tail stays uncommitted.
     pub(super) fn relabel(&mut self, generation: Generation) {
         if self.is_on_disk() && self.end() > Offset(0) && generation > self.generation {
@@ -205,7 +196,6 @@ impl Replication {
     pub(super) fn answer_chunk(&mut self, to: NodeId, is_applied: bool) {
         let Some(disk) = &mut self.disk else { return self.answer_have(to, self.generation) };
         disk.copies_from = is_applied.then_some(to);
-        disk.has_skipped_chunk |= !is_applied;
         if !is_applied {
             self.answer_have(to, self.generation);
         } else if !disk.has_changes() {
