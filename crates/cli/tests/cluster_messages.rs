@@ -160,7 +160,7 @@ fn operator_abandons_partitions_whose_replicas_are_away() {
         printed = abandoned();
         printed.is_some()
     });
-    assert!(printed.unwrap().starts_with(&format!("{count} partitions are back in service")));
+    assert!(printed.unwrap().starts_with(&format!("{count} partitions have begun a new generation")));
     assert_eq!(offline(), 0);
     topics.iter().for_each(|topic| drop(publish(&nodes[0], &[topic, "new"])));
 }

@@ -20,7 +20,7 @@ fn drained_node_leaves_the_cluster_and_ends() {
         assert!(unknown.code == Some(1) && unknown.stderr.contains("10.0.0.9:7401"), "{unknown:?}");
         let id = status(&nodes[2])["node"].as_str().unwrap().to_owned();
         let drained = cluster(&nodes[asked], &["drain", &id]).good();
-        assert_eq!(drained.stdout, format!("node {id} has left the cluster\n"));
+        assert_eq!(drained.stdout, format!("node {id} has left the cluster, and its disk may be deleted\n"));
         let (ended, _) = nodes.remove(2).wait();
         assert!(ended.success(), "{ended}");
         let members = agree(&nodes.iter().collect::<Vec<_>>(), 2);
