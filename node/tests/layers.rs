@@ -406,6 +406,7 @@ const CONTROL_MODULES: [&str; 23] = [
     "standing",
     "fences",
     "queries",
+    "logs",
     "monitoring",
     "membership",
     "report",

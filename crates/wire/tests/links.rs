@@ -134,7 +134,7 @@ proptest! {
 }
 
 fn too_long(frame: &'static str) -> Malformed {
-    Malformed::TooLong { frame, len: 513, len_max: 512 }
+    Malformed::TooLong { frame, len: 577, len_max: 576 }
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn invalid_header_is_rejected_at_the_first_wrong_byte() {
         (b"MB\x01\x00", Malformed::UnknownType(0).into()),
         (b"MB\x01\x48", Malformed::UnknownType(72).into()),
         (b"MB\x01\x41\0\0\0\0\0\0\0\0\0\0\0\0", Misbehaved::WrongDirection("LINK_WELCOME").into()),
-        (b"MB\x01\x40\0\0\0\0\0\0\0\0\0\0\x02\x01", too_long("LINK_HELLO").into()),
+        (b"MB\x01\x40\0\0\0\0\0\0\0\0\0\0\x02\x41", too_long("LINK_HELLO").into()),
     ] {
         assert_eq!(step(bytes), Err(rejection), "{bytes:?}");
         assert_eq!(step(&bytes[..bytes.len() - 1]), Ok(Step::Partial(16)), "{bytes:?}");
@@ -217,11 +217,11 @@ fn payload_length_is_limited_until_the_handshake_is_over() {
         (LinkDirection::ToAcceptor, LinkFrameType::Hello),
         (LinkDirection::ToDialler, LinkFrameType::Welcome),
     ] {
-        let mut bytes = b"MB\x01\0\0\0\0\0\0\0\0\0\0\0\x02\x00".to_vec();
+        let mut bytes = b"MB\x01\0\0\0\0\0\0\0\0\0\0\0\x02\x40".to_vec();
         bytes[3] = frame_type as u8;
-        assert_eq!(LinkDecoder::new(direction).step(&bytes), Ok(Step::Partial(528)));
-        bytes[15] = 1;
+        assert_eq!(LinkDecoder::new(direction).step(&bytes), Ok(Step::Partial(592)));
+        bytes[15] += 1;
         assert_eq!(LinkDecoder::new(direction).step(&bytes), Err(too_long(frame_type.label()).into()));
-        assert_eq!(decoder(direction).step(&bytes), Ok(Step::Partial(529)));
+        assert_eq!(decoder(direction).step(&bytes), Ok(Step::Partial(593)));
     }
 }

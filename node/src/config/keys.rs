@@ -149,6 +149,8 @@ pub fn keys() -> Vec<Key> {
         key("cluster.announce_nodes", Toml, CLUSTER, |it| json!(it.cluster.announce_nodes)),
         key("cluster.advertise_clients", Text, CLUSTER, |it| json!(it.cluster.advertise_clients)),
         key("cluster.name", Text, CLUSTER, |it| json!(it.cluster.name)),
+        key("cluster.cluster_name", Text, CLUSTER, |it| json!(it.cluster.cluster_name)),
+        key("cluster.exit_when_drained", Toml, CLUSTER, |it| json!(it.cluster.exits_when_drained)),
         key("cluster.zone", Text, CLUSTER, |it| json!(it.cluster.zone)),
         key("cluster.initial_voters", List, CLUSTER, |it| json!(it.cluster.initial_voters)),
         key("cluster.join", List, CLUSTER, |it| json!(it.cluster.join)),

@@ -5,7 +5,7 @@ use super::world::{CLUSTER, Event, MS, World, tell};
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{
-    Agent, Contact, FenceRequest, FenceTarget, FenceVote, HandshakeVerdict, PeerLink, PeerStatus,
+    Agent, Contact, FenceRequest, FenceTarget, FenceVote, HandshakeVerdict, LinkCheck, PeerLink, PeerStatus,
 };
 use multibeam_wire::link::{DiskId, Identity, Lease, LinkHeartbeat, LinkHello, LinkPurpose};
 use std::collections::VecDeque;
@@ -87,6 +87,21 @@ impl World {
         if verdicts.iter().any(|verdict| matches!(verdict, HandshakeVerdict::Refused(_))) {
             return Ok(());
         }
+        let addresses = [at, to].map(|machine| format!("10.0.0.{machine}:7500"));
+        let link = |side: Side| PeerLink {
+            peer: &identities[side.other().index()],
+            address: &addresses[side.other().index()],
+            dialled: side == Side::Dialler,
+            certified: true,
+            configured: false,
+            is_address_vacated: true,
+        };
+        // A node tries again once the connection to the earlier process has ended.
+        if dialler.agent.check_link(&link(Side::Dialler), dialler_now) == LinkCheck::Contested
+            || acceptor.agent.check_link(&link(Side::Acceptor), acceptor_now) == LinkCheck::Contested
+        {
+            return Ok(());
+        }
         let name = self.unique();
         let connection = Connection {
             ends: [at, to],
@@ -95,24 +110,15 @@ impl World {
             queues: [VecDeque::new(), VecDeque::new()],
         };
         self.connections.insert(name, connection);
-        let address = format!("10.0.0.{at}:7500");
         let hello = LinkHello {
-            cluster_name: "",
             identity: identities[0],
             purpose: LinkPurpose::Control,
-            address: &address,
+            address: &addresses[0],
             clients: "",
             weight: 1,
             store: Default::default(),
             zone: "",
-        };
-        let link = |peer, dialled| PeerLink {
-            is_address_vacated: true,
-            peer,
-            address: &address,
-            dialled,
-            certified: true,
-            configured: false,
+            cluster_name: "",
         };
         for (end, verdict) in [at, to].into_iter().zip(verdicts) {
             if let (HandshakeVerdict::Adopt(_), Some(process)) = (verdict, self.process(end)) {
@@ -121,14 +127,14 @@ impl World {
         }
         if let Some(process) = self.process(to) {
             let before = process.accepted[at].replace(name);
-            process.agent.handle_link_opened(&link(&identities[0], false), Some(&hello), acceptor_now);
+            process.agent.handle_link_opened(&link(Side::Acceptor), Some(&hello), acceptor_now);
             if let Some(before) = before {
                 self.shut(before, Side::Acceptor);
             }
         }
         if let Some(process) = self.process(at) {
             process.dialled[to] = Some(name);
-            process.agent.handle_link_opened(&link(&identities[1], true), None, dialler_now);
+            process.agent.handle_link_opened(&link(Side::Dialler), None, dialler_now);
         }
         self.drive(to)?;
         self.drive(at)

@@ -87,13 +87,14 @@ impl Fencing {
         for (node, member) in members {
             let peer = input.peers.get(member.disk).filter(|peer| peer.incarnation == member.incarnation);
             // An earlier process of this node may still run at another address.
-            let contact =
-                if *node == input.own.node && member.is_restarted_as(input.own.disk, &input.own.address) {
-                    Contact::Alive
-                } else {
-                    let heard = peer.map_or(listening_since, |peer| peer.heard.max(listening_since));
-                    input.peers.contact_since(heard, now)
-                };
+            let is_here = member.incarnation == input.own.incarnation
+                || member.is_restarted_as(input.own.disk, &input.own.address);
+            let contact = if *node == input.own.node && is_here {
+                Contact::Alive
+            } else {
+                let heard = peer.map_or(listening_since, |peer| peer.heard.max(listening_since));
+                input.peers.contact_since(heard, now)
+            };
             let signed_off = peer.is_some_and(|peer| peer.leaving);
             let is_excluded = self.by_node.get(node).is_some_and(|fence| fence.reason == Departure::Excluded);
             let forced = is_excluded || (self.pending.contains_key(node) && contact == Contact::Alive);

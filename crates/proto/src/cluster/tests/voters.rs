@@ -106,7 +106,7 @@ fn votes_move_before_a_second_voter_stops() {
 
 #[test]
 fn voter_whose_disk_hangs_does_not_count_for_a_stop() {
-    let mut agent = controller_of(3, &[1, 2, 3], &[drain(1, false)]);
+    let mut agent = controller_of(4, &[1, 2, 3], &[drain(1, false)]);
     answer(&mut agent, 2, ConsensusReport { write_ms: 4000, ..ConsensusReport::default() }, ms(0));
     assert!(!agent.may_stop(ms(0)));
 }
@@ -142,13 +142,18 @@ fn learner_that_does_not_catch_up_is_passed_over() {
 }
 
 #[test]
-fn last_node_that_stays_gets_the_only_vote_after_a_while() {
+fn stops_never_lower_the_number_of_voters() {
     let mut agent = controller_of(3, &[1, 2, 3], &[remove(2), drain(3, false)]);
-    for now in (0..=2000).step_by(100) {
+    for now in (0..=20_000).step_by(100) {
         agent.mark_heard(DiskId(103), ms(now));
         agent.tick(ms(now));
-        assert_eq!(new_voters(&mut agent), (now == 2000).then(|| vec![1]), "at {now} ms");
+        assert_eq!(new_voters(&mut agent), None, "at {now} ms");
     }
+}
+
+#[test]
+fn voter_stops_at_once_if_no_member_can_take_its_vote() {
+    assert!(controller_of(3, &[1, 2, 3], &[remove(2), drain(1, false)]).may_stop(ms(0)));
 }
 
 #[test]
