@@ -212,8 +212,8 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.instance }} refuses publishes because its disk is full"
-          description: "Free some space or enlarge the volume. The node then accepts publishes again without a restart."
+          summary: "Node {{ $labels.instance }} stores no new messages because its disk is full"
+          description: "Free some space or enlarge the volume. The node then stores messages again without a restart."
           runbook: docs/operations/runbook.md#multibeamdiskfull
       - alert: MultibeamSlowDisk
         expr: rate(multibeam_disk_sync_seconds_sum[5m]) / clamp_min(rate(multibeam_disk_sync_seconds_count[5m]), 0.001) > 0.1

@@ -90,7 +90,10 @@ const INDEX: &str = "Multibeam node
 /cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
 /cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
-/cluster/abandon    POST: discard the messages of offline partitions, like 'multibeam cluster abandon'
+/cluster/drain-progress
+                    ?node=…: the state of a node's drain, and the replicas and bytes that it still has
+/cluster/may-stop   ?node=…: whether the cluster keeps serving without a node, like 'multibeam cluster may-stop'
+/cluster/abandon    POST: give up the replicas of offline partitions, like 'multibeam cluster abandon'
 /cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like 'multibeam cluster recover'
 /cluster/backup     POST: returns topic classes and revocations, like 'multibeam backup --metadata-only'
 /cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
@@ -520,6 +523,7 @@ mod tests {
                 isolated: false,
                 catching_up: 0,
                 draining: false,
+                cannot_write: false,
                 awaits_vote: false,
                 drained: false,
             }

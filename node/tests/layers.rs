@@ -388,7 +388,7 @@ fn modules_of_the_node_import_in_one_direction() {
 }
 
 /// The modules of `node/src/control`. Each one imports only itself and those that are listed before it.
-const CONTROL_MODULES: [&str; 23] = [
+const CONTROL_MODULES: [&str; 24] = [
     "identity",
     "certificates",
     "requests",

@@ -10,6 +10,7 @@ use crate::world::World;
 use multibeam_consensus::Settings;
 use multibeam_node::config::{Backend, LinkTlsFiles, LinkTlsText, NodeConfig};
 use multibeam_node::control::Cluster;
+use multibeam_node::restore;
 use multibeam_node::run::RunError;
 use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_testkit::core::metadata::FEATURE_LEVEL;
@@ -66,6 +67,8 @@ pub struct Node {
     pub(crate) was_wiped: Cell<bool>,
     /// On a day of maintenance, the stranger's host runs only a duplicate of this node.
     pub(crate) copy_of: Cell<Option<usize>>,
+    /// Its volume was restored from a snapshot, so the operator runs `mark-restored` before the next start.
+    pub(crate) needs_restore_mark: Cell<bool>,
     /// How far its wall clock is ahead.
     pub(crate) wall_error_s: Cell<i64>,
     /// Lets an operator recover the cluster at this node.
@@ -101,6 +104,7 @@ impl Node {
                 up: Cell::new(true),
                 was_wiped: Cell::new(false),
                 copy_of: Cell::new(None),
+                needs_restore_mark: Cell::new(false),
                 wall_error_s: Cell::new(0),
                 recovery: Notify::new(),
                 class_change: Rc::default(),
@@ -422,6 +426,11 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
     let incarnation = Rc::clone(platform.incarnation());
     if own.consensus_disk().is_failing() {
         incarnation.exit_expected.set(true);
+    }
+    if own.needs_restore_mark.get() {
+        let is_marked = restore::mark_restored(&platform, &world.config(node)).is_ok();
+        // A disk that was replaced has nothing to mark. With one that fails, the node cannot start either.
+        own.needs_restore_mark.set(!is_marked && own.disk(MESSAGES_FILE).is_failing());
     }
     let bootstrapped = Rc::clone(&own.bootstrapped);
     let is_first = node == world.plan.cluster.bootstrap || world.is_stranger(node);

@@ -255,6 +255,15 @@ impl Plan {
         self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::Disaster(_))))
     }
 
+    /// Whether the messages of a topic may appear again at the same offsets of a later generation, because an operator has let its
+    /// partition continue with a copy (D19).
+    pub(crate) fn may_relabel(&self, topic: usize) -> bool {
+        let gives_up = |fault: &NodeFault| {
+            matches!(fault, NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
+        };
+        self.class(topic).is_on_disk && self.has_fault(gives_up)
+    }
+
     /// Partition and position of a receipt, with the class that the plan gives its topic. Returns `None` if the class may
     /// have changed.
     #[must_use]

@@ -88,7 +88,7 @@ fn every_node_serves_topics_whose_only_replica_is_elsewhere() {
 }
 
 /// A class whose partitions have one replica each.
-const ONE_REPLICA: &str = "[[class]]\npattern = 'many.*'\nreplicas = 1\nmin_in_sync = 1\n";
+const ONE_REPLICA: &str = "[[class]]\npattern = 'many.{id}'\nreplicas = 1\nmin_in_sync = 1\n";
 
 #[test]
 fn time_to_live_and_notices_hold_at_every_node() {

@@ -27,6 +27,7 @@ mod identity_provider;
 mod json_shape;
 mod last_values;
 mod links;
+mod maintenance;
 mod monitor;
 #[path = "support/node_process.rs"]
 mod node_process;

@@ -48,6 +48,9 @@ const FORMAT: u8 = 2;
 /// when a node starts or lags behind.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
+/// Space that is allocated after the end of the file. A node ends when a write to this store fails, so a full volume must not cause that.
+const SPARE_BYTES: u64 = 8 * 1024 * 1024;
+
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
 const STATE: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("state");
 const PROPERTIES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
@@ -159,7 +162,7 @@ impl Store {
     pub fn open(disk: impl Disk) -> Result<Self, StoreError> {
         let disk: Arc<dyn Disk> = Arc::new(disk);
         let is_new = disk.is_empty().map_err(|error| StoreError::Open(error.to_string()))?;
-        let backend = Backend(Arc::clone(&disk));
+        let backend = Backend::with_spare_space(Arc::clone(&disk), SPARE_BYTES);
         if !is_new && !backend.has_valid_header().map_err(|error| StoreError::Open(error.to_string()))? {
             return Err(StoreError::Damaged("wrong checksum of the header".to_owned()));
         }

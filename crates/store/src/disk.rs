@@ -80,8 +80,9 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Tries to allocate the whole length of the file, so that writing to it succeeds when the volume is full.
-    fn allocate(&self) {}
+    /// Tries to allocate the whole length of the file and `spare_bytes` after its end, so that writing to it succeeds when the volume
+    /// is full. Truncating the file releases the spare space.
+    fn allocate(&self, _spare_bytes: u64) {}
 
     /// Writes `data` at `offset`, within the length of the file.
     ///
@@ -102,19 +103,34 @@ const CHECKSUM_BYTES: usize = size_of::<u64>();
 /// the newer one. With that bit flipped, the last vote or log entry would be lost without notice. So the adapter adds
 /// a checksum to each write of the header, in the same sector.
 #[derive(Debug)]
-pub struct Backend(pub Arc<dyn Disk>);
+pub struct Backend {
+    disk: Arc<dyn Disk>,
+    spare_bytes: Option<u64>,
+}
 
 impl Backend {
+    #[must_use]
+    pub fn new(disk: Arc<dyn Disk>) -> Self {
+        Self { disk, spare_bytes: None }
+    }
+
+    /// Keeps the whole file allocated, and so many bytes after its end. The database can then be written on a full volume.
+    #[must_use]
+    pub fn with_spare_space(disk: Arc<dyn Disk>, spare_bytes: u64) -> Self {
+        disk.allocate(spare_bytes);
+        Self { disk, spare_bytes: Some(spare_bytes) }
+    }
+
     /// Whether the header of an existing database is as it was written.
     ///
     /// # Errors
     /// Those of the file system.
     pub fn has_valid_header(&self) -> io::Result<bool> {
         let mut sector = [0; SECTOR_BYTES];
-        if self.0.len()? < SECTOR_BYTES as u64 {
+        if self.disk.len()? < SECTOR_BYTES as u64 {
             return Ok(false);
         }
-        self.0.read(0, &mut sector)?;
+        self.disk.read(0, &mut sector)?;
         let (header, checksum) = sector.split_at(SECTOR_BYTES - CHECKSUM_BYTES);
         Ok(stable_hash(header).to_be_bytes() == checksum)
     }
@@ -125,28 +141,32 @@ impl Backend {
         let used = header.get_mut(..data.len());
         used.ok_or_else(|| io::Error::other("the header of the database is too long"))?.copy_from_slice(data);
         checksum.copy_from_slice(&stable_hash(header).to_be_bytes());
-        self.0.write(0, &sector)
+        self.disk.write(0, &sector)
     }
 }
 
 impl StorageBackend for Backend {
     fn len(&self) -> io::Result<u64> {
-        self.0.len()
+        self.disk.len()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read(offset, out)
+        self.disk.read(offset, out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.disk.set_len(len)?;
+        if let Some(spare_bytes) = self.spare_bytes {
+            self.disk.allocate(spare_bytes);
+        }
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync()
+        self.disk.sync()
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if offset == 0 { self.write_header(data) } else { self.0.write(offset, data) }
+        if offset == 0 { self.write_header(data) } else { self.disk.write(offset, data) }
     }
 }

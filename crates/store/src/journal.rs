@@ -124,7 +124,7 @@ impl Journal {
         self.trimmed = flushed;
         let len = self.disk.len()?;
         if std::mem::replace(&mut self.allocated_bytes, len) != len {
-            self.disk.allocate();
+            self.disk.allocate(0);
         }
         Ok(())
     }

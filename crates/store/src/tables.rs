@@ -23,7 +23,7 @@ const PIECE_BYTES: usize = (64 << 10) - 128;
 
 /// Opens the database on a disk, or creates it on an empty one.
 pub(crate) fn open(disk: &Arc<dyn Disk>, builder: &Builder) -> Result<Database, StorageError> {
-    let backend = Backend(Arc::clone(disk));
+    let backend = Backend::new(Arc::clone(disk));
     if !disk.is_empty()? && !backend.has_valid_header()? {
         return Err(StorageError::damaged("the header of a file has a wrong checksum"));
     }

@@ -4,14 +4,16 @@
 
 use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::replication::{Entry, SnapshotChunk};
-use multibeam_proto::store::{Change, Clock, Context, Read, ReadKind, ReadResult, Space, SweepLimits, Write};
+use multibeam_proto::store::{
+    Change, Clock, Context, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Write,
+};
 use multibeam_proto::{
     Class, ClassSet, OWN_PATTERN, PartitionId, Properties, Retention, Storage, Time, UserId, built_in,
 };
 use multibeam_random::Random;
 use multibeam_store::{Disk, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 
-use multibeam_wire::link::StoreId;
+use multibeam_wire::link::{Incarnation, StoreId};
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,11 +69,16 @@ impl Node {
     }
 
     fn start(&mut self) -> Result<(), StorageError> {
+        self.restore().map(drop)
+    }
+
+    fn restore(&mut self) -> Result<Restored, StorageError> {
         self.files.iter().for_each(MemoryDisk::kill);
         self.store = None;
         let [journal, messages] = self.files.each_ref().map(|file| Arc::new(file.open()) as Arc<dyn Disk>);
-        self.store = Some(MessageStore::open(journal, messages, self.settings, StoreId(1))?.0);
-        Ok(())
+        let (store, restored) = MessageStore::open(journal, messages, self.settings, StoreId(1))?;
+        self.store = Some(store);
+        Ok(restored)
     }
 
     fn store(&self) -> &MessageStore {
@@ -454,4 +461,29 @@ fn store_without_its_journal_does_not_start() {
     node.run(5, 1).unwrap();
     node.files[0].wipe();
     assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
+}
+
+/// D18: otherwise a disk that went back would be trusted after one start and one orderly stop.
+#[test]
+fn close_vouches_only_for_replicas_that_its_process_has_proven() {
+    detects(Mutation::UnprovenReplicaClosed, || {
+        let mut node = Node::new(KEEP_ALL);
+        node.publish("a").unwrap();
+        node.store().close(Incarnation(1)).unwrap();
+        assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, Some(Incarnation(1)));
+        node.store().close(Incarnation(2)).unwrap();
+        assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, Some(Incarnation(1)));
+    });
+}
+
+#[test]
+fn store_with_a_new_id_keeps_its_messages_and_is_not_trusted() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(30, 3).unwrap();
+    node.store().close(Incarnation(1)).unwrap();
+    node.start().unwrap();
+    node.store().replace_id(StoreId(2)).unwrap();
+    assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, None);
+    assert_eq!(node.store().id(), StoreId(2));
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }

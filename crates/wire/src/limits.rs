@@ -155,7 +155,7 @@ pub const ZONE_BYTES_MAX: usize = 63;
 pub const CLUSTER_NAME_BYTES_MAX: usize = 63;
 
 /// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight, zone,
-/// store id.
+/// store id, cluster name.
 const LINK_HELLO_MAX: usize = 3
     + 16
     + 8

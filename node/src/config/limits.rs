@@ -126,8 +126,8 @@ limits! {
     /// a class that has used up its share evicts topics of the user that has most. Topics that other nodes read from
     /// this node may use the same amount again.
     topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
-    /// Free space in bytes on the volume of the data directory below which publishes to classes on disk are refused with
-    /// the error DISK_FULL. On a small volume, the node uses a tenth of its size instead.
+    /// Free space in bytes on the volume of the data directory below which the node stores no new messages. Without enough
+    /// other replicas, publishes to classes on disk then fail with DISK_FULL. On a small volume, the node uses a tenth of its size instead.
     disk_reserve_bytes: 1_048_576 to 17_592_186_044_416 => store.reserve_bytes;
     /// Maximum number of topics that the node stores on disk. Each takes about 100 bytes of memory. At the limit, topics
     /// without messages are evicted, and then publishes to new topics are refused with the error DISK_TOPICS_MAX.

@@ -188,7 +188,12 @@ impl<'a> Checker<'a> {
         let mut stored: Vec<_> = self.by_position.iter().collect();
         stored.sort_by_key(|((_, position), _)| position.generation);
         let mut posted = BTreeSet::new();
+        let mut offsets = BTreeSet::new();
         for ((_, position), (publish, topic)) in stored {
+            // A partition that continues with a copy has the same message at the same offset again (D19).
+            if self.plan.may_relabel(*topic) && !offsets.insert((publish, topic, position.offset)) {
+                continue;
+            }
             if self.not_stored.contains(publish) {
                 return Err(format!(
                     "{publish:?} is stored at {position}, but its publisher was told that it is not"

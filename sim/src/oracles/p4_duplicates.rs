@@ -4,6 +4,8 @@
 //! The window of deduplication ends with the generation. A node refuses a later retry of the client library, but cannot tell that an
 //! HTTP request is a retry. So the message of such a request may be stored once in each generation. The same holds for a
 //! publish that an MQTT client repeats at QoS 2. At QoS 1, each repetition may be stored.
+//!
+//! A partition on disk that continues with a copy (D19) has its messages again in the new generation, at the same offsets.
 
 use super::mqtt::Publishes;
 use crate::history::{Entry, Failure, PublishId, What};
@@ -58,7 +60,11 @@ impl Checker {
                 let topics = self.topics.get(publish).cloned().unwrap_or_default();
                 for (topic, (partition, position)) in topics.iter().zip(receipts) {
                     if let Some(place) = plan.place(*topic, *partition, *position) {
-                        self.check_position(message_id(plan, &self.mqtt, *publish, *topic, place.1), place)?;
+                        self.check_position(
+                            plan,
+                            message_id(plan, &self.mqtt, *publish, *topic, place.1),
+                            place,
+                        )?;
                     }
                 }
             }
@@ -79,7 +85,9 @@ impl Checker {
             } => {
                 let message = message_id(plan, &self.mqtt, *publish, *topic, *position);
                 let place = (*partition, *position);
-                self.check_position(message, place)?;
+                self.check_position(plan, message, place)?;
+                let generation = message.2.or(plan.may_relabel(*topic).then_some(position.generation));
+                let message = (message.0, message.1, generation, message.3);
                 if self.got.entry(*subscription).or_default().insert(message, place).is_some() {
                     return Err(format!(
                         "subscription {subscription} received {message:?} twice, again at {position}"
@@ -104,9 +112,16 @@ impl Checker {
         Ok(())
     }
 
-    fn check_position(&mut self, message: MessageId, place: (u32, Position)) -> Result<(), String> {
+    fn check_position(
+        &mut self,
+        plan: &Plan,
+        message: MessageId,
+        place: (u32, Position),
+    ) -> Result<(), String> {
         let first = *self.place.entry(message).or_insert(place);
-        if first == place {
+        let is_relabelled =
+            plan.may_relabel(message.1) && (first.0, first.1.offset) == (place.0, place.1.offset);
+        if first == place || is_relabelled {
             Ok(())
         } else {
             Err(format!("{message:?} is stored at {first:?} and at {place:?}"))

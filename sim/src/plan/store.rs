@@ -1,6 +1,6 @@
 //! Classes on disk: which classes of a plan are, the settings of the store, and the faults of its disks.
 
-use super::{Disaster, FaultEvent, Flood, HostileKind, Interface, NodeFault, Plan, StartPlan};
+use super::{FaultEvent, Flood, HostileKind, Interface, NodeFault, Plan, StartPlan};
 use crate::random::Random;
 use multibeam_store::StoreSettings;
 use multibeam_testkit::core::LIVE_PATTERN;
@@ -68,18 +68,13 @@ impl StoreKnobs {
 }
 
 impl Plan {
-    /// Whether the seed draws classes on disk: two of three do. Scenarios and plans that restore all disks have none.
+    /// Whether the seed draws classes on disk: two of three do. Scenarios have none.
     #[must_use]
     pub fn has_store(seed: u64) -> bool {
         Random::new(seed, "has store").chance(67)
     }
 
     pub(super) fn add_store(&mut self, random: &mut Random) {
-        // When every copy of a partition goes back to an earlier state, nothing is left that could tell (R13). An operator has to
-        // restore messages with the command for that, which begins a new generation.
-        if self.has_fault(|fault| matches!(fault, NodeFault::Disaster(Disaster::RestoreAll { .. }))) {
-            return;
-        }
         let percent = random.pick(&[40, 80, 100]);
         self.node.classes.iter_mut().for_each(|class| class.is_on_disk = random.chance(percent));
         // The class of the console and the probes exists so that they need no disk.

@@ -37,7 +37,7 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<(), Failure> {
     );
     if !args.yes && std::io::stdin().is_terminal() {
         super::recover::confirm(&explanation, "give up the replicas")?;
-    } else if !args.json {
+    } else {
         eprint!("{explanation}");
     }
     let answer = ask(&args.admin, &Question::Change("/cluster/abandon", json!({})))?;

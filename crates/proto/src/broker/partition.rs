@@ -264,6 +264,11 @@ impl PartitionsState {
         self.publish_bytes
     }
 
+    /// The size of the snapshot chunks on their way to other nodes.
+    pub(crate) fn snapshot_bytes(&self) -> usize {
+        self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum()
+    }
+
     pub(crate) fn dedup_bytes(&self) -> usize {
         self.producers.bytes()
     }

@@ -499,6 +499,7 @@ impl Shard {
         Memory {
             charged: self.clients.ledger.bytes() + self.logs.topic_bytes() + stored,
             in_transit: self.partitions.publish_bytes()
+                + self.partitions.snapshot_bytes()
                 + self.subscriptions.page_bytes()
                 + self.services.waiting_bytes(),
             budget: config.users_bytes_max

@@ -301,7 +301,7 @@ impl Controller {
     }
 
     /// Whether this node's disk hangs. If it holds up messages too, their partitions wait for the controller to move them, so a slow
-    /// write of the consensus is evidence enough.
+    /// write of the consensus is enough to treat the disk as stalled.
     fn has_stalled_disk(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         let is_slow = Duration::from_millis(input.raft.write_ms.into()) > input.config.write_time_max();
         !input.is_working(input.own.disk, now) || (self.is_store_stalled && is_slow)

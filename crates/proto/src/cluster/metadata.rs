@@ -155,6 +155,8 @@ pub struct PartitionRecord {
     pub min_in_sync: u8,
     /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19). This ends when the set changes.
     pub keeps_log: bool,
+    /// The last generation that began empty. The logs of all later ones are copies of it with the same offsets (D19).
+    pub first_generation: Generation,
 }
 
 /// A former member.

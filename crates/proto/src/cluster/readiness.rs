@@ -48,7 +48,7 @@ impl Readiness {
         }
         let has_absent_nodes = metadata.has_absent_nodes();
         let is_awaited = |info: &&PartitionInfo| {
-            // A partition that waits for another node is a matter for the status. It must not keep this one out of service.
+            // A partition that waits for another node is reported in the status. It must not keep this one out of service.
             let awaits_other = match info.leader {
                 None => {
                     info.absent.len() == info.in_sync.len()

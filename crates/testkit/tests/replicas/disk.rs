@@ -12,6 +12,7 @@ use std::sync::Arc;
 pub(crate) struct Disk {
     pub(crate) generation: Generation,
     tail_epoch: u64,
+    is_copying: bool,
     pub(crate) commit: usize,
     pub(crate) entries: Vec<Arc<Entry>>,
     /// Whether the present process has applied an OPEN.
@@ -29,8 +30,12 @@ impl Disk {
             Change::Reset(generation) => *self = Self { closed_by: self.closed_by, ..Self::of(generation) },
             Change::Delete => *self = Self::default(),
             Change::Relabel(generation) => self.generation = generation,
-            Change::Append(entries) => self.entries.extend(entries),
+            Change::Append(entries) => {
+                self.entries.extend(entries);
+                self.is_copying = false;
+            }
             Change::Open { epoch, after, entries } => {
+                self.is_copying &= self.tail_epoch == epoch && entries.is_empty();
                 self.entries.truncate(after.0 as usize);
                 self.entries.extend(entries);
                 self.tail_epoch = epoch;
@@ -41,6 +46,7 @@ impl Disk {
                 let replaced = self.commit..self.entries.len().min(chunk.to.0 as usize);
                 self.entries.splice(replaced, chunk.retained.into_iter().map(|retained| retained.entry));
                 self.commit = chunk.to.0 as usize;
+                self.is_copying = true;
             }
         }
     }
@@ -67,6 +73,7 @@ impl Disk {
             commit: Offset(self.commit as u64),
             tail_epoch: self.tail_epoch,
             end: Offset(self.entries.len() as u64),
+            is_copying: self.is_copying,
             bytes: 0,
         })
     }

@@ -256,9 +256,10 @@ impl World {
         let record = self.record();
         let best = best_copy(self.partition, record, &logs);
         let disks = members.iter().map(|member| &self.disks[index(member.node)]);
-        let copies = disks.filter(|disk| disk.generation == record.generation);
-        let longest =
-            copies.max_by_key(|disk| disk.commit).map_or(&[][..], |disk| &disk.entries[..disk.commit]);
+        let copies = disks.filter(|disk| disk.generation >= record.first_generation);
+        let longest = copies
+            .max_by_key(|disk| (disk.commit, disk.generation))
+            .map_or(&[][..], |disk| &disk.entries[..disk.commit]);
         let kept = longest.iter().map(|entry| entry.number).collect();
         let in_sync: Vec<Replica> =
             members.into_iter().filter(|it| best.is_none_or(|best| it.node == best)).collect();

@@ -1,4 +1,4 @@
-//! The questions that automation asks about one node: how far its drain has got, and whether it may be stopped.
+//! Queries about one node: how far its drain has got, and whether it may be stopped.
 
 use super::Operator;
 use super::removal::find_node;

@@ -1,5 +1,5 @@
 //! The commands `cluster drain`, which lets a node leave, `cluster remove`, which gives up a node, and `cluster abandon`,
-//! which gives up the messages of offline partitions. All work at every node.
+//! which gives up the in-sync replicas of offline partitions. All work at every node.
 
 use super::Operator;
 use crate::control::requests;

@@ -65,19 +65,21 @@ pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<
     warnings
 }
 
-/// Says which partitions accept no publishes and have an in-sync replica on a node that is away, and how to end the wait.
+/// Says how many partitions accept no publishes because a node is away, and how to end the wait.
 fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<String> {
     let waits = |(id, record): &(&PartitionId, &PartitionRecord)| {
         let present = record.in_sync.iter().filter(|replica| metadata.is_current(replica)).count();
-        let may_return =
-            record.in_sync.iter().any(|replica| replica.node == node && !metadata.is_dead(**id, replica));
-        may_return && present < record.min_in_sync.into()
+        let living = || record.in_sync.iter().filter(|replica| !metadata.is_dead(**id, replica));
+        // Without any in-sync replica, the node may have the best copy (D19).
+        let may_have_copy =
+            living().next().is_none() && metadata.is_on_disk(**id) && gone.reason.may_return();
+        (may_have_copy || living().any(|replica| replica.node == node)) && present < record.min_in_sync.into()
     };
-    let count = metadata.records_of(node).filter(waits).count();
+    let count = metadata.records().iter().filter(waits).count();
     let address = &gone.address;
     (count > 0).then(|| {
         format!(
-            "{count} partitions accept no publishes, and wait for node {} ({address}), which has in-sync replicas of them. \
+            "{count} partitions accept no publishes, and wait for their replicas on node {} ({address}). \
              Start it again. If it is permanently gone, 'multibeam cluster remove {address}' ends the wait, and gives up any \
              messages that only this node has.",
             hex(node.0)

@@ -13,6 +13,7 @@ use multibeam_proto::StatKind;
 use multibeam_proto::cluster::metadata::Departure;
 use multibeam_proto::cluster::{Contact, Health, Isolation, LeaseRequests};
 use multibeam_proto::monitoring::Gauges;
+use multibeam_proto::store::Space;
 use multibeam_wire::link::LinkPurpose;
 use std::time::Duration;
 
@@ -30,6 +31,8 @@ pub struct LeaseStatus {
     pub excluded: bool,
     /// Number of partitions whose messages the node still copies after its start.
     pub catching_up: usize,
+    /// Its disk is almost full or stalled, so it cannot finish copying.
+    pub cannot_write: bool,
     /// The node has started, and is still due a vote.
     pub awaits_vote: bool,
     /// The node gives its partitions and clients to others, and stops.
@@ -42,7 +45,9 @@ impl LeaseStatus {
     /// Why the node is not ready for clients; `None` if it is.
     #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
-        let copies = || format!("copying the messages of {} partitions", self.catching_up);
+        let obstacle =
+            if self.cannot_write { ", which waits because the disk is almost full or stalled" } else { "" };
+        let copies = || format!("copying the messages of {} partitions{obstacle}", self.catching_up);
         let drains = || if self.drained { "drained" } else { "draining" }.to_owned();
         let reason = self.draining.then(drains).or_else(|| self.no_lease_reason());
         let reason = reason.or_else(|| (self.catching_up > 0).then(copies));
@@ -388,6 +393,7 @@ impl<P: Platform> Reporter<P> {
             isolated: agent.is_isolated(),
             excluded: agent.isolation() >= Isolation::Excluded,
             catching_up: self.routes.readiness().copying(),
+            cannot_write: self.storage.is_stalled() || self.storage.metrics().space > Space::Enough,
             awaits_vote: self.routes.readiness().awaits_vote(),
             drained: self.drain.is_drained(),
             draining: self.drain.is_draining(),
@@ -464,6 +470,7 @@ impl ClusterMetrics {
             missing_for: Duration::ZERO,
             isolated: true,
             catching_up: 0,
+            cannot_write: false,
             awaits_vote: false,
             draining: false,
             drained: false,
@@ -546,6 +553,7 @@ mod tests {
                 isolated,
                 excluded: false,
                 catching_up: 7,
+                cannot_write: false,
                 awaits_vote: false,
                 draining: false,
                 drained: false,

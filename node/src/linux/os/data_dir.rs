@@ -182,9 +182,9 @@ impl Disk for DiskFile {
         usage().map_err(|error| named("read", &self.path, &error))
     }
 
-    fn allocate(&self) {
+    fn allocate(&self, spare_bytes: u64) {
         // Not every file system can do that, and a write reports the error if space is missing.
-        let _ = self.len().map(|len| fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len));
+        let _ = self.len().map(|len| fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len + spare_bytes));
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {

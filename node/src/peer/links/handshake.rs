@@ -137,7 +137,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     send(stream, &LinkPayload::Hello(hello)).await?;
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
-    // A duplicate has no say in whether this node's disk is out of date.
+    // The answer of a duplicate must not be used to decide whether this node's disk is out of date.
     match check_claim(control, &received.identity, address, true) {
         Claim::Accepted => {}
         Claim::Contested => return Err(HandshakeError::Contested(received.identity.node)),

@@ -40,12 +40,15 @@ impl Schedule {
                 {
                     state.note_rollback(cluster);
                 }
-                self.restore(sim, node, now_ms + for_ms)
+                // With a single replica, nothing could tell that the message store has gone back.
+                let with_messages = world.plan.cluster.replicas >= 2 || world.plan.node.store.is_none();
+                self.restore(sim, node, with_messages, now_ms + for_ms)
             }
             Disaster::RestoreAll { .. } if state.backup.borrow().is_empty() => false,
             Disaster::RestoreAll { for_ms } => {
                 for node in all {
-                    self.restore(sim, node, now_ms + for_ms);
+                    self.restore(sim, node, true, now_ms + for_ms);
+                    world.nodes[node].needs_restore_mark.set(world.plan.node.store.is_some());
                 }
                 state.is_rewound.set(true);
                 world.replicas.take();
@@ -87,15 +90,10 @@ impl Schedule {
         (0..nodes.len()).filter(votes).collect()
     }
 
-    fn restore(&mut self, sim: &mut Sim<'_>, node: usize, until_ms: u64) -> bool {
+    fn restore(&mut self, sim: &mut Sim<'_>, node: usize, with_messages: bool, until_ms: u64) -> bool {
         let Some(copy) = self.world.disasters.backup.borrow().get(node).cloned() else { return false };
         self.kill(sim, node, true, until_ms);
-        // With a single replica, nothing could tell that the message store has gone back.
-        let files = if self.world.plan.cluster.replicas >= 2 || self.world.plan.node.store.is_none() {
-            copy.len()
-        } else {
-            1
-        };
+        let files = if with_messages { copy.len() } else { 1 };
         self.world.nodes[node]
             .disks()
             .iter()

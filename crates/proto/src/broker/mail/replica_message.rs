@@ -111,8 +111,8 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Entries { commit: Offset, entries: Vec<E> },
     /// Replica → leader: it has all entries up to `last`. With a `fault`, it may not be able to store the next one.
     Ack { leader_epoch: u64, last: Offset, fault: Option<WriteFault> },
-    /// Replica on disk → leader: it has synced the snapshot up to this offset.
-    Copied { to: Offset },
+    /// Replica on disk → leader: it has synced the snapshot up to `to`. It sends no `Ack` while it copies, so this reports its `fault` too.
+    Copied { to: Offset, fault: Option<WriteFault> },
     /// Replica → leader: it has accepted a later leader.
     Refused { accepted_epoch: u64 },
     /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to delete its messages.
@@ -143,7 +143,7 @@ impl<E> ReplicaMessage<E> {
                 ReplicaMessage::Entries { commit, entries: entries.into_iter().map(entry).collect() }
             }
             Self::Ack { leader_epoch, last, fault } => ReplicaMessage::Ack { leader_epoch, last, fault },
-            Self::Copied { to } => ReplicaMessage::Copied { to },
+            Self::Copied { to, fault } => ReplicaMessage::Copied { to, fault },
             Self::Refused { accepted_epoch } => ReplicaMessage::Refused { accepted_epoch },
         }
     }

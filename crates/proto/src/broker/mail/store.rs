@@ -193,6 +193,8 @@ pub struct LogExtent {
     /// The `leader_epoch` of the leader that the entries after `commit` are from.
     pub tail_epoch: u64,
     pub end: Offset,
+    /// Whether it has stored a snapshot chunk since it got its tail.
+    pub is_copying: bool,
     /// The size of its committed messages.
     pub bytes: u64,
 }

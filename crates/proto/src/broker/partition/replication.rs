@@ -279,10 +279,10 @@ impl Replication {
                 }
                 self.check_proof();
             }
-            ReplicaMessage::Copied { to } => {
+            ReplicaMessage::Copied { to, fault } => {
                 let readable = self.readable().offset;
                 if let Some(leader) = &mut self.leader {
-                    leader.copied(from, to, readable, self.applied, now);
+                    leader.copied(from, to, fault, readable, self.applied, now);
                 }
             }
             ReplicaMessage::Ack { leader_epoch, last, fault } => {

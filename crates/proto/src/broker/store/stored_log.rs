@@ -111,12 +111,13 @@ impl StoredLog {
 
     #[must_use]
     pub fn extent(&self) -> LogExtent {
-        let ReplicaState { generation, commit, tail_epoch, ref tail, .. } = self.header;
+        let ReplicaState { generation, commit, tail_epoch, is_copying, ref tail, .. } = self.header;
         LogExtent {
             generation,
             commit,
             tail_epoch,
             end: Offset(commit.0 + tail.len() as u64),
+            is_copying,
             bytes: self.bytes(),
         }
     }
@@ -153,12 +154,17 @@ impl StoredLog {
     pub fn apply(&mut self, change: &Change, retention: Option<Retention>) {
         self.changes();
         match change {
-            Change::Append(entries) => self.header.tail.extend(entries.iter().cloned()),
+            Change::Append(entries) => {
+                self.header.tail.extend(entries.iter().cloned());
+                self.header.is_copying = false;
+            }
             Change::Open { epoch, after, entries } => {
                 let kept = after.0.checked_sub(self.header.commit.0).expect("committed entries stay");
                 assert!(kept <= self.header.tail.len() as u64, "the tail would have a hole");
                 self.header.tail.truncate(kept as usize);
                 self.header.tail.extend(entries.iter().cloned());
+                // An OPEN that changes nothing may only mark the log as proven (D18).
+                self.header.is_copying &= self.header.tail_epoch == *epoch && entries.is_empty();
                 self.header.tail_epoch = *epoch;
             }
             Change::Commit(to) => {
@@ -198,6 +204,7 @@ impl StoredLog {
             self.add_message(retained.offset, retained.prev, &retained.entry, retention);
         }
         self.header.commit = chunk.to;
+        self.header.is_copying = true;
         self.header.last_entry = chunk.last_entry;
         self.unflushed.open.to = chunk.to;
         self.header.time_ms = self.header.time_ms.max(chunk.time_ms);

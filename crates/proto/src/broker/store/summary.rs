@@ -50,6 +50,8 @@ pub(super) struct ReplicaState {
     pub(super) tail: VecDeque<Arc<Entry>>,
     /// The `leader_epoch` of the leader that the tail is from.
     pub(super) tail_epoch: u64,
+    /// Whether a snapshot chunk was stored after that leader's tail.
+    pub(super) is_copying: bool,
     /// The time of the last committed message.
     pub(super) time_ms: u64,
     /// The entry at the commit offset. It is unknown only in the middle of a snapshot, and after a restore from a backup.

@@ -60,15 +60,66 @@ impl Copies {
 /// The member with the most complete copy of a partition, if any has one.
 #[must_use]
 pub fn best_copy(partition: PartitionId, record: &PartitionRecord, logs: &MemberLogs) -> Option<NodeId> {
-    // A log from before a generation that began empty is not a copy of the partition any more.
-    let is_copy = |(_, log): &(NodeId, &LogExtent)| log.generation >= record.generation || record.keeps_log;
+    let is_copy = |(_, log): &(NodeId, &LogExtent)| log.generation >= record.first_generation;
     let copies =
         || logs.iter().filter_map(|(node, logs)| Some((*node, logs.get(&partition)?))).filter(is_copy);
     if mutations::on(Mutation::AnyCopyKept) {
         return copies().next().map(|(node, _)| node);
     }
-    // A replica that was copying a snapshot has an old tail epoch, and may still have more committed messages than any other.
-    let committed = copies().map(|(_, log)| (log.generation, log.commit)).max()?;
-    let complete = copies().filter(|(_, log)| (log.generation, log.end) >= committed);
+    let (_, longest) = copies().max_by_key(|(_, log)| (log.commit, log.generation, !log.is_copying))?;
+    // Another log may have acknowledged messages in its tail, but it must also have all that is committed. Only the tail epochs can
+    // show that, and the one of a replica that was copying a snapshot is out of date.
+    let is_comparable =
+        |log: &LogExtent| log.commit == longest.commit || (!longest.is_copying && log.end >= longest.commit);
+    let complete = copies().filter(|(_, log)| log.generation == longest.generation && is_comparable(log));
     complete.max_by_key(|(_, log)| (log.tail_epoch, log.end)).map(|(node, _)| node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_wire::{Generation, Offset};
+
+    fn log(generation: u64, commit: u64, tail_epoch: u64, end: u64) -> LogExtent {
+        let (generation, commit, end) = (Generation(generation), Offset(commit), Offset(end));
+        LogExtent { generation, commit, tail_epoch, end, ..LogExtent::default() }
+    }
+
+    /// The index of the best of these logs, for a partition that began empty in generation 2 and was relabelled as 3.
+    fn best(logs: [LogExtent; 2]) -> Option<u64> {
+        let partition = PartitionId::from_number(0);
+        let record = PartitionRecord {
+            generation: Generation(3),
+            first_generation: Generation(2),
+            is_renewed: true,
+            partition_epoch: 9,
+            leader_epoch: 9,
+            leader: None,
+            in_sync: Vec::new(),
+            min_in_sync: 2,
+            keeps_log: false,
+        };
+        let logs = (0..).zip(logs).map(|(node, log)| (NodeId(node), [(partition, log)].into())).collect();
+        best_copy(partition, &record, &logs).map(|node| node.0)
+    }
+
+    #[test]
+    fn log_with_acknowledged_messages_in_its_tail_is_the_best_copy() {
+        assert_eq!(best([log(3, 90, 4, 110), log(3, 100, 4, 100)]), Some(0));
+    }
+
+    #[test]
+    fn tail_of_a_deposed_leader_does_not_replace_committed_messages() {
+        assert_eq!(best([log(3, 50, 3, 110), log(3, 100, 4, 100)]), Some(1));
+        assert_eq!(
+            best([log(3, 50, 3, 110), LogExtent { is_copying: true, ..log(3, 100, 0, 100) }]),
+            Some(1)
+        );
+    }
+
+    #[test]
+    fn log_from_before_a_relabel_counts_but_not_one_from_before_an_empty_generation() {
+        assert_eq!(best([log(2, 100, 4, 100), log(3, 10, 0, 10)]), Some(0));
+        assert_eq!(best([log(1, 100, 4, 100), log(3, 10, 0, 10)]), Some(1));
+    }
 }

@@ -90,7 +90,7 @@ impl Partitions {
                 };
                 // The same holds for messages on disk (D12).
                 let is_on_disk = metadata.is_on_disk(*id) && !mutations::on(Mutation::DiskAbandoned);
-                let is_protected = !is_dead && (is_on_disk || record.in_sync.iter().any(is_kept));
+                let is_protected = is_on_disk || record.in_sync.iter().any(is_kept);
                 let since = if is_overdue(&since) && is_protected { now } else { since };
                 offline.insert(*id, since);
                 // A node that is away may have the best of the copies that were not in sync.

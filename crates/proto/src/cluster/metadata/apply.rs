@@ -277,6 +277,7 @@ impl ClusterMetadata {
                     in_sync,
                     min_in_sync: self.min_in_sync(*partition).min(self.copies_max()),
                     keeps_log: false,
+                    first_generation: Generation(self.epoch),
                 };
                 self.records.insert(*partition, record);
                 Ok(true)
@@ -643,6 +644,9 @@ impl ClusterMetadata {
         record.set_leader(Some(leader));
         record.set_in_sync(in_sync, min_in_sync);
         record.keeps_log = keeps_log && record.in_sync.len() == 1;
+        if !record.keeps_log {
+            record.first_generation = record.generation;
+        }
         Ok(true)
     }
 }

@@ -93,7 +93,11 @@ fn moved_node_is_accepted_at_an_address_of_the_configuration() {
     let configured = |link| PeerLink { configured: true, ..link };
     agent.handle_link_opened(&configured(dialled(&moved, "c:1")), None, ms(0));
     agent.handle_link_opened(&configured(accepted(&moved, "c:1")), Some(&hello(moved, "c:1")), ms(0));
-    let proposed = operations_until(&mut agent, &[102], 100, 300);
+    // The earlier process may still run with a copy of the disk, so it has to be fenced and removed first.
+    let joins = |action: &Action| matches!(action, Action::Propose(batch) if matches!(batch.ops[..], [Op::Join { .. }]));
+    assert!(!operations_until(&mut agent, &[102], 100, 200).iter().any(joins));
+    agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)], &[remove(2)]]), ms(200));
+    let proposed = operations_until(&mut agent, &[102], 300, 500);
     let [Action::Propose(batch)] = &proposed[..] else { panic!("{proposed:?}") };
     assert!(matches!(&batch.ops[..], [Op::Join { address, .. }] if address == "c:1"), "{batch:?}");
 }

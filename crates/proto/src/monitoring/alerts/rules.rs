@@ -263,7 +263,7 @@ pub const RULES: &[Rule] = &[
         scope: Node,
         condition: |now, _| now.disk.is_some_and(|disk| disk.is_full),
         pending_for: seconds(15),
-        summary: "A node refuses publishes because its disk is full.",
+        summary: "A node stores no new messages because its disk is full.",
         remedy: "Free some space, or enlarge the volume. The node needs no restart.",
     },
     Rule {

@@ -101,7 +101,7 @@ struct Follower {
     acked: Option<Offset>,
     /// Since when the replica has been behind without making progress.
     behind_since: Option<Time>,
-    /// The fault in its last acknowledgement. This lets an idle partition drop it before a publish is delayed.
+    /// The fault that it has reported last. This lets an idle partition drop it before a publish is delayed.
     fault: Option<WriteFault>,
     transfer: Transfer,
     probe: Option<Probe>,
@@ -306,8 +306,17 @@ impl Leader {
     }
 
     /// Handles COPIED: the replica has synced the snapshot up to `to`. The leader's store can read the messages up to `readable`.
-    pub(super) fn copied(&mut self, from: Replica, to: Offset, readable: Offset, applied: Offset, now: Time) {
+    pub(super) fn copied(
+        &mut self,
+        from: Replica,
+        to: Offset,
+        fault: Option<WriteFault>,
+        readable: Offset,
+        applied: Offset,
+        now: Time,
+    ) {
         let Some(follower) = self.follower(from) else { return };
+        follower.fault = fault;
         let Phase::Has(sent) = follower.phase else { return };
         follower.transfer.handle_copied(to, applied, now);
         self.time_answer(from, to, now);
@@ -787,14 +796,19 @@ impl Replication {
         self.transfers().filter(|(node, _)| *node == to).map(|(_, transfer)| transfer.bytes()).sum()
     }
 
-    /// Whether the snapshot for a node is exempt from the rate limit, because commits wait for it or the replica does not gain.
+    /// The size of the chunks that any replica has still to confirm.
+    pub(crate) fn snapshot_bytes(&self) -> usize {
+        self.transfers().map(|(_, transfer)| transfer.bytes()).sum()
+    }
+
+    /// Whether the snapshot for a node is exempt from the rate limit, because commits wait for it or the replica does not catch up.
     pub(crate) fn is_snapshot_urgent(&self, to: NodeId) -> bool {
         self.awaits_join() || self.transfers().any(|(node, transfer)| node == to && transfer.is_urgent())
     }
 
     /// As leader: the number of replicas that copy more slowly than messages are published, and so cannot catch up.
     pub(crate) fn losing_replicas(&self) -> usize {
-        self.transfers().filter(|(_, transfer)| transfer.is_losing()).count()
+        self.transfers().filter(|(_, transfer)| transfer.is_falling_behind()).count()
     }
 
     /// Whether commits wait for a replica that has almost caught up.

@@ -192,7 +192,7 @@ impl Replication {
         }
     }
 
-    /// A leader waits for HAVE after each chunk for a replica in memory. It goes on sending to one on disk, until HAVE lets it go back.
+    /// A leader waits for HAVE after each chunk for a replica in memory. It goes on sending to one on disk, until a HAVE tells it where to resume.
     pub(super) fn answer_chunk(&mut self, to: NodeId, is_applied: bool) {
         let Some(disk) = &mut self.disk else { return self.answer_have(to, self.generation) };
         disk.copies_from = is_applied.then_some(to);
@@ -213,7 +213,7 @@ impl Replication {
             && disk.readable.generation == self.generation
             && self.leader.is_none()
         {
-            self.answer(leader, ReplicaMessage::Copied { to: disk.readable.offset });
+            self.answer(leader, ReplicaMessage::Copied { to: disk.readable.offset, fault: disk.fault });
         }
     }
 

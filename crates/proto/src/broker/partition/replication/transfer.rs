@@ -1,7 +1,7 @@
 //! [`Transfer`]: the flow control of a snapshot for a replica on disk.
 //!
 //! The leader keeps several chunks in flight, so that each sync of the replica stores more than one sync of the leader can add. If the
-//! replica still does not gain, the leader first lifts the rate limit of snapshots, and then slows its publishers down.
+//! replica still does not catch up, the leader first lifts the rate limit of snapshots, and then slows its publishers down.
 
 use super::TAIL_BYTES_MAX;
 use super::durability::UNSYNCED_BYTES_MAX;
@@ -28,7 +28,7 @@ enum Pace {
     /// The leader appends at most this many entries per second, which is half of what it did before.
     Braking(u64),
     /// The replica copies less than half of what is published, so the brake would not help.
-    Losing,
+    FallingBehind,
 }
 
 /// The offsets at the last review.
@@ -88,16 +88,16 @@ impl Transfer {
             return;
         }
         self.review = Some(present);
-        let gained = copied.0.saturating_sub(last.copied.0);
+        let copied_since = copied.0.saturating_sub(last.copied.0);
         let published = applied.0.saturating_sub(last.applied.0);
         self.pace = match self.pace {
-            Pace::Losing if gained > published => Pace::Unlimited,
-            pace if gained > published => pace,
+            Pace::FallingBehind if copied_since > published => Pace::Unlimited,
+            pace if copied_since > published => pace,
             Pace::Limited => Pace::Unlimited,
-            Pace::Unlimited | Pace::Losing if 2 * gained > published => {
+            Pace::Unlimited | Pace::FallingBehind if 2 * copied_since > published => {
                 Pace::Braking(published.div_ceil(2 * elapsed.as_secs()))
             }
-            Pace::Unlimited | Pace::Losing | Pace::Braking(_) => Pace::Losing,
+            Pace::Unlimited | Pace::FallingBehind | Pace::Braking(_) => Pace::FallingBehind,
         };
     }
 
@@ -110,8 +110,8 @@ impl Transfer {
         matches!(self.pace, Pace::Braking(_))
     }
 
-    pub(super) fn is_losing(&self) -> bool {
-        self.pace == Pace::Losing
+    pub(super) fn is_falling_behind(&self) -> bool {
+        self.pace == Pace::FallingBehind
     }
 
     /// The offset up to which the leader may append now; `None` if it need not hold back.
@@ -150,6 +150,6 @@ mod tests {
         let (_, rate, has_caught_up) = copy_at(900);
         assert!(has_caught_up && (500..1_000).contains(&rate));
         let (slow, rate, has_caught_up) = copy_at(400);
-        assert!(!has_caught_up && rate == 1_000 && slow.is_losing());
+        assert!(!has_caught_up && rate == 1_000 && slow.is_falling_behind());
     }
 }
