@@ -341,3 +341,35 @@ fn idle_follower_is_out_of_sync_while_its_store_has_a_fault() {
         );
     }
 }
+
+/// Under load, a replica can join only if commits wait for it. They do not wait for one whose store has a fault.
+#[test]
+fn commits_wait_for_a_replica_that_copies_after_its_stall_has_ended() {
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.record.placed = [A, B, C].map(|node| cluster.network.process(node).own).into();
+    cluster.set_in_sync(&[A, B]);
+    cluster.settle();
+    let stalled = StoreStatus { fault: Some(WriteFault::Stalled), ..StoreStatus::default() };
+    cluster.network.replication(C).set_store_status(&stalled);
+    cluster.send(C, A);
+    cluster.network.cut(A, C);
+    cluster.acknowledge(1, &[B]);
+    cluster.sync(A);
+    cluster.network.replication(C).set_store_status(&StoreStatus::default());
+    cluster.network.link(A, C);
+    cluster.send(A, C);
+    cluster.send(C, A);
+    // Only the snapshot chunk arrives, so that no acknowledgement of an OPEN reports the recovery.
+    assert!(cluster.network.send(A, C));
+    cluster.network.deliver(A, C);
+    cluster.commit(C);
+    cluster.sync(C);
+    cluster.send(C, A);
+
+    cluster.publish(2);
+    cluster.sync(A);
+    cluster.send(A, B);
+    cluster.sync(B);
+    cluster.send(B, A);
+    assert_eq!(cluster.committed(), Offset(1));
+}
