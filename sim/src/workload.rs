@@ -211,7 +211,9 @@ async fn ask_admin(world: Rc<World>) {
     while world.phase.get() < Phase::Healing {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    for node in &world.nodes {
+    // On a day of maintenance, the stranger's host has a process only while it runs a duplicate.
+    let hosts = if world.plan.routine.is_empty() { world.nodes.len() } else { world.plan.cluster.nodes };
+    for node in &world.nodes[..hosts] {
         while !is_answered(node.name).await {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }

@@ -35,6 +35,8 @@ pub struct Disasters {
     rolled_back: Cell<Option<(DiskId, Incarnation)>>,
     /// The metadata has gone back to that of the backup, and the oracles have not noticed yet.
     pub(crate) is_rewound: Cell<bool>,
+    /// An operator has restored all volumes, and marked them.
+    pub(crate) has_restored_all: Cell<bool>,
     /// When the operator asked for each revocation.
     revoked_ms: RefCell<Vec<u64>>,
 }

@@ -49,11 +49,13 @@ impl Oracles {
         }
     }
 
-    /// Whether the disk of a replica was emptied, or declared lost by an operator.
+    /// Whether the disk of a replica was emptied, or an operator has restored it or declared it lost.
     fn is_lost_on_disk(&self, replica: &Replica, metadata: &ClusterMetadata) -> bool {
         let world = &self.world;
         let departed = metadata.departed().get(&replica.node);
-        if departed.is_some_and(|departed| departed.reason == Departure::Lost) {
+        if world.disasters.has_restored_all.get()
+            || departed.is_some_and(|departed| departed.reason == Departure::Lost)
+        {
             return true;
         }
         let member = metadata.members().get(&replica.node);

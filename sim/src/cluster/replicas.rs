@@ -66,15 +66,27 @@ impl State {
 pub struct Replicas {
     states: BTreeMap<(PartitionId, Replica), State>,
     histories: BTreeMap<(PartitionId, Generation), History>,
+    /// The generations up to here ended when all disks were restored. Their logs only serve to begin new ones.
+    ended_to: Option<Generation>,
 }
 
 impl Replicas {
+    /// All disks have gone back to an earlier state.
+    pub(crate) fn rewind(&mut self) {
+        let latest = self.histories.keys().map(|(_, generation)| *generation).max();
+        *self = Self { ended_to: self.ended_to.max(latest), ..Self::default() };
+    }
+
     /// Reads the replicas of a shard after a turn. Returns the first violation.
     pub fn observe(&mut self, shard: &Shard) -> Result<(), String> {
         shard.replicas().try_for_each(|(id, replica)| self.observe_one(shard, id, replica))
     }
 
     fn observe_one(&mut self, shard: &Shard, id: PartitionId, replica: &Replication) -> Result<(), String> {
+        let has_ended = replica.is_on_disk() && Some(replica.generation()) <= self.ended_to;
+        if has_ended && replica.leader_epoch().is_none() {
+            return Ok(());
+        }
         let key = (id, replica.own());
         let unknown = State::default();
         let known = self.states.get(&key).unwrap_or(&unknown);

@@ -199,8 +199,11 @@ impl Availability {
         let serving: Vec<usize> = self.core.iter().copied().filter(|node| world.is_member(*node)).collect();
         // A stop does not lower the number of voters, and a drain gives up only its own vote.
         let voters = serving.first().map_or(0, |node| world.nodes[*node].seen.get().1.present.disks().len());
-        let has_spare_node =
-            serving.len() > 1 && 2 * (serving.len() - 1) > voters - usize::from(kind == LastingKind::Drain);
+        // The only voter keeps its vote when it stops.
+        let is_drain = kind == LastingKind::Drain;
+        let has_spare_node = serving.len() > 1
+            && 2 * (serving.len() - 1) > voters - usize::from(is_drain)
+            && (is_drain || voters > 1);
         let is_fit = |node| {
             if stops { has_spare_node && serving.contains(&node) } else { !world.nodes[node].is_up() }
         };

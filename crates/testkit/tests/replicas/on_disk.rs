@@ -345,13 +345,12 @@ fn idle_follower_is_out_of_sync_while_its_store_has_a_fault() {
 /// Under load, a replica can join only if commits wait for it. They do not wait for one whose store has a fault.
 #[test]
 fn commits_wait_for_a_replica_that_copies_after_its_stall_has_ended() {
-    let mut cluster = Cluster::new(&[A, B]);
-    cluster.record.placed = [A, B, C].map(|node| cluster.network.process(node).own).into();
-    cluster.set_in_sync(&[A, B]);
-    cluster.settle();
+    let mut cluster = Cluster::new(&[A, B, C]);
+    cluster.record.placed = cluster.record.in_sync.clone();
     let stalled = StoreStatus { fault: Some(WriteFault::Stalled), ..StoreStatus::default() };
     cluster.network.replication(C).set_store_status(&stalled);
     cluster.send(C, A);
+    cluster.set_in_sync(&[A, B]);
     cluster.network.cut(A, C);
     cluster.acknowledge(1, &[B]);
     cluster.sync(A);

@@ -147,7 +147,7 @@ impl World {
             }
             28 => self.start(at),
             29 => self.remove(at),
-            30 => self.give_up(at),
+            30 => self.give_up(at)?,
             31 => {
                 if let Some(process) = &mut self.network.processes[at] {
                     process.replication.hand_over(node(other));
@@ -240,15 +240,24 @@ impl World {
 
     /// An operator gives up the in-sync replicas, after their nodes have been removed. They may still run. The node `at` stays if it is
     /// not in sync.
-    fn give_up(&mut self, at: usize) {
+    fn give_up(&mut self, at: usize) -> Result<(), String> {
         let in_sync = self.record().in_sync.clone();
         if in_sync.iter().any(|replica| replica.node == node(at)) {
-            return;
+            return Ok(());
         }
         self.start(at);
         self.join(at);
         in_sync.iter().for_each(|replica| self.remove(index(replica.node)));
         let members = self.members();
+        // A log that its process has already discarded for a later generation is no copy, even if that is not written yet.
+        for at in members.iter().map(|member| index(member.node)) {
+            while self.network.processes[at]
+                .as_ref()
+                .is_some_and(|process| self.disks[at].generation < process.replication.generation())
+            {
+                self.write(at)?;
+            }
+        }
         let extents =
             |member: &Replica| self.disks[index(member.node)].extent().map(|it| (self.partition, it));
         let logs: MemberLogs =
@@ -274,6 +283,7 @@ impl World {
         if self.apply(renew) {
             self.kept = kept;
         }
+        Ok(())
     }
 
     fn learn(&mut self, at: usize) -> Result<(), String> {

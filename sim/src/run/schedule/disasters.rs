@@ -51,7 +51,8 @@ impl Schedule {
                     world.nodes[node].needs_restore_mark.set(world.plan.node.store.is_some());
                 }
                 state.is_rewound.set(true);
-                world.replicas.take();
+                state.has_restored_all.set(true);
+                world.replicas.borrow_mut().rewind();
                 world.note_removal(world.nodes.len());
                 world.record(What::Restored);
                 true

@@ -114,6 +114,9 @@ impl VoterChange {
     /// As many voters as now, of which a majority stays. `None` if too few members can take a vote.
     fn with_majority(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.raft.voters.present.disks();
+        if !can_move_votes(voters.len()) {
+            return None;
+        }
         let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
         let mut wanted = self.filled(input, staying, voters.len(), now);
         let seats = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
@@ -161,15 +164,20 @@ impl VoterChange {
 
     /// The member that should vote beside `others`: one from a zone that has fewest of them, and then the one with most of the log.
     fn best_candidate(&self, input: &ControllerInput<'_>, others: &[DiskId], now: Time) -> Option<DiskId> {
+        // A learner whose disk hangs would hold up the change for ever.
+        let is_stuck = |disk| {
+            self.lagging
+                .get(&disk)
+                .is_some_and(|since| now.since(*since) >= input.config.consensus_timeout * 2)
+        };
         let members = input.metadata.members().values();
         let candidates = members.filter(|member| {
             member.state == MemberState::Up
-            && !input.raft.voters.contains(member.disk)
-            && !others.contains(&member.disk)
-            && input.is_alive(member.disk, now)
-            && input.is_dialled(member.disk)
-// A learner whose disk hangs would hold up the change for ever.
-&& self.lagging.get(&member.disk).is_none_or(|since| now.since(*since) < input.config.consensus_timeout * 2)
+                && !input.raft.voters.contains(member.disk)
+                && !others.contains(&member.disk)
+                && input.is_alive(member.disk, now)
+                && input.is_dialled(member.disk)
+                && !is_stuck(member.disk)
         });
         let zones: Vec<&str> = others.iter().map(|disk| input.metadata.zone_of(*disk)).collect();
         let best = candidates.min_by_key(|member| {
@@ -187,10 +195,16 @@ pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters,
     let others_suffice = voters.before.is_empty() && voters.majority(|disk| stays(input, disk, now));
     let staying = input.metadata.members().values().filter(|member| stays(input, member.disk, now)).count();
     let lasting = voters.present.disks().iter().filter(|disk| !is_gone(input, **disk)).count();
-    let can_move_votes = 2 * staying > lasting;
+    let would_change_help = can_move_votes(lasting) && 2 * staying > lasting;
     let is_dispensable =
-        !voters.contains(own) || ((others_suffice || !can_move_votes) && !is_gone(input, own));
+        !voters.contains(own) || ((others_suffice || !would_change_help) && !is_gone(input, own));
     is_stopping(input, own) && is_dispensable
+}
+
+/// Whether a stop can move the votes of so many voters. A single vote can move only by way of two voters. The cluster would then
+/// need both, because no stop lowers their number.
+const fn can_move_votes(voters: usize) -> bool {
+    voters > 1
 }
 
 pub(super) fn is_stopping(input: &ControllerInput<'_>, disk: DiskId) -> bool {

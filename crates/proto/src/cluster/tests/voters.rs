@@ -171,3 +171,9 @@ fn voters_are_spread_over_zones() {
     assert_eq!(with(["a", "a", "b", "b", "c"], &[]), Some(vec![1, 3, 5]));
     assert_eq!(with(["a", "a", "b", "b", "b"], &[]), None, "two zones allow nothing better");
 }
+
+#[test]
+fn only_voter_keeps_its_vote_when_it_stops() {
+    let mut agent = controller_of(2, &[1], &[drain(1, false)]);
+    assert_eq!((new_voters(&mut agent), agent.may_stop(ms(0))), (None, true));
+}
