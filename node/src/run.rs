@@ -176,7 +176,7 @@ pub async fn run<P: Platform>(
             tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
         }),
         clients: cluster.own().clients.to_string(),
-        calls,
+        calls: calls.clone(),
         monitor,
         console: Arc::new(Console::new(secret)),
         settings: settings.clone(),
@@ -216,6 +216,7 @@ pub async fn run<P: Platform>(
         Ok(Err(error)) = &mut store_ended => Err(storage_error(&config, &error)),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
         for_good = drained(&cluster, &mut shutdown, &node) => {
+            calls.close();
             let stopped = stop(&platform, &config, &control, ended).await;
             // A shard that still runs may act as leader; without a sign-off other nodes wait for the lease to
             // expire.

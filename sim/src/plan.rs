@@ -258,10 +258,14 @@ impl Plan {
     /// Whether the messages of a topic may appear again at the same offsets of a later generation, because an operator has let its
     /// partition continue with a copy (D19).
     pub(crate) fn may_relabel(&self, topic: usize) -> bool {
-        let gives_up = |fault: &NodeFault| {
+        self.class(topic).is_on_disk && self.gives_up_disks()
+    }
+
+    /// Whether an operator lets partitions on disk continue with a copy.
+    pub(crate) fn gives_up_disks(&self) -> bool {
+        self.has_fault(|fault| {
             matches!(fault, NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
-        };
-        self.class(topic).is_on_disk && self.has_fault(gives_up)
+        })
     }
 
     /// Partition and position of a receipt, with the class that the plan gives its topic. Returns `None` if the class may

@@ -58,7 +58,7 @@ fn cluster_of_three_survives_the_loss_of_one_node() {
     for node in &nodes {
         assert_eq!(
             ready(node),
-            (503, "cluster not bootstrapped; run `multibeam cluster bootstrap`".to_owned())
+            (503, "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log for why this node cannot join one".to_owned())
         );
         assert!(node.get("/healthz").contains("\"ok\""));
         assert!(cluster(node, &["status"]).good().stdout.contains("none; run "));

@@ -37,7 +37,7 @@ fn ready_succeeds_only_for_a_ready_node() {
     wait_until("ready", || output(multibeam(&["ready", "--admin", &admin])).code == Some(0));
     let config = "[cluster]\nlisten = '127.0.0.1:0'\nadvertise = '127.0.0.1:1'\n";
     let waiting = NodeProcess::start(Command::new(PROGRAM), config);
-    fails(&["ready", "--admin", &waiting.admin().to_string()], 1, &["not ready: cluster not bootstrapped"]);
+    fails(&["ready", "--admin", &waiting.admin().to_string()], 1, &["not ready: not in a cluster yet"]);
 }
 
 #[test]

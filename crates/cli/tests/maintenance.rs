@@ -161,6 +161,7 @@ fn five_nodes_shrink_to_three_and_drained_ones_stay_up_if_configured() {
         cluster(site.node(4), &["drain", &site.name(at)]).good();
         wait_until("it reports that it is drained", || ready(site.node(at)) == (503, "drained".to_owned()));
         assert!(site.node(at).get("/healthz").contains("drained"));
+        assert!(site.node(at).get("/v1/history?topic=log.0").contains("has left its cluster"));
         site.nodes[at] = None;
         site.publish(&format!("without {at}"));
     }

@@ -206,6 +206,8 @@ impl<P: Platform> Membership<P> {
         let node = self.base.id();
         match isolation {
             Isolation::None => tracing::info!(%node, "no longer isolated"),
+            // A node that has left the cluster gets no lease any more.
+            Isolation::NoLease if self.parts.drain.is_drained() => {}
             Isolation::NoLease => {
                 self.times_isolated.update(|count| count + 1);
                 tracing::warn!(

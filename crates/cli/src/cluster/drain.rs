@@ -61,7 +61,7 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     let answer = args.admin.request(&ask).await?.good(admin)?;
     let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
     let node = answer["draining"].as_str().unwrap_or_default().to_owned();
-    warn_of_last_node(args).await;
+    warn_of_few_nodes(args).await;
     let question = Question::Query("/cluster/drain-progress", vec![("node", node.clone())]);
     let mut last = String::new();
     let mut polls_failed = 0;
@@ -103,13 +103,19 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn warn_of_last_node(args: &DrainArgs) {
+async fn warn_of_few_nodes(args: &DrainArgs) {
     let answer = args.admin.request(&Question::Look("/cluster")).await;
-    if let Ok(status) = answer.and_then(|answer| answer.json::<ClusterStatus>(args.admin.address()))
-        && status.members.iter().filter(|member| member.state != "draining").count() + status.absent.len()
-            == 1
-    {
-        eprintln!("warning: only one node remains, and it will acknowledge messages without a second copy");
+    let Ok(status) = answer.and_then(|answer| answer.json::<ClusterStatus>(args.admin.address())) else {
+        return;
+    };
+    match status.members.iter().filter(|member| member.state != "draining").count() + status.absent.len() {
+        1 => eprintln!(
+            "warning: only one node remains, and it will acknowledge messages without a second copy"
+        ),
+        2 => eprintln!(
+            "warning: only two nodes remain, so one failure will stop the cluster; the drain does not wait for a node that has not joined yet"
+        ),
+        _ => {}
     }
 }
 

@@ -82,7 +82,8 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     for (state, sentence) in [
         (
             "offline",
-            "offline: start the nodes that have their replicas, or discard the messages with 'multibeam cluster abandon'",
+            "offline: start the nodes that have their replicas, or discard the messages with 'multibeam cluster abandon'; \
+             for classes in memory, that happens by itself after cluster.abandon_after_ms",
         ),
         (
             "below_min_in_sync",
@@ -372,7 +373,7 @@ mod tests {
             text(&status()),
             "A certificate expires soon. Replace it.\n\
              1 partition is offline: start the nodes that have their replicas, or discard the messages with \
-             'multibeam cluster abandon' (0/7)\n\
+             'multibeam cluster abandon'; for classes in memory, that happens by itself after cluster.abandon_after_ms (0/7)\n\
              127.0.0.1:7421: refused\n\
              \n\
              cluster     c1\n\

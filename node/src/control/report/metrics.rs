@@ -58,7 +58,7 @@ impl LeaseStatus {
     #[must_use]
     pub fn no_lease_reason(&self) -> Option<String> {
         if !self.in_cluster {
-            return Some("cluster not bootstrapped; run `multibeam cluster bootstrap`".to_owned());
+            return Some("not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log for why this node cannot join one".to_owned());
         }
         if self.excluded {
             return Some(
@@ -565,7 +565,9 @@ mod tests {
         assert_eq!(lease_status(true, 0, 2100, true).as_deref(), Some("isolated: no lease for 2100 ms"));
         assert_eq!(
             lease_status(false, 0, 2100, true).as_deref(),
-            Some("cluster not bootstrapped; run `multibeam cluster bootstrap`")
+            Some(
+                "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log for why this node cannot join one"
+            )
         );
     }
 }

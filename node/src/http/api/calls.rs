@@ -15,17 +15,22 @@ use multibeam_proto::{
 use multibeam_wire::{ErrorCode, Outcome};
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 /// Time for the result of a call, which only a shard that has stalled or stopped exceeds.
 pub(super) const RESULT_MAX: Duration = CALL_MAX.saturating_add(Duration::from_millis(500));
 
+const CLOSED: &str = "this node is stopping or has left its cluster; send the request to another node";
+
 /// Handle of the task.
 #[derive(Clone, Debug)]
 pub struct Calls {
     queue: mpsc::UnboundedSender<Queued>,
     shards: usize,
+    /// It is set when the shards are about to stop.
+    closed: Arc<OnceLock<()>>,
 }
 
 #[derive(Debug)]
@@ -75,19 +80,30 @@ impl Calls {
     pub fn new(shards: usize) -> (Self, CallTask) {
         let (sender, queue) = mpsc::unbounded_channel();
         let unsent = (0..shards).map(|_| VecDeque::new()).collect();
-        (Self { queue: sender, shards }, CallTask { queue, unsent, pending: BTreeMap::new(), sent: 0 })
+        (
+            Self { queue: sender, shards, closed: Arc::default() },
+            CallTask { queue, unsent, pending: BTreeMap::new(), sent: 0 },
+        )
+    }
+
+    /// Refuses all later calls, because no shard would answer them. The admin server of a drained node outlives its shards.
+    pub fn close(&self) {
+        self.closed.get_or_init(|| ());
     }
 
     /// Returns the result, and the charge for the response.
     ///
     /// # Errors
-    /// The shard has not answered, so it is unknown what it has done.
+    /// The node is stopping. Or the shard has not answered, so it is unknown what it has done.
     pub(super) async fn call(
         &self,
         caller: &Caller,
         request: CallRequest,
         charge: Charge,
     ) -> Result<(CallResult, Charge), Problem> {
+        if self.closed.get().is_some() {
+            return Err(Problem::unavailable(CLOSED));
+        }
         let call = Call {
             sender: CallSender::Caller {
                 subject: caller.authorization().map(|authorization| authorization.subject.clone()),
@@ -110,6 +126,9 @@ impl Calls {
         charge: Option<Charge>,
     ) -> Vec<Result<Stored, NotConfirmed>> {
         let count = messages.len();
+        if self.closed.get().is_some() {
+            return vec![Err(NotConfirmed::NotStored(CLOSED.to_owned())); count];
+        }
         let request = CallRequest::Publish { key: None, messages };
         let call = Call { sender: CallSender::Node, token: String::new(), request };
         let error = match self.run(call, charge).await {

@@ -107,8 +107,15 @@ impl Notices {
             return operator.fail(format!("{text:?} was delivered, but never sent"));
         };
         change(notice);
+        // After a restore of all disks, a message keeps its offset in a later generation (D19).
+        let is_relabelled = |first: Place, place: Place| {
+            operator.stage.world.plan.gives_up_disks()
+                && (first.0, first.1.offset) == (place.0, place.1.offset)
+        };
         if let Some(place) = place
-            && *notice.place.get_or_insert(place) != place
+            && let first = *notice.place.get_or_insert(place)
+            && first != place
+            && !is_relabelled(first, place)
         {
             operator.fail(format!("{text} is at {place:?}, and also at {:?}", notice.place));
         }
