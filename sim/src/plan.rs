@@ -255,17 +255,22 @@ impl Plan {
         self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::Disaster(_))))
     }
 
-    /// Whether the messages of a topic may appear again at the same offsets of a later generation, because an operator has let its
-    /// partition continue with a copy (D19).
+    /// Whether the messages of a topic may appear again at the same offsets of a later generation, because its
+    /// partition has continued with a copy (D19).
     pub(crate) fn may_relabel(&self, topic: usize) -> bool {
         self.class(topic).is_on_disk && self.gives_up_disks()
     }
 
-    /// Whether an operator lets partitions on disk continue with a copy.
+    /// Whether all in-sync replicas of a partition on disk may be lost or given up, so that it continues with a copy.
     pub(crate) fn gives_up_disks(&self) -> bool {
+        let loses_disk =
+            |step: &LastingFault| matches!(step.kind, LastingKind::Remove | LastingKind::Replace);
+        let may_have_one_copy = self.cluster.nodes < 3 || self.cluster.replicas < 2;
         self.has_fault(|fault| {
             matches!(fault, NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
-        })
+        }) || (may_have_one_copy
+            && (self.has_fault(|fault| matches!(fault, NodeFault::Wipe { .. }))
+                || self.lasting.iter().any(loses_disk)))
     }
 
     /// Partition and position of a receipt, with the class that the plan gives its topic. Returns `None` if the class may

@@ -152,7 +152,10 @@ impl Oracles {
             self.world.check_in_sync(newest);
             let seen = self.world.nodes[..self.world.plan.cluster.nodes].iter().map(|node| node.seen.get().1);
             let voters = seen.max_by_key(|voters| voters.index).unwrap_or_default();
-            self.world.check_votes(newest, voters.present.disks().len());
+            // A change that is still in progress may be undone by the next controller.
+            if voters.before.is_empty() {
+                self.world.check_votes(newest, voters.present.disks().len());
+            }
         }
     }
 

@@ -201,7 +201,9 @@ fn check_subscribers(plan: &Plan, history: &[Entry], publishes: &Publishes) -> R
         if !is_new && qos == Qos::ExactlyOnce && !plan.has_disaster() {
             return fail("P4", "twice at QoS 2");
         }
-        let Some(&(_, position)) = positions.get(&(publish, topic)) else { continue };
+        // After a relabel (D19) a message has two positions, and an MQTT subscriber can't tell which of them it has got.
+        let known = positions.get(&(publish, topic)).filter(|_| !plan.may_relabel(topic));
+        let Some(&(_, position)) = known else { continue };
         if received.connection == connection && position <= received.last {
             return fail("P2", &format!("at {position}, after {} on the same connection", received.last));
         }

@@ -28,6 +28,9 @@ pub const SETTLE_MAX_MS: u64 = 60_000;
 /// is behind keeps receiving messages.
 const SLOW_SOCKETS_MAX_MS: u64 = 5 * SETTLE_MAX_MS;
 const TINY_BUFFER_BYTES: usize = 64;
+
+/// With this step, each message of a backlog on disk needs a read of its own. Users can't change the step.
+const TINY_SCAN_STEP: u32 = 16;
 const DELIVERY_PAUSE_MAX_US: u64 = 2_000_000;
 
 /// How much later than its deadline a publish may end: a client that closes one connection waits up to a
@@ -110,9 +113,11 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
     }
 }
 
-/// Whether subscriptions are not done yet, and all of them keep receiving messages through tiny sockets.
+/// Whether subscriptions are not done yet, and all of them keep receiving messages through tiny sockets or in tiny pages.
 fn is_slowed_by_sockets(world: &World, is_done: impl Fn(usize) -> bool) -> bool {
-    if world.plan.host.tx_bytes.min(world.plan.node.send_bytes) > TINY_BUFFER_BYTES {
+    let node = &world.plan.node;
+    let has_tiny_pages = node.store.is_some() && node.scan_step <= TINY_SCAN_STEP;
+    if world.plan.host.tx_bytes.min(node.send_bytes) > TINY_BUFFER_BYTES && !has_tiny_pages {
         return false;
     }
     // The subscriptions of a subscriber share its socket.

@@ -212,7 +212,8 @@ impl<'a> Checker<'a> {
             // Nobody may have seen where the first attempt of a request was stored before its generation ended.
             let may_be_repeated = self.unknown.contains(publish)
                 || self.plan.posts(publish.publisher)
-                || mqtt.is_repeated(*publish);
+                || mqtt.is_repeated(*publish)
+                || self.plan.may_relabel(*topic);
             let key = (*topic, publish.publisher, publish.process, mqtt.session(*publish));
             if let Some((number, before)) = last.insert(key, (publish.number, *position))
                 && number > publish.number

@@ -25,6 +25,9 @@ const MQTT_OVERHEAD_BYTES: u64 = 256 << 10;
 /// In a cluster also the buffers in which it encodes messages and snapshots for other nodes. They keep their largest size.
 const CLUSTER_OVERHEAD_BYTES: u64 = 2 << 20;
 
+/// The state of a replica and of its followers. A leader takes about 2.6 KB more than a follower, and keeps that when it hands over.
+const REPLICA_BYTES: u64 = 3 << 10;
+
 /// A message on its way also has entries in queues, and maybe a copy for another shard or node.
 const IN_TRANSIT_FACTOR: usize = 2;
 
@@ -72,7 +75,8 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
     let of_mqtt = if world.plan.has_devices { MQTT_OVERHEAD_BYTES } else { 0 };
     let held = account.bytes();
     let charged = charged_max.get();
-    let overhead = (of_shard + of_mqtt) * stats.len() as u64;
+    let of_replicas = REPLICA_BYTES * shard.replicas().count() as u64;
+    let overhead = (of_shard + of_mqtt + of_replicas) * stats.len() as u64;
     if held > charged + overhead {
         let detail =
             format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");

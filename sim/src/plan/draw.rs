@@ -83,6 +83,10 @@ impl Plan {
         }
         if Self::has_store(seed) {
             plan.add_store(&mut Random::new(seed, "store"));
+            // A shard keeps one of its 256 reply slots for writes, so that a read which hangs can't hide a stalled disk.
+            if plan.lasting.iter().any(|step| step.kind == super::LastingKind::StalledDisk) {
+                plan.node.ring_replies = plan.node.ring_replies.max(2);
+            }
         }
         if plan.cluster.slack_ms() > 0 {
             plan.adapt_to_slow_cluster();

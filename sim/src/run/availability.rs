@@ -36,6 +36,8 @@ pub(super) struct Availability {
     touched: BTreeSet<usize>,
     /// Nodes that were still copying their partitions after a restart when the phase began. They have not been ready since that fault.
     copying: BTreeSet<usize>,
+    /// Nodes whose disks hang.
+    stalled: Vec<usize>,
     /// When the last fault began; `None` if there was none.
     fault_ms: Option<u64>,
     /// When the last step began, or ended if it was a command.
@@ -64,6 +66,7 @@ impl Availability {
             core: (0..world.plan.cluster.nodes).collect(),
             touched: BTreeSet::new(),
             copying: BTreeSet::new(),
+            stalled: Vec::new(),
             fault_ms: None,
             step_ms: now_ms,
         }
@@ -91,7 +94,7 @@ impl Availability {
                     self.stage = Stage::Steps;
                     self.step_ms = now_ms;
                 } else if now_ms - self.step_ms > COMMAND_MAX_MS + slack_ms {
-                    self.world.fail("P12", format!("the command of {} ms has not ended", self.step_ms));
+                    self.handle_late_command(now_ms);
                 }
             }
             Stage::Steps => {
@@ -131,6 +134,19 @@ impl Availability {
         false
     }
 
+    /// A drain may wait for a node whose disk hangs. It has to end once the operator has repaired that disk.
+    fn handle_late_command(&mut self, now_ms: u64) {
+        let is_drain = self.world.plan.lasting[self.next - 1].kind == LastingKind::Drain;
+        match self.stalled.pop().filter(|_| is_drain) {
+            Some(node) => {
+                self.world.log(now_ms, &format!("operator: repairs the disk of {}", self.world.name(node)));
+                self.world.nodes[node].repair_disks();
+                self.step_ms = now_ms;
+            }
+            None => self.world.fail("P12", format!("the command of {} ms has not ended", self.step_ms)),
+        }
+    }
+
     fn is_copying(&self, node: usize) -> bool {
         let cluster = self.world.nodes[node].cluster.borrow();
         cluster.as_ref().is_some_and(|cluster| cluster.lease_status().catching_up > 0)
@@ -162,6 +178,7 @@ impl Availability {
         };
         let node = self.choose(random, |node| world.nodes[node].is_up() && leaves_majority(node))?;
         self.core = &self.core - &with(node);
+        self.stalled.extend((step.kind == LastingKind::StalledDisk).then_some(node));
         let core: Vec<usize> = self.core.iter().copied().collect();
         for fault in faults(step.kind, node, &with(node), &core, random) {
             if matches!(fault, NodeFault::LinkPartition { .. } | NodeFault::LinkOneWay { .. }) {

@@ -94,6 +94,8 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
         Procedure::Drain { node } => {
             let slow = (node + 1) % 3;
             steps.extend([
+                // Otherwise the disk may be out of use already, and the drain would begin before its stall is known.
+                Step::AwaitReplicas,
                 Step::Pause(true),
                 Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: SLOW_COPY_MS }),
             ]);

@@ -120,13 +120,16 @@ async fn warn_of_few_nodes(args: &DrainArgs) {
 }
 
 fn describe(progress: &DrainProgress) -> String {
-    let DrainProgress { leads, replicas, bytes_left, has_vote, absent, .. } = progress;
+    let DrainProgress { leads, replicas, bytes_left, copying, has_vote, absent, .. } = progress;
     let mut line = format!(
         "draining: {} left to copy; the node still leads {leads} partitions and holds {replicas} in-sync replicas",
         HumanBytes(*bytes_left)
     );
     if *has_vote {
         line += " and a vote";
+    }
+    if !copying.is_empty() {
+        line += &format!("; copying to {}", copying.join(", "));
     }
     if !absent.is_empty() && *bytes_left == 0 {
         line += &format!("; it may have to wait until you start or remove {}", absent.join(", "));

@@ -26,8 +26,7 @@ use crate::time::Time;
 use config::ShardConfig;
 use entry::Clock;
 use multibeam_random::{Random, mix};
-use multibeam_wire::Position;
-use multibeam_wire::SubscriptionId;
+use multibeam_wire::{Generation, Position, SubscriptionId};
 use routes::Routes;
 use stats::Stats;
 use std::sync::Arc;
@@ -157,6 +156,21 @@ impl Turn {
         let agreed_ms =
             self.routes().agreed_offset_ms.map(|offset_ms| (now.0 / 1000).saturating_add_signed(offset_ms));
         agreed_ms.filter(|agreed_ms| agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS).unwrap_or(own_ms)
+    }
+
+    /// Whether the topics of a partition may have had messages before its present generation, because that has replaced another one, or
+    /// because its class has taken topics from another class.
+    pub(crate) fn has_predecessor(&self, partition: PartitionId) -> bool {
+        self.routes().record(partition).is_some_and(|record| record.is_renewed)
+            || self.config.classes.is_added_later(partition.class)
+    }
+
+    /// Whether a partition has had no other generation since a client has learnt the epoch `known`. A client that has connected while its
+    /// cluster was being formed knows an epoch from before the first generation, or none.
+    pub(crate) fn is_first_generation_since(&self, partition: PartitionId, known: Generation) -> bool {
+        let origin = self.routes().origin;
+        let is_of_this_cluster = known == Generation(0) || (origin > 0 && known.0 >= origin);
+        is_of_this_cluster && !self.has_predecessor(partition)
     }
 
     pub(crate) fn clock(&self, now: Time) -> Clock {

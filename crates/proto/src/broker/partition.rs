@@ -264,9 +264,10 @@ impl PartitionsState {
         self.publish_bytes
     }
 
-    /// The size of the snapshot chunks on their way to other nodes.
+    /// The size of the snapshot chunks that were read ahead, or are on their way to other nodes.
     pub(crate) fn snapshot_bytes(&self) -> usize {
-        self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum()
+        self.storage.chunk_bytes()
+            + self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum::<usize>()
     }
 
     pub(crate) fn dedup_bytes(&self) -> usize {

@@ -8,6 +8,7 @@ use multibeam_proto::cluster::MemberLogs;
 use multibeam_proto::cluster::metadata::{Departure, MemberState};
 use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 /// No current or former member has this id or address.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +37,8 @@ pub struct DrainProgress {
     pub replicas: usize,
     /// An estimate of the messages on disk that other nodes have still to copy for those partitions.
     pub bytes_left: u64,
+    /// Link addresses of the nodes that have still to copy some of those partitions. The drain waits for them, also if a disk hangs.
+    pub copying: Vec<String>,
     pub has_vote: bool,
     /// Link addresses of the nodes that are away. The drain may have to wait until they are back or removed.
     pub absent: Vec<String>,
@@ -71,21 +74,24 @@ impl<P: Platform> Operator<P> {
             _ => DrainState::Interrupted,
         };
         let absent = metadata.departed().values().filter(|gone| gone.reason.may_return());
+        let copies = self.missing_copies(node, &logs);
+        let copying = copies.keys().filter_map(|node| metadata.members().get(node));
         Ok(DrainProgress {
             state,
             leads: metadata.records_of(node).filter(|(_, record)| record.leader == Some(node)).count(),
             replicas: metadata.records_of(node).count(),
-            bytes_left: self.bytes_left(node, &logs),
+            bytes_left: copies.values().sum(),
+            copying: copying.map(|member| member.address.to_string()).collect(),
             has_vote,
             absent: absent.map(|gone| gone.address.to_string()).collect(),
         })
     }
 
-    /// What the replicas that are not in sync yet lack, in the partitions of a node.
-    fn bytes_left(&self, node: NodeId, logs: &MemberLogs) -> u64 {
+    /// The nodes that are not in sync yet in the partitions of a node, each with the bytes that it lacks.
+    fn missing_copies(&self, node: NodeId, logs: &MemberLogs) -> BTreeMap<NodeId, u64> {
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
-        let mut left = 0;
+        let mut left = BTreeMap::new();
         for (id, record) in metadata.records_of(node) {
             let bytes_at = |node| {
                 let log = logs.get(&node).and_then(|logs| logs.get(id));
@@ -93,7 +99,8 @@ impl<P: Platform> Operator<P> {
             };
             let placed = agent.assignment().placed(metadata, *id);
             for replica in placed.iter().filter(|replica| !record.in_sync.contains(replica)) {
-                left += bytes_at(node).saturating_sub(bytes_at(replica.node));
+                *left.entry(replica.node).or_default() +=
+                    bytes_at(node).saturating_sub(bytes_at(replica.node));
             }
         }
         left

@@ -127,9 +127,9 @@ impl Partitions<'_> {
     ) -> Result<Option<Offset>, ErrorCode> {
         let known = self.state.known(partition);
         let entry = known.stamp_next(self.turn.wall_ms(now));
-        if retry_of.is_some_and(|first| first < known.generation())
-            && !mutations::on(Mutation::FirstGenerationIgnored)
-        {
+        let may_be_lost =
+            |first| first < known.generation() && !self.turn.is_first_generation_since(partition, first);
+        if retry_of.is_some_and(may_be_lost) && !mutations::on(Mutation::FirstGenerationIgnored) {
             return Err(ErrorCode::DedupExpired);
         }
         let in_tail = if mutations::on(Mutation::TailNotDeduplicated) {

@@ -148,6 +148,11 @@ impl Storage {
         }
     }
 
+    /// The size of the chunks that are at hand.
+    pub(super) fn chunk_bytes(&self) -> usize {
+        self.chunks.iter().map(|(.., chunk)| chunk.bytes()).sum()
+    }
+
     fn is_damaged(&self, partition: PartitionId) -> bool {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }

@@ -93,8 +93,7 @@ fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
 /// taken topics from another class.
 fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool {
     let routes = turn.routes();
-    let has_predecessor = routes.record(log.partition).is_some_and(|record| record.is_renewed)
-        || turn.config.classes.is_added_later(log.partition.class);
+    let has_predecessor = turn.has_predecessor(log.partition);
     let margin_ms = if routes.members.len() > 1 { CLOCK_MARGIN_MS } else { 0 };
     has_predecessor && time_ms < log.generation().0 + margin_ms && !mutations::on(Mutation::OpeningGapOmitted)
 }

@@ -92,7 +92,11 @@ impl Fencing {
             let contact = if *node == input.own.node && is_here {
                 Contact::Alive
             } else {
-                let heard = peer.map_or(listening_since, |peer| peer.heard.max(listening_since));
+                // A controller that has just started needs some round trips for its first link to a member.
+                let is_unknown = input.peers.get(member.disk).is_none();
+                let since =
+                    listening_since + if is_unknown { input.config.silent_after } else { Duration::ZERO };
+                let heard = peer.map_or(since, |peer| peer.heard.max(since));
                 input.peers.contact_since(heard, now)
             };
             let signed_off = peer.is_some_and(|peer| peer.leaving);

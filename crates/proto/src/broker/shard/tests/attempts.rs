@@ -135,6 +135,14 @@ fn attempt_of_an_earlier_generation_is_not_stored_again() {
     });
 }
 
+/// A node welcomes clients before it has joined its cluster, with generation 0.
+#[test]
+fn retry_of_a_client_that_knows_no_generation_is_stored_in_the_first_one() {
+    let mut nodes = unlinked(&[A], 2);
+    publish(&mut nodes, A, PublishRequest { retry_of: Some(Generation(0)), ..request(1) });
+    assert_eq!(history(&mut nodes, A), ["1"]);
+}
+
 /// Node B was cut off with the first attempt. The retry was stored at another node, in the generation that is lost.
 #[test]
 fn first_attempt_at_a_removed_node_is_not_stored_in_a_new_generation() {
