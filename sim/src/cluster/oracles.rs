@@ -304,12 +304,17 @@ impl Oracles {
                 .get(id)
                 .is_some_and(|now| now.incarnation != member.incarnation || now.joined == member.joined);
             let node = self.node_of(member);
-            // The former disk of a wiped node may be removed at any time.
-            let has =
-                |node: usize| self.world.nodes[node].cluster.borrow().as_ref().map(|own| own.own().disk);
+            // An earlier process of a node may be removed at any time.
+            let runs = |node: usize| {
+                self.world.nodes[node]
+                    .cluster
+                    .borrow()
+                    .as_ref()
+                    .map(|it| (it.own().disk, it.own().incarnation))
+            };
             if let Some(node) = node
                 && !stays
-                && has(node).is_none_or(|store| store == member.disk)
+                && runs(node).is_none_or(|process| process == (member.disk, member.incarnation))
                 && !schedule.is_excused(node, now_ms)
                 && !schedule.was_stopped(*id, member.incarnation)
                 && self.fenced.get(&(*id, member.joined)) != Some(&true)

@@ -152,7 +152,9 @@ impl Liveness {
         let stalled = if waits { knobs.publish_deadline_ms * ms } else { 0 };
         let heard_us = self.received_us.max(self.answered_us).max(self.ended_us.unwrap_or_default());
         let silent_us = now_us.saturating_sub(heard_us.max(self.suspended_us));
-        if silent_us > patience + stalled + LINGER_US + SLACK_US {
+        // Subscriptions to an offline partition have no deadline. If they fill the window, the node can't read the heartbeats.
+        let is_unread = self.requested.wrapping_sub(self.answered) as usize >= knobs.requests_in_flight_max;
+        if silent_us > patience + stalled + LINGER_US + SLACK_US && !is_unread {
             return Err(format!("keeps a connection open after {silent_us} us of silence"));
         }
         let unacked_us = self

@@ -191,7 +191,11 @@ impl Schedule {
         let hit = match fault {
             FaultEvent::Client(fault) => self.begin_client_fault(sim, fault, now_ms),
             FaultEvent::Node(fault) => {
-                let (involved, for_ms) = fault.affected(self.world.nodes.len());
+                let (mut involved, for_ms) = fault.affected(self.world.nodes.len());
+                // Without a third node, nothing tells which end of an unstable link is at fault (R12).
+                if matches!(fault, NodeFault::Stutter { .. }) && self.world.plan.cluster.nodes == 2 {
+                    involved = vec![0, 1];
+                }
                 involved.into_iter().for_each(|node| self.excuse(node, now_ms + for_ms));
                 self.begin(sim, fault, now_ms)
             }
