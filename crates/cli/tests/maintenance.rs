@@ -3,7 +3,7 @@
 use crate::command_line::{Ended, PROGRAM, client, multibeam, output, scratch, wait_until};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
-use crate::processes::{agree, all_ready, begin, cluster, config, ready, start, status};
+use crate::processes::{agree, all_ready, begin, cluster, config, http, ready, start, status};
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -161,7 +161,8 @@ fn five_nodes_shrink_to_three_and_drained_ones_stay_up_if_configured() {
         cluster(site.node(4), &["drain", &site.name(at)]).good();
         wait_until("it reports that it is drained", || ready(site.node(at)) == (503, "drained".to_owned()));
         assert!(site.node(at).get("/healthz").contains("drained"));
-        assert!(site.node(at).get("/v1/history?topic=log.0").contains("has left its cluster"));
+        let request = "GET /v1/history?topic=log.0 HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n";
+        assert!(http(site.node(at).admin(), request).1.contains("has left its cluster"));
         site.nodes[at] = None;
         site.publish(&format!("without {at}"));
     }

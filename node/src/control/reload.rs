@@ -93,7 +93,7 @@ impl<P: Platform> Reloader<P> {
         Ok(changes)
     }
 
-    /// Reads the files of keys and certificates periodically. Runs as long as the node.
+    /// Reads the wall clock and the files of keys and certificates periodically. Runs as long as the node.
     pub(super) async fn watch_files(self: Rc<Self>) {
         let mut key_error = None;
         let mut expiries = Vec::new();
@@ -102,6 +102,11 @@ impl<P: Platform> Reloader<P> {
             self.base.platform.sleep(RELOAD_INTERVAL).await;
             let config = &self.current().config;
             if !config.auth.has_keys() && config.tls.is_none() && config.cluster.tls.is_none() {
+                // There is no file to read, but the shards still have to follow the wall clock. A reload in progress does that itself.
+                if let Ok(_reloading) = self.reloading.try_lock() {
+                    let certificates = self.certificates.borrow().clone();
+                    self.install(None, Arc::clone(self.current().policy()), certificates).await;
+                }
                 continue;
             }
             let read =

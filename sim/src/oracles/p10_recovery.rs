@@ -201,7 +201,9 @@ mod tests {
 
     #[test]
     fn phase_past_its_limit_fails() {
-        let world = World::new(Plan::of(1), false);
+        let mut plan = Plan::of(1);
+        plan.node.store = None;
+        let world = World::new(plan, false);
         world.phase.set(Phase::Healing);
         assert_eq!(advance(&world, FRESH_MAX_MS), None);
         assert!(world.failures.borrow().is_empty());

@@ -64,6 +64,8 @@ struct Membership {
     since: Time,
     /// The number of short memberships directly before it.
     short_before: u32,
+    /// Whether it had begun before this node saw its first metadata.
+    is_initial: bool,
 }
 
 /// See the module's documentation.
@@ -76,6 +78,10 @@ pub(super) struct Exclusion {
     broken_since: Option<Time>,
 }
 
+fn report_lifetime(input: &ControllerInput<'_>) -> Duration {
+    input.config.heartbeat * REPORT_HEARTBEATS * REPORT_LIFETIME
+}
+
 impl Exclusion {
     pub(super) fn handle_report(&mut self, from: Replica, report: LinkReport, now: Time) {
         let before = self.reports.get(&from).and_then(|received| received.clean_since);
@@ -85,8 +91,7 @@ impl Exclusion {
 
     /// Drops old reports and counts exclusions. Every node does this, also while it is not the controller.
     pub(super) fn observe(&mut self, input: &ControllerInput<'_>, now: Time) {
-        let lifetime = input.config.heartbeat * REPORT_HEARTBEATS * REPORT_LIFETIME;
-        self.reports.retain(|_, received| now.since(received.at) < lifetime);
+        self.reports.retain(|_, received| now.since(received.at) < report_lifetime(input));
         self.history.retain(|_, history| now.since(history.seen_at) < EXCLUSIONS_REMEMBERED);
         for node in self.reports.keys().map(|from| from.node).filter(|node| input.metadata.is_excluded(*node))
         {
@@ -103,9 +108,10 @@ impl Exclusion {
 
     fn observe_memberships(&mut self, input: &ControllerInput<'_>, now: Time) {
         let is_recent = |membership: &Membership| now.since(membership.since) < input.config.exclude_after;
+        let is_initial = self.memberships.is_empty();
         self.memberships.retain(|process, last| input.metadata.is_current(process) || is_recent(last));
         for (node, member) in input.metadata.members() {
-            let new = Membership { joined: member.joined, since: now, short_before: 0 };
+            let new = Membership { joined: member.joined, since: now, short_before: 0, is_initial };
             let last = self
                 .memberships
                 .entry(Replica { node: *node, incarnation: member.incarnation })
@@ -171,7 +177,7 @@ impl Exclusion {
         resignation: &mut Resignation,
         now: Time,
     ) -> Vec<NodeId> {
-        let links = self.broken_links(input, is_leaving);
+        let links = self.broken_links(input, is_leaving, now);
         // A controller that is cut off would take all others for the faulty ones, and fence them once it is back.
         if links.is_empty()
             || !input.raft.voters.majority(|voter| input.is_alive(voter, now))
@@ -210,6 +216,7 @@ impl Exclusion {
         &self,
         input: &ControllerInput<'_>,
         is_leaving: impl Fn(NodeId) -> bool,
+        now: Time,
     ) -> BTreeSet<(NodeId, NodeId)> {
         let own = input.own.node;
         let metadata = input.metadata;
@@ -227,9 +234,20 @@ impl Exclusion {
                 self.reports.iter().filter(|(from, _)| from.node == own || metadata.is_current(from));
             current.map(|(from, received)| (from.node, &received.report)).filter(|(node, _)| counts(*node))
         };
+        // Reports name only the node. For a while after it has joined, they may still concern its earlier process.
+        let has_just_joined = |node: NodeId| {
+            let is_new = |it: &Membership| !it.is_initial && now.since(it.since) < report_lifetime(input);
+            self.memberships.iter().any(|(process, membership)| process.node == node && is_new(membership))
+        };
         let mut links = BTreeSet::new();
         for (node, report) in reports() {
-            links.extend(report.broken.iter().filter(|other| counts(**other)).map(|other| (node, *other)));
+            links.extend(
+                report
+                    .broken
+                    .iter()
+                    .filter(|other| counts(**other) && !has_just_joined(**other))
+                    .map(|other| (node, *other)),
+            );
             links.extend((report.lacks_majority && node != own).then_some((node, node)));
         }
         // Overload also makes links unstable, and an exclusion adds to the load of the other nodes. So such links exclude one
