@@ -34,8 +34,8 @@ pub(super) struct Availability {
     core: BTreeSet<usize>,
     /// Nodes of the core that have a broken link to a node outside it. Either end may be excluded.
     touched: BTreeSet<usize>,
-    /// Nodes that were still copying their partitions after a restart when the phase began. They have not been ready since that fault.
-    copying: BTreeSet<usize>,
+    /// Nodes that were still copying their partitions or waiting for their vote after a restart when the phase began. They have not been ready since that fault.
+    joining: BTreeSet<usize>,
     /// Nodes whose disks hang.
     stalled: Vec<usize>,
     /// When the last fault began; `None` if there was none.
@@ -65,7 +65,7 @@ impl Availability {
             next: 0,
             core: (0..world.plan.cluster.nodes).collect(),
             touched: BTreeSet::new(),
-            copying: BTreeSet::new(),
+            joining: BTreeSet::new(),
             stalled: Vec::new(),
             fault_ms: None,
             step_ms: now_ms,
@@ -85,8 +85,8 @@ impl Availability {
             Stage::Regrouping if oracles.has_regrouped(self.began_ms, now_ms) => {
                 self.stage = Stage::Steps;
                 self.step_ms = now_ms;
-                self.copying =
-                    (0..self.world.plan.cluster.nodes).filter(|node| self.is_copying(*node)).collect();
+                self.joining =
+                    (0..self.world.plan.cluster.nodes).filter(|node| self.is_joining(*node)).collect();
             }
             Stage::Regrouping => {}
             Stage::Command { is_answered, stops } => {
@@ -118,7 +118,7 @@ impl Availability {
                     None if now_ms >= served_ms.max(self.step_ms + SERVED_AFTER_COMMAND_MS + slack_ms) => {
                         self.world.log(now_ms, "the service is checked");
                         let mut untouched = &self.core - &self.touched;
-                        untouched.retain(|node| !(self.copying.contains(node) && self.is_copying(*node)));
+                        untouched.retain(|node| !(self.joining.contains(node) && self.is_joining(*node)));
                         *self.world.service_check.untouched.borrow_mut() = Some(untouched);
                         self.stage = Stage::Checking;
                     }
@@ -147,9 +147,10 @@ impl Availability {
         }
     }
 
-    fn is_copying(&self, node: usize) -> bool {
+    fn is_joining(&self, node: usize) -> bool {
         let cluster = self.world.nodes[node].cluster.borrow();
-        cluster.as_ref().is_some_and(|cluster| cluster.lease_status().catching_up > 0)
+        let status = cluster.as_ref().map(|cluster| cluster.lease_status());
+        status.is_some_and(|status| status.catching_up > 0 || status.awaits_vote)
     }
 
     /// `None` if no node is fit for the step.
