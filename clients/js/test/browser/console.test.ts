@@ -131,7 +131,8 @@ runScenarios("console", 2, {
     await events(client.subscribe("jobs", { group: "workers" })).next();
     await publish(client, "jobs", 7);
     const row = page.locator("#group-list tr", { hasText: "workers" });
-    await row.getByRole("cell", { name: "7", exact: true }).waitFor();
+    // Messages that were published before the group had opened its lane count as an upper bound.
+    await row.getByRole("cell", { name: /^(at most )?7$/ }).waitFor();
     await row.getByText("1 member").waitFor();
   },
 
