@@ -265,7 +265,9 @@ impl Plan {
     pub(crate) fn gives_up_disks(&self) -> bool {
         let loses_disk =
             |step: &LastingFault| matches!(step.kind, LastingKind::Remove | LastingKind::Replace);
-        let may_have_one_copy = self.cluster.nodes < 3 || self.cluster.replicas < 2;
+        // The partitions of a cluster that begins with one node have one copy until the others have caught up.
+        let may_have_one_copy =
+            self.cluster.nodes < 3 || self.cluster.replicas < 2 || self.cluster.first_voters == 1;
         self.has_fault(|fault| {
             matches!(fault, NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
         }) || (may_have_one_copy
