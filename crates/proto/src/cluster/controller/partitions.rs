@@ -8,6 +8,7 @@ use crate::cluster::metadata::{Batch, ClusterMetadata, Op, PartitionRecord, Refu
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::Generation;
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +18,11 @@ pub(super) struct Partitions {
     assignment: Assignment,
     /// Epoch of metadata in which all records were found complete.
     settled: Option<u64>,
-    /// Partitions without an in-sync replica among the members, and since when this controller has seen that.
-    offline: BTreeMap<PartitionId, Time>,
+    /// Partitions without an in-sync replica among the members, and since when this controller has seen that. A new generation waits
+    /// anew, also if its replicas fail before the controller has seen it online.
+    offline: BTreeMap<(PartitionId, Generation), Time>,
     /// The offline partitions that an operator has abandoned, so that they do not wait any longer.
-    abandoned: BTreeSet<PartitionId>,
+    abandoned: BTreeSet<(PartitionId, Generation)>,
     pub(super) copies: Copies,
 }
 
@@ -42,7 +44,10 @@ impl Partitions {
             record.leader.is_none() && !record.in_sync.iter().any(|replica| metadata.is_current(replica))
         };
         let records = metadata.records().iter();
-        self.abandoned = records.filter(|(_, record)| is_away(record)).map(|(id, _)| *id).collect();
+        self.abandoned = records
+            .filter(|(_, record)| is_away(record))
+            .map(|(id, record)| (*id, record.generation))
+            .collect();
         self.abandoned.len()
     }
 
@@ -80,7 +85,8 @@ impl Partitions {
         for (id, record) in metadata.records().iter().filter(|(_, record)| record.leader.is_none()) {
             let op = elect(metadata, assignment, *id, record).or_else(|| {
                 let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(*id, replica));
-                let since = self.offline.get(id).copied().unwrap_or(now);
+                let key = (*id, record.generation);
+                let since = self.offline.get(&key).copied().unwrap_or(now);
                 // An excluded node that is heard still has its messages, so only an operator gives them up.
                 let is_kept = |replica: &Replica| {
                     metadata.is_excluded(replica.node)
@@ -92,7 +98,7 @@ impl Partitions {
                 let is_on_disk = metadata.is_on_disk(*id) && !mutations::on(Mutation::DiskAbandoned);
                 let is_protected = is_on_disk || record.in_sync.iter().any(is_kept);
                 let since = if is_overdue(&since) && is_protected { now } else { since };
-                offline.insert(*id, since);
+                offline.insert(key, since);
                 // A node that is away may have the best of the copies that were not in sync.
                 let may_have_copy = || {
                     let replicas = metadata.classes().map_or(1, |classes| classes.class(id.class).replicas);
@@ -100,7 +106,7 @@ impl Partitions {
                 };
                 let is_given_up = (is_dead && !may_have_copy())
                     || is_overdue(&since)
-                    || self.abandoned.contains(id)
+                    || self.abandoned.contains(&key)
                     || (!is_on_disk && mutations::on(Mutation::AbandonedAtOnce));
                 if !is_given_up {
                     return None;
@@ -113,7 +119,7 @@ impl Partitions {
                 ops.extend(op);
             }
         }
-        self.abandoned.retain(|id| offline.contains_key(id));
+        self.abandoned.retain(|key| offline.contains_key(key));
         self.offline = offline;
         let is_created = |id: &PartitionId| metadata.records().contains_key(id);
         let partitions = metadata.classes().into_iter().flat_map(|classes| classes.partitions());
