@@ -112,8 +112,10 @@ impl Outbox {
         request
     }
 
+    /// Keeps a request for reuse if it is small. Otherwise each spare one would end up with the memory for the most keys.
     pub(crate) fn release_request(&mut self, request: Box<PublishRequest>) {
-        if self.spare_requests.len() < SPARE_REQUESTS_MAX && request.body.capacity() <= POOLED_BODY_MAX {
+        let is_small = request.body.capacity() <= POOLED_BODY_MAX && request.keys.capacity() == 0;
+        if is_small && self.spare_requests.len() < SPARE_REQUESTS_MAX {
             self.spare_requests.push(request);
         }
     }
