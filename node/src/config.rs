@@ -210,6 +210,8 @@ impl NodeConfig {
         config.shard.values_bytes_max = config.values_bytes_max / config.shards;
         config.shard.users_bytes_max = config.users_bytes_max / config.shards;
         config.shard.topics_bytes_max = config.topics_bytes_max / config.shards;
+        config.store.topics_bytes_max = config.topics_bytes_max;
+        config.store.fit_into(capacity::store_bytes_max(&config));
         config.shard.connection_bytes = capacity::bare_connection_bytes(&config);
         Ok(config)
     }

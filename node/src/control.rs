@@ -39,7 +39,7 @@ mod tickets;
 
 pub(crate) use commands::CHANGE_MAX;
 pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
-pub use identity::{IdentityError, STORE_FILE, StoredIdentity};
+pub use identity::{IdentityError, StoredIdentity};
 pub use monitoring::{Overview, Overviews, Recordings};
 pub use operator::{
     AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, DrainProgress, DrainState, MayStop,
@@ -487,6 +487,11 @@ impl Opened {
     #[must_use]
     pub fn node(&self) -> String {
         hex(self.identity.node.0)
+    }
+
+    /// Whether the node has been part of a cluster, which may have been one of its own.
+    pub(crate) const fn has_cluster(&self) -> bool {
+        self.identity.cluster.0 != 0
     }
 
     pub(crate) const fn disk(&self) -> DiskId {

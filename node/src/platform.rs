@@ -186,6 +186,12 @@ pub trait Platform: Clone + 'static {
     /// Names the file.
     fn open_disk(&self, name: &str) -> io::Result<Self::Disk>;
 
+    /// Whether [`Platform::open_disk`] would find a file of this name that is not empty. It creates nothing.
+    ///
+    /// # Errors
+    /// Names the file.
+    fn has_disk(&self, name: &str) -> io::Result<bool>;
+
     /// Opens the listener for links of other nodes.
     ///
     /// # Errors

@@ -3,15 +3,15 @@
 //! Messages keep their offsets, but their partitions begin a new generation. The positions of consumer groups are moved to it.
 
 use crate::config::NodeConfig;
-use crate::control::{self, STORE_FILE};
+use crate::control;
 use crate::platform::Platform;
-use crate::storage::{JOURNAL_FILE, MESSAGES_FILE, Storage};
+use crate::storage::{CONSENSUS_FILE, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{Change, Clock, Context, Space, Write};
 use multibeam_proto::{ClassSet, PartitionId, move_progress};
+use multibeam_store::MessageStore;
 use multibeam_store::backup::{Counts, MAGIC, Manifest, Page, read_frame};
-use multibeam_store::{Disk, MessageStore};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset, Position};
 
@@ -72,8 +72,8 @@ pub fn restore<P: Platform, R: Read>(
         )
         .into());
     }
-    for name in [STORE_FILE, JOURNAL_FILE, MESSAGES_FILE] {
-        if !platform.open_disk(name)?.is_empty()? {
+    for name in [CONSENSUS_FILE, JOURNAL_FILE, MESSAGES_FILE] {
+        if platform.has_disk(name)? {
             return Err(format!(
                 "{directory} already has the file {name}; restore into an empty data directory"
             )
@@ -90,7 +90,7 @@ pub fn restore<P: Platform, R: Read>(
 /// # Errors
 /// The directory has no store, the store is damaged, or the disk fails.
 pub fn mark_restored<P: Platform>(platform: &P, config: &NodeConfig) -> Result<usize, Box<dyn Error>> {
-    if platform.open_disk(MESSAGES_FILE)?.is_empty()? {
+    if !platform.has_disk(MESSAGES_FILE)? {
         let directory = config.data_dir.display();
         return Err(format!("{directory} has no file {MESSAGES_FILE}; name the restored data directory with --config or --data-dir").into());
     }

@@ -11,7 +11,7 @@
 use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
 use crate::control::runtime::{self, Control};
-use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, OtherThreads};
+use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::http::{self, Admin, Calls, Console, Exposition, WatchdogTask};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
@@ -127,9 +127,7 @@ pub async fn run<P: Platform>(
         None => None,
         Some(listen) => Some(platform.bind_links(listen).await.map_err(RunError::Links)?),
     };
-    let opened = control::open(&platform, &config.cluster).map_err(|error| open_error(&config, error))?;
-    let (storage, restored) =
-        Storage::open(&platform, config.store).map_err(|error| storage_error(&config, &error))?;
+    let (opened, storage, restored) = open_files(&platform, &config)?;
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
     let Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended } =
@@ -213,7 +211,7 @@ pub async fn run<P: Platform>(
     let result = tokio::select! {
         biased;
         end = &mut ended => Err(unexpected_end(end)),
-        Ok(Err(error)) = &mut store_ended => Err(storage_error(&config, &error)),
+        Ok(Err(error)) = &mut store_ended => Err(RunError::Storage(storage::stop_reason(&platform, &config, &error))),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
         for_good = drained(&cluster, &mut shutdown, &node) => {
             calls.close();
@@ -379,18 +377,27 @@ fn spawn_store<P: Platform>(
     Ok((stop, ended))
 }
 
-fn storage_error(config: &NodeConfig, error: &StorageError) -> RunError {
-    let files =
-        format!("move the files {JOURNAL_FILE} and {MESSAGES_FILE} out of {}", config.data_dir.display());
-    RunError::Storage(match error {
-        StorageError::Damaged(_) if config.cluster.is_configured() => format!(
-            "{error}; {files} and start the node again, so that it copies the messages from the other replicas"
-        ),
-        StorageError::Damaged(_) => {
-            format!("{error}; load a backup with 'multibeam restore', or {files} to start without messages")
-        }
-        StorageError::Format(_) | StorageError::Failed(_) => error.to_string(),
-    })
+/// Opens the files of the data directory, or creates them for a new node.
+fn open_files<P: Platform>(
+    platform: &P,
+    config: &NodeConfig,
+) -> Result<(Opened, Storage, Restored), RunError> {
+    storage::check_files(platform, config).map_err(RunError::Storage)?;
+    let opened = control::open(platform, &config.cluster).map_err(|error| open_error(config, error))?;
+    // The store is created before the cluster, and no other node has the messages of this one.
+    let needs_store = opened.has_cluster() && !config.cluster.is_configured() && !config.cluster.discards;
+    if needs_store
+        && !platform.has_disk(MESSAGES_FILE).map_err(|error| RunError::Storage(error.to_string()))?
+    {
+        return Err(RunError::Storage(format!(
+            "the files {JOURNAL_FILE} and {MESSAGES_FILE} in {} are missing; put them back, or start once with --discard, which \
+             loses all messages",
+            config.data_dir.display()
+        )));
+    }
+    let (storage, restored) = Storage::open(platform, config.store)
+        .map_err(|error| RunError::Storage(storage::stop_reason(platform, config, &error)))?;
+    Ok((opened, storage, restored))
 }
 
 /// The addresses under which other nodes and clients reach this node.
@@ -425,7 +432,7 @@ async fn start_single_node<P: Platform>(config: &NodeConfig, cluster: &Cluster<P
         )));
     }
     let classes = config.cluster.cluster_config(&config.shard).classes;
-    let applied = cluster.operator().apply_classes(classes, config.cluster.discards).await;
+    let applied = cluster.operator().apply_configured_classes(classes, config.cluster.discards).await;
     applied.map_err(|error| RunError::Cluster(error.to_string()))
 }
 
@@ -439,10 +446,14 @@ fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
         "delete it and start the node again, and it rejoins its cluster with a new disk id; do not restore \
          the file from a backup, because it would contain outdated votes"
     } else {
-        "delete the file and start the node again; messages on disk \
-         are unusable without it, so then also move the files journal and messages away"
+        "save the messages with 'multibeam salvage --backup FILE', and load them into an empty directory with \
+         'multibeam restore FILE'"
     };
-    RunError::Damaged { path: config.data_dir.join(control::STORE_FILE), damage: damage.to_owned(), remedy }
+    RunError::Damaged {
+        path: config.data_dir.join(crate::storage::CONSENSUS_FILE),
+        damage: damage.to_owned(),
+        remedy,
+    }
 }
 
 fn unexpected_end(end: Result<(), String>) -> RunError {

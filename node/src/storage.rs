@@ -8,20 +8,21 @@
 //!
 //! This thread itself never waits for the disk, so a slow sync delays no read and a slow read no sync.
 
+mod files;
+
+pub use files::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
+pub(crate) use files::{check_files, stop_reason};
+
 use crate::platform::{LinkThread, Platform, RuntimeMailbox};
 use multibeam_proto::latency::Histogram;
 use multibeam_proto::store::{
     ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault, WriteHealth,
 };
 use multibeam_proto::{ShardCommand, StoreCommand, Time};
-use multibeam_store::{Disk, DiskJob, MessageStore, StorageError, StoreMetrics, StoreSettings};
+use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
 use multibeam_wire::link::{Incarnation, StoreId};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{mpsc, oneshot};
-
-/// The files of the message store in the data directory.
-pub const JOURNAL_FILE: &str = "journal";
-pub const MESSAGES_FILE: &str = "messages";
 
 /// The message store of a node, with the files whose threads run its work.
 #[derive(Clone, Debug)]
@@ -45,12 +46,11 @@ impl Storage {
     ) -> Result<(Self, Restored), StorageError> {
         let journal: Arc<dyn Disk> = Arc::new(platform.open_disk(JOURNAL_FILE)?);
         let messages: Arc<dyn Disk> = Arc::new(platform.open_disk(MESSAGES_FILE)?);
-        let (store, restored) = MessageStore::open(
-            Arc::clone(&journal),
-            Arc::clone(&messages),
-            settings,
-            StoreId(platform.random()),
-        )?;
+        let mut secret = [0; 8];
+        platform.entropy(&mut secret);
+        let entropy = Entropy { store_id: StoreId(platform.random()), secret: u64::from_le_bytes(secret) };
+        let (store, restored) =
+            MessageStore::open(Arc::clone(&journal), Arc::clone(&messages), settings, entropy)?;
         Ok((
             Self {
                 store: Arc::new(store),
@@ -202,7 +202,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             }
         }
         self.mailbox.drained();
-        if self.writing_since.is_none() && !self.writes.is_empty() && !self.storage.store.has_backlog() {
+        let has_backlog = || self.storage.store.has_backlog(self.writes.iter().map(|(_, write)| write));
+        if self.writing_since.is_none() && !self.writes.is_empty() && !has_backlog() {
             let (shards, writes) = self.writes.drain(..).unzip();
             self.waiting_since = None;
             self.writing_since = Some(now);

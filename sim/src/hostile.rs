@@ -1,10 +1,12 @@
 //! Hostile clients: they break the protocol, or use it to its limits. The result of each connection goes into
 //! the history for P9.
 //!
-//! They are one user. In plans with tokens they share a subject and have many addresses; in other plans they share an address.
+//! They are one user. In plans with tokens they share a subject and have many addresses; in other plans they share an address. Only the
+//! floods in `disk` use several subjects.
 
 mod churn;
 mod crowd;
+mod disk;
 mod flood;
 mod kinds;
 mod mqtt;
@@ -28,7 +30,11 @@ const ADDRESSES: u16 = 8;
 
 /// A token of the hostile user, if the plan has tokens.
 fn token(world: &World) -> Option<String> {
-    world.plan.node.tokens.as_ref().map(|_| crate::plan::tokens::token("hostile", 3600).0)
+    token_of(world, "hostile")
+}
+
+fn token_of(world: &World, subject: &str) -> Option<String> {
+    world.plan.node.tokens.as_ref().map(|_| crate::plan::tokens::token(subject, 3600).0)
 }
 
 /// The address of a peer as a node sees it. A simulated host has only one, so those of the hostile user are made up here.

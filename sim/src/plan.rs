@@ -396,6 +396,12 @@ pub enum Flood {
     UnreadStreams,
     /// HTTP requests that announce a long body and send only its beginning.
     HeldBodies,
+    /// Messages with many keys, which the node copies into many inboxes.
+    Inboxes,
+    /// Persistent MQTT sessions with new client ids and delayed wills, which it leaves behind.
+    Sessions,
+    /// Subscriptions to all that it has stored, from the beginning.
+    Histories,
 }
 
 impl Flood {
@@ -407,7 +413,13 @@ impl Flood {
         Self::SilentConnections,
         Self::UnreadStreams,
         Self::HeldBodies,
+        Self::Inboxes,
+        Self::Sessions,
+        Self::Histories,
     ];
+
+    /// Those that aim at the disk. In plans with tokens, the hostile user has several subjects for them.
+    pub(crate) const OF_DISK: &[Self] = &[Self::Inboxes, Self::Sessions, Self::Histories];
 }
 
 /// A budget for users that floods exhaust.

@@ -291,7 +291,7 @@ impl Platform for SimPlatform {
         }
         let disk = self.node().disk(name);
         let fails_percent = self.world.plan.host.disk_fails_percent;
-        if name != multibeam_node::control::STORE_FILE {
+        if name != multibeam_node::storage::CONSENSUS_FILE {
             disk.set_delay(self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max));
             // What a failed process has not synced may be lost, whether or not the machine has lost its power.
             disk.lose_power();
@@ -306,6 +306,13 @@ impl Platform for SimPlatform {
             self.incarnation.exit_expected.set(fails);
         }
         Ok(disk.open())
+    }
+
+    fn has_disk(&self, name: &str) -> io::Result<bool> {
+        Ok(match &self.spare_disks {
+            Some(disks) => disks.borrow().get(name).is_some_and(|disk| disk.file.exists()),
+            None => self.node().disk(name).file.exists(),
+        })
     }
 
     fn monotonic_clock(&self) -> Arc<dyn MonotonicClock> {

@@ -203,10 +203,10 @@ impl Scenario {
             Story::Storm => config.shard.admissions_per_second = storm::RATE,
             Story::Reload => reload::add_source(config),
             Story::Stations => config.shard.history_entries = 65_536,
+            Story::Neighbour => neighbour::configure(config),
             Story::Groups
             | Story::Rooms
             | Story::Readiness
-            | Story::Neighbour
             | Story::Broadcast
             | Story::OrdinaryDay
             | Story::Maintenance => {}

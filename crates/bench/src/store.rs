@@ -10,7 +10,7 @@ use multibeam_proto::replication::Entry;
 use multibeam_proto::store::{Change, Clock, Context, Read, ReadKind, Write};
 use multibeam_proto::{ClassSet, PartitionId, Time, built_in_with_disk};
 use multibeam_random::Random;
-use multibeam_store::{Disk, MessageStore, StoreSettings};
+use multibeam_store::{Disk, Entropy, MessageStore, StoreSettings};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset, ProducerId};
 use rustix::fs::{Advice, fadvise};
@@ -85,7 +85,7 @@ fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
             file(JOURNAL_FILE)?,
             file(MESSAGES_FILE)?,
             StoreSettings::default(),
-            StoreId(1),
+            Entropy { store_id: StoreId(1), secret: 1 },
         )?
         .0)
     };
@@ -123,8 +123,8 @@ fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
         }
     }
     let metrics = store.metrics();
-    // A crash closes nothing.
-    std::mem::forget(store);
+    // The journal is not flushed, so the next start has to replay it, as after a crash.
+    drop(store);
     evict_from_cache(&args.data_dir)?;
     let began = clock.now();
     let store = open()?;

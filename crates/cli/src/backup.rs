@@ -121,7 +121,7 @@ fn request<T: DeserializeOwned>(admin: &AdminArgs, question: &Question) -> io::R
 }
 
 /// Writes a file that appears only once it is complete. Only the owner may read it.
-fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
+pub(super) fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
     let mut options = OpenOptions::new();
     if path.metadata().is_ok_and(|present| !present.is_file()) {
         // A device or a pipe must not be replaced.

@@ -62,7 +62,9 @@ const fn cause(reason: GapReason) -> &'static str {
     match reason {
         GapReason::Reported(Reported::Overflow) => "they are no longer retained",
         GapReason::Reported(Reported::Generation) => "the server lost them, for example in a restart",
-        GapReason::Reported(Reported::Uncertain) => "the topic was evicted with any messages that it had",
+        GapReason::Reported(Reported::Uncertain) => {
+            "any messages in this range were evicted with their topic, or lost to a damaged disk"
+        }
         GapReason::Reported(Reported::Conflated) => "a newer message replaced them",
         GapReason::Reported(Reported::Expired) => "they expired",
         GapReason::Silent => "of a bug in the server; please report it",

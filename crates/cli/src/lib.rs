@@ -25,6 +25,7 @@ mod progress;
 mod publish;
 mod purge;
 mod ready;
+mod salvage;
 mod serve;
 mod settings;
 pub mod stop;
@@ -99,6 +100,8 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Load backups into an empty data directory, from which a node then starts a new cluster.
     Restore(backup::RestoreArgs),
+    /// Repair or shrink the message store of a stopped node, by copying all that is readable in it.
+    Salvage(salvage::SalvageArgs),
     /// Mark a data directory that was restored from a volume snapshot. Run it on every node before you start any of them.
     MarkRestored(mark_restored::MarkRestoredArgs),
     /// Run a cluster of several nodes on this machine, for development.
@@ -179,6 +182,7 @@ pub fn run() -> ExitCode {
         Some(Command::Purge(args)) => purge::purge(&args),
         Some(Command::Backup(args)) => backup::backup(&args),
         Some(Command::Restore(args)) => backup::restore(&args),
+        Some(Command::Salvage(args)) => salvage::salvage(&args),
         Some(Command::MarkRestored(args)) => mark_restored::mark_restored(&args),
         Some(Command::Notice(args)) => notice::notice(&args),
         Some(Command::Token(args)) => token::token(args),

@@ -56,7 +56,7 @@ pub(super) struct ServeArgs {
     /// nothing.
     #[arg(long, value_name = "RIGHTS")]
     anonymous: Option<String>,
-    /// Start even if the topic classes have changed in a way that discards messages on disk.
+    /// Start even if that deletes messages on disk, because the topic classes have changed or retain less, or the store is missing.
     ///
     /// This applies only to a node without a cluster. Otherwise use 'multibeam classes apply --discard'.
     #[arg(long)]
@@ -140,10 +140,13 @@ pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
 }
 
 /// Makes a panic end the process. Tokio would end only the task, and a node without its heartbeat or lease task looks
-/// alive. Shards catch their panics, and the node stops with an error.
+/// alive. Shards catch their panics, and so does the message store for those of redb. The node then stops with an error.
 fn end_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        if multibeam_store::is_panic_caught(panic) {
+            return tracing::debug!(%panic, "redb has met a damaged page");
+        }
         print(panic);
         if !std::thread::current().name().is_some_and(is_shard) {
             std::process::abort();

@@ -161,7 +161,7 @@ fn damaged_file_is_reported_with_a_remedy() {
     let ports = ["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"];
     let args = [&ports[..], &["--data-dir", folder, "--config", config_name]].concat();
     for (text, remedy) in [
-        ("", "delete the file and start the node again; messages on disk are unusable without it"),
+        ("", "save the messages with 'multibeam salvage --backup FILE'"),
         (
             "[cluster]\nlisten = \"127.0.0.1:0\"\nadvertise = \"127.0.0.1:1\"\n",
             "delete it and start the node again, and it rejoins its cluster with a new disk id",
@@ -171,10 +171,6 @@ fn damaged_file_is_reported_with_a_remedy() {
         fails(&args, 1, &[file_name, "is damaged", remedy]);
         assert_eq!(std::fs::read(&file).unwrap(), content, "the file is left as it is");
     }
-    std::fs::remove_file(&file).unwrap();
-    let node = NodeProcess::start_in(Command::new(PROGRAM), "", data_dir);
-    publish(&node, &["a.b", "x"]);
-    let (_, data_dir) = node.stop();
     std::fs::remove_dir_all(data_dir).unwrap();
 }
 
@@ -210,7 +206,7 @@ fn pub_reads_messages_from_standard_input() {
     assert_eq!(sub.end().good().stdout, format!("a.b {second} one\n"));
 }
 
-/// Also if all files but `consensus` are lost, or all files.
+/// Also if all files but `consensus` are lost, which takes `--discard`, or all files.
 #[test]
 fn cursor_from_before_a_restart_gets_a_gap() {
     let mut node = node();
@@ -225,7 +221,9 @@ fn cursor_from_before_a_restart_gets_a_gap() {
                 std::fs::remove_file(file.path()).unwrap();
             }
         }
-        node = NodeProcess::start_in(Command::new(PROGRAM), "", data_dir);
+        let mut command = Command::new(PROGRAM);
+        command.args(["serve", "--discard"]);
+        node = NodeProcess::start_in(command, "", data_dir);
         let now = node.generation();
         assert!(now > before, "{now} after {before}");
         publish(&node, &["a.b", "new", "--count", "5"]);

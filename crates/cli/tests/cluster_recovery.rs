@@ -79,7 +79,7 @@ fn generation(node: &NodeProcess) -> u64 {
 }
 
 fn store(data_dir: &Path) -> PathBuf {
-    data_dir.join(multibeam_node::control::STORE_FILE)
+    data_dir.join(multibeam_node::storage::CONSENSUS_FILE)
 }
 
 #[test]

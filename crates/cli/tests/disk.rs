@@ -153,6 +153,72 @@ fn single_node_starts_with_classes_that_discard_messages_only_with_discard() {
 }
 
 #[test]
+fn start_with_a_lower_retention_or_without_the_store_deletes_nothing() {
+    let node = single_node();
+    publish(&node, &["order.1", "paid", "--count", "3"]);
+    let data_dir = node.kill();
+    start_fails(
+        &data_dir,
+        &ORDERS.replace("= 100", "= 1"),
+        &["lowers the retention", "order.*", "--discard"],
+    );
+    for files in [&["journal"][..], &["messages"], &["consensus"], &["journal", "messages"]] {
+        let away = |file: &str| (data_dir.join(file), data_dir.join(format!("{file}.away")));
+        files.iter().map(|file| away(file)).for_each(|(own, away)| fs::rename(own, away).unwrap());
+        start_fails(&data_dir, ORDERS, &[files[0], "missing"]);
+        files.iter().map(|file| away(file)).for_each(|(own, away)| fs::rename(away, own).unwrap());
+    }
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
+    assert_eq!(history(&node, "order.1"), ["paid"; 3]);
+}
+
+#[test]
+fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
+    let node = single_node();
+    let bodies = ["a", "b", "c"].map(|letter| letter.repeat(3_000));
+    bodies.iter().for_each(|body| drop(publish(&node, &["order.1", body])));
+    let data_dir = node.stop().1;
+    let mut file = fs::read(data_dir.join("messages")).unwrap();
+    let has_second = |page: &&mut [u8]| page.windows(100).any(|bytes| bytes == [b'b'; 100]);
+    file.chunks_mut(4096).filter(has_second).for_each(|page| page.fill(0));
+    fs::write(data_dir.join("messages"), file).unwrap();
+
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir.clone());
+    let reader = Subscriber::start(node.clients(), &[], &["order.1", "--start", "first"]);
+    wait_until("the node has noted the damage", || data_dir.join("damaged").exists());
+    drop(reader);
+    start_fails(&node.kill(), ORDERS, &["multibeam salvage"]);
+
+    let report = output(multibeam(&["salvage", "--json", "--data-dir", data_dir.to_str().unwrap()])).good();
+    let report = report.json().remove(0);
+    assert!(report["messages"] == 2 && report["lost"][0]["to"] == 2, "{report}");
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
+    let read =
+        output(client("sub", node.clients(), &["order.1", "--start", "first", "--count", "2", "--json"]))
+            .good();
+    assert_eq!(read.bodies(), [bodies[0].as_str(), &bodies[2]]);
+    assert!(read.json().iter().any(|line| line["type"] == "gap"), "{read:?}");
+}
+
+#[test]
+fn salvage_makes_a_backup_without_the_file_consensus() {
+    let node = single_node();
+    publish(&node, &["order.1", "paid", "--last-value"]);
+    fails(&["salvage", "--data-dir", node.data_dir().to_str().unwrap()], 1, &["another node"]);
+    let old_dir = node.kill();
+    fs::remove_file(old_dir.join("consensus")).unwrap();
+    let folder = scratch("disk-salvage");
+    let [file, new_dir] = ["backup", "data"].map(|name| folder.join(name).to_str().unwrap().to_owned());
+    output(multibeam(&["salvage", "--data-dir", old_dir.to_str().unwrap(), "--backup", &file])).good();
+    output(multibeam(&["restore", &file, "--data-dir", &new_dir])).good();
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, new_dir.into());
+    assert_eq!(history(&node, "order.1"), ["paid"]);
+    assert_eq!(receive(&node, 1, &["order.1", "--start", "values"]).bodies(), ["paid"]);
+    drop(node);
+    [old_dir, folder].iter().for_each(|directory| fs::remove_dir_all(directory).unwrap());
+}
+
+#[test]
 fn store_of_another_cluster_stops_the_start() {
     let other = single_node();
     publish(&other, &["order.1", "paid"]);

@@ -123,8 +123,8 @@ pub struct Message {
     /// How often this message was delivered, this time included. Above 1 only after it was dropped without an
     /// ack.
     pub attempt: u32,
-    /// When the leader of the partition accepted the message, in whole milliseconds. It never decreases within a generation of
-    /// the partition.
+    /// When the leader of the partition accepted the message, in whole milliseconds. It does not decrease within a generation of
+    /// the partition, unless a wrong clock has dated a message more than ten minutes ahead.
     pub time: SystemTime,
     /// The verified subject of the publisher's token. `None` if there was no token, or if the class of the topic hides senders.
     pub sender: Option<Arc<str>>,

@@ -399,6 +399,18 @@ impl ClassSet {
         })
     }
 
+    /// The classes on disk that keep their messages in `next`, which is a later set, but retain fewer of them.
+    pub fn retaining_less_in<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = (ClassId, &'a Class)> {
+        self.iter().filter(move |(id, class)| {
+            let is_lower = |Retention { messages, bytes, age, burst }| {
+                let present = class.retain;
+                let is_shorter = age.unwrap_or(Duration::MAX) < present.age.unwrap_or(Duration::MAX);
+                messages < present.messages || bytes < present.bytes || is_shorter || burst < present.burst
+            };
+            class.storage == Storage::Disk && next.ids.contains(id) && is_lower(next.class(*id).retain)
+        })
+    }
+
     /// The classes whose topics may belong to other partitions in `next`, which is a later set.
     pub(crate) fn losing_topics_to<'a>(
         &'a self,

@@ -354,6 +354,12 @@ mutations! {
     JournalTrimmedEarly "journal-trimmed-early",
     /// A damaged batch ends the journal, although valid ones follow (D15).
     DamagedBatchSkipped "damaged-batch-skipped",
+    /// A damaged last batch of the journal is cut like one that a power loss has torn (D15).
+    DamageTakenForTornWrite "damage-taken-for-torn-write",
+    /// A user may have any number of bytes on their way to the disk (P7, P11).
+    DiskWindowUnlimited "disk-window-unlimited",
+    /// MQTT sessions take the budget for last values (P11).
+    SessionsTakeValues "sessions-take-values",
     /// The checksum of a block is not checked (D16).
     ChecksumIgnored "checksum-ignored",
     /// A damaged block becomes a gap, although another replica has its messages (D16).

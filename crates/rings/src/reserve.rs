@@ -2,26 +2,41 @@
 
 use crate::sync::{AtomicUsize, Ordering};
 
-/// The sum of what is left and what is borrowed never changes.
+/// It counts what is borrowed, which exceeds its size only after [`Reserve::overdraw`].
 #[derive(Debug)]
-pub struct Reserve(AtomicUsize);
+pub struct Reserve {
+    size: usize,
+    borrowed: AtomicUsize,
+}
 
 impl Reserve {
     #[must_use]
-    pub fn new(amount: usize) -> Self {
-        Self(AtomicUsize::new(amount))
+    pub fn new(size: usize) -> Self {
+        Self { size, borrowed: AtomicUsize::new(0) }
     }
 
     /// Takes `wanted`, or what is left if that is less. Returns the amount taken.
     pub fn borrow(&self, wanted: usize) -> usize {
         // Relaxed: the number orders no other memory. An empty reserve is only read, so that asking again is cheap.
-        let take = |left: usize| (left > 0).then(|| left.saturating_sub(wanted));
-        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_or(0, |left| left.min(wanted))
+        let granted = |borrowed: usize| wanted.min(self.size - borrowed);
+        let take = |borrowed: usize| (borrowed < self.size).then(|| borrowed + granted(borrowed));
+        self.borrowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_or(0, granted)
+    }
+
+    /// Takes an amount even if less is left. The other borrowers learn of that from [`Reserve::overdraft`].
+    pub fn overdraw(&self, amount: usize) {
+        self.borrowed.fetch_add(amount, Ordering::Relaxed); // Relaxed: as in `borrow`.
+    }
+
+    /// How much more than its size is borrowed.
+    #[must_use]
+    pub fn overdraft(&self) -> usize {
+        self.borrowed.load(Ordering::Relaxed).saturating_sub(self.size) // Relaxed: as in `borrow`.
     }
 
     /// Returns an amount that was borrowed before.
     pub fn give_back(&self, amount: usize) {
-        self.0.fetch_add(amount, Ordering::Relaxed); // Relaxed: as in `borrow`.
+        self.borrowed.fetch_sub(amount, Ordering::Relaxed); // Relaxed: as in `borrow`.
     }
 }
 

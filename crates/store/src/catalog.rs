@@ -1,41 +1,53 @@
 //! [`Catalog`]: the root of the file of messages. It lists the replicas and their summaries, and each flush stores it.
 
 use crate::error::StorageError;
+use crate::journal::{Mark, Ring};
+use crate::message_store::StoredHorizon;
 use crate::tables::{self, BLOCKS, Key};
-use multibeam_proto::PartitionId;
-use multibeam_proto::store::Summary;
+use multibeam_proto::store::{CellKey, Summary};
+use multibeam_proto::{ClassSet, PartitionId};
+use multibeam_wire::Generation;
 use multibeam_wire::link::Incarnation;
-use redb::{ReadableTable, WriteTransaction};
+use redb::{ReadTransaction, ReadableTable, WriteTransaction};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
 /// Format of both files. Increase it with any change.
-const FORMAT: u8 = 3;
+const FORMAT: u8 = 4;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
 const FORMAT_KEY: Key = (0, 0);
-const CATALOG_KEY: Key = (0, 1);
+pub(crate) const CATALOG_KEY: Key = (0, 1);
 
 /// A start reads at most this many summaries of a replica.
 const SUMMARIES_MAX: u64 = 256;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Catalog {
-    /// The checksums of the journal cover it.
-    pub(crate) id: u64,
+    /// The number of flushes so far, which tells a salvage the latest version.
+    pub(crate) flushes: u64,
+    /// A secret that no other store has.
+    pub(crate) cell_key: CellKey,
+    /// `None` until the file of the journal has been created.
+    pub(crate) ring: Option<Ring>,
+    /// Whether the store was closed in order, so that the journal has no acknowledged batch that this file lacks.
+    pub(crate) is_journal_obsolete: bool,
+    /// The epoch and the classes of the cluster metadata, so that a salvage can write a backup without that.
+    pub(crate) classes: Option<(u64, Arc<ClassSet>)>,
     /// The id that the cluster knows the store by. It is replaced when the volume is restored from a snapshot.
     pub(crate) store_id: u64,
     /// The last process that has closed the store in order with proven replicas, and their partitions (D18).
     pub(crate) closed: Option<(Incarnation, BTreeSet<PartitionId>)>,
     /// The cluster that the messages are from; 0 before the first one.
     pub(crate) origin: u64,
-    /// The number of the last batch of the journal that this file has.
-    pub(crate) flushed: u64,
+    /// The first batch of the journal that this file does not have.
+    pub(crate) flushed: Mark,
     /// The highest number that a replica has had. Each generation of a partition gets a new one.
     pub(crate) last_number: u64,
-    /// The time at which sweeps measure ages, in milliseconds since 1970.
-    pub(crate) horizon_ms: u64,
+    /// The time at which ages are measured.
+    pub(crate) horizon: StoredHorizon,
     pub(crate) replicas: BTreeMap<u64, Listed>,
     /// The numbers of former replicas whose blocks are still to be removed.
     pub(crate) garbage: Vec<u64>,
@@ -45,8 +57,9 @@ pub(crate) struct Catalog {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Listed {
     pub(crate) partition: PartitionId,
+    pub(crate) generation: Generation,
     /// The numbers of its summaries. The first one is its checkpoint.
-    summaries: Range<u64>,
+    pub(crate) summaries: Range<u64>,
     checkpoint_bytes: usize,
     later_bytes: usize,
     /// One copy of a summary is damaged, so a new checkpoint is due.
@@ -54,7 +67,7 @@ pub(crate) struct Listed {
 }
 
 impl Catalog {
-    pub(crate) fn read(transaction: &WriteTransaction) -> Result<Self, StorageError> {
+    pub(crate) fn read(transaction: &ReadTransaction) -> Result<Self, StorageError> {
         match tables::read_document(transaction, FORMAT_KEY)?.0 {
             FORMAT => Ok(tables::read_document(transaction, CATALOG_KEY)?.0),
             other => Err(StorageError::Format(other)),
@@ -96,6 +109,10 @@ impl Catalog {
 }
 
 impl Listed {
+    pub(crate) fn new(partition: PartitionId) -> Self {
+        Self { partition, ..Self::default() }
+    }
+
     /// The size of its summaries, with both copies.
     pub(crate) const fn bytes(&self) -> usize {
         2 * (self.checkpoint_bytes + self.later_bytes)
@@ -108,6 +125,7 @@ impl Listed {
         summary: &Summary,
     ) -> Result<(), StorageError> {
         let bytes = tables::put_document(transaction, (number, self.summaries.end), summary)?;
+        self.generation = summary.generation();
         *(if self.summaries.is_empty() { &mut self.checkpoint_bytes } else { &mut self.later_bytes }) +=
             bytes;
         self.summaries.end += 1;
@@ -117,7 +135,7 @@ impl Listed {
     /// Reads and merges its summaries.
     pub(crate) fn read(
         &mut self,
-        transaction: &WriteTransaction,
+        transaction: &ReadTransaction,
         number: u64,
     ) -> Result<Summary, StorageError> {
         let mut merged = Summary::default();

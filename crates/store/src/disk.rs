@@ -38,7 +38,8 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Fills `out` from `offset` on, including data that is not synced yet.
     ///
     /// # Errors
-    /// Those of the file system, and an error if the file is too short.
+    /// Those of the file system. The kind is `UnexpectedEof` if the file is too short, and `InvalidData` if the disk can't read a
+    /// sector.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
     /// Truncates the file, or extends it with zeros.
@@ -84,6 +85,10 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// is full. Truncating the file releases the spare space.
     fn allocate(&self, _spare_bytes: u64) {}
 
+    /// Removes the synced pages of the file from the kernel's cache. After large reads and writes, the kernel keeps them in large
+    /// units, and would count a whole unit for each small write.
+    fn evict_from_cache(&self) {}
+
     /// Writes `data` at `offset`, within the length of the file.
     ///
     /// # Errors
@@ -93,6 +98,29 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
 
 /// Size of the unit that a disk writes atomically. The header of a database, at offset 0, is smaller.
 pub(crate) const SECTOR_BYTES: usize = 512;
+
+/// Size of the unit in which the kernel writes to a disk, and in which disks fail.
+pub(crate) const PAGE_BYTES: usize = 4096;
+
+/// Whether a read has failed because of that part of the file, so that other parts may still be readable.
+pub(crate) fn is_damage(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidData)
+}
+
+/// As [`Disk::read`], but pages that are unreadable or beyond the end of the file are filled with zeros.
+pub(crate) fn read_or_zero(disk: &dyn Disk, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    match disk.read(offset, out) {
+        Err(error) if is_damage(&error) => {}
+        result => return result,
+    }
+    for (offset, page) in (offset..).step_by(PAGE_BYTES).zip(out.chunks_mut(PAGE_BYTES)) {
+        match disk.read(offset, page) {
+            Err(error) if is_damage(&error) => page.fill(0),
+            result => result?,
+        }
+    }
+    Ok(())
+}
 
 /// Checksum at the end of the first sector.
 const CHECKSUM_BYTES: usize = size_of::<u64>();

@@ -1,21 +1,38 @@
 //! [`Journal`]: the batches of changes that are synced and not flushed yet.
+//!
+//! The file is a ring of sectors. A batch begins and ends at a page of 4 KiB, so a small one costs one write of one page, and no
+//! write touches a page of an earlier batch. The file has its full length from the start, and every sector in it has a valid
+//! checksum. A sync therefore changes no metadata of the file system, and a torn write can be told from damage (D15).
+//!
+//! ```text
+//!          flushed            end
+//!  ┌──────────┬────┬────────┬──┬─────────────────────┐
+//!  │ obsolete │ 17 │   18   │19│ obsolete or unused  │
+//!  └──────────┴────┴────────┴──┴─────────────────────┘
+//! ```
 
-use crate::disk::Disk;
+mod scan;
+mod sector;
+
+pub(crate) use scan::Ending;
+
+use crate::disk::{Disk, PAGE_BYTES, SECTOR_BYTES};
 use crate::error::StorageError;
-use crate::tables;
 use multibeam_proto::PartitionId;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::store::Change;
-use multibeam_wire::link::StoreId;
-use redb::{Database, ReadableDatabase, TableDefinition};
+use scan::Scan;
+use sector::{Label, PAYLOAD_BYTES};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::sync::Arc;
 
-/// The batches by their numbers, which begin at 1. Number 0 has the id of the store.
-const BATCHES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("batches");
+const PAGE_SECTORS: u64 = (PAGE_BYTES / SECTOR_BYTES) as u64;
 
-/// The journal is only read when the node starts.
-const CACHE_BYTES: usize = 1 << 20;
+/// The whole file is read or filled in pieces of this many sectors, which is 1 MiB.
+const PIECE_SECTORS: u64 = 2048;
+
+/// The spare space is this part of the ring.
+const SPARE_PART: u64 = 4;
 
 /// Changes that become durable together.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -25,107 +42,185 @@ pub(crate) struct Batch {
     pub(crate) changes: Vec<(PartitionId, Change)>,
 }
 
+impl Batch {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        postcard::to_extend(self, Vec::new()).expect("all sequences have a known length")
+    }
+}
+
+/// Where a batch begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    /// The number of the batch. Unused sectors belong to batch 0.
+    batch: u64,
+    /// How many sectors were written before it. It does not wrap around.
+    sector: u64,
+    /// The number of the batch that ends there, or 0 if the file need not have it.
+    previous: u64,
+}
+
+impl Default for Mark {
+    fn default() -> Self {
+        Self { batch: 1, sector: 0, previous: 0 }
+    }
+}
+
+impl Mark {
+    /// Where the batch after this one begins, if this one has so many sectors.
+    const fn after(self, sectors: u64) -> Self {
+        Self { batch: self.batch + 1, sector: self.sector + sectors, previous: self.batch }
+    }
+
+    /// The space in the ring between an earlier mark and this one.
+    pub(crate) const fn bytes_since(self, earlier: Self) -> u64 {
+        (self.sector - earlier.sector) * SECTOR_BYTES as u64
+    }
+}
+
+/// What the catalog knows of the file of a journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Ring {
+    /// The checksums cover it, so the sectors of another journal are not valid.
+    id: u64,
+    sectors: u64,
+}
+
+impl Ring {
+    /// `bytes` is rounded up to whole pages.
+    pub(crate) const fn new(id: u64, bytes: u64) -> Self {
+        Self { id, sectors: bytes.div_ceil(PAGE_BYTES as u64) * PAGE_SECTORS }
+    }
+
+    pub(crate) const fn bytes(self) -> u64 {
+        self.sectors * SECTOR_BYTES as u64
+    }
+
+    /// The ranges of the file, in sectors, that `count` sectors take from `first` on. There are two if they wrap around.
+    fn ranges(self, first: u64, count: u64) -> impl Iterator<Item = Range<u64>> {
+        let start = first % self.sectors;
+        let end = self.sectors.min(start + count);
+        [start..end, 0..count - (end - start)].into_iter().filter(|range| !range.is_empty())
+    }
+
+    /// The whole file in pieces.
+    fn pieces(self) -> impl Iterator<Item = Range<u64>> {
+        let starts = (0..self.sectors).step_by(PIECE_SECTORS as usize);
+        starts.map(move |start| start..self.sectors.min(start + PIECE_SECTORS))
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Journal {
-    database: Database,
     disk: Arc<dyn Disk>,
-    id: StoreId,
-    /// The number of the last batch.
-    last: u64,
-    /// The batches up to this number have been removed.
-    trimmed: u64,
-    allocated_bytes: u64,
+    ring: Ring,
+    /// Where the next batch begins.
+    end: Mark,
+    /// The first sectors of the pages that [`Journal::open`] has found damaged.
+    damaged_pages: Vec<u64>,
 }
 
 impl Journal {
-    /// Begins an empty journal for a new store, in place of whatever the file has.
-    pub(crate) fn create(disk: Arc<dyn Disk>, id: StoreId) -> Result<Self, StorageError> {
-        disk.set_len(0)?;
-        let mut journal = Self::on(disk, id)?;
-        journal.put(0, &tables::encode((id.0, 0), &id.0), 0)?;
+    /// Begins an empty journal in place of whatever the file has.
+    pub(crate) fn create(disk: Arc<dyn Disk>, ring: Ring) -> Result<Self, StorageError> {
+        disk.set_len(ring.bytes())?;
+        let journal = Self { disk, ring, end: Mark::default(), damaged_pages: Vec::new() };
+        ring.pieces().try_for_each(|piece| journal.clear(piece))?;
+        journal.disk.sync()?;
         journal.disk.keep()?;
+        journal.disk.evict_from_cache();
         Ok(journal)
     }
 
-    /// Opens the journal of a store, and passes the batches after number `flushed` to `replay`, each with its number.
+    /// Reads a journal, and passes its complete batches from `flushed` on to `replay`. It writes nothing.
+    ///
+    /// The next batch skips a number, because the sectors of two torn attempts could otherwise combine into one batch. The catalog
+    /// has to store [`Journal::end`] before anything is appended.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
-        id: StoreId,
-        flushed: u64,
-        mut replay: impl FnMut(u64, &Batch),
-    ) -> Result<Self, StorageError> {
-        if disk.is_empty()? {
-            return Err(StorageError::damaged("its journal is missing"));
+        ring: Ring,
+        flushed: Mark,
+        mut replay: impl FnMut(&Batch),
+    ) -> Result<(Self, Ending), StorageError> {
+        let scan = Scan::read(&*disk, ring)?;
+        let mut end = flushed;
+        while let Some((batch, sectors)) = scan.batch_at(&*disk, end)? {
+            replay(&batch);
+            end = end.after(sectors);
         }
-        let mut journal = Self { last: flushed, ..Self::on(disk, id)? };
-        let batches = journal.database.begin_read()?.open_table(BATCHES)?;
-        if batches.get(0)?.and_then(|bytes| tables::decode((id.0, 0), bytes.value())) != Some(id.0) {
-            return Err(StorageError::damaged("its journal belongs to another store"));
-        }
-        for stored in batches.range(flushed + 1..)? {
-            // The checksum covers the number, so this also finds a batch that is missing.
-            let Some(batch) = tables::decode((id.0, journal.last + 1), stored?.1.value()) else {
-                if mutations::on(Mutation::DamagedBatchSkipped) {
-                    break;
-                }
-                return Err(StorageError::damaged(
-                    "a batch of its journal is missing or has a wrong checksum",
-                ));
-            };
-            journal.last += 1;
-            replay(journal.last, &batch);
-        }
-        Ok(journal)
+        disk.evict_from_cache();
+        let ending = scan.ending(end);
+        end.batch += 1;
+        // The page before the end may be cleared, or may be outdated in a journal that was not needed any more.
+        end.previous = 0;
+        Ok((Self { disk, ring, end, damaged_pages: scan.damaged_pages() }, ending))
     }
 
-    fn on(disk: Arc<dyn Disk>, id: StoreId) -> Result<Self, StorageError> {
-        let mut builder = Database::builder();
-        builder
-            .set_cache_size(CACHE_BYTES)
-            .set_check_integrity_on_open(!mutations::on(Mutation::DamagedBatchSkipped));
-        Ok(Self {
-            database: tables::open(&disk, &builder)?,
-            disk,
-            id,
-            last: 0,
-            trimmed: 0,
-            allocated_bytes: 0,
-        })
+    /// Keeps some space allocated after the end of the file. A start releases it, so that its flush succeeds on a full volume.
+    pub(crate) fn hold_spare_space(&self) {
+        self.disk.allocate(self.ring.bytes() / SPARE_PART);
     }
 
-    /// Adds a batch with one sync, and removes those up to number `flushed`, whose flush is synced (D14). Returns the number and the
-    /// size of the batch.
-    pub(crate) fn append(&mut self, batch: &Batch, flushed: u64) -> Result<(u64, usize), StorageError> {
-        let number = self.last + 1;
-        let bytes = tables::encode((self.id.0, number), batch);
-        self.put(number, &bytes, flushed)?;
-        self.last = number;
-        Ok((number, bytes.len()))
+    pub(crate) fn release_spare_space(&self) -> Result<(), StorageError> {
+        Ok(self.disk.set_len(self.ring.bytes())?)
     }
 
-    /// Removes the batches up to number `flushed` without waiting for the next one.
-    pub(crate) fn trim(&mut self, flushed: u64) -> Result<(), StorageError> {
-        if flushed > self.trimmed {
-            self.put(0, &tables::encode((self.id.0, 0), &self.id.0), flushed)?;
-        }
-        Ok(())
-    }
-
-    fn put(&mut self, number: u64, bytes: &[u8], flushed: u64) -> Result<(), StorageError> {
-        let transaction = self.database.begin_write()?;
-        {
-            let mut batches = transaction.open_table(BATCHES)?;
-            if flushed > self.trimmed {
-                batches.retain_in(1..=flushed, |_, _| false)?;
+    /// Overwrites the damaged pages, so that a later torn write is not taken for damage. All batches have to be flushed, and the
+    /// file needs its full length, which [`Journal::release_spare_space`] restores.
+    pub(crate) fn clear_damage(&mut self) -> Result<(), StorageError> {
+        if !self.damaged_pages.is_empty() {
+            for first in std::mem::take(&mut self.damaged_pages) {
+                self.clear(first..first + PAGE_SECTORS)?;
             }
-            batches.insert(number, bytes)?;
-        }
-        transaction.commit()?;
-        self.trimmed = flushed;
-        let len = self.disk.len()?;
-        if std::mem::replace(&mut self.allocated_bytes, len) != len {
-            self.disk.allocate(0);
+            self.disk.sync()?;
         }
         Ok(())
     }
+
+    pub(crate) const fn end(&self) -> Mark {
+        self.end
+    }
+
+    /// Whether an encoded batch fits without overwriting those from `flushed` on (D14).
+    pub(crate) const fn has_capacity(&self, encoded: &[u8], flushed: Mark) -> bool {
+        // A start examines the page after the last batch, so that page must not belong to the first one.
+        self.end.sector - flushed.sector + sectors_for(encoded) + PAGE_SECTORS <= self.ring.sectors
+    }
+
+    /// Adds an encoded batch with one sync.
+    pub(crate) fn append(&mut self, encoded: &[u8]) -> Result<(), StorageError> {
+        let count = sectors_for(encoded);
+        let mut payloads = encoded.chunks(PAYLOAD_BYTES);
+        let mut label = Label { batch: self.end.batch, index: 0, count: count as u32 };
+        for range in self.ring.ranges(self.end.sector, count) {
+            self.write(range, |place, bytes| {
+                sector::encode(self.ring.id, place, label, payloads.next().unwrap_or_default(), bytes);
+                label.index += 1;
+            })?;
+        }
+        self.disk.sync()?;
+        self.end = self.end.after(count);
+        Ok(())
+    }
+
+    /// Writes unused sectors.
+    fn clear(&self, range: Range<u64>) -> Result<(), StorageError> {
+        self.write(range, |place, bytes| sector::encode(self.ring.id, place, Label::default(), &[], bytes))
+    }
+
+    /// Writes consecutive sectors with one call. `fill` gets the place of each and its bytes, which are zero.
+    fn write(
+        &self,
+        range: Range<u64>,
+        mut fill: impl FnMut(u64, &mut [u8; SECTOR_BYTES]),
+    ) -> Result<(), StorageError> {
+        let offset = range.start * SECTOR_BYTES as u64;
+        let mut sectors = vec![[0; SECTOR_BYTES]; (range.end - range.start) as usize];
+        range.zip(&mut sectors).for_each(|(place, bytes)| fill(place, bytes));
+        Ok(self.disk.write(offset, sectors.as_flattened())?)
+    }
+}
+
+/// The sectors that an encoded batch takes with its padding.
+const fn sectors_for(encoded: &[u8]) -> u64 {
+    (encoded.len().div_ceil(PAYLOAD_BYTES) as u64).next_multiple_of(PAGE_SECTORS)
 }

@@ -5,7 +5,7 @@
 //!                                  └───────► read ◄──────┘
 //! ```
 //!
-//! The store has two redb files. The *journal* takes each batch of changes with one sync. The file of *messages* gets many batches at
+//! The store has two files. The *journal* takes each batch of changes with one sync. The redb file of *messages* gets many batches at
 //! once, sorted by partition. What the changes and reads mean is decided in [`multibeam_proto::store`]. All calls block, and the caller
 //! provides the threads. `docs/internals/storage.md` explains the design and its rules.
 
@@ -18,11 +18,12 @@ mod error;
 mod journal;
 mod memory_disk;
 mod message_store;
+mod read_only_disk;
 mod settings;
 mod tables;
 
 pub use disk::{Backend, Disk, DiskJob, Usage};
-pub use error::StorageError;
+pub use error::{StorageError, is_panic_caught};
 pub use memory_disk::{MemoryDisk, OpenMemoryDisk, stored_blocks};
-pub use message_store::{ExportError, MessageStore, StoreMetrics};
+pub use message_store::{Entropy, ExportError, LostRange, MessageStore, Salvage, StoreMetrics, salvage};
 pub use settings::StoreSettings;

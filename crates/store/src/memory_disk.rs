@@ -84,6 +84,13 @@ impl MemoryDisk {
         OpenMemoryDisk { disk: self.clone(), process: state.process, run: Box::new(run) }
     }
 
+    /// Whether the next process will find a file that is not empty.
+    #[must_use]
+    pub fn exists(&self) -> bool {
+        let state = self.state();
+        state.kept && !state.present.is_empty()
+    }
+
     /// The process is killed. Its writes are kept.
     pub fn kill(&self) {
         self.state().process += 1;

@@ -3,30 +3,34 @@
 mod export;
 mod horizon;
 mod maintenance;
+mod open;
+mod salvage;
 mod source;
 mod state;
 
 pub use export::ExportError;
+pub(crate) use horizon::StoredHorizon;
+pub use open::Entropy;
+pub use salvage::{LostRange, Salvage, salvage};
 pub use state::StoreMetrics;
 
 use crate::catalog::Catalog;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
-use crate::settings::StoreSettings;
-use crate::tables::{self, BLOCKS};
-use multibeam_proto::store::{
-    self, LogExtents, Read, ReadResult, Restored, RestoredReplica, StoreStatus, StoredLog, Write,
-};
+use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
+use multibeam_proto::store::{self, LogExtents, Read, ReadResult, StoreStatus, Write};
 use multibeam_proto::{ClassId, Time};
 use multibeam_wire::link::StoreId;
-use redb::{Database, WriteTransaction};
+use redb::Database;
 use source::{ReplicaSource, Unreadable};
 use state::State;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
-/// Writes wait while the journal has this many times the bytes at which it is flushed.
-const BACKLOG_JOURNALS_MAX: usize = 4;
+/// Writes check the free space at this interval, and whenever they have added this part of the journal.
+const SPACE_INTERVAL: Duration = Duration::from_secs(1);
+const SPACE_CHECK_PART: usize = 16;
 
 /// The message store of a node.
 ///
@@ -36,6 +40,7 @@ const BACKLOG_JOURNALS_MAX: usize = 4;
 pub struct MessageStore {
     id: StoreId,
     settings: StoreSettings,
+    /// It is locked for a whole write, and before `catalog`.
     journal: Mutex<Journal>,
     messages: Database,
     disk: Arc<dyn Disk>,
@@ -46,84 +51,11 @@ pub struct MessageStore {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic ends the process.
+    // After a panic, the node stops and acknowledges nothing more.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Begins a transaction on the file of messages that lets a start after a crash skip reading the whole file.
-fn begin_write(messages: &Database) -> Result<WriteTransaction, StorageError> {
-    let mut transaction = messages.begin_write()?;
-    transaction.set_quick_repair(true);
-    Ok(transaction)
-}
-
 impl MessageStore {
-    /// Opens the store, and returns the replicas that it has. If the file of messages is empty, this creates a store with `new_id`.
-    ///
-    /// It reads the summaries and the journal, but no blocks.
-    ///
-    /// # Errors
-    /// See [`StorageError`].
-    pub fn open(
-        journal: Arc<dyn Disk>,
-        disk: Arc<dyn Disk>,
-        settings: StoreSettings,
-        new_id: StoreId,
-    ) -> Result<(Self, Restored), StorageError> {
-        let is_new = disk.is_empty()?;
-        let messages = tables::open(&disk, Database::builder().set_cache_size(settings.cache_bytes))?;
-        let transaction = begin_write(&messages)?;
-        let mut catalog = if is_new {
-            Catalog { id: new_id.0, store_id: new_id.0, ..Catalog::default() }
-        } else {
-            Catalog::read(&transaction)?
-        };
-        let id = StoreId(catalog.id);
-        let block_bytes = settings.sweeps.block_bytes;
-        let mut state = State::new(&catalog, &settings);
-        let mut summaries = std::collections::BTreeMap::new();
-        for (number, listed) in &mut catalog.replicas {
-            let mut summary = listed.read(&transaction, *number)?;
-            state.insert(listed.partition, *number, StoredLog::restore(&mut summary, block_bytes));
-            summaries.insert(*number, summary);
-        }
-        let journal = if is_new {
-            transaction.open_table(BLOCKS)?;
-            Journal::create(journal, id)?
-        } else {
-            Journal::open(journal, id, catalog.flushed, |number, batch| {
-                state.apply(number, batch, block_bytes)
-            })?
-        };
-        // Only what this process applies shows that a replica is proven.
-        state.proven.clear();
-        let store = Self {
-            id: StoreId(catalog.store_id),
-            settings,
-            journal: Mutex::new(journal),
-            messages,
-            disk,
-            catalog: Mutex::new(catalog),
-            state: Mutex::new(state),
-        };
-        // After a failed sync, the journal may have been read from the kernel's cache alone. So it is flushed before it is used (D14).
-        let flushed = store.flush(transaction, &mut lock(&store.catalog), Vec::new())?;
-        store.disk.keep()?;
-        for (number, summary) in flushed {
-            summaries.entry(number).or_default().merge(summary);
-        }
-        let restored = summaries.into_iter().filter_map(|(number, summary)| {
-            let catalog = lock(&store.catalog);
-            let partition = catalog.replicas.get(&number)?.partition;
-            let closed = catalog.closed.as_ref().filter(|(_, proven)| proven.contains(&partition));
-            let closed_by = closed.map(|(process, _)| *process);
-            Some((partition, RestoredReplica { closed_by, ..summary.into_restored() }))
-        });
-        let restored = restored.collect();
-        store.check_space()?;
-        Ok((store, restored))
-    }
-
     #[must_use]
     pub const fn id(&self) -> StoreId {
         self.id
@@ -172,17 +104,36 @@ impl MessageStore {
             state.repairs.extend(repairs);
             state.set_context(context);
         }
-        let flushed = state.flushed;
         drop(state);
         if !batch.changes.is_empty() {
-            let (number, bytes) = journal.append(&batch, flushed)?;
-            let mut state = lock(&self.state);
-            state.apply(number, &batch, self.settings.sweeps.block_bytes);
-            state.unflushed_bytes += bytes;
-
-            state.metrics.written_bytes += bytes as u64;
+            self.store_batch(&mut journal, &batch)?;
         }
-        self.check_space()
+        let state = lock(&self.state);
+        let now = state.context.as_ref().map_or(Time(0), |context| context.clock.now);
+        let unchecked_bytes = (state.metrics.written_bytes - state.checked_bytes) as usize;
+        let is_due =
+            now >= state.next_space_check || unchecked_bytes >= state.journal_bytes_max / SPACE_CHECK_PART;
+        drop(state);
+        if is_due { self.check_space(now) } else { Ok(()) }
+    }
+
+    fn store_batch(&self, journal: &mut Journal, batch: &Batch) -> Result<(), StorageError> {
+        let encoded = batch.encode();
+        let fits = |journal: &Journal| journal.has_capacity(&encoded, lock(&self.state).flushed);
+        // This waits for a flush that is running, which may free enough of the ring.
+        let catalog = (!fits(journal)).then(|| lock(&self.catalog)).filter(|_| !fits(journal));
+        if catalog.is_none() {
+            journal.append(&encoded)?;
+        }
+        let mut state = lock(&self.state);
+        state.apply(batch, self.settings.sweeps.block_bytes);
+        state.applied = journal.end();
+        state.unflushed_bytes += encoded.len();
+        state.metrics.written_bytes += encoded.len() as u64;
+        state.limit_topics();
+        drop(state);
+        // A batch for which the ring has no space becomes durable with a flush.
+        catalog.map_or(Ok(()), |mut catalog| self.flush_now(&mut catalog).map(drop))
     }
 
     /// Answers a read of a shard.
@@ -195,7 +146,7 @@ impl MessageStore {
         else {
             return Ok(ReadResult::Missing);
         };
-        let horizon_ms = lock(&self.state).horizon.at(read.context.clock.wall_ms);
+        let horizon_ms = lock(&self.state).horizon.at(read.context.clock.now, read.context.clock.wall_ms);
         match store::read(&mut source, read, horizon_ms) {
             Ok(result) => Ok(result),
             Err(Unreadable::Damaged) => Ok(ReadResult::Damaged),
@@ -204,22 +155,27 @@ impl MessageStore {
         }
     }
 
-    /// Whether the next [`MessageStore::write`] has to wait for a flush, which bounds the memory of unflushed messages.
+    /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages.
     #[must_use]
-    pub fn has_backlog(&self) -> bool {
+    pub fn has_backlog<'a>(&self, writes: impl Iterator<Item = &'a Write>) -> bool {
         let state = lock(&self.state);
-        state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.journal_bytes_max && state.can_flush()
+        if state.can_flush() {
+            return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.journal_bytes_max;
+        }
+        // A batch that does not fit into the ring would need a flush, and that would end the process.
+        let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();
+        state.ring_used_bytes() + 2 * bytes as u64 >= state.ring_bytes / 4 * 3
     }
 
     /// When [`MessageStore::maintain`] has to be called next. `None` while the node has no class on disk.
     #[must_use]
     pub fn next_maintenance(&self) -> Option<Time> {
         let state = lock(&self.state);
-        let is_urgent = state.unflushed_bytes >= state.journal_bytes_max || !state.repairs.is_empty();
-        state
-            .context
-            .as_ref()
-            .map(|_| if is_urgent && state.can_flush() { Time(0) } else { state.next_maintenance })
+        state.context.as_ref()?;
+        if (state.is_flush_urgent() || !state.repairs.is_empty()) && state.can_flush() {
+            return Some(Time(0));
+        }
+        Time::earliest(Some(state.next_maintenance), state.next_topics_check())
     }
 
     /// What the shards have to know. A new `Arc` is returned whenever that has changed.
@@ -233,9 +189,12 @@ impl MessageStore {
         lock(&self.state).metrics()
     }
 
-    fn check_space(&self) -> Result<(), StorageError> {
+    fn check_space(&self, now: Time) -> Result<(), StorageError> {
         let usage = self.disk.usage()?;
-        lock(&self.state).set_usage(usage, &self.settings);
+        let mut state = lock(&self.state);
+        state.set_usage(usage, &self.settings);
+        state.next_space_check = now + SPACE_INTERVAL;
+        state.checked_bytes = state.metrics.written_bytes;
         Ok(())
     }
 }

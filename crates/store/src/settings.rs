@@ -1,18 +1,27 @@
 //! Settings of the message store.
 
-use multibeam_proto::store::SweepLimits;
+use multibeam_proto::store::{SweepLimits, TopicAmounts};
 use std::time::Duration;
+
+/// Writes wait while the journal has this many times the bytes at which it is flushed.
+pub(crate) const BACKLOG_JOURNALS_MAX: usize = 2;
+
+/// A step of sweeps may read this many times as much as its flush writes. A complete sweep reads two bytes for each one that it
+/// frees, so sweeps gain on any load.
+pub(crate) const SWEPT_PER_FLUSHED: usize = 4;
 
 /// Sizes and times of the message store. The simulator uses very small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSettings {
     /// Free bytes on the volume below which publishes are refused. On a small volume it is a tenth of its size.
     pub reserve_bytes: u64,
-    /// Topics on disk. The head of each takes about 100 bytes of memory.
+    /// Topics on disk.
     pub topics_max: usize,
+    /// Memory for the heads of these topics, with their names.
+    pub topics_bytes_max: usize,
     /// Memory for pages of the file of messages, beside the kernel's cache.
     pub cache_bytes: usize,
-    /// The journal is flushed when it has this many bytes. A start has to replay up to four times as much.
+    /// The journal is flushed when its batches have this many bytes. Writes wait at twice as much, which is also the size of its file.
     pub journal_bytes: usize,
     /// Interval at which a smaller journal is flushed, and sweeps are considered.
     pub flush_interval: Duration,
@@ -23,11 +32,35 @@ pub struct StoreSettings {
     pub sweeps: SweepLimits,
 }
 
+impl StoreSettings {
+    /// The most memory that the store takes, apart from the heads of its topics. Unflushed messages are held as blocks, a flush
+    /// copies them into pages, and a step of sweeps keeps up to half of what it may read.
+    #[must_use]
+    pub const fn memory_bytes(&self) -> usize {
+        self.cache_bytes + (2 + SWEPT_PER_FLUSHED / 2) * BACKLOG_JOURNALS_MAX * self.journal_bytes
+    }
+
+    /// Lowers the sizes so that [`StoreSettings::memory_bytes`] is at most `bytes_max`.
+    pub fn fit_into(&mut self, bytes_max: usize) {
+        let default = Self::default();
+        let scaled = |bytes: usize| bytes.min(bytes / 1024 * (bytes_max / (default.memory_bytes() / 1024)));
+        self.cache_bytes = scaled(default.cache_bytes);
+        self.journal_bytes = scaled(default.journal_bytes);
+        self.sweeps.step_bytes = scaled(default.sweeps.step_bytes);
+    }
+
+    #[must_use]
+    pub const fn topic_limits(&self) -> TopicAmounts {
+        TopicAmounts { count: self.topics_max as u64, bytes: self.topics_bytes_max as u64 }
+    }
+}
+
 impl Default for StoreSettings {
     fn default() -> Self {
         Self {
             reserve_bytes: 1 << 30,
             topics_max: 4_000_000,
+            topics_bytes_max: 1 << 30,
             cache_bytes: 32 << 20,
             journal_bytes: 16 << 20,
             flush_interval: Duration::from_secs(10),

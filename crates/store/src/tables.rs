@@ -1,9 +1,9 @@
 //! Access to the redb files. Every value has a checksum that covers its key, because redb checks nothing when it reads (D16).
 
 use crate::disk::{Backend, Disk};
-use crate::error::StorageError;
+use crate::error::{StorageError, catch_damage};
 use multibeam_proto::mutations::{self, Mutation};
-use redb::{Builder, Database, ReadableTable, TableDefinition, WriteTransaction};
+use redb::{Builder, Database, ReadTransaction, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -19,19 +19,31 @@ const DOCUMENTS: [TableDefinition<'_, (Key, u32), &[u8]>; 2] =
     [TableDefinition::new("documents"), TableDefinition::new("copies")];
 
 /// Size of the pieces of a document. redb rounds the space of a large value up to a power of two.
-const PIECE_BYTES: usize = (64 << 10) - 128;
+pub(crate) const PIECE_BYTES: usize = (64 << 10) - 128;
 
 /// Opens the database on a disk, or creates it on an empty one.
 pub(crate) fn open(disk: &Arc<dyn Disk>, builder: &Builder) -> Result<Database, StorageError> {
     let backend = Backend::new(Arc::clone(disk));
-    if !disk.is_empty()? && !backend.has_valid_header()? {
-        return Err(StorageError::damaged("the header of a file has a wrong checksum"));
+    if !disk.is_empty()? {
+        check_header(&backend)?;
     }
-    Ok(builder.create_with_backend(backend)?)
+    catch_damage(|| Ok(builder.create_with_backend(backend)?))
+}
+
+pub(crate) fn check_header(backend: &Backend) -> Result<(), StorageError> {
+    let is_valid = backend.has_valid_header()?;
+    is_valid.then_some(()).ok_or_else(|| StorageError::damaged("the header of a file has a wrong checksum"))
+}
+
+/// Begins a transaction that lets a start after a crash skip reading the whole file.
+pub(crate) fn begin_write(database: &Database) -> Result<WriteTransaction, StorageError> {
+    let mut transaction = database.begin_write()?;
+    transaction.set_quick_repair(true);
+    Ok(transaction)
 }
 
 /// The CRC-32 of a key and some bytes.
-fn checksum(key: Key, bytes: &[u8]) -> [u8; 4] {
+pub(crate) fn checksum(key: Key, bytes: &[u8]) -> [u8; 4] {
     let (first, second) = key;
     let mut crc = crc32fast::Hasher::new();
     crc.update(&first.to_le_bytes());
@@ -73,19 +85,28 @@ pub(crate) fn put_document(
 
 /// Reads a document. The flag is set if one of its copies is damaged, so that it should be stored again.
 pub(crate) fn read_document<T: DeserializeOwned>(
-    transaction: &WriteTransaction,
+    transaction: &ReadTransaction,
     key: Key,
 ) -> Result<(T, bool), StorageError> {
+    let mut damage = None;
     for (number, copy) in DOCUMENTS.into_iter().enumerate() {
-        let mut bytes = Vec::new();
-        for piece in transaction.open_table(copy)?.range((key, 0)..=(key, u32::MAX))? {
-            bytes.extend_from_slice(piece?.1.value());
-        }
-        if let Some(value) = decode(key, &bytes) {
-            return Ok((value, number > 0));
+        let read = catch_damage(|| {
+            let mut bytes = Vec::new();
+            for piece in transaction.open_table(copy)?.range((key, 0)..=(key, u32::MAX))? {
+                bytes.extend_from_slice(piece?.1.value());
+            }
+            Ok(bytes)
+        });
+        match read.map(|bytes| decode(key, &bytes)) {
+            Ok(Some(value)) => return Ok((value, number > 0)),
+            Ok(None) => {}
+            // After a failed read, redb refuses the second copy too, so the first error names the cause.
+            Err(error) => _ = damage.get_or_insert(error),
         }
     }
-    Err(StorageError::damaged("both copies of the state of a partition have wrong checksums"))
+    Err(damage.unwrap_or_else(|| {
+        StorageError::damaged("both copies of the state of a partition have wrong checksums")
+    }))
 }
 
 /// Removes the documents from one key on, up to another that is not included.

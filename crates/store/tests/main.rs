@@ -2,6 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod expiry;
+mod journal;
+mod salvaging;
+
 use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{
@@ -11,8 +15,7 @@ use multibeam_proto::{
     Class, ClassSet, OWN_PATTERN, PartitionId, Properties, Retention, Storage, Time, UserId, built_in,
 };
 use multibeam_random::Random;
-use multibeam_store::{Disk, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
-
+use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 use multibeam_wire::link::{Incarnation, StoreId};
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;
@@ -21,6 +24,12 @@ use std::time::Duration;
 
 const PARTITION: PartitionId = PartitionId::from_number(0);
 const GENERATION: Generation = Generation(7);
+const PAGE_BYTES: usize = 4096;
+
+/// The indexes in [`Node::files`].
+const JOURNAL: usize = 0;
+const MESSAGES: usize = 1;
+
 const START_MS: u64 = 1_700_000_000_000;
 const KEEP_ALL: Retention = Retention { messages: 1 << 20, bytes: 1 << 30, age: None, burst: Duration::ZERO };
 
@@ -36,6 +45,7 @@ struct Node {
     pattern: &'static str,
     retention: Retention,
     now: Time,
+    starts: u64,
     acknowledged: Vec<Arc<Entry>>,
 }
 
@@ -61,6 +71,7 @@ impl Node {
             pattern: ">",
             retention,
             now: Time(0),
+            starts: 0,
             acknowledged: Vec::new(),
         };
         node.start().unwrap();
@@ -76,7 +87,9 @@ impl Node {
         self.files.iter().for_each(MemoryDisk::kill);
         self.store = None;
         let [journal, messages] = self.files.each_ref().map(|file| Arc::new(file.open()) as Arc<dyn Disk>);
-        let (store, restored) = MessageStore::open(journal, messages, self.settings, StoreId(1))?;
+        self.starts += 1;
+        let entropy = Entropy { store_id: StoreId(self.starts), secret: self.starts };
+        let (store, restored) = MessageStore::open(journal, messages, self.settings, entropy)?;
         self.store = Some(store);
         Ok(restored)
     }
@@ -179,6 +192,24 @@ impl Node {
         retained.map(|at| (at as u64 + 1, self.acknowledged[at].body.clone())).collect()
     }
 
+    /// Ends the process, and changes one of its files.
+    fn edit(&mut self, file: usize, change: impl FnOnce(&mut Vec<u8>)) {
+        self.files.iter().for_each(MemoryDisk::kill);
+        self.store = None;
+        let mut bytes = self.files[file].copy();
+        change(&mut bytes);
+        self.files[file].restore(bytes);
+    }
+
+    /// Ends the process, and zeroes the pages of a file that have a message.
+    fn zero_pages_of(&mut self, file: usize, message: usize) {
+        let body = self.acknowledged[message].body.clone();
+        self.edit(file, |bytes| {
+            let pages = bytes.chunks_mut(PAGE_BYTES);
+            pages.filter(|page| page.windows(body.len()).any(|it| it == body)).for_each(|page| page.fill(0));
+        });
+    }
+
     /// Flips a bit at an index of the block that has this number, wherever the file has its bytes.
     fn damage_block(&self, number: usize, index: impl Fn(&[u8]) -> usize) {
         let file = self.files[1].copy();
@@ -202,6 +233,7 @@ fn acknowledged_messages_survive_a_power_loss_at_any_call() {
             assert!(matches!(node.run(1000, 5), Err(StorageError::Failed(_))));
             node.files.iter().for_each(|file| file.lose_power(|| random.below(2) == 0));
             node.start().unwrap();
+            assert_eq!(node.store().id(), StoreId(1), "a torn write was taken for damage");
             let messages = node.messages().unwrap().unwrap();
             // The write that has failed may have been stored.
             if messages.last().is_some_and(|(offset, _)| *offset > node.acknowledged.len() as u64) {
@@ -215,43 +247,22 @@ fn acknowledged_messages_survive_a_power_loss_at_any_call() {
 #[test]
 fn journal_keeps_its_batches_until_their_flush_is_synced() {
     detects(Mutation::JournalTrimmedEarly, || {
-        let mut node = Node::new(KEEP_ALL);
-        (0..30).for_each(|_| node.publish("a").unwrap());
-        node.files[1].fail_when(|| true);
-        assert!(node.store().maintain(node.now).is_err());
-        // This write has begun before the node learns of the failure, and its last step meets the failed file.
-        let _ = node.publish("a");
-        node.files[1].fail_when(|| false);
-        node.files.iter().for_each(|file| file.lose_power(|| false));
-        node.start().unwrap();
-        assert!(node.messages().unwrap().unwrap().starts_with(&node.expected()));
+        for failing_call in 0.. {
+            let mut node = Node::new(KEEP_ALL);
+            (0..30).for_each(|_| node.publish("a").unwrap());
+            let mut calls = 0..;
+            node.files[MESSAGES].fail_when(move || calls.next() >= Some(failing_call));
+            if node.store().maintain(node.now).is_ok() {
+                break;
+            }
+            // These writes have begun before the node learns of the failure. They fill the ring, and must not go on around it.
+            (0..50).for_each(|_| drop(node.write(vec![Change::Commit(Offset(30))])));
+            node.files[MESSAGES].fail_when(|| false);
+            node.files.iter().for_each(|file| file.lose_power(|| false));
+            node.start().unwrap();
+            assert!(node.messages().unwrap().unwrap().starts_with(&node.expected()));
+        }
     });
-}
-
-#[test]
-fn damaged_batch_of_the_journal_stops_the_start() {
-    detects(Mutation::DamagedBatchSkipped, || {
-        let mut node = Node::new(KEEP_ALL);
-        (0..200).for_each(|_| node.publish("a").unwrap());
-        // The journal is closed, so that redb itself does not look for the damage.
-        node.store = None;
-        let (file, body) = (node.files[0].copy(), &node.acknowledged[3].body);
-        let starts = file.windows(body.len()).enumerate().filter(|(_, window)| window == body);
-        starts.for_each(|(start, _)| node.files[0].flip_bit(8 * start));
-        assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
-    });
-}
-
-#[test]
-fn damage_in_the_batches_of_a_flushed_journal_does_not_matter() {
-    let mut node = Node::new(KEEP_ALL);
-    (0..200).for_each(|_| node.publish("a").unwrap());
-    node.store.take().unwrap().flush_journal().unwrap();
-    let (file, body) = (node.files[0].copy(), &node.acknowledged[3].body);
-    let starts = file.windows(body.len()).enumerate().filter(|(_, window)| window == body);
-    starts.for_each(|(start, _)| node.files[0].flip_bit(8 * start));
-    node.start().unwrap();
-    assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }
 
 #[test]
@@ -345,7 +356,10 @@ fn user_that_has_filled_the_disk_is_refused_until_its_messages_are_gone() {
     node.files[1].set_volume(Some(((8 << 20) + 200_000, 1 << 30)));
     node.settle();
     let status = node.store().status();
-    assert!(status.space == Space::Enough && status.refused_bytes.contains(UserId::default()), "{status:?}");
+    assert!(
+        status.space == Space::Enough && status.refused_bytes.contains(status.cell_key, UserId::default()),
+        "{status:?}"
+    );
     (0..20).for_each(|_| node.settle());
     assert!(node.store().status().refused_bytes.is_empty());
 }
@@ -401,7 +415,9 @@ fn full_volume_is_reported_while_reads_go_on() {
 fn journal_is_flushed_early_on_a_small_volume() {
     let mut node = Node::new(KEEP_ALL);
     node.settings.journal_bytes = 16 << 20;
+    node.files.iter().for_each(MemoryDisk::wipe);
     node.start().unwrap();
+    node.write(vec![Change::Reset(GENERATION)]).unwrap();
     node.files[1].set_volume(Some((60 << 20, 64 << 20)));
     node.run(1, 1).unwrap();
     node.write(vec![Change::Append(vec![Arc::new(Entry { body: vec![1; 1 << 20], ..Entry::default() })])])
@@ -455,14 +471,6 @@ fn deleted_replica_leaves_no_blocks() {
     assert_eq!((stored_blocks(&node.files[1].copy()).unwrap().len(), node.store().origin()), (0, None));
 }
 
-#[test]
-fn store_without_its_journal_does_not_start() {
-    let mut node = Node::new(KEEP_ALL);
-    node.run(5, 1).unwrap();
-    node.files[0].wipe();
-    assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
-}
-
 /// D18: otherwise a disk that went back would be trusted after one start and one orderly stop.
 #[test]
 fn close_vouches_only_for_replicas_that_its_process_has_proven() {
@@ -486,4 +494,18 @@ fn store_with_a_new_id_keeps_its_messages_and_is_not_trusted() {
     assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, None);
     assert_eq!(node.store().id(), StoreId(2));
     assert_eq!(node.messages().unwrap(), Some(node.expected()));
+}
+
+#[test]
+fn user_is_refused_with_the_write_that_fills_its_share_of_the_memory_for_topics() {
+    let mut node = Node::new(KEEP_ALL);
+    node.settings.topics_bytes_max = 8_000;
+    node.start().unwrap();
+    let mut topics = 0;
+    while node.store().status().refused_topics.is_empty() {
+        node.publish(&format!("{topics:0200}")).unwrap();
+        topics += 1;
+        assert!(topics * 400 < 8_000, "the names of {topics} topics were not counted");
+    }
+    assert_eq!(node.store().next_maintenance(), Some(Time(0)));
 }

@@ -30,7 +30,7 @@ pub mod core {
         Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, built_in_with, catch_all,
         footprint,
     };
-    pub use multibeam_proto::{Command, Replica, Shard, Stat, StatKind, Time};
+    pub use multibeam_proto::{Command, Replica, Shard, ShardConfig, Stat, StatKind, Time};
     pub use multibeam_proto::{LIVE_PATTERN, ShardSetup, Storage, monitoring, mutations, store};
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
 }

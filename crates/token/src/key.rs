@@ -37,7 +37,7 @@ pub(crate) enum Algorithm {
 }
 
 /// Identifies a key by its content, whatever its name is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct KeyId(u64);
 
 /// A public key or a shared secret.

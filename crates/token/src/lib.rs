@@ -20,7 +20,7 @@ mod signing;
 
 pub use claims::{Audience, Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX, subject_of};
 pub use key::{Key, KeyError, KeyId};
-pub use policy::{Authorization, KEYS_MAX, Policy, Token, TokenError};
+pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError};
 pub use revocations::{MERGED_REVOCATIONS_MAX, REMOVALS_BYTES_MAX, REVOCATIONS_MAX, Revocation, Revocations};
 pub use rights::{Action, Filters, Manage, Rights, RightsError};
 pub use signing::SigningKey;

@@ -1,5 +1,9 @@
 //! Policy: which tokens a node accepts, and what clients without one may do.
 
+mod deferred;
+
+pub use deferred::DeferredRight;
+
 use crate::claims::{Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX};
 use crate::key::{Algorithm, Key, KeyId};
 use crate::revocations::Revocations;
@@ -235,10 +239,8 @@ impl Policy {
     /// clients have another way to log in, those rights only count if they include topics.
     #[must_use]
     pub fn admits_anonymous(&self) -> bool {
-        let has_topics =
-            |rights: &Rights| rights.publish.iter().chain(rights.subscribe.iter()).next().is_some();
         let has_logins = self.asks_backend || self.accepts_certificates;
-        self.anonymous.as_ref().is_some_and(|rights| !has_logins || has_topics(rights))
+        self.anonymous.as_ref().is_some_and(|rights| !has_logins || rights.has_topics())
     }
 
     /// As [`Policy::verify`], for the token of a subscription on a connection of `subject`.
@@ -426,6 +428,13 @@ impl Policy {
     pub fn may_manage(&self, authorization: Option<&Authorization>, right: Manage) -> bool {
         self.anonymous.as_ref().is_some_and(|rights| rights.may(right))
             || authorization.is_some_and(|token| token.rights.may(right))
+    }
+
+    /// Whether there is any topic that a client may publish or subscribe to.
+    #[must_use]
+    pub fn may_use_topics(&self, authorization: Option<&Authorization>) -> bool {
+        self.anonymous.as_ref().is_some_and(Rights::has_topics)
+            || authorization.is_some_and(|token| token.rights.has_topics() || self.authenticated.has_topics())
     }
 
     /// Whether there is any topic that a client may publish to.

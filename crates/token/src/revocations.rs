@@ -95,14 +95,6 @@ impl Revocations {
         self.time_of(crate::fingerprint(subject.as_bytes()))
     }
 
-    /// Whether a token of `subject` that was issued at `issued_s` is revoked, or has lost `topic`.
-    #[must_use]
-    pub fn covers(&self, subject: &str, issued_s: u64, topic: &str) -> bool {
-        let subject_id = crate::fingerprint(subject.as_bytes());
-        self.time_of(subject_id).is_some_and(|at_s| issued_s <= at_s)
-            || self.has_removed(subject_id, issued_s, topic)
-    }
-
     pub(crate) fn time_of(&self, subject_id: u64) -> Option<u64> {
         self.subjects.get(&subject_id).max(self.subjects.get(&ALL_SUBJECTS)).copied()
     }

@@ -82,6 +82,16 @@ impl Rights {
         Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
     }
 
+    /// Only the right to publish to one valid topic.
+    pub(crate) fn to_publish(topic: &str) -> Self {
+        Self { publish: Filters(topic.into()), ..Self::default() }
+    }
+
+    /// Whether they allow publishing or subscribing to any topic.
+    pub(crate) fn has_topics(&self) -> bool {
+        self.publish.iter().chain(self.subscribe.iter()).next().is_some()
+    }
+
     #[must_use]
     pub const fn filters(&self, action: Action) -> &Filters {
         match action {

@@ -121,11 +121,11 @@ error_codes! {
     /// Presence is not enabled for this topic, or the filter is not of the form '$presence.TOPIC.*'. Add the topic to
     /// the node's setting presence.
     PresenceUnavailable = 31 "PRESENCE_UNAVAILABLE",
-    /// A disk that this partition needs is almost full, or this user has filled most of it. Free some space, enlarge
-    /// the volume or lower the retention of a class.
+    /// A disk that this partition needs is almost full, or this user has filled most of it. Free some space or
+    /// enlarge the volume.
     DiskFull = 32 "DISK_FULL",
-    /// The topic is new, and the node's topics on disk have reached disk_topics_max or this user's share of it. Raise
-    /// that setting, or use fewer topics.
+    /// The topic is new, and the node's topics on disk have reached disk_topics_max, topics_bytes_max or this user's share
+    /// of them. Raise these settings, or use fewer topics.
     DiskTopicsMax = 33 "DISK_TOPICS_MAX",
     /// A last value was not replaced, because another writer changed it first. Only the nodes' own writes can get this
     /// error.

@@ -2,6 +2,7 @@
 
 use crate::config::{LimitsFile, NodeConfig};
 use multibeam_proto::{RESERVE_PART, ShardConfig};
+use multibeam_store::StoreSettings;
 use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
 
@@ -73,6 +74,10 @@ pub(crate) const API_BYTES: RangeInclusive<usize> = 16 << 20..=128 << 20;
 /// A budget is never smaller, because it has to hold the largest request with its response.
 const API_BYTES_LEAST: usize = 4 << 20;
 
+/// The store gets this part of the memory for messages, and at least so many bytes.
+const STORE_PART: usize = 4;
+const STORE_BYTES_MIN: usize = 8 << 20;
+
 /// The program, its other threads, and the consensus.
 const PROCESS_BYTES: usize = 32 << 20;
 
@@ -98,20 +103,25 @@ pub(crate) fn api_bytes(config: &NodeConfig) -> usize {
     config.memory_bytes.map_or(bytes, |memory| bytes.min(memory / HTTP_PART).max(API_BYTES_LEAST))
 }
 
+/// The memory for the cache and the unflushed messages of the store. It follows that for messages in memory.
+pub(super) fn store_bytes_max(config: &NodeConfig) -> usize {
+    (config.messages_bytes_max / STORE_PART).clamp(STORE_BYTES_MIN, StoreSettings::default().memory_bytes())
+}
+
 /// The memory for all but users.
 fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
-    // In a cluster, the topics that other nodes follow have a budget of the same size.
-    let topics = config.topics_bytes_max * if config.cluster.is_configured() { 2 } else { 1 };
+    // The topics on disk have a budget of the same size. So do those that other nodes follow.
+    let topics = config.topics_bytes_max * if config.cluster.is_configured() { 3 } else { 2 };
     let record = config.shard.history_entries * multibeam_proto::HISTORY_ENTRY_BYTES;
     let messages = config.messages_bytes_max / config.shards;
-    // A single node commits each publish in the turn in which it arrives.
-    let waiting = if config.cluster.is_configured() { ShardConfig::waiting_bytes_max(messages) } else { 0 };
     let shard = SHARD_BYTES
         + record
         + config.shard.dedup_bytes_max
         + ShardConfig::pages_bytes_max(messages)
-        + waiting;
-    let stored = topics + config.messages_bytes_max + config.values_bytes_max;
+        + ShardConfig::waiting_bytes_max(messages)
+        + if config.cluster.is_configured() { ShardConfig::unsynced_bytes_max(messages) } else { 0 };
+    // MQTT sessions have a budget of the same size as last values.
+    let stored = topics + config.messages_bytes_max + 2 * config.values_bytes_max + store_bytes_max(config);
     let http = 2 * api_bytes(config) + config.http_connections_max * HTTP_CONNECTION_BYTES;
     let system = SYSTEM_BYTES_MIN.clamp(memory_bytes / SYSTEM_PART, 2 * (memory_bytes / SYSTEM_PART));
     system + PROCESS_BYTES + http + stored + config.shards * shard
@@ -169,13 +179,13 @@ mod tests {
     #[test]
     fn all_limits_together_fit_the_memory() {
         for (cores, mebibytes, shards) in
-            [(2, 128, 2), (64, 512, 2), (64, 2048, 8), (8, 32 << 10, 8), (192, 1536 << 10, 192)]
+            [(2, 192, 2), (64, 512, 2), (64, 2048, 8), (8, 32 << 10, 8), (192, 1536 << 10, 192)]
         {
             let memory = mebibytes << 20;
             let config = sized(cores, mebibytes << 20, |_| {});
             let connections = config.shards * config.limits.connections_max * connection_bytes(&config);
             assert!(reserved_bytes(&config, memory) + connections <= memory, "{mebibytes} MiB");
-            assert!(connections >= memory / 5 * 2 || mebibytes < 512, "{mebibytes} MiB");
+            assert!(connections >= memory / 4 || mebibytes < 512, "{mebibytes} MiB");
             assert_eq!(config.shards, shards);
         }
     }

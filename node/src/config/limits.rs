@@ -124,12 +124,12 @@ limits! {
     users_bytes_max: 1_048_576 to 17_592_186_044_416 => users_bytes_max;
     /// Memory in bytes for topics without subscribers, at about 320 bytes per topic, excluding messages. At the limit,
     /// a class that has used up its share evicts topics of the user that has most. Topics that other nodes read from
-    /// this node may use the same amount again.
+    /// this node may use the same amount again, and so may the topics on disk.
     topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
     /// Free space in bytes on the volume of the data directory below which the node stores no new messages. Without enough
     /// other replicas, publishes to classes on disk then fail with DISK_FULL. On a small volume, the node uses a tenth of its size instead.
     disk_reserve_bytes: 1_048_576 to 17_592_186_044_416 => store.reserve_bytes;
-    /// Maximum number of topics that the node stores on disk. Each takes about 100 bytes of memory. At the limit, topics
+    /// Maximum number of topics that the node stores on disk. Each takes up to 220 bytes of memory, or more with a long name. At the limit, topics
     /// without messages are evicted, and then publishes to new topics are refused with the error DISK_TOPICS_MAX.
     disk_topics_max: 1_000 to 4_000_000_000 => store.topics_max;
     /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit, the node first

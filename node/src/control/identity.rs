@@ -2,15 +2,13 @@
 
 use crate::config::ClusterSettings;
 use crate::platform::Platform;
+use crate::storage::CONSENSUS_FILE;
 use multibeam_consensus::{Store, StoreError};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::stable_hash;
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, NodeId};
 use std::io;
-
-/// File of the consensus in the data directory.
-pub const STORE_FILE: &str = "consensus";
 
 const DISK: &str = "store";
 const NODE: &str = "node";
@@ -88,7 +86,7 @@ pub(super) fn open<P: Platform>(
     platform: &P,
     settings: &ClusterSettings,
 ) -> Result<(Store, StoredIdentity), IdentityError> {
-    let store = Store::open(platform.open_disk(STORE_FILE).map_err(IdentityError::Disk)?)?;
+    let store = Store::open(platform.open_disk(CONSENSUS_FILE).map_err(IdentityError::Disk)?)?;
     if store.property(RESTORING)?.is_some() {
         return Err(IdentityError::RestoreUnfinished);
     }

@@ -87,7 +87,7 @@ impl<P: Platform> Reloader<P> {
         let (read, _reloading) = read.await?;
         let (config, changes, policy, certificates) = read?;
         if let Some(messages) = self.messages.upgrade() {
-            messages.set_limits(config.store.reserve_bytes, config.store.topics_max);
+            messages.set_limits(&config.store);
         }
         self.install(Some(config), policy, certificates).await;
         Ok(changes)

@@ -45,7 +45,7 @@ impl<P: Platform> RouteSender<P> {
         let now = self.base.now();
         let before = self.base.control.routes();
         if before.origin != metadata.origin() && self.has_foreign_messages(metadata.origin()) {
-            return self.base.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster; move them away, and start the node again"));
+            return self.base.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster than the file consensus; put the matching files together, or save the messages with 'multibeam salvage --backup FILE' and move them away"));
         }
         self.readiness.borrow_mut().update_vote(&agent, now);
         let own = agent.own_replica();

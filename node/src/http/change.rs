@@ -80,9 +80,10 @@ pub(super) async fn apply_classes(
     };
     let status = |error: &ClassesError| match error {
         ClassesError::Invalid(_) => StatusCode::BAD_REQUEST,
-        ClassesError::NoCluster | ClassesError::Discards(_) | ClassesError::ChangedMeanwhile => {
-            StatusCode::CONFLICT
-        }
+        ClassesError::NoCluster
+        | ClassesError::Discards(_)
+        | ClassesError::LowersRetention(_)
+        | ClassesError::ChangedMeanwhile => StatusCode::CONFLICT,
         ClassesError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
     };
     let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, discard, reply)).await;

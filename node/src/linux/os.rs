@@ -9,6 +9,7 @@ mod descriptors;
 mod input_pause;
 mod links;
 mod mailbox;
+pub mod salvage;
 mod shards;
 mod signals;
 mod systemd;
@@ -266,6 +267,10 @@ impl Platform for OsPlatform {
 
     fn open_disk(&self, name: &str) -> io::Result<DiskFile> {
         self.inner.data_dir.open_disk(name)
+    }
+
+    fn has_disk(&self, name: &str) -> io::Result<bool> {
+        self.inner.data_dir.has_disk(name)
     }
 
     fn monotonic_clock(&self) -> Arc<dyn MonotonicClock> {

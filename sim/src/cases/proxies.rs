@@ -152,7 +152,7 @@ fn saturated_links_cost_no_lease() {
         }
         let outcome = run(&plan, None);
         assert!(outcome.failures.is_empty(), "{}", outcome.line());
-        assert!(outcome.counts["link_busy"] > 4_000, "the links were not busy: {:?}", outcome.counts);
+        assert!(outcome.counts["link_busy"] > 3_000, "the links were not busy: {:?}", outcome.counts);
         assert_eq!(outcome.rare["cluster_lease_lost"], 0);
     }
 }

@@ -87,11 +87,11 @@ fn stations_and_latencies_agree_with_the_clients() {
 }
 
 fn address_that_floods_a_node_does_not_harm_its_neighbour() {
-    check(Story::Neighbour, false, &[]);
+    check(Story::Neighbour, false, &[Mutation::DiskWindowUnlimited]);
 }
 
 fn subject_that_floods_from_many_addresses_does_not_harm_its_neighbour() {
-    check(Story::Neighbour, true, &[]);
+    check(Story::Neighbour, true, &[Mutation::SessionsTakeValues]);
 }
 
 fn neighbour_does_not_wait_for_a_broadcast() {

@@ -91,7 +91,11 @@ impl Raw {
 
     /// HELLO with a window unit of 16 bytes, and with the token of the hostile user. Producers with an even id ask for compact headers.
     pub(super) fn hello(&mut self, producer: u64, window: u16) -> Vec<u8> {
-        let token = super::token(&self.world);
+        self.hello_with(super::token(&self.world), producer, window)
+    }
+
+    /// As [`Raw::hello`], with another token.
+    pub(super) fn hello_with(&mut self, token: Option<String>, producer: u64, window: u16) -> Vec<u8> {
         let mut hello = Self::hello_of(producer);
         if let Some(token) = &token {
             hello.features = hello.features.with(Features::TOKEN);

@@ -1,6 +1,7 @@
 //! Floods of the hostile user (P11): many connections that keep to the protocols, and take as much as they can of one resource of the
 //! first node. Only their effect on other users and on the memory of the node is checked.
 
+use super::disk;
 use super::raw::Raw;
 use crate::plan::{ADMIN_PORT, CLIENT_PORT, FLOOD_MS, Flood};
 use crate::random::Random;
@@ -25,7 +26,13 @@ const BEAT: Duration = Duration::from_millis(200);
 
 pub(super) async fn act(world: &Rc<World>, flood: Flood, random: &mut Random) {
     let connections = match flood {
-        Flood::Publishes | Flood::Filters | Flood::Topics | Flood::Groups => 12,
+        Flood::Publishes
+        | Flood::Filters
+        | Flood::Topics
+        | Flood::Groups
+        | Flood::Inboxes
+        | Flood::Sessions
+        | Flood::Histories => 12,
         Flood::UnreadStreams => 24,
         Flood::SilentConnections | Flood::HeldBodies => 64,
     };
@@ -50,8 +57,11 @@ async fn connect(world: &Rc<World>, flood: Flood, random: &mut Random) -> Option
     };
     let (port, request) = match flood {
         Flood::Publishes | Flood::Filters | Flood::Topics | Flood::Groups => {
-            return send_frames(world, flood, random).await;
+            return send(frames(world, flood, random).await?).await;
         }
+        Flood::Inboxes => return send(disk::fill_inboxes(world, random).await?).await,
+        Flood::Histories => return send(disk::read_histories(world, random).await?).await,
+        Flood::Sessions => return disk::leave_sessions(world, random).await,
         Flood::SilentConnections => (CLIENT_PORT, String::new()),
         Flood::UnreadStreams => (CLIENT_PORT, head("GET /v1/subscribe?topic=%3E&start=first") + "\r\n"),
         Flood::HeldBodies => {
@@ -66,31 +76,33 @@ async fn connect(world: &Rc<World>, flood: Flood, random: &mut Random) -> Option
     stream.read_to_end(&mut Vec::new()).await.ok().map(drop)
 }
 
-async fn send_frames(world: &Rc<World>, flood: Flood, random: &mut Random) -> Option<()> {
+/// Returns a connection, and the frames for it.
+async fn frames(world: &Rc<World>, flood: Flood, random: &mut Random) -> Option<(Raw, Vec<u8>)> {
     let mut raw = Raw::connect(world, 0, format!("{flood:?}")).await?;
     let id = random.number() as u32;
     let mut bytes = raw.hello(id.into(), WIDE);
-    for number in 1..=if flood == Flood::Filters { 200 } else { 60_u32 } {
-        let name = match flood {
-            Flood::Filters => format!("flood.{id}.{number}{}", ".*.a".repeat(6)),
-            Flood::Topics => format!("flood.{id}.{number}"),
-            Flood::Groups => format!("g{id}-{number}"),
-            Flood::Publishes | Flood::SilentConnections | Flood::UnreadStreams | Flood::HeldBodies => {
-                format!("flood.{id}")
-            }
-        };
-        let payload = match flood {
-            Flood::Filters => subscribe(number, &name, Start::New),
-            Flood::Topics if number % 2 == 0 => subscribe(number, &name, Start::New),
-            Flood::Groups if number > 25 => break,
-            Flood::Groups => subscribe(number, "flood.jobs", Start::Group(&name)),
-            Flood::Topics => publish(number.div_ceil(2).into(), &name, b"x"),
-            Flood::Publishes | Flood::SilentConnections | Flood::UnreadStreams | Flood::HeldBodies => {
-                publish(number.into(), &name, &[b'x'; 200])
-            }
-        };
-        bytes.extend(raw.frame(&payload, WIDE));
+    let mut add = |payload: Payload<'_>| bytes.extend(raw.frame(&payload, WIDE));
+    if flood == Flood::Filters {
+        for number in 1..=200 {
+            add(subscribe(number, &format!("flood.{id}.{number}{}", ".*.a".repeat(6)), Start::New));
+        }
+    } else if flood == Flood::Topics {
+        for number in 1..=30_u32 {
+            add(publish(number.into(), &format!("flood.{id}.{}", 2 * number - 1), b"x"));
+            add(subscribe(2 * number, &format!("flood.{id}.{}", 2 * number), Start::New));
+        }
+    } else if flood == Flood::Groups {
+        (1..=25).for_each(|number| {
+            add(subscribe(number, "flood.jobs", Start::Group(&format!("g{id}-{number}"))))
+        });
+    } else {
+        (1..=60).for_each(|number| add(publish(number, &format!("flood.{id}"), &[b'x'; 200])));
     }
+    Some((raw, bytes))
+}
+
+/// Sends frames, and then keeps the connection alive.
+async fn send((mut raw, mut bytes): (Raw, Vec<u8>)) -> Option<()> {
     while raw.send(&bytes).await && !raw.listen(BEAT).await {
         bytes = raw.frame(&Payload::Heartbeat, WIDE);
     }

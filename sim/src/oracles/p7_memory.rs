@@ -8,7 +8,7 @@ use super::p7_credit::ORACLE;
 use crate::heap::Account;
 use crate::platform::Incarnation;
 use crate::world::World;
-use multibeam_testkit::core::{Shard, Stat};
+use multibeam_testkit::core::{Shard, ShardConfig, Stat};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
@@ -69,7 +69,15 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
     }
     let Memory { account, charged, charged_max } = &incarnation.memory;
     let own = shard.memory();
-    charged.borrow_mut().insert(index, (own.charged + IN_TRANSIT_FACTOR * own.in_transit) as u64);
+    let in_transit_max = in_transit_max(knobs.messages_bytes_max);
+    if own.in_transit > in_transit_max {
+        let detail =
+            format!("shard {index} of {name} holds {} bytes of messages on their way", own.in_transit);
+        world.fail(ORACLE, format!("{detail}; a node reserves {in_transit_max}"));
+    }
+    charged
+        .borrow_mut()
+        .insert(index, (own.charged + IN_TRANSIT_FACTOR * (own.in_transit + own.unsynced)) as u64);
     charged_max.set(charged_max.get().max(charged.borrow().values().sum()));
     let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
     let of_mqtt = if world.plan.has_devices { MQTT_OVERHEAD_BYTES } else { 0 };
@@ -82,4 +90,9 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
             format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");
         world.fail(ORACLE, format!("{detail}; {overhead} more are allowed"));
     }
+}
+
+/// What the sizing of a node reserves for each shard, for publishes without a result and for pages.
+fn in_transit_max(messages_bytes_max: usize) -> usize {
+    ShardConfig::waiting_bytes_max(messages_bytes_max) + ShardConfig::pages_bytes_max(messages_bytes_max)
 }

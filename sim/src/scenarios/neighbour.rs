@@ -4,17 +4,25 @@
 //! - Latency: the neighbour keeps its connection, and its messages arrive in time. Each turn of a busy shard takes a millisecond.
 //! - Access: it can connect again, use new topics, filters and groups, publish over HTTP, and open an event stream.
 //! - History: its inbox, which is in the class that is flooded and has no subscriber, keeps its messages.
+//!
+//! In half of the seeds the classes are on disk, and the floods aim at that. The neighbour then also stores a last value, and with a
+//! token an MQTT session. Without one, it would share the budget for sessions with the hostile user.
 
 use super::{Attempts, BEGIN_MS, Stage};
 use crate::plan::tokens::token;
 use crate::plan::{
-    ADMIN_PORT, CLIENT_PORT, FLOOD_MS, Flood, HostileKind, HostilePlan, Plan, TokenKnobs, USERS_BYTES_SCARCE,
+    ADMIN_PORT, CLIENT_PORT, FLOOD_MS, Flood, HostileKind, HostilePlan, Plan, StoreKnobs, TokenKnobs,
+    TransportKind, USERS_BYTES_SCARCE,
 };
 use crate::random::Random;
 use crate::workload::http;
+use crate::workload::mqtt::Link;
 use hyper::Request;
 use hyper::http::request::Builder;
-use multibeam_client::{Client, Config, Event, HistoryRange, Start, Subscription, TokenSource};
+use multibeam_client::{Client, Config, Event, HistoryRange, Publish, Start, Subscription, TokenSource};
+use multibeam_node::config::NodeConfig;
+use multibeam_testkit::core::LIVE_PATTERN;
+use multibeam_wire::mqtt::{Connect, Version, reason};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,10 +44,17 @@ const LATENCY_MAX: Duration = Duration::from_millis(500);
 /// For anything that needs a new connection.
 const ACCESS_MAX: Duration = Duration::from_millis(2_000);
 
+const DISK_DELAY_MS_MAX: u64 = 20;
+
+/// The hostile user's sessions fill a budget of this size, and leave less than [`VALUE_BYTES`] of it.
+const VALUES_BYTES_MAX: usize = 100_000;
+const VALUE_BYTES: usize = 8_000;
+
 /// Adds the floods, and limits that they reach.
 pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
-    for _ in 0..3 {
-        let kind = HostileKind::Flood(random.pick(Flood::ALL));
+    let has_disk = plan.seed / super::SEEDS_EACH % 4 < 2;
+    for of_disk in Flood::OF_DISK {
+        let kind = HostileKind::Flood(if has_disk { *of_disk } else { random.pick(Flood::ALL) });
         plan.hostile.push(HostilePlan { start_ms: FLOODS_AT_MS, kind, seed: random.number() });
     }
     remove_bottlenecks(plan);
@@ -54,6 +69,19 @@ pub(super) fn adapt(plan: &mut Plan, is_rough: bool, random: &mut Random) {
     node.users_bytes_max = 2 * USERS_BYTES_SCARCE;
     node.turn_work_max = 2_000;
     node.connection_work_max = 500;
+    if has_disk {
+        node.store = Some(StoreKnobs::with_defaults(DISK_DELAY_MS_MAX));
+        node.classes.iter_mut().for_each(|class| class.is_on_disk = class.pattern != LIVE_PATTERN);
+        node.publish_window_bytes = 65_536;
+        node.connections_max = 64;
+    }
+}
+
+/// The budget is far below the lowest setting, and has no reserve for a group. So it is only for the seeds that flood sessions.
+pub(super) fn configure(config: &mut NodeConfig) {
+    if config.shard.classes.iter().any(|(id, _)| config.shard.classes.is_on_disk(id)) {
+        config.shard.values_bytes_max = VALUES_BYTES_MAX;
+    }
 }
 
 /// Lets each turn take a millisecond. With a few bytes or commands for each turn, everybody would be slow without a flood too.
@@ -96,6 +124,9 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     let access = async {
         for round in (0..).take_while(|_| !is_over()) {
             use_new_connection(&stage, round).await?;
+            if stage.world.plan.node.store.is_some() {
+                store_state(&stage, &client).await?;
+            }
             within(
                 ACCESS_MAX,
                 "an HTTP publish",
@@ -176,6 +207,28 @@ async fn use_new_connection(stage: &Stage, round: usize) -> Result<(), String> {
     let member = subscribed(client.subscribe_group("neighbour.jobs", &format!("neighbours-{round}")));
     within(ACCESS_MAX, "a new group", member).await?;
     client.close().await;
+    Ok(())
+}
+
+/// Stores and deletes a last value, and opens a persistent MQTT session.
+async fn store_state(stage: &Stage, client: &Client) -> Result<(), String> {
+    for bytes in [VALUE_BYTES, 0] {
+        let publishing = client.publish_with(Publish::to("neighbour.value", vec![0; bytes]).last_value());
+        within(ACCESS_MAX, "a last value", async { publishing.await.map_err(|error| error.to_string()) })
+            .await?;
+    }
+    let session = async {
+        let mut link = Link::open(&stage.world, 0, TransportKind::Plain, Version::V3).await?;
+        let token = token(SUBJECT, 3600).0;
+        let credentials =
+            Connect { username: Some("token"), password: Some(token.as_bytes()), ..Connect::default() };
+        link.connect(Connect { version: Version::V3, client_id: SUBJECT, ..credentials }).await?;
+        link.disconnect(reason::SUCCESS).await;
+        Some(())
+    };
+    if stage.is_rough {
+        within(ACCESS_MAX, "an MQTT session", async { session.await.ok_or("no CONNACK".to_owned()) }).await?;
+    }
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use super::machine::{Machine, Table};
 use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
-use multibeam_node::config::capacity::{connection_bytes, reserved_bytes};
+use multibeam_node::config::capacity::{SIZED_KEYS, connection_bytes, reserved_bytes};
 use multibeam_node::linux::os::{CONNECTIONS_FEW, connections_fitting};
 
 pub(super) struct Limit {
@@ -95,7 +95,7 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
             bytes >> 20,
             reserved >> 20
         ),
-        remedy: if reserved > bytes / 2 {
+        remedy: if reserved > bytes / 2 && has_configured_sizes(config) {
             format!(
                 "remove messages_bytes_max and other sizes from [limits], so that they are calculated from the available memory, or {more}"
             )
@@ -105,6 +105,10 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
         // The node works until its messages have filled the memory.
         exhausted: Level::Warning,
     })
+}
+
+fn has_configured_sizes(config: &NodeConfig) -> bool {
+    SIZED_KEYS.iter().any(|key| config.sources.contains_key(&format!("limits.{key}")))
 }
 
 /// A table of the kernel in which each connection takes an entry.

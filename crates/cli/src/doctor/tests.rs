@@ -3,7 +3,7 @@
 use super::machine::{Disk, Machine, Port, Table, port_ranges};
 use super::{Level, Report, judge};
 use multibeam_node::config::capacity::{TOKEN_BYTES, connection_bytes, reserved_bytes};
-use multibeam_node::config::{Cgroup, NodeConfig};
+use multibeam_node::config::{Cgroup, NodeConfig, Origin};
 use multibeam_proto::ClassSet;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -22,6 +22,12 @@ fn in_memory() -> NodeConfig {
 fn member() -> NodeConfig {
     let mut config = in_memory();
     config.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
+    config
+}
+
+fn member_with_configured_size() -> NodeConfig {
+    let mut config = member();
+    config.sources.insert("limits.messages_bytes_max".to_owned(), Origin::Flag("--set".to_owned()));
     config
 }
 
@@ -71,12 +77,13 @@ fn complaints(report: &Report) -> Vec<(&str, Level, &str)> {
 
 #[test]
 fn lowest_limit_says_how_many_connections_fit() {
-    let fit = |bytes| (bytes - reserved_bytes(&member(), bytes)) / connection_bytes(&member());
+    let config = member_with_configured_size();
+    let fit = |bytes| (bytes - reserved_bytes(&config, bytes)) / connection_bytes(&config);
     let cases: [(Change, &str, usize, &str); 7] = [
         (|_| (), "settings", 4_000_000, "connections_per_shard_max"),
         (|it| it.memory_bytes = Some(16 * GIB), "memory", fit(16 * GIB), "add memory"),
         (|it| it.cgroup.memory_bytes = Some(8 * GIB), "memory", fit(8 * GIB), "MemoryMax="),
-        (|it| it.cgroup.memory_bytes = Some(4 * GIB), "memory", fit(4 * GIB), "remove messages_bytes_max"),
+        (|it| it.cgroup.memory_bytes = Some(7 * GIB), "memory", fit(7 * GIB), "remove messages_bytes_max"),
         (
             |it| it.files = Some(Table { used: 1000, max: 51_000 }),
             "files of the system",
@@ -97,7 +104,7 @@ fn lowest_limit_says_how_many_connections_fit() {
         ),
     ];
     for (change, name, connections, remedy) in cases {
-        let report = judged(&member(), change);
+        let report = judged(&config, change);
         assert_eq!((report.limited_by, report.connections), (name, connections));
         assert!(report.findings[0].remedy.as_ref().unwrap().contains(remedy), "{report:?}");
         assert_eq!(complaints(&report), []);
@@ -109,14 +116,14 @@ fn tokens_leave_memory_for_fewer_connections() {
     let mut config = member();
     let each = connection_bytes(&config) + TOKEN_BYTES;
     config.auth.key_files = vec!["key".into()];
-    let left = 4 * GIB - reserved_bytes(&config, 4 * GIB);
-    assert_eq!(judged(&config, |it| it.memory_bytes = Some(4 * GIB)).connections, left / each);
+    let left = 8 * GIB - reserved_bytes(&config, 8 * GIB);
+    assert_eq!(judged(&config, |it| it.memory_bytes = Some(8 * GIB)).connections, left / each);
 }
 
 #[test]
 fn default_sizes_use_the_memory_of_small_and_large_machines() {
     let machines: [(usize, Change); 4] = [
-        (GIB / 4, |it| it.cgroup.memory_bytes = Some(GIB / 4)),
+        (GIB / 2, |it| it.cgroup.memory_bytes = Some(GIB / 2)),
         (GIB, |it| it.memory_bytes = Some(GIB)),
         (16 * GIB, |it| it.memory_bytes = Some(16 * GIB)),
         (48 * GIB, |it| {
@@ -174,7 +181,7 @@ fn each_defect_is_one_finding_with_its_remedy() {
         (|it| it.cgroup.cpu_quota = Some(3.5), "CPU", Warning, "CPUQuota="),
     ];
     for (change, name, level, remedy) in cases {
-        let report = judged(&member(), change);
+        let report = judged(&member_with_configured_size(), change);
         let found = complaints(&report);
         assert!(
             found.len() == 1 && (found[0].0, found[0].1) == (name, level) && found[0].2.contains(remedy),

@@ -149,7 +149,7 @@ impl Turn {
         &self.setup.routes
     }
 
-    /// The time for a message, in milliseconds since 1970. Times never decrease in a partition, so a wall clock that is far ahead
+    /// The time for a message, in milliseconds since 1970. Times rarely decrease in a partition, so a wall clock that is far ahead
     /// would spoil those of all later messages.
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {
         let own_ms = self.config.access.wall_ms(now);

@@ -27,6 +27,7 @@ mod admission;
 mod busiest;
 mod client;
 pub(crate) mod cursors;
+mod disk_windows;
 mod dismissals;
 pub(crate) mod ledger;
 mod logins;
@@ -49,6 +50,7 @@ pub(crate) use redirect::{Advice, Redirects};
 pub(crate) use view::ClientView;
 
 use crate::broker::base::columns::{Column, EXTRA_SLOT};
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -56,7 +58,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::log::topic_log::SubscriberRef;
 use crate::broker::mail::Outbox;
-use crate::broker::mail::command::PublishResult;
+use crate::broker::mail::command::{PublishRequest, PublishResult};
 use crate::broker::partition::Reply;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
@@ -66,10 +68,11 @@ use admission::Admission;
 use busiest::Busiest;
 use client::Gate;
 use cursors::Sub;
+use disk_windows::DiskWindows;
 use dismissals::Dismissals;
 use ledger::Ledger;
 use logins::Logins;
-use multibeam_wire::{CloseCode, ProducerId};
+use multibeam_wire::{CloseCode, ErrorCode, ProducerId};
 use pending::Pending;
 use rates::Rates;
 use requests::Answer;
@@ -101,6 +104,8 @@ pub(crate) struct ClientsState {
     dismissals: Dismissals,
     pending: Pending,
     rates: Rates,
+    session_rates: Rates,
+    disk_windows: DiskWindows,
     checks: AccessChecks,
     subscription_tokens: SubscriptionTokens,
     logins: Logins,
@@ -338,6 +343,7 @@ impl ClientsState {
             Wake::now_if(!self.touched.is_empty() || !self.awaiting_turn.is_empty()),
             Wake::now_if(self.checks.has_backlog() || self.redirects.has_backlog()),
             Wake::at(self.next_admission(turn)),
+            Wake::at(self.disk_windows.next_deadline()),
             // A turn closes only some of the clients whose time has come.
             if dismissal.is_due(turn.now) { Wake::Now } else { dismissal },
             Wake::at(self.next_token_expiry(turn)),
@@ -383,6 +389,7 @@ impl ClientsState {
         self.check_queue("their dismissal", is_dismissed, self.dismissals.queued());
         self.check_queue("the next turn", is_stalled(Stall::Turn), self.awaiting_turn.iter().copied());
         self.check_queue("admission", is_stalled(Stall::Admission), self.admission.queued());
+        self.check_queue("the disk", is_stalled(Stall::DiskWindow), self.disk_windows.queued());
         let has_unsent_login = |id| is_stalled(Stall::Login)(id) && !self.logins.is_sent(id.slot);
         self.check_queue("their login", has_unsent_login, self.logins.unsent());
         for (to, queue) in (0..).map(ShardId).zip(&self.awaiting_ring) {
@@ -449,13 +456,16 @@ impl Clients<'_> {
         (client.was_connected || is_refused).then_some(client)
     }
 
-    /// Resumes the clients that have waited for this turn: for their share of it, or for admission.
+    /// Resumes the clients that have waited for this turn: for their share of it, for admission, or in vain for the disk.
     pub(crate) fn begin_turn(&mut self, now: Time) {
         self.state.reading = None;
         self.state.awaiting_ring.iter_mut().for_each(RingQueue::begin_turn);
         self.admit_waiting(now);
         for id in std::mem::take(&mut self.state.awaiting_turn) {
             self.state.resume(id, Stall::Turn);
+        }
+        for id in self.state.disk_windows.take_overdue(now) {
+            self.state.resume(id, Stall::DiskWindow);
         }
     }
 
@@ -484,6 +494,10 @@ impl Clients<'_> {
             Stall::Turn => {
                 self.turn.stats.add(Stat::TurnFull, 1);
                 self.state.awaiting_turn.push(id);
+            }
+            Stall::DiskWindow => {
+                let user = self.state[id.slot].user_id();
+                self.state.disk_windows.wait(user, id, self.turn.now);
             }
             Stall::Requests | Stall::Admission | Stall::Login | Stall::Protocol => {}
         }
@@ -515,6 +529,33 @@ impl Clients<'_> {
         quotas.take_request(to)
     }
 
+    /// Whether a client may send a publish to a partition on disk now. Fails if it has waited for that in vain.
+    pub(crate) fn is_disk_window_open(&self, id: ConnectionId) -> Result<bool, ErrorCode> {
+        let client = &self.state[id.slot];
+        let windows = &self.state.disk_windows;
+        let bytes_max = ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max);
+        let is_open = client.is_trusted() || windows.is_open(client.user_id(), bytes_max);
+        if !is_open && windows.is_stuck(client.user_id()) { Err(ErrorCode::DiskStalled) } else { Ok(is_open) }
+    }
+
+    /// Charges a request with so many messages for partitions on disk to the user of its client, until it returns.
+    pub(crate) fn charge_disk_window(&mut self, request: &mut PublishRequest, messages: usize) {
+        let user = self.state[request.connection.slot].user_id();
+        let bytes = messages * request.entry_bytes();
+        self.state.disk_windows.charge(user, bytes);
+        request.disk_charge = Some((user, bytes as u32));
+    }
+
+    fn release_disk_window(&mut self, request: &mut PublishRequest) {
+        let Some((user, bytes)) = request.disk_charge.take() else { return };
+        let bytes_max = ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max);
+        let mut windows = std::mem::take(&mut self.state.disk_windows);
+        windows.release(user, bytes as usize, bytes_max, self.turn.now, |id| {
+            self.state.resume(id, Stall::DiskWindow)
+        });
+        self.state.disk_windows = windows;
+    }
+
     /// Resumes a client that had too many unanswered requests, if it has fewer now.
     #[inline]
     pub(crate) fn resume_for_requests(&mut self, id: ConnectionId) {
@@ -526,10 +567,11 @@ impl Clients<'_> {
 
     /// Passes the result of a publish on to its client.
     pub(crate) fn handle_reply(&mut self, reply: Reply) {
-        let request = match reply {
+        let mut request = match reply {
             Reply::One(id, request, result) => return self.end_publish(id, request, result),
             Reply::Request(request) => request,
         };
+        self.release_disk_window(&mut request);
         let id = request.connection;
         let number = request.request;
         if request.keys.is_empty() {

@@ -190,7 +190,7 @@ impl<'a> Broker<'a> {
         let client = self.client(id);
         let config = client.config();
         let long = HELD_UP_AFTER.min(config.ack_timeout / 2);
-        matches!(client.stalled(), Some(Stall::Requests | Stall::RingFull(_)))
+        matches!(client.stalled(), Some(Stall::Requests | Stall::DiskWindow | Stall::RingFull(_)))
             && client.request_deadline().is_none_or(|at| at + long <= now + config.publish_deadline)
     }
 

@@ -223,7 +223,8 @@ impl Mqtt<'_> {
         if is_far_behind {
             self.broker.close(id, CloseCode::AckTimeout);
         }
-        if let Some((claim, version, urgency)) = connection.ownership.poll_save(now) {
+        let schedule = || self.broker.schedule_save(id, now);
+        if let Some((claim, version, urgency)) = connection.ownership.poll_save(now, schedule) {
             let state = connection.session.encode();
             self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
             self.state.store.save(claim, version, state, urgency);

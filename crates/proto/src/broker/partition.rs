@@ -270,6 +270,11 @@ impl PartitionsState {
             + self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum::<usize>()
     }
 
+    /// The size of the messages from other nodes that wait for the disk.
+    pub(crate) const fn unsynced_bytes(&self) -> usize {
+        self.storage.received_bytes()
+    }
+
     pub(crate) fn dedup_bytes(&self) -> usize {
         self.producers.bytes()
     }

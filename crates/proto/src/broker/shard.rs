@@ -92,6 +92,8 @@ pub struct Memory {
     /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without a result, and pages that
     /// are not sent yet.
     pub in_transit: usize,
+    /// Messages from other nodes that wait for the disk, see [`ShardConfig::unsynced_bytes_max`].
+    pub unsynced: usize,
     pub budget: usize,
 }
 
@@ -502,10 +504,11 @@ impl Shard {
                 + self.partitions.snapshot_bytes()
                 + self.subscriptions.page_bytes()
                 + self.services.waiting_bytes(),
+            unsynced: self.partitions.unsynced_bytes(),
             budget: config.users_bytes_max
                 + 2 * topics
                 + messages
-                + values
+                + 2 * values
                 + values / 8
                 + config.dedup_bytes_max,
         }

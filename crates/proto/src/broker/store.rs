@@ -17,28 +17,38 @@
 //! | `stored_log` | applies changes to one replica, and hands out what has to be flushed |
 //! | `reader` | decides which records are retained, and follows the records of a topic |
 //! | `pages` | reads pages for subscriptions |
+//! | `matches` | keeps what pages need to know of the many topics of a filter |
 //! | `copies` | reads messages for other replicas, and repairs blocks with theirs |
 //! | `sweep` | removes the records that are no longer retained |
+//! | `expiry` | estimates how many records have outlived their time to live |
+//! | `topic_usage` | counts the topics of each user, and the memory of their heads |
+//! | `salvage` | copies what is left of a replica in a damaged file |
 
 mod block;
 mod copies;
+mod expiry;
+mod matches;
 mod pages;
 mod reader;
+mod salvage;
 mod stored_log;
 mod summary;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod topic_usage;
 mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::mail::store::{
-    Change, Context, Damage, KnownTopics, LogExtent, LogExtents, Read, ReadKind, ReadResult, RefusedUsers,
-    Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts, Write, WriteFault,
-    WriteHealth,
+    CellKey, Change, Context, Damage, KnownTopics, LogExtent, LogExtents, Read, ReadKind, ReadResult,
+    RefusedUsers, Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts,
+    Write, WriteFault, WriteHealth,
 };
 pub use block::Block;
 pub use reader::{Source, read};
+pub use salvage::SalvagedLog;
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;
 pub use sweep::{Rewrite, SweepLimits, sweep};
+pub use topic_usage::{TopicAmounts, TopicUsage};

@@ -141,7 +141,7 @@ pub struct PartitionRecord {
     pub generation: Generation,
     /// Whether the partition has had an earlier generation, or may replace one whose messages are lost.
     pub is_renewed: bool,
-    /// Grows with each change of the record.
+    /// Grows with each change of the record, except when an operator lowers `min_in_sync`.
     pub partition_epoch: u64,
     /// The partition_epoch at which the leader was installed or taken away.
     pub leader_epoch: u64,

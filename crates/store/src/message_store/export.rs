@@ -4,13 +4,16 @@
 //! messages, and a slow client holds up neither flushes nor sweeps.
 
 use super::source::ReplicaSource;
-use super::{MessageStore, begin_write, lock};
+use super::{MessageStore, lock};
 use crate::backup::{Cursor, Page};
 use crate::error::StorageError;
 use multibeam_proto::PartitionId;
 use multibeam_proto::replication::SnapshotChunk;
-use multibeam_proto::store::{Read, ReadKind, ReadResult, Source, Summary};
+use multibeam_proto::store::{
+    Change, Clock, Context, Damage, Read, ReadKind, ReadResult, Source, Summary, Write,
+};
 use multibeam_wire::{Generation, Offset};
+use redb::ReadableDatabase;
 
 /// A page of last values ends after this many bytes.
 const VALUES_BYTES_MAX: usize = 4 << 20;
@@ -42,6 +45,51 @@ impl MessageStore {
             .get(&partition)
             .filter(|(_, log)| log.generation() == generation)
             .map(|(_, log)| log.commit())
+    }
+
+    /// Prepares a store that no node runs for [`MessageStore::export_offline`], with the classes that it has seen last. Returns `None`
+    /// if it was never part of a cluster.
+    ///
+    /// It commits the tails, because they may have acknowledged messages (D5). A restore begins a new generation, so it may keep all.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn begin_offline_export(&self, clock: Clock) -> Result<Option<Context>, StorageError> {
+        let Some((epoch, classes)) = lock(&self.catalog).classes.clone() else { return Ok(None) };
+        let context = Context { epoch, origin: lock(&self.state).origin, classes, clock };
+        let extents = self.extents().into_iter().filter(|(id, _)| context.classes.contains(*id));
+        let changes = extents.map(|(id, log)| (id, Change::Commit(log.end))).collect();
+        self.write(vec![Write { context: context.clone(), changes, repairs: Vec::new() }])?;
+        Ok(Some(context))
+    }
+
+    /// As [`MessageStore::export`]. No other replica can repair a damaged block, so its messages are given up.
+    ///
+    /// # Errors
+    /// See [`ExportError`].
+    pub fn export_offline(
+        &self,
+        context: &Context,
+        partition: PartitionId,
+        generation: Generation,
+        cursor: Cursor,
+    ) -> Result<Page, ExportError> {
+        loop {
+            match self.export(partition, generation, cursor) {
+                Err(ExportError::Damaged) => {}
+                result => return result,
+            }
+            let give_up = |damage: &Damage| {
+                let Damage { from, to, .. } = *damage;
+                (*damage, SnapshotChunk { from, to, evicted_to: to, ..SnapshotChunk::default() })
+            };
+            let repairs = self.status().damaged.iter().map(give_up).collect();
+            self.write(vec![Write { context: context.clone(), changes: Vec::new(), repairs }])?;
+            self.maintain(context.clock.now)?;
+            if !self.status().damaged.is_empty() {
+                return Err(ExportError::Damaged);
+            }
+        }
     }
 
     /// Reads a page of a backup.
@@ -90,7 +138,9 @@ impl MessageStore {
         let mut catalog = lock(&self.catalog);
         let mut source = ReplicaSource::new(self, partition).ok_or(ExportError::Gone)?;
         let mut summary = match catalog.replicas.get_mut(&source.number) {
-            Some(listed) => listed.read(&begin_write(&self.messages)?, source.number)?,
+            Some(listed) => {
+                listed.read(&self.messages.begin_read().map_err(StorageError::from)?, source.number)?
+            }
             None => Summary::default(),
         };
         let values_at = source

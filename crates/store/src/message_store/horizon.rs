@@ -1,49 +1,86 @@
 //! [`Horizon`]: the time by which the store decides to delete old messages.
 //!
 //! Deleting can't be undone, so the horizon follows a wall clock that jumps ahead only slowly. That leaves a day to correct the clock.
+//! At a start, such a jump looks like downtime, so it is believed sooner.
 
 use multibeam_proto::Time;
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The horizon advances at most this many times as fast as the monotonic clock.
 const SPEED_MAX: u64 = 2;
 
-/// A wall clock that has been ahead of the horizon for so long is believed.
+/// A wall clock that has differed from the horizon for so long is believed.
 const DOUBT_MAX: Duration = Duration::from_hours(24);
+
+/// The same if it has been ahead since the start.
+const DOUBT_AT_START: Duration = Duration::from_hours(1);
+
+/// A start takes a wall clock that is at most this far ahead for downtime, and believes it at once.
+const DOWNTIME_BELIEVED_MS: u64 = 86_400_000;
+
+/// Shards learn the horizon in steps of this size.
+const ANNOUNCED_STEP_MS: u64 = 60_000;
+
+/// What the catalog keeps of the horizon. Times are in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct StoredHorizon {
+    ms: u64,
+    /// Where it was before it last followed a clock that had jumped ahead. It goes back only to undo that jump, because messages would
+    /// otherwise be dated before earlier ones, and take those with them when they get too old.
+    jumped_from_ms: Option<u64>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Horizon {
-    /// Milliseconds since 1970.
     ms: u64,
+    jumped_from_ms: Option<u64>,
     advanced_at: Option<Time>,
-    /// Since when the wall clock has been ahead.
-    lags_since: Option<Time>,
+    /// When the wall clock will be believed, if it differs.
+    doubt_ends_at: Option<Time>,
 }
 
 impl Horizon {
-    pub(super) fn new(stored_ms: u64) -> Self {
-        Self { ms: stored_ms, ..Self::default() }
+    pub(super) fn new(StoredHorizon { ms, jumped_from_ms }: StoredHorizon) -> Self {
+        Self { ms, jumped_from_ms, ..Self::default() }
     }
 
-    pub(super) const fn stored_ms(&self) -> u64 {
-        self.ms
+    pub(super) const fn stored(&self) -> StoredHorizon {
+        StoredHorizon { ms: self.ms, jumped_from_ms: self.jumped_from_ms }
+    }
+
+    /// See [`StoreStatus::trusted_ms`](multibeam_proto::store::StoreStatus::trusted_ms).
+    pub(super) fn trusted_ms(&self) -> Option<u64> {
+        (self.ms > 0).then(|| self.ms - self.ms % ANNOUNCED_STEP_MS)
     }
 
     /// The time at which ages are measured, if the wall clock shows `wall_ms`.
-    pub(super) fn at(&self, wall_ms: u64) -> u64 {
-        self.ms.min(wall_ms)
+    pub(super) fn at(&self, now: Time, wall_ms: u64) -> u64 {
+        let latest_ms = match self.advanced_at {
+            _ if self.ms == 0 => wall_ms,
+            Some(at) => self.ms + SPEED_MAX * now.since(at).as_millis() as u64,
+            None if wall_ms <= self.ms + DOWNTIME_BELIEVED_MS => wall_ms,
+            None => self.ms,
+        };
+        wall_ms.min(latest_ms)
     }
 
     /// Follows the wall clock, and returns [`Horizon::at`]. A store without messages has nothing to lose, and believes any clock.
     pub(super) fn advance(&mut self, now: Time, wall_ms: u64, is_store_empty: bool) -> u64 {
-        let elapsed_ms = now.since(self.advanced_at.replace(now).unwrap_or(now)).as_millis() as u64;
-        let is_believed = is_store_empty
-            || self.ms == 0
-            || self.lags_since.is_some_and(|since| now.since(since) >= DOUBT_MAX);
-        self.ms =
-            if is_believed { wall_ms } else { wall_ms.clamp(self.ms, self.ms + SPEED_MAX * elapsed_ms) };
-        self.lags_since = (self.ms < wall_ms).then(|| self.lags_since.unwrap_or(now));
-        self.at(wall_ms)
+        let is_believed = self.doubt_ends_at.is_some_and(|at| now >= at);
+        if is_store_empty {
+            self.ms = wall_ms;
+        } else if is_believed && wall_ms > self.ms {
+            self.jumped_from_ms = Some(std::mem::replace(&mut self.ms, wall_ms));
+        } else if is_believed && self.jumped_from_ms.take_if(|from_ms| wall_ms >= *from_ms).is_some() {
+            self.ms = wall_ms;
+        } else {
+            self.ms = self.at(now, wall_ms).max(self.ms);
+        }
+        let is_start = self.advanced_at.replace(now).is_none();
+        let doubt = if is_start && wall_ms > self.ms { DOUBT_AT_START } else { DOUBT_MAX };
+        self.doubt_ends_at = (self.ms != wall_ms).then(|| self.doubt_ends_at.unwrap_or(now + doubt));
+        self.ms.min(wall_ms)
     }
 }
 
@@ -53,18 +90,46 @@ mod tests {
 
     const YEAR_MS: u64 = 365 * 86_400_000;
 
+    fn horizon_at(ms: u64) -> Horizon {
+        Horizon::new(StoredHorizon { ms, jumped_from_ms: None })
+    }
+
+    #[test]
+    fn horizon_goes_back_only_to_undo_a_jump() {
+        let mut horizon = horizon_at(2 * YEAR_MS);
+        let mut now = Time(0);
+        let trusted = [1, 3, 2, 1].map(|year| {
+            for _ in 0..3 {
+                horizon.advance(now, year * YEAR_MS, false);
+                now = now + DOUBT_MAX;
+            }
+            horizon.ms / YEAR_MS
+        });
+        assert_eq!(trusted, [2, 3, 2, 2]);
+    }
+
     #[test]
     fn clock_that_was_behind_does_not_hold_the_horizon_back() {
-        let mut horizon = Horizon::new(50 * YEAR_MS);
+        let mut horizon = horizon_at(50 * YEAR_MS);
         assert_eq!(horizon.advance(Time(0), 30 * YEAR_MS, false), 30 * YEAR_MS);
         assert_eq!(horizon.advance(Time(1_000_000), 50 * YEAR_MS + 1000, false), 50 * YEAR_MS + 1000);
     }
 
     #[test]
     fn clock_that_is_ahead_is_believed_after_a_day() {
-        let mut horizon = Horizon::new(YEAR_MS);
-        assert_eq!(horizon.advance(Time(0), 2 * YEAR_MS, false), YEAR_MS);
+        let mut horizon = horizon_at(YEAR_MS);
+        assert_eq!(horizon.advance(Time(0), YEAR_MS, false), YEAR_MS);
         assert_eq!(horizon.advance(Time(1_000_000), 2 * YEAR_MS, false), YEAR_MS + 2000);
-        assert_eq!(horizon.advance(Time(0) + DOUBT_MAX, 2 * YEAR_MS, false), 2 * YEAR_MS);
+        assert!(horizon.advance(Time(0) + DOUBT_MAX, 2 * YEAR_MS, false) < 2 * YEAR_MS);
+        assert_eq!(horizon.advance(Time(1_000_000) + DOUBT_MAX, 2 * YEAR_MS, false), 2 * YEAR_MS);
+    }
+
+    #[test]
+    fn short_downtime_is_believed_at_once_and_a_long_one_after_an_hour() {
+        let soon_ms = YEAR_MS + DOWNTIME_BELIEVED_MS;
+        assert_eq!(horizon_at(YEAR_MS).advance(Time(0), soon_ms, false), soon_ms);
+        let mut horizon = horizon_at(YEAR_MS);
+        assert_eq!(horizon.advance(Time(0), 2 * YEAR_MS, false), YEAR_MS);
+        assert_eq!(horizon.advance(Time(0) + DOUBT_AT_START, 2 * YEAR_MS, false), 2 * YEAR_MS);
     }
 }

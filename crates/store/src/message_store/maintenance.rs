@@ -1,24 +1,23 @@
 //! Maintenance: all that changes the file of messages. Each step is one transaction of a bounded size.
 
 use super::source::{ReplicaSource, Unreadable};
-use super::{MessageStore, begin_write, lock};
-use crate::catalog::Catalog;
-use crate::error::StorageError;
-use crate::tables::{self, BLOCKS};
+use super::{MessageStore, SPACE_INTERVAL, lock};
+use crate::catalog::{Catalog, Listed};
+use crate::error::{StorageError, catch_damage};
+use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
+use crate::tables::{self, BLOCKS, begin_write};
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::store::{
     self, Context, Damage, Flush, KnownTopics, Rewrite, Source, Space, Summary, SweepLimits,
 };
 use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::link::{Incarnation, StoreId};
-use redb::WriteTransaction;
+use redb::{ReadableDatabase, WriteTransaction};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause between the steps of long work, which leaves the disk to the journal and to readers.
 const STEP_PAUSE: Duration = Duration::from_millis(50);
-
-/// Interval at which a full disk is checked for space.
-const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On average, sweeps that look for ended sessions read at most this much of one replica.
 const FREQUENT_SWEEP_BYTES_PER_SECOND: u64 = 256 << 10;
@@ -33,19 +32,19 @@ impl MessageStore {
     /// See [`StorageError`].
     pub fn maintain(&self, now: Time) -> Result<(), StorageError> {
         let mut catalog = lock(&self.catalog);
-        self.check_space()?;
+        self.check_space(now)?;
         let mut state = lock(&self.state);
         let Some(context) = state.context.clone() else { return Ok(()) };
         let wall_ms = context.clock.wall_ms + now.since(context.clock.now).as_millis() as u64;
         let is_empty = state.logs().all(|(_, log)| log.is_empty());
         let horizon_ms = state.horizon.advance(now, wall_ms, is_empty);
-        catalog.horizon_ms = state.horizon.stored_ms();
-
+        catalog.horizon = state.horizon.stored();
+        state.announce_horizon();
         let can_flush = state.can_flush();
         drop(state);
-        self.limit_topics(now);
+        self.list_topics(now);
         let has_more = can_flush && self.step(&mut catalog, &context, now, horizon_ms, wall_ms)?;
-        self.check_space()?;
+        self.check_space(now)?;
         let mut state = lock(&self.state);
         let pause = match state.status.space {
             _ if has_more => STEP_PAUSE,
@@ -56,25 +55,24 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Replaces [`StoreSettings::reserve_bytes`](crate::StoreSettings::reserve_bytes) and
-    /// [`StoreSettings::topics_max`](crate::StoreSettings::topics_max). They apply from the next step of maintenance on.
-    pub fn set_limits(&self, reserve_bytes: u64, topics_max: usize) {
+    /// Replaces the reserve and the limits of topics by those of `settings`.
+    pub fn set_limits(&self, settings: &StoreSettings) {
         let mut state = lock(&self.state);
-        state.reserve_bytes = reserve_bytes;
-        state.topics_max = topics_max;
+        state.reserve_bytes = settings.reserve_bytes;
+        state.topic_limits = settings.topic_limits();
+        state.limit_topics();
         state.next_topics_check = Time::default();
     }
 
-    /// Flushes the journal and empties it, so that the next start neither replays it nor stops for damage in its batches.
+    /// Flushes the journal for the last time, so that the next start does not depend on it. No later write may be acknowledged.
     ///
     /// # Errors
     /// See [`StorageError`].
     pub fn flush_journal(&self) -> Result<(), StorageError> {
-        self.finish(&mut lock(&self.catalog), false)
+        self.finish(&mut lock(&self.catalog))
     }
 
-    /// As [`MessageStore::flush_journal`], and records that `process` has closed its proven replicas in order (D18). No later write may
-    /// be acknowledged.
+    /// As [`MessageStore::flush_journal`], and records that `process` has closed its proven replicas in order (D18).
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -88,11 +86,10 @@ impl MessageStore {
         };
         drop(state);
         // A process that has never joined has no proven replica, and leaves the record of its predecessor.
-        let has_proven = !proven.is_empty();
-        if has_proven {
+        if !proven.is_empty() {
             catalog.closed = Some((process, proven));
         }
-        self.finish(&mut catalog, has_proven)
+        self.finish(&mut catalog)
     }
 
     /// Gives the store another id from its next start on. The cluster then takes its replicas for lost, and uses their logs only to
@@ -104,29 +101,25 @@ impl MessageStore {
         let mut catalog = lock(&self.catalog);
         catalog.store_id = new_id.0;
         catalog.closed = None;
-        self.flush(begin_write(&self.messages)?, &mut catalog, Vec::new()).map(drop)
+        self.flush_now(&mut catalog).map(drop)
     }
 
-    fn finish(&self, catalog: &mut Catalog, has_catalog_changed: bool) -> Result<(), StorageError> {
-        let state = lock(&self.state);
-        let is_needed = state.can_flush() && (state.applied > state.flushed || has_catalog_changed);
-        drop(state);
-        if is_needed {
-            self.flush(begin_write(&self.messages)?, catalog, Vec::new())?;
+    fn finish(&self, catalog: &mut Catalog) -> Result<(), StorageError> {
+        if lock(&self.state).can_flush() {
+            catalog.is_journal_obsolete = true;
+            self.flush_now(catalog)?;
         }
-        lock(&self.journal).trim(catalog.flushed)
+        Ok(())
     }
 
-    /// Near the limit of topics, evicts those without messages, and then lets leaders refuse new ones. That takes long, so it is done
+    /// Near the limit of topics, evicts those without messages, and lists the others for the leaders. That takes long, so it is done
     /// once in a flush interval, and the state is locked for one replica at a time.
-    fn limit_topics(&self, now: Time) {
-        let mut state = lock(&self.state);
-        let topics_max = state.topics_max;
-        let is_far_below = state.status.known_topics.is_none() && state.refused_topics(topics_max).is_empty();
-        if is_far_below || now < state.next_topics_check {
+    fn list_topics(&self, now: Time) {
+        let state = lock(&self.state);
+        if state.next_topics_check().is_none_or(|at| now < at) {
             return;
         }
-        state.next_topics_check = now + self.settings.flush_interval;
+        let secret = state.status.cell_key.0;
         let partitions: Vec<PartitionId> = state.replicas.keys().copied().collect();
         drop(state);
         let topics_of = |partition| {
@@ -137,8 +130,12 @@ impl MessageStore {
                 })
                 .ok()
         };
-        let known = KnownTopics::new(self.id.0, partitions.into_iter().filter_map(topics_of).flatten());
-        lock(&self.state).set_known_topics(known, topics_max);
+        let known = KnownTopics::new(secret, partitions.into_iter().filter_map(topics_of).flatten());
+        let mut state = lock(&self.state);
+        state.limit_topics();
+        state.next_topics_check = now + self.settings.flush_interval;
+        let is_near = state.is_near_topic_limits;
+        Arc::make_mut(&mut state.status).known_topics = is_near.then(|| Arc::new(known));
     }
 
     /// Returns whether work is left.
@@ -158,16 +155,17 @@ impl MessageStore {
                 || replicas.any(|listed| listed.needs_checkpoint(self.settings.summary_bytes_min))
         };
         let mut state = lock(&self.state);
-        let has_changes = state.applied > state.flushed || state.logs().any(|(_, log)| log.has_changes());
-        let is_due =
-            state.unflushed_bytes >= state.journal_bytes_max || (has_changes && now >= state.next_flush);
+        let has_changes = state.applied != state.flushed || state.logs().any(|(_, log)| log.has_changes());
+        let is_due = state.is_flush_urgent() || (has_changes && now >= state.next_flush);
         if is_due || has_chores(catalog) || !rewrites.is_empty() {
             state.next_flush = now + self.settings.flush_interval;
             drop(state);
-            let transaction = begin_write(&self.messages)?;
-            catalog.collect_garbage(&transaction, self.settings.sweeps.step_bytes)?;
-            self.write_checkpoints(&transaction, catalog, context, horizon_ms)?;
-            self.flush(transaction, catalog, rewrites)?;
+            catch_damage(|| {
+                let transaction = begin_write(&self.messages)?;
+                catalog.collect_garbage(&transaction, self.settings.sweeps.step_bytes)?;
+                self.write_checkpoints(&transaction, catalog, context, horizon_ms)?;
+                self.flush(transaction, catalog, rewrites)
+            })?;
             state = lock(&self.state);
         }
         repaired.into_iter().for_each(|partition| state.end_damage(partition));
@@ -213,20 +211,25 @@ impl MessageStore {
         // While publishes are refused, the space of purged messages is freed at once.
         let is_scarce = !state.status.refused_bytes.is_empty();
         let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
-        let limits = SweepLimits { purge_interval, ..self.settings.sweeps };
-        let has_many_topics = state.topics() > state.topics_max / 2;
+        let step_bytes = self.settings.sweeps.step_bytes.max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
+        let has_many_topics = state.topic_limits.is_half_used(state.topics());
         let partitions =
             state.replicas.keys().filter(|id| context.classes.contains(**id) && !state.is_damaged(**id));
-        let partitions: Vec<PartitionId> = partitions.copied().collect();
+        let mut partitions: Vec<PartitionId> = partitions.copied().collect();
+        // The partitions are served round-robin, so that a busy one does not keep the others from being swept.
+        let first = partitions.partition_point(|id| *id < state.next_swept);
+        partitions.rotate_left(first);
         drop(state);
         let mut read_bytes = 0;
         for partition in partitions {
+            if read_bytes >= step_bytes {
+                lock(&self.state).next_swept = partition;
+                break;
+            }
+            let limits =
+                SweepLimits { purge_interval, step_bytes: step_bytes - read_bytes, ..self.settings.sweeps };
             let retention = context.classes.class(partition.class).retain;
-            let Some(mut source) =
-                ReplicaSource::new(self, partition).filter(|_| read_bytes < limits.step_bytes)
-            else {
-                continue;
-            };
+            let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let frees_topics = has_many_topics && context.classes.internal_class() == Some(partition.class);
             let is_due = source.with_log(|log| {
                 let limits = if frees_topics { self.frequent_sweeps(limits, log.bytes()) } else { limits };
@@ -236,18 +239,20 @@ impl MessageStore {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            match store::sweep(&mut source, retention, horizon_ms, wall_ms, &limits, &mut rewrite) {
+            let result = store::sweep(&mut source, retention, horizon_ms, wall_ms, &limits, &mut rewrite);
+            let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
+            match result {
                 Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {
                     rewrites.push((source.number, rewrite))
                 }
                 Ok(()) | Err(Unreadable::Damaged | Unreadable::Gone) => {}
                 Err(Unreadable::Failed(error)) => return Err(error),
             }
-            if frees_topics && lock(&self.state).status.known_topics.is_some() {
+            if frees_topics && !lock(&self.state).status.refused_topics.is_empty() {
                 // New topics are refused, so the count must not wait for its next interval.
                 lock(&self.state).next_topics_check = Time::default();
             }
-            read_bytes += source.read_bytes;
+            read_bytes += source.read_bytes.max(2 * kept_bytes);
         }
         Ok(read_bytes > 0)
     }
@@ -267,13 +272,14 @@ impl MessageStore {
         context: &Context,
         horizon_ms: u64,
     ) -> Result<(), StorageError> {
+        let committed = self.messages.begin_read()?;
         let mut read_bytes = 0;
         for (number, listed) in &mut catalog.replicas {
             if read_bytes < self.settings.sweeps.step_bytes
                 && listed.needs_checkpoint(self.settings.summary_bytes_min)
             {
                 read_bytes += listed.bytes();
-                let mut merged = listed.read(transaction, *number)?;
+                let mut merged = listed.read(&committed, *number)?;
                 let partitions = usize::from(context.classes.class(listed.partition.class).partitions);
                 merged.trim(horizon_ms, self.settings.numbers_max / partitions);
                 listed.set_checkpoint(transaction, *number, &merged)?;
@@ -282,18 +288,27 @@ impl MessageStore {
         Ok(())
     }
 
+    /// A [flush](MessageStore::flush) without other work.
+    pub(super) fn flush_now(&self, catalog: &mut Catalog) -> Result<Vec<(u64, Summary)>, StorageError> {
+        catch_damage(|| self.flush(begin_write(&self.messages)?, catalog, Vec::new()))
+    }
+
     /// Stores all that the batches so far have changed, and commits the transaction. Returns the new summaries by the numbers of their
     /// replicas.
-    pub(super) fn flush(
+    fn flush(
         &self,
         transaction: WriteTransaction,
         catalog: &mut Catalog,
         rewrites: Rewrites,
     ) -> Result<Vec<(u64, Summary)>, StorageError> {
         let mut state = lock(&self.state);
+        catalog.flushes += 1;
         catalog.flushed = state.applied;
         catalog.last_number = state.last_number;
         catalog.origin = state.origin;
+        if let Some(context) = &state.context {
+            catalog.classes = Some((context.epoch, Arc::clone(&context.classes)));
+        }
         let is_current =
             |number: &u64, partition| state.replicas.get(partition).is_some_and(|(own, _)| own == number);
         let former: Vec<u64> = catalog
@@ -329,8 +344,7 @@ impl MessageStore {
         }
         drop(table);
         for (partition, number, flush) in &flushes {
-            let listed = catalog.replicas.entry(*number).or_default();
-            listed.partition = *partition;
+            let listed = catalog.replicas.entry(*number).or_insert_with(|| Listed::new(*partition));
             listed.add_summary(&transaction, *number, &flush.summary)?;
         }
         catalog.write(&transaction)?;

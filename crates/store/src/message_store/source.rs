@@ -1,7 +1,7 @@
 //! [`ReplicaSource`]: finds the blocks of one replica in memory or in the file, and checks them.
 
 use super::{MessageStore, lock};
-use crate::error::StorageError;
+use crate::error::{StorageError, catch_damage};
 use crate::tables::{self, BLOCKS};
 use multibeam_proto::PartitionId;
 use multibeam_proto::store::{Block, Damage, Source, StoredLog};
@@ -62,7 +62,7 @@ impl Source for ReplicaSource<'_> {
         if let Some(block) = self.with_log(|log| log.unflushed_block(offset))? {
             return Ok(block);
         }
-        let result = self.read(offset);
+        let result = catch_damage(|| self.read(offset));
         let mut state = lock(&self.store.state);
         state.metrics.blocks_read += 1;
         let flushed_to = match state.replicas.get(&self.partition) {

@@ -3,11 +3,11 @@
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
 use crate::disk::Usage;
-use crate::journal::Batch;
+use crate::journal::{Batch, Mark};
 use crate::settings::StoreSettings;
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
-    Change, Context, Damage, KnownTopics, RefusedUsers, Space, StoreStatus, StoredLog,
+    Change, Context, Damage, RefusedUsers, Space, StoreStatus, StoredLog, TopicAmounts, TopicUsage,
 };
 use multibeam_proto::{PartitionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,8 @@ pub struct StoreMetrics {
     pub usage: Option<Usage>,
     pub space: Space,
     pub topics: u64,
-
+    /// The memory of the heads of these topics.
+    pub topic_bytes: u64,
     pub written_bytes: u64,
     pub flushes: u64,
     /// Blocks that were read from the file, for subscribers, other replicas and sweeps.
@@ -52,12 +53,17 @@ pub(super) struct State {
     pub(super) last_number: u64,
     /// These two settings can change while the store is open.
     pub(super) reserve_bytes: u64,
-    pub(super) topics_max: usize,
+    pub(super) topic_limits: TopicAmounts,
+    /// Whether a user may soon be refused new topics.
+    pub(super) is_near_topic_limits: bool,
     pub(super) origin: u64,
-    /// The numbers of the last batch that was applied, and of the last one that was flushed.
-    pub(super) applied: u64,
-    pub(super) flushed: u64,
+    /// The first batch that is not applied, and the first one that is not flushed.
+    pub(super) applied: Mark,
+    pub(super) flushed: Mark,
+    /// The size of the unflushed batches without their padding.
     pub(super) unflushed_bytes: usize,
+    /// The size of the journal's file.
+    pub(super) ring_bytes: u64,
     /// The journal is flushed when it has this many bytes.
     pub(super) journal_bytes_max: usize,
     /// The newest context that a shard has sent.
@@ -71,20 +77,26 @@ pub(super) struct State {
     pub(super) next_maintenance: Time,
     pub(super) next_flush: Time,
     pub(super) next_topics_check: Time,
+    pub(super) next_space_check: Time,
+    /// [`StoreMetrics::written_bytes`] at the last check of the space.
+    pub(super) checked_bytes: u64,
+    /// The partition with which the next step of sweeps begins.
+    pub(super) next_swept: PartitionId,
 }
 
 impl State {
     pub(super) fn new(catalog: &Catalog, settings: &StoreSettings) -> Self {
-        let Catalog { last_number, origin, flushed, .. } = *catalog;
+        let Catalog { last_number, origin, flushed, cell_key, .. } = *catalog;
         Self {
             last_number,
             origin,
             applied: flushed,
             journal_bytes_max: settings.journal_bytes,
             reserve_bytes: settings.reserve_bytes,
-            topics_max: settings.topics_max,
+            topic_limits: settings.topic_limits(),
+            status: Arc::new(StoreStatus { cell_key, ..StoreStatus::default() }),
             flushed,
-            horizon: Horizon::new(catalog.horizon_ms),
+            horizon: Horizon::new(catalog.horizon),
             ..Self::default()
         }
     }
@@ -93,7 +105,7 @@ impl State {
         self.replicas.insert(partition, (number, log));
     }
 
-    pub(super) fn logs(&self) -> impl Iterator<Item = (PartitionId, &StoredLog)> {
+    pub(super) fn logs(&self) -> impl Iterator<Item = (PartitionId, &StoredLog)> + Clone {
         self.replicas.iter().map(|(partition, (_, log))| (*partition, log))
     }
 
@@ -104,8 +116,7 @@ impl State {
     }
 
     /// Applies a batch that the journal has synced.
-    pub(super) fn apply(&mut self, number: u64, batch: &Batch, block_bytes: usize) {
-        self.applied = number;
+    pub(super) fn apply(&mut self, batch: &Batch, block_bytes: usize) {
         self.origin = batch.origin;
         for (partition, change) in &batch.changes {
             if matches!(change, Change::Reset(_) | Change::Delete) {
@@ -120,7 +131,8 @@ impl State {
             }
             if let Change::Reset(generation) = change {
                 self.last_number += 1;
-                self.insert(*partition, self.last_number, StoredLog::new(*generation, block_bytes));
+                let log = StoredLog::new(*generation, block_bytes, self.status.cell_key);
+                self.insert(*partition, self.last_number, log);
             } else if let Some((_, log)) = self.replicas.get_mut(partition) {
                 log.apply(
                     change,
@@ -207,35 +219,61 @@ impl State {
             .is_none_or(|usage| usage.free_bytes >= FLUSH_BYTES_MIN + 2 * self.unflushed_bytes as u64)
     }
 
-    pub(super) fn topics(&self) -> usize {
-        self.logs().map(|(_, log)| log.topics().len()).sum()
+    /// Whether enough is unflushed for a flush before its interval.
+    pub(super) const fn is_flush_urgent(&self) -> bool {
+        self.unflushed_bytes >= self.journal_bytes_max || self.ring_used_bytes() >= self.ring_bytes / 2
     }
 
-    /// The users that may not add topics.
-    pub(super) fn refused_topics(&self, topics_max: usize) -> RefusedUsers {
-        let topics = self.topics();
-        let parts = self.logs().map(|(_, log)| log.topics_by_user());
-        RefusedUsers::after_overrun(parts, topics as u64, topics_max as u64)
+    pub(super) const fn ring_used_bytes(&self) -> u64 {
+        self.applied.bytes_since(self.flushed)
     }
 
-    /// Tells the shards which users may publish only to these topics, if there are any.
-    pub(super) fn set_known_topics(&mut self, known: KnownTopics, topics_max: usize) {
-        let refused = self.refused_topics(topics_max);
+    pub(super) fn topics(&self) -> TopicAmounts {
+        TopicUsage::total(self.logs().map(|(_, log)| log.topic_usage()))
+    }
+
+    /// Finds the users that may not add topics. Near the limit, maintenance lists the topics that exist.
+    pub(super) fn limit_topics(&mut self) {
+        let limits = self.topic_limits;
+        self.is_near_topic_limits = limits.is_near(self.topics());
+        // No user has used up its share before that.
+        let refused = if self.is_near_topic_limits {
+            limits.refused_users(self.logs().map(|(_, log)| log.topic_usage()))
+        } else {
+            RefusedUsers::default()
+        };
         if self.status.refused_topics.is_empty() && !refused.is_empty() {
             tracing::warn!(
-                disk_topics_max = topics_max,
-                "the topics on disk have reached disk_topics_max or a user's share of it, so new ones are refused, first for the users with the most; raise that setting"
+                disk_topics_max = limits.count,
+                topics_bytes_max = limits.bytes,
+                "the topics on disk have reached disk_topics_max, topics_bytes_max or a user's share of one of them, so new ones are refused, first for the users with the most; raise that setting"
             );
+            self.next_topics_check = Time::default();
         }
-        let status = Arc::make_mut(&mut self.status);
-        status.refused_topics = refused;
-        status.known_topics = (!refused.is_empty()).then(|| Arc::new(known));
+        if refused != self.status.refused_topics {
+            Arc::make_mut(&mut self.status).refused_topics = refused;
+        }
+    }
+
+    /// When the list of topics has to be made again, if the store is near their limit.
+    pub(super) fn next_topics_check(&self) -> Option<Time> {
+        let is_needed = self.status.known_topics.is_some() || self.is_near_topic_limits;
+        is_needed.then_some(self.next_topics_check)
+    }
+
+    /// Tells the shards how far the horizon has got.
+    pub(super) fn announce_horizon(&mut self) {
+        let trusted_ms = self.horizon.trusted_ms();
+        if trusted_ms != self.status.trusted_ms {
+            Arc::make_mut(&mut self.status).trusted_ms = trusted_ms;
+        }
     }
 
     pub(super) fn metrics(&self) -> StoreMetrics {
         StoreMetrics {
             message_bytes: self.logs().map(|(_, log)| log.bytes()).sum(),
-            topics: self.topics() as u64,
+            topics: self.topics().count,
+            topic_bytes: self.topics().bytes,
             space: self.status.space,
             damaged_blocks: self.status.damaged.len() as u64,
             ..self.metrics

@@ -165,8 +165,8 @@ impl<'a> Keys<'a> {
 /// What a delivery says about its message, apart from topic and body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Metadata<'a> {
-    /// When the leader of the partition accepted the message, in milliseconds since 1970. It never decreases within a
-    /// generation of the partition.
+    /// When the leader of the partition accepted the message, in milliseconds since 1970. It does not decrease within a
+    /// generation of the partition, unless a wrong clock has dated a message more than ten minutes ahead.
     pub time_ms: u64,
     /// The verified subject of the publisher's token. `None` if there was no token, or if the class hides senders.
     pub sender: Option<&'a str>,

@@ -26,9 +26,33 @@ pub enum ClassesError {
     /// The patterns of the classes on disk that would lose messages.
     #[error("the new topic classes would discard messages on disk of {}; use the configuration with the present classes, or add --discard if that is intended", .0.join(", "))]
     Discards(Vec<String>),
+    /// The patterns of the classes on disk whose retention a start would lower.
+    #[error("the configuration lowers the retention of {}, which would delete messages on disk; use the configuration with the present classes, or start once with --discard if that is intended", .0.join(", "))]
+    LowersRetention(Vec<String>),
 }
 
 impl<P: Platform> Operator<P> {
+    /// Applies the classes in the configuration of a single node at its start. A file can be missing by accident, so a lower retention on
+    /// disk needs `discard` too.
+    ///
+    /// # Errors
+    /// See [`ClassesError`].
+    pub async fn apply_configured_classes(
+        &self,
+        classes: Vec<Class>,
+        discard: bool,
+    ) -> Result<(), ClassesError> {
+        let present = self.base.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
+        let next = present.replaced_by(classes.clone())?;
+        let has_messages = |id| self.messages.upgrade().is_none_or(|store| store.has_messages(id));
+        let lowered = present.retaining_less_in(&next).filter(|(id, _)| has_messages(*id));
+        let lowered: Vec<String> = lowered.map(|(_, class)| class.pattern.to_string()).collect();
+        if !discard && !lowered.is_empty() {
+            return Err(ClassesError::LowersRetention(lowered));
+        }
+        self.apply_classes(classes, discard).await
+    }
+
     /// Replaces the topic classes on all nodes. Works at each of them. A change that loses messages on disk needs `discard`.
     ///
     /// # Errors

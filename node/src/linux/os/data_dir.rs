@@ -2,8 +2,8 @@
 
 use multibeam_store::Usage;
 use multibeam_store::{Disk, DiskJob};
-use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flock, fstatvfs};
+use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -43,7 +43,7 @@ impl DataDir {
             .map_err(unusable)?;
         match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Self { path: path.to_owned(), lock: Arc::new(lock) }),
-            Err(rustix::io::Errno::WOULDBLOCK) => {
+            Err(Errno::WOULDBLOCK) => {
                 let text =
                     format!("another node uses the data directory {}; stop it, or {advice}", path.display());
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, text))
@@ -68,13 +68,33 @@ impl DataDir {
                 }
                 found => found?,
             };
+            // The lock of the directory does not help if its file has been deleted.
+            if flock(&file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK) {
+                return Err(io::Error::new(
+                    io::ErrorKind::ResourceBusy,
+                    "another node uses it; stop that node",
+                ));
+            }
             // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This process must not build on them.
-            let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
             let jobs = start_threads("writer", 1, 0)?;
             let lock = Arc::clone(&self.lock);
             Ok(DiskFile { file, path: path.clone(), jobs, reads: OnceLock::new(), _lock: lock })
         };
         open().map_err(|error| named("open", &path, &error))
+    }
+
+    /// Whether a file exists and is not empty.
+    ///
+    /// # Errors
+    /// Names the file.
+    pub fn has_disk(&self, name: &str) -> io::Result<bool> {
+        let path = self.file(name);
+        match path.metadata() {
+            Ok(metadata) => Ok(metadata.len() > 0),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            Err(error) => Err(named("open", &path, &error)),
+        }
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -138,7 +158,13 @@ impl Disk for DiskFile {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.file.read_exact_at(out, offset).map_err(|error| named("read", &self.path, &error))
+        self.file.read_exact_at(out, offset).map_err(|error| {
+            // File systems with checksums report a bad sector with the other two codes.
+            let is_bad_sector =
+                matches!(Errno::from_io_error(&error), Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN));
+            let error = if is_bad_sector { io::Error::new(io::ErrorKind::InvalidData, error) } else { error };
+            named("read", &self.path, &error)
+        })
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
@@ -187,6 +213,10 @@ impl Disk for DiskFile {
         let _ = self.len().map(|len| fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, len + spare_bytes));
     }
 
+    fn evict_from_cache(&self) {
+        let _ = fadvise(&self.file, 0, None, Advice::DontNeed);
+    }
+
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.file.write_all_at(data, offset).map_err(|error| named("write", &self.path, &error))
     }
@@ -218,6 +248,17 @@ mod tests {
     }
 
     #[test]
+    fn file_in_use_stays_locked_without_the_lock_file() {
+        let path = scratch("lock-deleted");
+        let disk = DataDir::open(&path).unwrap().open_disk("messages").unwrap();
+        disk.keep().unwrap();
+        std::fs::remove_file(path.join(LOCK_FILE)).unwrap();
+        let error = DataDir::open(&path).unwrap().open_disk("messages").unwrap_err().to_string();
+        assert!(error.contains("another node uses it"), "{error}");
+        std::fs::remove_dir_all(&path).unwrap();
+    }
+
+    #[test]
     fn disk_file_is_discarded_unless_kept() {
         let path = scratch("kept");
         let dir = DataDir::open(&path).unwrap();
@@ -229,6 +270,7 @@ mod tests {
         disk.keep().unwrap();
         disk.set_len(4).unwrap();
         disk.keep().unwrap();
+        drop(disk);
         assert_eq!(open().len().unwrap(), 4);
         assert!(!path.join("consensus.new").exists());
         std::fs::remove_dir_all(&path).unwrap();

@@ -49,6 +49,25 @@ fn adjust(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) -> usiz
     part - StoredBytes::lent(part) + *loan
 }
 
+/// As [`adjust`], for last values. A shard gets those from its disk and from other nodes whatever its limit is, and another shard may
+/// have borrowed the reserve first. It then takes its equal part, and the shards that have more give back what they do not use.
+#[inline]
+fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) -> usize {
+    let own = part - StoredBytes::lent(part);
+    let limit = adjust(reserve, part, used, loan);
+    if limit < used.min(part) {
+        reserve.overdraw(part - limit);
+        *loan += part - limit;
+    } else if limit > used.max(part) {
+        let returned = reserve.overdraft().min(limit - used.max(part));
+        if returned > 0 {
+            reserve.give_back(returned);
+            *loan -= returned;
+        }
+    }
+    own + *loan
+}
+
 impl<K: Kernel> Loop<K> {
     /// Makes the shard share its budgets with the other shards that have these reserves.
     #[must_use]
@@ -65,7 +84,22 @@ impl<K: Kernel> Loop<K> {
         self.shard.set_stored_bytes_max(StoredBytes {
             messages: adjust(&reserves.messages, part.messages, used.messages, &mut borrowed.messages),
             topics: adjust(&reserves.topics, part.topics, used.topics, &mut borrowed.topics),
-            values: adjust(&reserves.values, part.values, used.values, &mut borrowed.values),
+            values: adjust_values(&reserves.values, part.values, used.values, &mut borrowed.values),
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shard_that_restores_its_values_last_still_gets_its_part() {
+        let part = 16 << 20;
+        let reserve = Reserve::new(2 * StoredBytes::lent(part));
+        let mut loans = [0; 2];
+        let mut turn = || loans.each_mut().map(|loan| adjust_values(&reserve, part, part / 16 * 15, loan));
+        turn();
+        assert_eq!((turn(), reserve.overdraft()), ([part; 2], 0));
     }
 }

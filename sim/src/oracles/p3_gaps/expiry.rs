@@ -64,7 +64,9 @@ fn stored_again(history: &[Entry]) -> BTreeMap<PublishId, u64> {
 /// The shortest simulated time after which a node may take a message to be `age_ms` old.
 pub(super) fn earliest_us(plan: &Plan, is_on_disk: bool, age_ms: u64) -> u64 {
     let error_us = clock_error_us(plan, is_on_disk);
-    error_us.map_or(0, |error_us| plan.cluster.shortest_us(age_ms).saturating_sub(error_us))
+    // A time to live also runs on the clock of the publisher, which may be faster than those of all nodes.
+    let shortest_us = plan.cluster.shortest_us(age_ms).min(age_ms * 1000);
+    error_us.map_or(0, |error_us| shortest_us.saturating_sub(error_us))
 }
 
 /// How far the clock that stamps a message can be from the one that reads it from a disk. `None` if there is no limit, because the plan

@@ -39,19 +39,21 @@ impl Known<'_> {
             || (sizes.len() <= class.messages as usize && sizes.iter().sum::<usize>() <= class.bytes as usize)
     }
 
-    /// Whether a topic in memory may have freed a message that is not young any more, because it has QoS 0 or has expired.
+    /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one that has expired. In memory,
+    /// it is one that is not young any more, and has QoS 0 or has expired.
     pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
         let may_have_age =
-            |age_ms| own.invoked_us + earliest_us(self.plan, false, age_ms) <= now_us + COARSE_US;
+            |age_ms| own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US;
+        let may_have_expired = own.ttl_ms.is_some_and(may_have_age);
+        if class.is_on_disk {
+            return may_have_expired;
+        }
         let is_at_most_once =
             self.plan.mqtt_publisher(message.0.publisher).is_some_and(|knobs| knobs.qos == 0);
         let burst_ms = class.effective_burst_ms();
-        !class.is_on_disk
-            && burst_ms > 0
-            && may_have_age(burst_ms)
-            && (is_at_most_once || own.ttl_ms.is_some_and(may_have_age))
+        burst_ms > 0 && may_have_age(burst_ms) && (is_at_most_once || may_have_expired)
     }
 
     /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. They forget topics that they evict as a

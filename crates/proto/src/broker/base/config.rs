@@ -103,6 +103,13 @@ impl ShardConfig {
     pub fn waiting_bytes_max(messages_bytes_max: usize) -> usize {
         (messages_bytes_max / 4).clamp(4 << 20, 64 << 20)
     }
+
+    /// Memory for the messages from other nodes that wait for the disk, on a shard with this much memory for messages. It holds the
+    /// publishes that two leaders have in progress. Beyond it, each replica takes one message of its leader for each sync.
+    #[must_use]
+    pub fn unsynced_bytes_max(messages_bytes_max: usize) -> usize {
+        2 * Self::waiting_bytes_max(messages_bytes_max)
+    }
 }
 
 impl Default for ShardConfig {

@@ -12,6 +12,9 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// A message that is dated this many milliseconds ahead has got its time from a wrong clock.
+pub(crate) const WRONG_LEAD_MS: u64 = 600_000;
+
 /// The header of the marker that purges a topic. Clients can't publish a header with such a name.
 const PURGE_HEADER: &str = "$purged";
 

@@ -71,6 +71,9 @@ impl fmt::Display for User {
 pub struct UserId([u8; 8]);
 
 impl UserId {
+    /// All clients without a token, where an address would be too cheap an identity. No address has these bits.
+    pub(crate) const ANONYMOUS: Self = Self::new(u64::MAX - 1);
+
     /// `bits` is an address, or a hash that a client can't choose.
     pub(crate) const fn new(bits: u64) -> Self {
         Self(bits.to_le_bytes())

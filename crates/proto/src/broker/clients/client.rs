@@ -35,6 +35,8 @@ pub enum Stall {
     RingFull(ShardId),
     /// The limit of unanswered requests is reached. The client is resumed by the next answer.
     Requests,
+    /// Its user has too many bytes on their way to a disk. The client is resumed by one of their results.
+    DiskWindow,
     /// Its input has used its share of this turn. The client is resumed in the next turn.
     Turn,
     /// Its handshake waits for the surge control. The client is resumed by a token of the bucket.

@@ -2,6 +2,9 @@
 //!
 //! A bucket holds the messages of one second. It is not part of the user's account, because it has to outlast the connections of the
 //! user. Each shard has its own buckets, and allows the whole rate: a user usually has only one connection.
+//!
+//! The writes of stored MQTT sessions have the same rate, in buckets of their own. Otherwise the CONNECT of a client with a low rate
+//! would use up its first publish.
 
 use super::Clients;
 use crate::broker::base::config::RATE_UNLIMITED;
@@ -32,16 +35,19 @@ impl Rates {
         used_ns == 0 || used_ns + cost_ns(rate, count) <= SECOND_NS
     }
 
-    fn take(&mut self, user: &User, rate: u32, count: usize, now_ns: u64) {
+    /// Takes `count` messages, even if the bucket lacks them. Returns when it is full again.
+    fn take(&mut self, user: &User, rate: u32, count: usize, now_ns: u64) -> u64 {
         if let Some(full_at_ns) = self.full_at_ns.get_mut(user) {
             *full_at_ns = now_ns.max(*full_at_ns) + cost_ns(rate, count);
-            return;
+            return *full_at_ns;
         }
         if self.full_at_ns.len() >= self.tidy_at {
             self.full_at_ns.retain(|_, full_at_ns| *full_at_ns > now_ns);
             self.tidy_at = TIDY_MIN.max(2 * self.full_at_ns.len());
         }
-        self.full_at_ns.insert(user.clone(), now_ns + cost_ns(rate, count));
+        let full_at_ns = now_ns + cost_ns(rate, count);
+        self.full_at_ns.insert(user.clone(), full_at_ns);
+        full_at_ns
     }
 }
 
@@ -59,6 +65,18 @@ impl Clients<'_> {
             .filter(|rate| *rate < RATE_UNLIMITED && !self.state[id.slot].is_trusted())
     }
 
+    /// Whether the user of a client may publish `count` more messages now.
+    pub(crate) fn allows_rate(&self, id: ConnectionId, rate: u32, count: usize, now: Time) -> bool {
+        self.state.ledger.account_of(id.slot).is_none_or(|account| {
+            self.state.rates.allows(
+                &self.state.ledger.account(account).user,
+                rate,
+                count,
+                now.0.saturating_mul(1000),
+            )
+        })
+    }
+
     /// Fails with [`ErrorCode::PublishRate`] if the user of a client may not publish `count` more messages now.
     pub(crate) fn check_rate(
         &mut self,
@@ -67,13 +85,36 @@ impl Clients<'_> {
         count: usize,
         now: Time,
     ) -> Result<(), ErrorCode> {
-        let Some(account) = self.state.ledger.account_of(id.slot) else { return Ok(()) };
-        let user = &self.state.ledger.account(account).user;
-        if self.state.rates.allows(user, rate, count, now.0.saturating_mul(1000)) {
+        if self.allows_rate(id, rate, count, now) {
             return Ok(());
         }
         self.turn.stats.add(Stat::RateLimited, 1);
         Err(ErrorCode::PublishRate)
+    }
+
+    /// Counts the first write of a stored session. Fails with [`ErrorCode::PublishRate`] if its user has to wait for that.
+    pub(crate) fn admit_session(&mut self, id: ConnectionId) -> Result<(), ErrorCode> {
+        let Some((rate, account)) = self.publish_rate(id).zip(self.state.ledger.account_of(id.slot)) else {
+            return Ok(());
+        };
+        let user = &self.state.ledger.account(account).user;
+        let now_ns = self.turn.now.0.saturating_mul(1000);
+        if !self.state.session_rates.allows(user, rate, 1, now_ns) {
+            self.turn.stats.add(Stat::RateLimited, 1);
+            return Err(ErrorCode::PublishRate);
+        }
+        self.state.session_rates.take(user, rate, 1, now_ns);
+        Ok(())
+    }
+
+    /// Counts a later write of a stored session, and returns when it may begin. A client has at most one that waits.
+    pub(crate) fn schedule_save(&mut self, id: ConnectionId, now: Time) -> Time {
+        let Some((rate, account)) = self.publish_rate(id).zip(self.state.ledger.account_of(id.slot)) else {
+            return now;
+        };
+        let user = &self.state.ledger.account(account).user;
+        let full_at_ns = self.state.session_rates.take(user, rate, 1, now.0.saturating_mul(1000));
+        now.max(Time(full_at_ns.saturating_sub(SECOND_NS) / 1000))
     }
 
     /// Counts messages that a client has published.

@@ -103,6 +103,12 @@ impl Broker<'_> {
         self.0.clients[id.slot].use_key(key);
     }
 
+    /// Whether the publish rate of its user allows a client one more message now.
+    pub(crate) fn is_within_rate(&mut self, id: ConnectionId, now: Time) -> bool {
+        let clients = self.0.clients();
+        clients.publish_rate(id).is_none_or(|rate| clients.allows_rate(id, rate, 1, now))
+    }
+
     /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_in_batch`].
     pub(crate) fn count_batch(&mut self, id: ConnectionId, count: usize, now: Time) -> Result<(), ErrorCode> {
         let Some(rate) = self.0.clients().publish_rate(id) else { return Ok(()) };
@@ -152,10 +158,11 @@ impl Broker<'_> {
         };
         let request = self.open_publish(id, credit, now);
         self.0.turn.stats.add(Stat::Refused, 1);
-        // The first attempt may have had the right, or have been within the rate.
-        let may_be_stored =
-            matches!(code, ErrorCode::Forbidden | ErrorCode::TokenRevoked | ErrorCode::PublishRate)
-                && publish.retry_of.is_some();
+        // The first attempt may have had the right, or have been within the rate and the window.
+        let may_be_stored = matches!(
+            code,
+            ErrorCode::Forbidden | ErrorCode::TokenRevoked | ErrorCode::PublishRate | ErrorCode::DiskStalled
+        ) && publish.retry_of.is_some();
         let refusal = PublishRefusal::of_attempt(code, may_be_stored);
         self.0.clients().end_publish(id, request, Err(refusal));
         Ok(request)
@@ -172,9 +179,16 @@ impl Broker<'_> {
     ) -> Result<Taken, ErrorCode> {
         if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
+            if self.0.turn.is_on_disk(target.partition.class) && !self.0.clients().is_disk_window_open(id)? {
+                return Ok(Err(self.stall(id, Stall::DiskWindow)));
+            }
             Ok(self.publish_one(id, publish, target, terms, now))
         } else {
             let parts = self.check_keys(id, publish)?;
+            let has_disk = parts.iter().any(|(_, keys)| self.count_on_disk(keys) > 0);
+            if has_disk && !self.0.clients().is_disk_window_open(id)? {
+                return Ok(Err(self.stall(id, Stall::DiskWindow)));
+            }
             Ok(self.publish_keys(id, publish, parts, terms, now))
         }
     }
@@ -256,6 +270,7 @@ impl Broker<'_> {
     ) -> Result<RequestNumber, Halted> {
         let home = target.home;
         let is_local = target.home == self.0.turn.setup.id;
+        let is_on_disk = self.0.turn.is_on_disk(target.partition.class);
         if !is_local && !self.0.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
@@ -263,7 +278,7 @@ impl Broker<'_> {
         let producer = author.producer(&self.0.clients[id.slot]);
         let predecessor =
             order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
-        if is_local {
+        if is_local && !is_on_disk {
             let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.0;
             let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
@@ -281,9 +296,22 @@ impl Broker<'_> {
         } else {
             let mut request = self.request_for_shard(id, number, author, publish, target.topic);
             request.predecessors.extend(predecessor.map(Some));
-            self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
+            self.send_request(home, request, is_on_disk.into(), now);
         }
         Ok(number)
+    }
+
+    /// Passes a request to its home shard. `on_disk` is the number of its messages for partitions on disk.
+    #[inline]
+    fn send_request(&mut self, home: ShardId, mut request: Box<PublishRequest>, on_disk: usize, now: Time) {
+        if on_disk > 0 {
+            self.0.clients().charge_disk_window(&mut request, on_disk);
+        }
+        if home == self.0.turn.setup.id {
+            self.0.partitions().store_request(home, request, now);
+        } else {
+            self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
+        }
     }
 
     /// Publishes one message for each key, with one request for each home shard.
@@ -309,6 +337,7 @@ impl Broker<'_> {
         let number = self.0.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
         for (home, keys) in parts {
             let mut request = self.request_for_shard(id, number, author, publish, publish.topic.into());
+            let on_disk = self.count_on_disk(&keys);
             for (index, key, partition) in keys {
                 let predecessor = order.as_mut().map(|order| {
                     order.push(partition, number, request.producer, publish.number + index as u64)
@@ -316,13 +345,13 @@ impl Broker<'_> {
                 request.predecessors.extend(predecessor);
                 request.keys.push((index, key));
             }
-            if home == own {
-                self.0.partitions().store_request(home, request, now);
-            } else {
-                self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
-            }
+            self.send_request(home, request, on_disk, now);
         }
         Ok(number)
+    }
+
+    fn count_on_disk(&self, keys: &[(usize, String, PartitionId)]) -> usize {
+        keys.iter().filter(|(.., partition)| self.0.turn.is_on_disk(partition.class)).count()
     }
 
     /// Makes a request without keys, in the memory of an old one.

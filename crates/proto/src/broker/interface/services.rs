@@ -1,10 +1,12 @@
 //! What a protocol needs to build a service of its own on internal topics, as MQTT does for its sessions.
 
 use super::Broker;
+use crate::broker::base::identity::UserId;
 use crate::broker::services::ServiceContext;
 use crate::broker::services::records::Payer;
 use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
+use crate::time::Time;
 use multibeam_wire::{ErrorCode, SubscriptionId};
 
 impl Broker<'_> {
@@ -13,9 +15,24 @@ impl Broker<'_> {
         self.0.context()
     }
 
-    /// The user of a client, for the records that are stored for it.
+    /// The user of a client, for its stored session. That outlasts any address, so all clients without a token count as one user.
     pub(crate) fn payer(&self, id: ConnectionId) -> Payer {
-        self.0.payer(id)
+        let payer = self.0.payer(id);
+        if self.0.clients[id.slot].subject().is_some() {
+            payer
+        } else {
+            Payer { user: UserId::ANONYMOUS, ..payer }
+        }
+    }
+
+    /// Counts a new stored session, with its will, against the rate of the client's user.
+    pub(crate) fn admit_session(&mut self, id: ConnectionId) -> Result<(), ErrorCode> {
+        self.0.clients().admit_session(id)
+    }
+
+    /// Counts a save of a session against the rate of the client's user, and returns when it may begin.
+    pub(crate) fn schedule_save(&mut self, id: ConnectionId, now: Time) -> Time {
+        self.0.clients().schedule_save(id, now)
     }
 
     /// The messages that make the group `name` begin at the cursors of an ordinary subscription to the same topic or filter. Each is

@@ -2,7 +2,7 @@
 //!
 //! All topics of a partition are on one shard, so equal parts would leave a class with one partition only a fraction of the node's
 //! memory. A shard therefore owns half of its part. The other halves form a reserve, from which any shard borrows as it grows. A loan is
-//! never recalled, because last values can't be evicted.
+//! recalled only as far as it is unused, because last values can't be evicted.
 
 use super::Logs;
 use crate::broker::base::config::ShardConfig;

@@ -23,8 +23,8 @@ const PARTITION_VALUES_MAX: usize = 1 << 23;
 /// Memory of the index entries of a value, and of those of its user.
 const INDEX_BYTES: usize = 192;
 
-/// The values of internal topics, which hold the progress of groups, have their own budget, an eighth of that for clients.
-const INTERNAL_SHARE: usize = 8;
+/// The budgets for the values of clients, for MQTT sessions and for the progress of groups, as divisors of `values_bytes_max`.
+const BUDGET_PARTS: [usize; 3] = [1, 1, 8];
 
 /// Values that expire in one turn.
 const EXPIRED_MAX: usize = 1024;
@@ -34,8 +34,8 @@ const EXPIRED_MAX: usize = 1024;
 pub(crate) struct Values {
     partitions: BTreeMap<PartitionId, PartitionValues>,
     expiry: BTreeSet<(Time, PartitionId, Offset)>,
-    /// Memory of the values of clients, and of the internal ones.
-    bytes: [Shares<UserId>; 2],
+    /// Memory of the values in each budget, see [`budget_of`].
+    bytes: [Shares<UserId>; BUDGET_PARTS.len()],
 }
 
 #[derive(Debug, Default)]
@@ -48,9 +48,14 @@ struct PartitionValues {
     removed_to: Offset,
 }
 
-/// The index of the budget that a value is charged to. There may be a session for each client, so sessions count as values of clients.
+/// The index in [`BUDGET_PARTS`] of the budget that a value is charged to.
 fn budget_of(entry: &Entry) -> usize {
-    usize::from(is_internal(&entry.topic) && !entry.topic.ends_with(SESSION_SUFFIX))
+    match (is_internal(&entry.topic), entry.topic.ends_with(SESSION_SUFFIX)) {
+        (false, _) => 0,
+        (true, true) if mutations::on(Mutation::SessionsTakeValues) => 0,
+        (true, true) => 1,
+        (true, false) => 2,
+    }
 }
 
 fn memory_of(entry: &Entry) -> usize {
@@ -63,7 +68,7 @@ impl Values {
         let values = self.partitions.get(&partition);
         let replaced = self.get(partition, &entry.topic);
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
-        let bytes = Budget::lasting([bytes_max, bytes_max / INTERNAL_SHARE][budget_of(entry)]);
+        let bytes = Budget::lasting(bytes_max / BUDGET_PARTS[budget_of(entry)]);
         let count = Budget::lasting(PARTITION_VALUES_MAX);
         let user = entry.properties.user;
         let has_slot =
@@ -270,9 +275,9 @@ impl Values {
         self.bytes.iter().map(Shares::total).sum()
     }
 
-    /// How much of the budget is used. Internal values count more, because they may take only a fraction of it.
+    /// The smallest `values_bytes_max` at which each of the budgets holds its values.
     pub(super) fn budget_used(&self) -> usize {
-        self.bytes[0].total().max(INTERNAL_SHARE * self.bytes[1].total())
+        self.bytes.iter().zip(BUDGET_PARTS).map(|(bytes, part)| part * bytes.total()).max().unwrap_or(0)
     }
 
     pub(super) fn invariants(&self) {

@@ -27,6 +27,7 @@ use super::self_checks::SelfChecks;
 use super::store::{StoreReply, StoreRequest, StoreStatus};
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::fair_queue::UserKey;
+use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
@@ -438,8 +439,17 @@ pub struct PublishRequest {
     pub body: Vec<u8>,
     /// When the publisher's shard read the request.
     pub accepted_at: Time,
+    /// The user to whom the publisher's shard has charged the messages for partitions on disk, and their bytes.
+    pub disk_charge: Option<(UserId, u32)>,
     /// The results, filled in by the home shard: one per key, or a single one for a publish without keys.
     pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
+}
+
+impl PublishRequest {
+    /// About the memory that the home shard takes for each of its messages.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        size_of::<Entry>() + self.topic.len() + self.properties.borrowed().bytes() + self.body.len()
+    }
 }
 
 /// What a leader has to know of a publish, apart from its message, to store it once and in order.

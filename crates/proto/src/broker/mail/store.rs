@@ -7,7 +7,7 @@ mod shares;
 
 pub use health::{WriteFault, WriteHealth};
 pub(crate) use shares::UserCells;
-pub use shares::{RefusedUsers, UserAmounts};
+pub use shares::{CellKey, RefusedUsers, UserAmounts};
 
 use super::replica_message::SnapshotChunk;
 use crate::broker::base::entry::{Clock, Entry};
@@ -74,6 +74,20 @@ pub enum Change {
     Relabel(Generation),
 }
 
+impl Change {
+    /// The memory of its messages, which is more than their encoded size.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Self::Append(entries) | Self::Open { entries, .. } => {
+                entries.iter().map(|entry| entry.bytes()).sum()
+            }
+            Self::Snapshot(chunk) => chunk.bytes(),
+            Self::Reset(_) | Self::Commit(_) | Self::Delete | Self::Relabel(_) => 0,
+        }
+    }
+}
+
 /// A request for committed messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Read {
@@ -134,12 +148,17 @@ pub struct StoreStatus {
     pub space: Space,
     /// Why the partitions should not depend on this store now.
     pub fault: Option<WriteFault>,
+    /// The key for the two sets of users.
+    pub cell_key: CellKey,
     /// The users that have used up their share of the space. Leaders refuse their publishes.
     pub refused_bytes: RefusedUsers,
     /// The users that have used up their share of the topics. Leaders refuse their publishes to topics that are not known.
     pub refused_topics: RefusedUsers,
-    /// The topics of the store, while there are such users.
+    /// The topics that the store had a few seconds ago, while it is near their limit.
     pub known_topics: Option<Arc<KnownTopics>>,
+    /// A time that has passed by the store's own record, in whole minutes as milliseconds since 1970. A wall clock that is wrong for a
+    /// while hardly moves it.
+    pub trusted_ms: Option<u64>,
     /// At most one block of each partition.
     pub damaged: BTreeSet<Damage>,
 }

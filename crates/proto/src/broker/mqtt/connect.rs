@@ -16,7 +16,7 @@ use crate::broker::mail::login::Login;
 use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use multibeam_token::{Authorization, Token, digest};
+use multibeam_token::{Token, digest};
 use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Version, Violation, reason};
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
 use std::borrow::Cow;
@@ -106,7 +106,10 @@ impl Mqtt<'_> {
 
     fn claim(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
         let number = |property| connect.properties.number(property);
+        let client = self.client(id);
+        let may_keep_session = client.config().access.policy.may_use_topics(client.authorization());
         let expiry_s = self.limit_expiry(match connect.version {
+            Version::V3 | Version::V5 if !may_keep_session => 0,
             Version::V3 if connect.is_clean => 0,
             Version::V3 => u32::MAX,
             Version::V5 => number(Property::SessionExpiry).unwrap_or(0),
@@ -135,6 +138,9 @@ impl Mqtt<'_> {
     }
 
     fn claim_record(&mut self, id: ConnectionId, request: Request) -> Result<(), Halted> {
+        if let Err(code) = self.broker.admit_session(id) {
+            return Err(self.fail_request(id, "storing the session", code));
+        }
         let expiry_s = request.expiry_s;
         let will_bytes = request.will.as_ref().map_or(0, |will| will.bytes());
         let payer = self.broker.payer(id);
@@ -179,11 +185,12 @@ impl Mqtt<'_> {
             user: client.user_id(),
         };
         let producer = Some(bound_producer(client.subject(), producer));
+        let right = client.authorization().map(|token| token.defer(&topic));
         Ok(Box::new(Will {
             message: Message { topic: topic.into(), properties, body: will.payload.to_vec(), producer },
             // The will is published when the session ends, at the latest.
             delay_s: will.properties.number(Property::WillDelay).unwrap_or(0).min(expiry_s),
-            issued_s: client.authorization().map(Authorization::issued_s),
+            right,
         }))
     }
 

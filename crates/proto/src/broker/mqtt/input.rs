@@ -160,6 +160,10 @@ impl Mqtt<'_> {
 
     fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
         self.await_predecessors(id)?;
+        // A refusal may end the connection. The client would then repeat all earlier messages that it has no answer for.
+        if !self.broker.is_within_rate(id, now) {
+            self.wait(id, Wait::Requests)?;
+        }
         self.broker.check_request(id, now)?;
         self.resolve_topic(id, publish)?;
         let connection = self.connection(id);

@@ -41,6 +41,8 @@ struct Owned {
     /// The save with which a new session becomes present.
     present_from: u32,
     is_required: bool,
+    /// The required save is counted against the rate of the user, and begins at `due_at`.
+    is_scheduled: bool,
     begun: u32,
     saved: u32,
     due_at: Option<Time>,
@@ -62,6 +64,7 @@ impl Ownership {
             confirms_from: Time(0),
             present_from: 0,
             is_required: false,
+            is_scheduled: false,
             begun: 0,
             saved: 0,
             due_at: None,
@@ -153,7 +156,7 @@ impl Ownership {
         self.change(|owned| owned.due_at = owned.due_at.or(owned.is_persistent.then(|| now + SAVE_DELAY)));
     }
 
-    /// When the save for [`Ownership::note_change`] has to begin.
+    /// When the next save has to begin, if it is delayed.
     pub(super) fn save_due_at(&self) -> Option<Time> {
         self.read(|owned| owned.due_at)
     }
@@ -182,12 +185,21 @@ impl Ownership {
         }
     }
 
-    /// The version of the save that has to begin now, and whether a client waits for it.
-    pub(super) fn poll_save(&mut self, now: Time) -> Option<(ClaimId, u32, Urgency)> {
+    /// The version of the save that has to begin now, and whether a client waits for it. `schedule` tells when a required save may
+    /// begin, and is called once for each.
+    pub(super) fn poll_save(
+        &mut self,
+        now: Time,
+        schedule: impl FnOnce() -> Time,
+    ) -> Option<(ClaimId, u32, Urgency)> {
         let owned = self.0.as_deref_mut()?;
-        let claim = owned.claim.filter(|_| owned.is_required || owned.due_at.is_some_and(|at| at <= now))?;
+        let claim = owned.claim?;
+        if owned.is_required && !std::mem::replace(&mut owned.is_scheduled, true) {
+            owned.due_at = Some(schedule());
+        }
+        owned.due_at.take_if(|at| *at <= now)?;
         owned.begun += 1;
-        owned.due_at = None;
+        owned.is_scheduled = false;
         owned.is_used = true;
         let urgency =
             if std::mem::take(&mut owned.is_required) { Urgency::Urgent } else { Urgency::Background };

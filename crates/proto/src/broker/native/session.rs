@@ -58,7 +58,7 @@ impl Session {
 
     /// Brings the next heartbeat forward if the input is held back for an unknown time.
     pub(super) fn hasten_heartbeat(&mut self, client: ClientView<'_>, now: Time) {
-        if matches!(client.stalled(), Some(Stall::Requests | Stall::RingFull(_)))
+        if matches!(client.stalled(), Some(Stall::Requests | Stall::DiskWindow | Stall::RingFull(_)))
             && client.phase() == Phase::Open
         {
             self.heartbeat_at = self.heartbeat_at.min(now + STALLED_HEARTBEAT);

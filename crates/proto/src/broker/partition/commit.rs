@@ -28,6 +28,9 @@ use std::time::Duration;
 /// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 
+/// A user with at most this many bytes waiting in a partition on disk is not refused when memory is short.
+const SPARED_BYTES: usize = 128 << 10;
+
 /// A partition that waits for something overdue is checked again after this time.
 const OVERDUE_RETRY: Duration = Duration::from_millis(100);
 
@@ -71,7 +74,8 @@ impl Partitions<'_> {
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
         // Those for another node that leads are sent at the end of the turn.
         let is_full = self.has_too_many_publishes()
-            && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition));
+            && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition))
+            && !self.is_next_spared(partition);
         match if leads { self.append(partition, attempt, now) } else { Ok(None) } {
             Ok(Some(offset)) => {
                 self.state.known(partition).progressed(
@@ -92,6 +96,14 @@ impl Partitions<'_> {
             Ok(None) => Advance::Waits { leads },
             Err(code) => self.refuse_waiting(partition, code),
         }
+    }
+
+    /// Whether the next waiting publish may wait for the disk although memory is short, because its user has little in the partition. The
+    /// windows of users bound that memory, see `DiskWindows`.
+    fn is_next_spared(&mut self, partition: PartitionId) -> bool {
+        self.turn.is_on_disk(partition.class)
+            && !self.state.known(partition).has_next_user_more_than(SPARED_BYTES)
+            && !mutations::on(Mutation::DiskWindowUnlimited)
     }
 
     /// The waiting publishes make no progress in this turn. Without a leader, they give up their reply slots.
@@ -125,8 +137,9 @@ impl Partitions<'_> {
         Attempt { retry_of, predecessor }: Attempt,
         now: Time,
     ) -> Result<Option<Offset>, ErrorCode> {
+        let trusted_ms = self.state.storage.status.trusted_ms;
         let known = self.state.known(partition);
-        let entry = known.stamp_next(self.turn.wall_ms(now));
+        let entry = known.stamp_next(self.turn.wall_ms(now), trusted_ms);
         let may_be_lost =
             |first| first < known.generation() && !self.turn.is_first_generation_since(partition, first);
         if retry_of.is_some_and(may_be_lost) && !mutations::on(Mutation::FirstGenerationIgnored) {

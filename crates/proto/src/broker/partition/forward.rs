@@ -3,6 +3,7 @@
 use super::replication::ReplicaMessage;
 use super::state::Progress;
 use super::{Origin, Partitions, Reply};
+use crate::broker::base::config::ShardConfig;
 use crate::broker::mail::command::{PeerMessages, PublishRefusal, Stored};
 use crate::broker::mail::peer_message::{ForwardResult, ForwardedPublish, PeerMessage};
 use crate::broker::trace::trace_event::TraceEvent;
@@ -41,13 +42,19 @@ impl Partitions<'_> {
         message: ReplicaMessage,
         now: Time,
     ) {
+        let bytes_max = ShardConfig::unsynced_bytes_max(self.turn.config.messages_bytes_max);
+        let is_memory_short = self.state.storage.received_bytes() > bytes_max;
         let known = self.state.known(partition);
         let leader_epoch = known.replication.leader_epoch();
         let end = known.replication.end();
+        let unsynced_bytes = known.replication.unsynced_bytes();
+        known.replication.set_memory_short(is_memory_short);
         known.replication.handle(from, message, now);
         if known.replication.leader_epoch() != leader_epoch {
             known.leader_changed();
         }
+        let received_bytes = known.replication.unsynced_bytes().saturating_sub(unsynced_bytes);
+        self.state.storage.add_received(received_bytes);
         self.trace_replica(partition, TraceEvent::Replicated, end, now);
     }
 

@@ -10,7 +10,7 @@
 
 use super::dedup::History;
 use super::replication::{Entry, PartitionInfo, Replication};
-use super::times::TimeIndex;
+use super::times::{TimeIndex, next_time_ms};
 use crate::broker::base::LogSlot;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::mail::command::Attempt;
@@ -288,12 +288,29 @@ impl Partition {
     }
 
     /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and returns it for appending.
-    pub(super) fn stamp_next(&mut self, wall_ms: u64) -> Arc<Entry> {
+    pub(super) fn stamp_next(&mut self, wall_ms: u64, trusted_ms: Option<u64>) -> Arc<Entry> {
         let last_ms = self.replication.tail().next_back().map_or(self.times.last_ms(), |last| last.time_ms);
         let shared = &mut self.publishes[self.in_progress].entry;
         let entry = Arc::make_mut(shared);
-        entry.time_ms = if mutations::on(Mutation::TimeGoesBack) { wall_ms } else { wall_ms.max(last_ms) };
+        entry.time_ms = if mutations::on(Mutation::TimeGoesBack) {
+            wall_ms
+        } else {
+            next_time_ms(last_ms, wall_ms, trusted_ms)
+        };
         Arc::clone(shared)
+    }
+
+    /// Whether the user of the next waiting publish has more than so many bytes among the next publishes of this partition.
+    pub(super) fn has_next_user_more_than(&self, bytes_max: usize) -> bool {
+        const EXAMINED_MAX: usize = 1024;
+        let user = self.next_waiting().map(|publish| publish.entry.properties.user);
+        let next = self.publishes.iter().skip(self.in_progress).take(EXAMINED_MAX);
+        let mut own = next.filter(|publish| Some(publish.entry.properties.user) == user);
+        let mut bytes = 0;
+        own.any(|publish| {
+            bytes += publish.entry.bytes();
+            bytes > bytes_max
+        })
     }
 
     /// Slots of the requests whose publishes have begun to wait for a leader since the last call.

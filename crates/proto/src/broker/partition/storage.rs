@@ -10,8 +10,8 @@ use crate::broker::log::{Page, PageRequest};
 use crate::broker::mail::command::StoreCommand;
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::mail::store::{
-    Change, Context, Damage, KnownTopics, Read, ReadKind, ReadResult, Restored, Space, StoreReply,
-    StoreRequest, StoreStatus, Write, WriteFault,
+    Change, Context, Damage, Read, ReadKind, ReadResult, Restored, Space, StoreReply, StoreRequest,
+    StoreStatus, Write, WriteFault,
 };
 use crate::class::{PartitionId, is_internal};
 use crate::time::Time;
@@ -74,6 +74,11 @@ pub(super) struct Storage {
     due_at: Option<Time>,
     /// The partitions in the write that is in flight.
     writing: Option<Vec<PartitionId>>,
+    /// The bytes from other nodes in that write.
+    writing_bytes: usize,
+    /// The bytes from other nodes that wait for the next write.
+    waiting_bytes: usize,
+    /// The shards request their pages round-robin by user and only a few at a time, so no user can make this queue long.
     queued: VecDeque<QueuedRead>,
     reading: BTreeMap<u64, Reader>,
     last_read: u64,
@@ -90,6 +95,16 @@ impl Storage {
 
     pub(super) fn next_tick(&self) -> Option<Time> {
         self.due_at.filter(|at| self.writing.is_none() && *at > AT_ONCE)
+    }
+
+    /// Counts entries or chunks that a replica has taken from another node.
+    pub(super) const fn add_received(&mut self, bytes: usize) {
+        self.waiting_bytes += bytes;
+    }
+
+    /// The size of those that are not synced yet.
+    pub(super) const fn received_bytes(&self) -> usize {
+        self.writing_bytes + self.waiting_bytes
     }
 
     /// Whether a request is not answered yet, or has still to be sent.
@@ -169,12 +184,12 @@ impl Storage {
         let user = entry.properties.user;
         // Purges and the progress of groups may use half of the reserve, so that workers can go on and operators can clean up.
         let uses_reserve = || status.space < Space::Full && (entry.is_purge() || is_internal(&entry.topic));
-        let is_new = |known: &Arc<KnownTopics>| !known.contains(&entry.topic) && !is_known();
-        if (is_disk_full || status.space > Space::Enough || status.refused_bytes.contains(user))
-            && !uses_reserve()
-        {
+        let is_new =
+            || !status.known_topics.as_ref().is_some_and(|it| it.contains(&entry.topic)) && !is_known();
+        let has_used_share = status.refused_bytes.contains(status.cell_key, user);
+        if (is_disk_full || status.space > Space::Enough || has_used_share) && !uses_reserve() {
             Err(ErrorCode::DiskFull)
-        } else if status.refused_topics.contains(user) && status.known_topics.as_ref().is_some_and(is_new) {
+        } else if status.refused_topics.contains(status.cell_key, user) && is_new() {
             Err(ErrorCode::DiskTopicsMax)
         } else {
             Ok(())
@@ -217,9 +232,12 @@ impl PartitionsState {
 
     /// Notes what a partition has to write. Called after its commits in each turn.
     pub(super) fn note_changes(&mut self, id: PartitionId, now: Time) {
+        let purge = self.storage.purges.get(&id).copied();
         let replication = &self.known(id).replication;
         let due_at = match (replication.has_changes(), replication.has_unwritten_commit()) {
             (true, _) => AT_ONCE,
+            // Otherwise a salvage right after a purge would keep the purged messages.
+            (false, true) if purge > Some(replication.readable()) => AT_ONCE,
             (false, true) => now + COMMIT_DELAY,
             (false, false) => return,
         };
@@ -279,6 +297,7 @@ impl Partitions<'_> {
             changes.extend(own.into_iter().flatten().map(|change| (*id, change)));
         }
         storage.writing = Some(ids);
+        storage.writing_bytes = std::mem::take(&mut storage.waiting_bytes);
         storage.due_at = None;
         let write = Write {
             context: context(self.turn, now),
@@ -327,6 +346,7 @@ impl Partitions<'_> {
 
     pub(crate) fn handle_store_reply(&mut self, reply: StoreReply) -> StoreNews {
         let StoreReply::Read(number, result) = reply else {
+            self.state.storage.writing_bytes = 0;
             for id in self.state.storage.writing.take().expect("a write is in flight") {
                 if let Some(partition) = self.state.table.get_mut(id) {
                     partition.replication.end_write();

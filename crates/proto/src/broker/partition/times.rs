@@ -3,10 +3,22 @@
 //! A subscription that starts at a time gets a gap for evicted messages unless they are known to be older. The index is precise to a
 //! second for the recent past. It is coarser for the distant past, and does not cover the messages that a replica has got in a snapshot.
 
+use crate::broker::base::entry::WRONG_LEAD_MS;
 use multibeam_wire::Offset;
 
 /// At this length, every other entry of the older half is dropped.
 const ENTRIES_MAX: usize = 64;
+
+/// The time for the message after one with the time `last_ms`. See `StoreStatus::trusted_ms` for `trusted_ms`.
+///
+/// Times do not decrease when the wall clock is set back. But if a wrong clock has dated one message far ahead, later ones must not
+/// follow it, because they would not expire.
+pub(super) fn next_time_ms(last_ms: u64, wall_ms: u64, trusted_ms: Option<u64>) -> u64 {
+    match trusted_ms.map(|trusted_ms| trusted_ms.max(wall_ms)) {
+        Some(present_ms) if last_ms > present_ms + WRONG_LEAD_MS => present_ms,
+        Some(_) | None => wall_ms.max(last_ms),
+    }
+}
 
 /// For each second that had messages, the time in milliseconds since 1970 and the offset of its last one.
 #[derive(Debug, Default)]
@@ -38,6 +50,16 @@ impl TimeIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn time_goes_back_only_after_a_clock_was_far_ahead() {
+        const NOW_MS: u64 = 1_700_000_000_000;
+        const YEAR_MS: u64 = 365 * 86_400_000;
+        let trusted = Some(NOW_MS - 60_000);
+        assert_eq!(next_time_ms(NOW_MS + YEAR_MS, NOW_MS, trusted), NOW_MS);
+        assert_eq!(next_time_ms(NOW_MS + 5_000, NOW_MS, trusted), NOW_MS + 5_000);
+        assert_eq!(next_time_ms(NOW_MS, NOW_MS - YEAR_MS, trusted), NOW_MS);
+    }
 
     #[test]
     fn offset_is_never_too_late_and_exact_for_recent_seconds() {

@@ -20,7 +20,7 @@ mod record;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub(crate) use claim::News;
+pub(crate) use claim::{News, is_disk_fault};
 pub(crate) use holder::Holder;
 pub(crate) use record::{Content, Owner, Record, Tag, Write};
 

@@ -105,7 +105,7 @@ impl Block {
         self.records.len()
     }
 
-    pub(super) fn records(&self) -> impl Iterator<Item = Record<'_>> {
+    pub(super) fn records(&self) -> impl Iterator<Item = Record<'_>> + Clone {
         let mut rest = &self.records[..];
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {

@@ -4,12 +4,13 @@
 //! [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks are scanned forwards from the cursor.
 
 use super::block::{Block, Record};
+use super::matches::RANKED_MAX;
 use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Rule, Scanned, Source};
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::losses::{Baseline, Losses};
-use crate::broker::log::pages::{PAGE_BYTES_PER_STEP, Replay, ReplayKind, with_prefix_of};
+use crate::broker::log::pages::{PAGE_BYTES_PER_STEP, Replay, ReplayKind};
 use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest, TopicLogName};
 use multibeam_wire::Offset;
@@ -18,13 +19,16 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 /// A filter is read by following the records of each topic if at most this many have messages for it.
-const FOLLOWED_TOPICS_MAX: usize = 16;
+const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
 
-/// The heads of the topics that a subscription matches.
-fn matching<'a>(log: &'a StoredLog, name: &'a TopicLogName) -> impl Iterator<Item = (&'a SmolStr, &'a Head)> {
-    let candidates =
-        with_prefix_of(&log.heads, &name.text, "").take(if name.has_one_topic() { 1 } else { usize::MAX });
-    candidates.filter(|(topic, _)| name.selects(topic))
+/// The heads of the topics in a list of a ranking whose offsets come after `after`.
+fn heads_after(
+    log: &StoredLog,
+    listed: Vec<(Offset, SmolStr)>,
+    after: Offset,
+) -> impl Iterator<Item = (SmolStr, Head)> {
+    let later = listed.into_iter().filter(move |(offset, _)| *offset > after);
+    later.filter_map(|(_, topic)| log.heads.get(&topic).map(|head| (topic, *head)))
 }
 
 /// What was found by following the records of a topic back from an offset.
@@ -45,11 +49,20 @@ struct LossCounter {
     gone: Losses,
     /// Up to here, it is not known whether a topic had messages that it has no record of.
     evicted_to: Offset,
+    /// The last message that it has found too old.
+    aged_to: Offset,
 }
 
 impl LossCounter {
     fn new(rule: Rule, evicted_to: Offset) -> Self {
-        Self { rule, evicted_to, replay: None, losses: Losses::default(), gone: Losses::default() }
+        Self {
+            rule,
+            evicted_to,
+            aged_to: Offset(0),
+            replay: None,
+            losses: Losses::default(),
+            gone: Losses::default(),
+        }
     }
 
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
@@ -59,7 +72,13 @@ impl LossCounter {
             let has_aged = to > head.start && self.rule.has_aged_since(began_ms, time_ms);
             head.last > end || removed_ms >= began_ms || has_aged
         };
-        let losses = Losses::known(to, !self.rule.is_empty(head));
+        let mut losses = Losses::known(to, !self.rule.is_empty(head));
+        if to <= head.start {
+            losses.overflow_to = to.min(head.overflow_to());
+        }
+        if to > head.start && self.rule.is_too_old(time_ms.unwrap_or(head.time_ms)) {
+            self.aged_to = self.aged_to.max(to);
+        }
         // The head of a topic that was evicted as a whole begins again where the evicted topics end.
         if to > self.evicted_to {
             self.gone = self.gone.including(losses);
@@ -78,11 +97,14 @@ impl LossCounter {
             earlier.totals.messages = head.totals.messages.saturating_sub(later);
             earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
             earlier.start = Offset(0);
-            Rule { wall_ms, ..self.rule }.retains(&earlier, record)
+            Rule { wall_ms, aged_to: Offset(0), ..self.rule }.retains(&earlier, record)
         };
         self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
         if self.replay.is_none_or(was_retained) {
             self.add(head, record.offset, None, u64::MAX);
+        }
+        if self.rule.is_too_old(record.time_ms) {
+            self.aged_to = self.aged_to.max(record.offset);
         }
     }
 
@@ -109,8 +131,8 @@ impl<S: Source> Reader<'_, S> {
                 return Ok(Page { to, replay: Some(next), ..page });
             }
             Some((_, ReplayKind::Last)) => {
-                let offsets = self.last_offsets(name, after, to)?;
-                return self.fill(page, offsets);
+                let (offsets, to) = self.last_offsets(name, after, to)?;
+                return self.fill(Page { to, ..page }, offsets);
             }
             Some((_, ReplayKind::All(baseline @ None))) => {
                 *baseline = Some(Baseline::at_time(self.rule.wall_ms));
@@ -125,8 +147,10 @@ impl<S: Source> Reader<'_, S> {
             None => self.scan_page(name, after, page, &mut counter)?,
         };
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
-        let (evicted_to, removed_ms) =
-            self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed.1))?;
+        let (evicted_to, removed_ms) = self.source.with_log(|log| {
+            log.note_aged(counter.aged_to);
+            (log.header.evicted_to, log.header.sweeps.removed.1)
+        })?;
         if !is_first_page && counter.replay.is_none_or(|(_, began_ms)| began_ms <= removed_ms) {
             counter.add_uncertain(evicted_to);
         }
@@ -149,8 +173,8 @@ impl<S: Source> Reader<'_, S> {
         after: Offset,
     ) -> Result<Option<Vec<(SmolStr, Head)>>, S::Error> {
         let heads: Vec<_> = self.source.with_log(|log| {
-            let heads = matching(log, name).filter(|(_, head)| head.last > after);
-            heads.take(FOLLOWED_TOPICS_MAX + 1).map(|(topic, head)| (topic.clone(), *head)).collect()
+            let newest = log.matches.ranking(&log.heads, name).newest;
+            heads_after(log, newest, after).collect()
         })?;
         Ok((heads.len() <= FOLLOWED_TOPICS_MAX).then_some(heads))
     }
@@ -207,19 +231,18 @@ impl<S: Source> Reader<'_, S> {
         Ok(Walk { from, records, end })
     }
 
-    /// The offsets of the last messages of the matching topics, as far as they are in a range.
+    /// The offsets of the last messages of the matching topics in a range, or in a first part of it, and the end of that part.
     fn last_offsets(
         &mut self,
         name: &TopicLogName,
         after: Offset,
         to: Offset,
-    ) -> Result<Vec<Offset>, S::Error> {
+    ) -> Result<(Vec<Offset>, Offset), S::Error> {
         let rule = self.rule;
-        let range = Offset(after.0 + 1)..=to;
+        // No page holds more, even of empty messages.
+        let count = self.page_bytes_max() / size_of::<Entry>() + 1;
         self.source.with_log(|log| {
-            let heads =
-                matching(log, name).filter(|(_, head)| range.contains(&head.last) && !rule.is_empty(head));
-            heads.map(|(_, head)| head.last).collect()
+            log.matches.last_offsets(&log.heads, name, (after, to), count, |head| rule.is_empty(head))
         })
     }
 
@@ -305,8 +328,10 @@ impl<S: Source> Reader<'_, S> {
         self.source.with_log(|log| {
             let (removed_to, removed_ms) = log.header.sweeps.removed;
             if removed_to > after {
-                let heads = matching(log, name).filter(|(_, head)| head.start > after);
-                heads.for_each(|(_, head)| counter.add(head, head.start, None, removed_ms));
+                let shortened = log.matches.ranking(&log.heads, name).shortened;
+                for (_, head) in shortened.into_iter().flat_map(|listed| heads_after(log, listed, after)) {
+                    counter.add(&head, head.start, None, removed_ms);
+                }
             }
         })?;
         Ok(page)
@@ -397,8 +422,8 @@ impl<S: Source> Reader<'_, S> {
         Ok(Replay::after_recent(count, start))
     }
 
-    /// The highest offset in a range up to which all messages are known to be older than a time. Times never decrease, so this is
-    /// a binary search.
+    /// The highest offset in a range up to which all messages are known to be older than a time. This is a binary search, so it
+    /// may miss messages that a wrong clock has dated ahead of later ones.
     fn last_before(&mut self, time_ms: u64, after: Offset, to: Offset) -> Result<Offset, S::Error> {
         let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
         let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };

@@ -43,16 +43,15 @@ pub trait Source {
     fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Self::Error>;
 }
 
-/// Answers a read of a shard. Another replica deletes what a copy leaves out, so a copy measures ages at `horizon_ms`, as sweeps do.
+/// Answers a read of a shard. It measures ages at `horizon_ms`, as sweeps do, so a wall clock that is ahead for a while causes no gap.
 ///
 /// # Errors
 /// Those of the source.
 pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
     let retention = read.context.classes.class(read.partition.class).retain;
-    let end = source.with_log(|log| log.header.commit)?.min(read.end);
-    let wall_ms =
-        if matches!(read.kind, ReadKind::Page(_)) { read.context.clock.wall_ms } else { horizon_ms };
-    let mut reader = Reader { source, read, end, rule: Rule { retention, wall_ms } };
+    let (commit, aged_to) = source.with_log(|log| (log.header.commit, log.header.aged_to))?;
+    let rule = Rule { retention, wall_ms: horizon_ms, aged_to };
+    let mut reader = Reader { source, read, end: commit.min(read.end), rule };
     Ok(match &read.kind {
         ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
         ReadKind::Snapshot(from) => ReadResult::Chunk(Box::new(reader.chunk(*from, false)?)),
@@ -65,6 +64,8 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
 pub(super) struct Rule {
     pub(super) retention: Retention,
     pub(super) wall_ms: u64,
+    /// The messages up to here are too old, whatever their times are.
+    pub(super) aged_to: Offset,
 }
 
 impl Rule {
@@ -74,7 +75,7 @@ impl Rule {
 
     /// Whether a topic retains no message at all.
     pub(super) fn is_empty(self, head: &Head) -> bool {
-        head.is_empty() || self.is_too_old(head.time_ms)
+        head.is_empty() || head.last <= self.aged_to || self.is_too_old(head.time_ms)
     }
 
     /// The messages that a topic does not retain all come before those that it does.
@@ -82,7 +83,7 @@ impl Rule {
         let is_in_burst =
             || self.is_young(record.time_ms) && bytes_from(head, record) <= BURST_BYTES_MAX.into();
         (self.fits(head, record) || is_in_burst())
-            && record.offset > head.start
+            && record.offset > head.start.max(self.aged_to)
             && !self.is_too_old(record.time_ms)
     }
 

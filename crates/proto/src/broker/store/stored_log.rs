@@ -1,13 +1,15 @@
 //! [`StoredLog`]: the part of a replica on disk that the store keeps in memory.
 
 use super::block::{Block, Blocks, Record, Totals};
+use super::matches::Matches;
 use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
+use super::topic_usage::TopicUsage;
 use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::SnapshotChunk;
-use crate::broker::mail::store::{Change, LogExtent, UserAmounts, UserCells};
+use crate::broker::mail::store::{CellKey, Change, LogExtent, UserAmounts};
 use crate::class::Retention;
 use multibeam_wire::{Generation, Offset};
 use smol_str::SmolStr;
@@ -23,13 +25,15 @@ pub struct StoredLog {
     pub(super) heads: BTreeMap<SmolStr, Head>,
     /// The topics that have lost messages, by their log start offsets. A snapshot lists them in this order.
     pub(super) starts: BTreeSet<(Offset, SmolStr)>,
-    topics_by_user: UserAmounts,
+    topic_usage: TopicUsage,
+    pub(super) cell_key: CellKey,
     /// The blocks that are not flushed yet.
     pub(super) unflushed: Blocks,
     /// What has changed since the last flush began. Its header is filled in by the next one.
     changes: Option<Summary>,
     pub(super) sweep: Option<Sweep>,
     pub(super) waypoints: Waypoints,
+    pub(super) matches: Matches,
 }
 
 /// What a flush has to store for one replica.
@@ -42,37 +46,41 @@ pub struct Flush {
 impl StoredLog {
     /// An empty replica. Its blocks have about `block_bytes` each.
     #[must_use]
-    pub fn new(generation: Generation, block_bytes: usize) -> Self {
+    pub fn new(generation: Generation, block_bytes: usize, cell_key: CellKey) -> Self {
         Self {
             header: ReplicaState { generation, ..ReplicaState::default() },
             heads: BTreeMap::new(),
             starts: BTreeSet::new(),
-            topics_by_user: UserAmounts::default(),
+            topic_usage: TopicUsage::default(),
+            cell_key,
             unflushed: Blocks::new(Offset(0), block_bytes),
             changes: Some(Summary::default()),
             sweep: None,
             waypoints: Waypoints::default(),
+            matches: Matches::default(),
         }
     }
 
     /// The replica with this merged summary. It takes the heads out of it.
     #[must_use]
-    pub fn restore(summary: &mut Summary, block_bytes: usize) -> Self {
+    pub fn restore(summary: &mut Summary, block_bytes: usize, cell_key: CellKey) -> Self {
         let header = summary.header.clone();
         let mut heads = std::mem::take(&mut summary.heads);
         heads.retain(|_, head| !head.is_evicted(&header));
-        let mut topics_by_user = UserAmounts::default();
-        heads.values().for_each(|head| topics_by_user.add(head.creator, 1));
+        let mut topic_usage = TopicUsage::default();
+        heads.iter().for_each(|(topic, head)| topic_usage.add(head.creator, topic));
         let shortened = heads.iter().filter(|(_, head)| head.start > Offset(0));
         Self {
             starts: shortened.map(|(topic, head)| (head.start, topic.clone())).collect(),
             unflushed: Blocks::new(header.commit, block_bytes),
             header,
             heads,
-            topics_by_user,
+            topic_usage,
+            cell_key,
             changes: None,
             sweep: None,
             waypoints: Waypoints::default(),
+            matches: Matches::default(),
         }
     }
 
@@ -99,8 +107,8 @@ impl StoredLog {
     }
 
     #[must_use]
-    pub const fn topics_by_user(&self) -> &UserAmounts {
-        &self.topics_by_user
+    pub const fn topic_usage(&self) -> &TopicUsage {
+        &self.topic_usage
     }
 
     /// The last committed offset.
@@ -235,7 +243,9 @@ impl StoredLog {
             head = self.remove_up_to(&entry.topic, head.last, entry.time_ms);
         }
         let mut record = Record::of(entry, offset, head.last, head.totals);
-        self.header.bytes_by_user.add(UserCells::of(entry.properties.user), record.share_bytes());
+        let user = self.cell_key.cells(entry.properties.user);
+        self.header.bytes_by_user.add(user, record.share_bytes());
+        self.header.expiring.add(&record);
         let totals = Totals { messages: head.totals.messages + 1, bytes: head.totals.bytes + record.bytes() };
         record.totals = totals;
         let bytes = self.unflushed.push(&record) as u64;
@@ -245,10 +255,10 @@ impl StoredLog {
         };
         sweeps.bytes += bytes;
         sweeps.displaced_bytes += if retention.is_some_and(is_full) { bytes } else { 0 };
-        sweeps.oldest_ms.get_or_insert(entry.time_ms);
-        self.header.time_ms = self.header.time_ms.max(entry.time_ms);
-        let creator =
-            if head.totals.messages == 0 { UserCells::of(entry.properties.user) } else { head.creator };
+        sweeps.oldest_ms =
+            Some(sweeps.oldest_ms.map_or(entry.time_ms, |oldest_ms| oldest_ms.min(entry.time_ms)));
+        self.header.time_ms = entry.time_ms;
+        let creator = if head.totals.messages == 0 { user } else { head.creator };
         self.set_head(
             entry.topic.clone(),
             Head { last: offset, totals, time_ms: entry.time_ms, creator, ..head },
@@ -262,10 +272,11 @@ impl StoredLog {
 
     fn set_head(&mut self, topic: SmolStr, head: Head) {
         self.changes().heads.insert(topic.clone(), head);
-        self.topics_by_user.add(head.creator, 1);
+        self.matches.update(&topic, &head);
+        self.topic_usage.add(head.creator, &topic);
         let before = self.heads.insert(topic.clone(), head);
         if let Some(before) = before {
-            self.topics_by_user.subtract(before.creator, 1);
+            self.topic_usage.remove(before.creator, &topic);
         }
         let start_before = before.map_or(Offset(0), |before| before.start);
         if head.start != start_before {
@@ -276,12 +287,19 @@ impl StoredLog {
 
     /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head.
     pub(super) fn remove_up_to(&mut self, topic: &str, to: Offset, wall_ms: u64) -> Head {
+        self.raise_start(topic, to, wall_ms, false)
+    }
+
+    /// As [`StoredLog::remove_up_to`]. `has_expired` says that the time to live of all these messages has ended.
+    pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, has_expired: bool) -> Head {
         let (name, mut head) = match self.heads.get_key_value(topic) {
             Some((name, head)) => (name.clone(), *head),
             None => (topic.into(), Head { time_ms: wall_ms, ..Head::default() }),
         };
         if to > head.start {
             head.time_ms = if to > head.last { head.time_ms.max(wall_ms) } else { head.time_ms };
+            let overflow_to = if has_expired { head.overflow_to() } else { to };
+            head.expired_offsets = u32::try_from(to.0 - overflow_to.0).unwrap_or(u32::MAX);
             head.start = to;
             head.last = head.last.max(to);
             let (highest, at_ms) = self.header.sweeps.removed;
@@ -291,15 +309,24 @@ impl StoredLog {
         head
     }
 
+    /// Records that a read has reported the messages up to an offset as too old.
+    pub(super) fn note_aged(&mut self, to: Offset) {
+        if to > self.header.aged_to {
+            self.header.aged_to = to;
+            self.changes();
+        }
+    }
+
     /// Evicts the heads of the topics without messages. Subscribers whose cursor is before the last of them get a gap.
     pub fn evict_empty_topics(&mut self) {
         let evicted = self.heads.extract_if(.., |_, head| head.is_empty());
         let evicted = evicted.inspect(|(topic, head)| {
-            self.topics_by_user.subtract(head.creator, 1);
+            self.topic_usage.remove(head.creator, topic);
             self.starts.remove(&(head.start, topic.clone()));
         });
         if let Some(last) = evicted.map(|(_, head)| head.last).max() {
             self.header.evicted_to = self.header.evicted_to.max(last);
+            self.matches.clear();
             self.changes();
         }
     }

@@ -3,6 +3,7 @@
 //! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged into one, its checkpoint.
 
 use super::block::Totals;
+use super::expiry::Expiring;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::SnapshotChunk;
@@ -28,11 +29,18 @@ pub(super) struct Head {
     pub(super) time_ms: u64,
     /// The user in whose share the topic counts.
     pub(super) creator: UserCells,
+    /// The number of offsets before `start` whose messages had all expired.
+    pub(super) expired_offsets: u32,
 }
 
 impl Head {
     pub(super) fn is_empty(&self) -> bool {
         self.last <= self.start
+    }
+
+    /// The removed messages after this offset had all expired.
+    pub(super) const fn overflow_to(&self) -> Offset {
+        Offset(self.start.0 - self.expired_offsets as u64)
     }
 
     /// Whether the topic needs no head, because it has no messages and [`ReplicaState::evicted_to`] covers those that it had.
@@ -58,7 +66,10 @@ pub(super) struct ReplicaState {
     pub(super) last_entry: Option<EntryId>,
     /// Up to here, topics may have had messages of which no head tells.
     pub(super) evicted_to: Offset,
+    /// The messages up to here were found too old. They stay so if the clock is set back or the retention is raised.
+    pub(super) aged_to: Offset,
     pub(super) sweeps: Sweeps,
+    pub(super) expiring: Expiring,
     /// The size of the records of each user.
     pub(super) bytes_by_user: UserAmounts,
 }
@@ -82,6 +93,8 @@ pub(super) struct Sweeps {
     pub(super) removed: (Offset, u64),
     /// When the last sweep of all blocks began, and the retention that it applied.
     pub(super) complete: Option<(u64, Retention)>,
+    /// That sweep has not ended, so it begins again after a restart.
+    pub(super) is_unfinished: bool,
 }
 
 /// The state of a replica apart from its messages, or the changes of that state since the summary before.
@@ -99,6 +112,11 @@ pub struct Summary {
 }
 
 impl Summary {
+    #[must_use]
+    pub const fn generation(&self) -> Generation {
+        self.header.generation
+    }
+
     /// Applies the next summary.
     pub fn merge(&mut self, later: Self) {
         self.header = later.header;

@@ -1,13 +1,14 @@
 //! Sweeps: remove the records that are no longer retained, and so free their space.
 //!
 //! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message that is young enough. A
-//! complete one runs when about half of the records have been displaced by newer ones and may no longer be young, and
-//! once a week to find damaged blocks.
+//! complete one runs when about half of the records have been displaced by newer ones and may no longer be young, when about half have
+//! outlived their time to live, and once a week to find damaged blocks.
 
 use super::block::{Block, Blocks, Record};
+use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, Rule, Source};
 use super::stored_log::StoredLog;
-use crate::broker::mail::store::UserCells;
+use crate::broker::base::entry::WRONG_LEAD_MS;
 use crate::class::{BURST_BYTES_MAX, Retention, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
@@ -17,6 +18,9 @@ use std::time::Duration;
 /// A sweep for age waits until the oldest record is this part of the age overdue, so that it has something to do.
 const AGE_SLACK_PART: u32 = 16;
 
+/// A sweep for few expired records waits for this long after the last complete one.
+const EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
+
 /// Obsolete records are kept for one day, so that subscribers and other nodes see them.
 const OBSOLETE_AFTER_MS: u64 = 86_400_000;
 
@@ -24,7 +28,7 @@ const OBSOLETE_AFTER_MS: u64 = 86_400_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SweepLimits {
     pub block_bytes: usize,
-    /// Bytes of blocks that one step reads.
+    /// Bytes of blocks that one step reads. It keeps at most half as many in new blocks.
     pub step_bytes: usize,
     /// Displaced records are left alone while they take less than this.
     pub displaced_bytes_min: u64,
@@ -78,17 +82,28 @@ impl StoredLog {
         let are_free = since_checked >= retention.burst
             || sweeps.displaced_bytes >= sweeps.surplus_bytes.max(BURST_BYTES_MAX.into());
         let displaced_bytes = sweeps.displaced_bytes + sweeps.surplus_bytes;
-        let is_complete = (are_free && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
+        let expired_bytes = self.header.expiring.expired_bytes(wall_ms);
+        let have_expired = expired_bytes > sweeps.bytes / 2
+            && (expired_bytes >= limits.displaced_bytes_min || since_checked >= EXPIRY_INTERVAL);
+        let is_complete = have_expired
+            || sweeps.is_unfinished
+            || (are_free && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
             || retention.messages < applied.messages
             || retention.bytes < applied.bytes
             || since_checked >= interval;
         let overdue = Retention { age: retention.age.map(|age| age + age / AGE_SLACK_PART), ..retention };
-        let has_aged =
-            sweeps.oldest_ms.is_some_and(|time_ms| Rule { retention: overdue, wall_ms }.is_too_old(time_ms));
+        let overdue = Rule { retention: overdue, wall_ms, aged_to: Offset(0) };
+        let has_aged = sweeps.oldest_ms.is_some_and(|time_ms| overdue.is_too_old(time_ms));
         if is_complete {
             sweeps.complete = Some((wall_ms, retention));
+            sweeps.is_unfinished = true;
             sweeps.displaced_bytes = 0;
             sweeps.surplus_bytes = 0;
+            // The sweep counts the flushed records again.
+            self.header.expiring = Expiring::default();
+            for block in self.unflushed.sealed.iter().map(Arc::as_ref).chain([&self.unflushed.open]) {
+                block.records().for_each(|record| self.header.expiring.add(&record));
+            }
             // Purged messages that are not flushed yet are left for the next sweep.
             sweeps.purged_to.take_if(|to| *to <= flushed_to);
         }
@@ -107,20 +122,29 @@ impl StoredLog {
             let is_retained = head.is_some_and(|head| rule.retains(&head, &record))
                 && !is_obsolete(&record, rule.wall_ms)
                 && !(mutations::on(Mutation::RetentionCountsTail) && is_displaced_by_tail());
+            // Readers follow a topic from record to record, so only its first one can be removed.
+            let is_expired = is_retained
+                && record.has_expired(rule.wall_ms)
+                && head.is_some_and(|head| record.prev <= head.start)
+                && !is_internal(record.topic);
+            let is_retained = is_retained && !is_expired;
             if !is_retained {
-                self.header
-                    .bytes_by_user
-                    .subtract(UserCells::of(record.properties.user()), record.share_bytes());
+                let user = self.cell_key.cells(record.properties.user());
+                self.header.bytes_by_user.subtract(user, record.share_bytes());
             }
             if !is_retained && head.is_some() {
-                self.remove_up_to(record.topic, record.offset, wall_ms);
+                self.raise_start(record.topic, record.offset, wall_ms, is_expired);
             }
             let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
+            if is_complete && is_retained && !record.has_expired(rule.wall_ms) {
+                self.header.expiring.add(&record);
+            }
             if is_complete && is_retained && head.is_some_and(|head| !rule.fits(&head, &record)) {
                 self.header.sweeps.surplus_bytes += record.share_bytes();
             }
             if rule.is_too_old(record.time_ms) {
                 self.header.sweeps.aged = (record.offset, record.time_ms).max(self.header.sweeps.aged);
+                self.note_aged(record.offset);
             }
             stays.push(is_retained);
         }
@@ -141,17 +165,19 @@ pub fn sweep<S: Source>(
     limits: &SweepLimits,
     rewrite: &mut Rewrite,
 ) -> Result<(), S::Error> {
-    let (sweep, flushed_to) = source.with_log(|log| (log.sweep, log.unflushed.start()))?;
+    let (sweep, flushed_to, aged_to) =
+        source.with_log(|log| (log.sweep, log.unflushed.start(), log.header.aged_to))?;
     let Some(mut sweep) = sweep else { return Ok(()) };
-    let rule = Rule { retention, wall_ms: horizon_ms };
+    let rule = Rule { retention, wall_ms: horizon_ms, aged_to };
     let end = sweep.complete_to.unwrap_or(flushed_to);
     let is_done =
         |sweep: &Sweep| sweep.reached >= end || (sweep.complete_to.is_none() && sweep.oldest_ms.is_some());
     let mut kept = Blocks::new(sweep.reached, limits.block_bytes);
     let mut read_bytes = 0;
+    let mut kept_bytes = 0;
     let mut freed_bytes = 0;
     let mut result = Ok(());
-    while !is_done(&sweep) && read_bytes < limits.step_bytes {
+    while !is_done(&sweep) && read_bytes.max(2 * kept_bytes) < limits.step_bytes {
         let block = match source.block(Offset(sweep.reached.0 + 1)) {
             Ok(block) => block,
             Err(error) => {
@@ -160,9 +186,10 @@ pub fn sweep<S: Source>(
             }
         };
         let stays = source.with_log(|log| log.mark(&block, rule, wall_ms))?;
-        let mut records =
-            block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record)).peekable();
-        sweep.oldest_ms = sweep.oldest_ms.or(records.peek().map(|record| record.time_ms));
+        let records = block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record));
+        // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too old.
+        let mut times = records.clone().map(|record| record.time_ms);
+        sweep.oldest_ms = sweep.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
         sweep.reached = block.to;
         read_bytes += BLOCK_OVERHEAD + block.bytes();
         let is_unchanged =
@@ -182,7 +209,7 @@ pub fn sweep<S: Source>(
             kept.open.is_incomplete = true;
             kept.seal();
         } else {
-            records.for_each(|record| _ = kept.push(&record));
+            records.for_each(|record| kept_bytes += kept.push(&record));
             kept.open.to = block.to;
         }
     }
@@ -194,6 +221,7 @@ pub fn sweep<S: Source>(
         let is_done = is_done(&sweep);
         header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
         if is_done {
+            header.sweeps.is_unfinished = false;
             header.sweeps.oldest_ms =
                 sweep.oldest_ms.or((header.commit > sweep.reached).then_some(header.time_ms));
         }

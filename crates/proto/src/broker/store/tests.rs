@@ -173,7 +173,7 @@ impl Replicas {
     fn new(retention: Retention, block_bytes: usize) -> Self {
         let class = Class { partitions: 1, retain: retention, ..built_in().pop().unwrap() };
         let classes = Arc::new(ClassSet::complete(vec![class]).unwrap());
-        let log = StoredLog::new(GENERATION, block_bytes);
+        let log = StoredLog::new(GENERATION, block_bytes, super::CellKey(1));
         Self {
             memory: Logs::new(1, &memory_config(&classes)),
             disk: Disk {
@@ -221,7 +221,11 @@ impl Replicas {
                 Event::EvictEmptyTopics => self.evict_empty_topics(),
                 Event::Restart => {
                     self.disk.flush();
-                    self.disk.log = StoredLog::restore(&mut self.disk.summary.clone(), self.disk.block_bytes);
+                    self.disk.log = StoredLog::restore(
+                        &mut self.disk.summary.clone(),
+                        self.disk.block_bytes,
+                        super::CellKey(1),
+                    );
                 }
             }
         }
@@ -460,17 +464,21 @@ impl Comparison<'_> {
                 continue;
             }
             let is_evicted = !self.replicas.is_retained(offset);
-            has_lost_any |= is_evicted;
+            // Memory and disk free an expired message at different times.
+            let has_expired =
+                self.replicas.entry(offset).expires_at().is_some_and(|at| at <= self.replicas.now);
+            has_lost_any |= is_evicted || has_expired;
             let outcomes = [memory.outcome(offset), disk.outcome(offset)];
             let is_skipped = outcomes.contains(&Outcome::Skipped);
             prop_assert!(
-                !(is_skipped && self.is_requested(offset)),
+                !(is_skipped
+                    && self.is_requested(offset)
+                    && !(has_expired && matches!(self.case.start, Start::First))),
                 "{offset:?} is lost without a gap: {outcomes:?} in memory and on disk"
             );
             // A gap says that messages may be lost, so it may cover evicted ones that the subscriber has not asked for.
             let is_gap_optional = is_evicted && is_skipped && outcomes.contains(&Outcome::InGap);
-            // Only the memory frees an expired message early.
-            let is_spent = is_evicted && outcomes[1] == Outcome::Expired;
+            let is_spent = has_expired && !outcomes.contains(&Outcome::Delivered);
             let may_differ = is_gap_optional
                 || is_spent
                 || self.incomparable.contains(&offset)
@@ -628,11 +636,34 @@ fn backlog_is_read_in_linear_time() {
     }
 }
 
+#[test]
+fn filter_with_many_topics_is_read_in_linear_time() {
+    const COUNT: usize = 20_000;
+    let retention = Retention { messages: 1, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+    let mut replicas = Replicas::new(retention, 4_000);
+    (0..2 * COUNT)
+        .for_each(|number| replicas.publish(FEW_TOPICS + number / 2, Properties::default(), vec![0; 100]));
+    replicas.apply(&[Event::Flush, Event::Sweep]);
+    for replay in [None, Some(Replay::new(ReplayKind::Last, replicas.end()))] {
+        replicas.disk.log.matches.visits = 0;
+        let mut request = PageRequest { name: name_of("a.*"), after: position(Offset(0)), replay };
+        let mut messages = 0;
+        while request.after.offset < replicas.end() {
+            let page = replicas.read_disk(&request, 1024);
+            messages += page.messages.len();
+            request.after.offset = page.to;
+        }
+        assert_eq!(messages, COUNT);
+        let visits = replicas.disk.log.matches.visits;
+        assert!(visits < 20 * COUNT, "{visits} heads were visited");
+    }
+}
+
 /// Another replica needs that entry to repair a block from its tail.
 #[test]
 fn restored_replica_knows_its_last_entry_without_the_sequence_numbers() {
     let entry = Arc::new(Entry { topic: "a".into(), number: 7, time_ms: START_MS, ..Entry::default() });
-    let mut log = StoredLog::new(GENERATION, 4096);
+    let mut log = StoredLog::new(GENERATION, 4096, super::CellKey(1));
     log.apply(&Change::Append(vec![Arc::clone(&entry)]), None);
     log.apply(&Change::Commit(Offset(1)), None);
     let mut summary = log.begin_flush().unwrap().summary;

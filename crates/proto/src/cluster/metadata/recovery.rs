@@ -60,6 +60,20 @@ pub struct Backup {
 }
 
 impl Backup {
+    /// A backup without revocations, for the messages of a store whose cluster metadata is lost.
+    #[must_use]
+    pub fn of_classes(origin: u64, epoch: u64, classes: &ClassSet) -> Self {
+        let backup = Self {
+            format: BACKUP_FORMAT,
+            cluster: format!("{origin:032x}"),
+            epoch,
+            classes: classes.iter().map(|(_, class)| class.clone()).collect(),
+            revocations: Revocations::default(),
+            checksum: String::new(),
+        };
+        Self { checksum: backup.expected_checksum(), ..backup }
+    }
+
     /// A hash of the epoch, the classes and the revocations, as 16 hexadecimal digits. It detects damage, not forgery.
     ///
     /// # Panics

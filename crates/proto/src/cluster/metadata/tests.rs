@@ -385,6 +385,12 @@ impl Model {
             Op::DeclareLost { node, .. } => {
                 self.holders.values_mut().for_each(|holders| holders.retain(|holder| holder.node != *node));
             }
+            // A process that has announced its stop ends, whether or not it signs off.
+            Op::Remove { node, .. }
+                if before.members.get(node).is_some_and(|it| it.state == MemberState::Stopping) =>
+            {
+                self.holders.values_mut().for_each(|holders| holders.retain(|holder| holder.node != *node));
+            }
             Op::Drain { .. } | Op::Remove { .. } | Op::Elect { .. } | Op::SetClasses { .. } => {}
             Op::RaiseFeatureLevel { .. } | Op::AddTicketKey(_) | Op::Revoke(_) | Op::AdvanceEpoch { .. } => {}
         }
@@ -530,7 +536,9 @@ fn check(metadata: &ClusterMetadata, before: &ClusterMetadata, model: &Model) {
         );
         let Some(old) = before.records.get(partition) else { continue };
         assert!(record.partition_epoch >= old.partition_epoch);
-        assert_eq!(record == old, record.partition_epoch == old.partition_epoch, "{old:?} became {record:?}");
+        let lowered = PartitionRecord { min_in_sync: old.min_in_sync.min(record.min_in_sync), ..old.clone() };
+        let has_same_epoch = record.partition_epoch == old.partition_epoch;
+        assert_eq!(*record == lowered, has_same_epoch, "{old:?} became {record:?}");
         if record.leader != old.leader && record.leader.is_some() {
             assert!(record.leader_epoch > old.leader_epoch, "two leaders of one epoch");
         }

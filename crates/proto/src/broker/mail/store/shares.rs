@@ -8,7 +8,7 @@ use crate::broker::base::identity::UserId;
 use multibeam_random::mix;
 use serde::{Deserialize, Serialize};
 
-/// One user in 32,768 has the same cells as another one, and shares its limits.
+/// One user in 32,768 has the same cells as another one, and shares its limits. A secret keeps users from choosing such a name.
 const ROWS: usize = 3;
 const COLUMNS: usize = 32;
 
@@ -16,10 +16,14 @@ const COLUMNS: usize = 32;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UserCells([u8; ROWS]);
 
-impl UserCells {
-    pub(crate) fn of(user: UserId) -> Self {
-        let bytes = mix(user.bits()).to_le_bytes();
-        Self(std::array::from_fn(|row| bytes[row] % COLUMNS as u8))
+/// The secret from which a store derives the cells of users. It lasts as long as the store, because cells are stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CellKey(pub u64);
+
+impl CellKey {
+    pub(crate) fn cells(self, user: UserId) -> UserCells {
+        let bytes = mix(mix(user.bits() ^ self.0).wrapping_add(self.0)).to_le_bytes();
+        UserCells(std::array::from_fn(|row| bytes[row] % COLUMNS as u8))
     }
 }
 
@@ -86,14 +90,24 @@ impl RefusedUsers {
         Self::new([&sum].into_iter(), counted, max.saturating_sub(counted))
     }
 
+    /// The users that are in either set, and possibly a few more.
+    #[must_use]
+    pub fn including(self, other: Self) -> Self {
+        match (self.is_empty(), other.is_empty()) {
+            (true, _) => other,
+            (false, true) => self,
+            (false, false) => Self(std::array::from_fn(|row| self.0[row] | other.0[row])),
+        }
+    }
+
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0.contains(&0)
     }
 
     #[must_use]
-    pub fn contains(self, user: UserId) -> bool {
-        self.0.iter().zip(UserCells::of(user).0).all(|(mask, column)| mask >> column & 1 == 1)
+    pub fn contains(self, key: CellKey, user: UserId) -> bool {
+        self.0.iter().zip(key.cells(user).0).all(|(mask, column)| mask >> column & 1 == 1)
     }
 }
 
@@ -101,28 +115,40 @@ impl RefusedUsers {
 mod tests {
     use super::*;
 
+    const KEY: CellKey = CellKey(7);
+
     #[test]
     fn user_that_has_overrun_a_budget_leaves_the_rest_to_others() {
         let [large, small] = [0, 1].map(UserId::new);
         let mut amounts = UserAmounts::default();
-        amounts.add(UserCells::of(large), 3_000);
-        amounts.add(UserCells::of(small), 10);
+        amounts.add(KEY.cells(large), 3_000);
+        amounts.add(KEY.cells(small), 10);
         let refused = RefusedUsers::after_overrun([&amounts].into_iter(), 3_010, 1_000);
-        assert!(refused.contains(large) && !refused.contains(small));
-        amounts.add(UserCells::of(small), 115);
-        assert!(RefusedUsers::after_overrun([&amounts].into_iter(), 3_125, 1_000).contains(small));
+        assert!(refused.contains(KEY, large) && !refused.contains(KEY, small));
+        amounts.add(KEY.cells(small), 115);
+        assert!(RefusedUsers::after_overrun([&amounts].into_iter(), 3_125, 1_000).contains(KEY, small));
     }
 
     #[test]
     fn largest_user_is_refused_first() {
         let large = UserId::new(0);
         let mut amounts = UserAmounts::default();
-        amounts.add(UserCells::of(large), 800_000);
+        amounts.add(KEY.cells(large), 800_000);
         let small = || (1..=1000).map(UserId::new);
-        small().for_each(|user| amounts.add(UserCells::of(user), 100));
+        small().for_each(|user| amounts.add(KEY.cells(user), 100));
         let refused = |free| RefusedUsers::new([&amounts].into_iter(), 900_000, free);
         assert!(refused(120_000).is_empty());
-        assert!(refused(100_000).contains(large) && !small().any(|user| refused(100_000).contains(user)));
-        assert!(small().all(|user| refused(0).contains(user)));
+        assert!(
+            refused(100_000).contains(KEY, large)
+                && !small().any(|user| refused(100_000).contains(KEY, user))
+        );
+        assert!(small().all(|user| refused(0).contains(KEY, user)));
+    }
+
+    #[test]
+    fn users_with_the_same_cells_in_one_store_have_different_ones_in_another() {
+        let victim = UserId::new(0);
+        let twin = (1..).map(UserId::new).find(|user| KEY.cells(*user) == KEY.cells(victim)).unwrap();
+        assert_ne!(CellKey(8).cells(twin), CellKey(8).cells(victim));
     }
 }

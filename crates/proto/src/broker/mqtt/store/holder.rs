@@ -6,7 +6,6 @@
 use super::record::{SessionKey, SessionRecord, Will};
 use super::{Ending, Request, WILL_GRACE};
 use crate::broker::base::Turn;
-use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::services::orphans::Rules;
 use crate::broker::services::records::{Holder, Owner, Record};
@@ -179,7 +178,7 @@ impl Holder for StoredSession {
     }
 
     fn due_message(&self, turn: &mut Turn) -> Option<Message> {
-        let will = self.record.due.as_ref().filter(|will| !is_revoked(will, turn.routes()))?;
+        let will = self.record.due.as_ref().filter(|will| will.is_allowed(turn))?;
         let mut message = will.message.clone();
         if mutations::on(Mutation::WillNotDeduplicated) {
             message.producer = Some(ProducerId(turn.random.next_u64().into()));
@@ -190,10 +189,4 @@ impl Holder for StoredSession {
     fn remove_due_message(&mut self) {
         self.record.due = None;
     }
-}
-
-/// Whether the token with which a will was set is revoked, or its user was removed from the topic (P13).
-fn is_revoked(will: &Will, routes: &Routes) -> bool {
-    let Message { topic, properties, .. } = &will.message;
-    will.issued_s.is_some_and(|issued_s| routes.revoked.covers(&properties.sender, issued_s, topic))
 }

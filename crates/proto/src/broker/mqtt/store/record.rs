@@ -1,10 +1,11 @@
 //! [`SessionRecord`]: what the cluster stores about a session.
 
+use crate::broker::base::Turn;
 use crate::broker::services::records::Content;
 use crate::broker::services::topics::Message;
 use crate::class::SESSION_SUFFIX;
 use multibeam_random::mix;
-use multibeam_token::digest;
+use multibeam_token::{DeferredRight, digest};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 
@@ -38,8 +39,8 @@ pub(crate) struct Will {
     pub(crate) message: Message,
     /// Seconds for which the client may return without the will being published.
     pub(crate) delay_s: u32,
-    /// When the client's token was issued, in seconds since 1970. A revocation of that token also covers the will.
-    pub(crate) issued_s: Option<u64>,
+    /// What the client's token allows, if it has one.
+    pub(crate) right: Option<DeferredRight>,
 }
 
 impl SessionKey {
@@ -63,6 +64,20 @@ impl SessionKey {
 }
 
 impl Will {
+    /// Whether its client may still publish it (P13). A will without a delay was due when its connection ended, which is before the
+    /// token expired, so the time that the node has taken since then does not count.
+    pub(super) fn is_allowed(&self, turn: &Turn) -> bool {
+        let Message { topic, properties, .. } = &self.message;
+        let (access, classes) = (&turn.config.access, &turn.config.classes);
+        let has_expired =
+            |right: DeferredRight| self.delay_s > 0 && right.expires_ms <= access.wall_ms(turn.now);
+        let is_open = classes.class(classes.partition_of(topic).class).clients_publish
+            || self.right.is_some_and(|right| right.is_backend);
+        is_open
+            && !self.right.is_some_and(has_expired)
+            && access.policy.allows_deferred(self.right, &properties.sender, topic, &turn.routes().revoked)
+    }
+
     /// Its memory.
     pub(crate) fn bytes(&self) -> usize {
         let Message { topic, properties, body, .. } = &self.message;

@@ -71,7 +71,7 @@ impl Application for Sessions {
     fn holder(&self, at: usize) -> StoredSession {
         let Scenario { is_second_clean, expiry_s, will_delay_s } = self.scenario;
         let message = Message { body: vec![at as u8], ..Message::default() };
-        let will = Some(Box::new(Will { message, delay_s: will_delay_s, issued_s: None }));
+        let will = Some(Box::new(Will { message, delay_s: will_delay_s, right: None }));
         let request = Request { key: key(), is_clean: at == 1 && is_second_clean, expiry_s, will };
         StoredSession::new(at as u64, ConnectionId::default(), request)
     }

@@ -40,6 +40,8 @@ pub(super) struct Durability {
     /// The last committed entry, if it is known.
     pub(super) last_committed: Option<EntryId>,
     pub(super) is_disk_full: bool,
+    /// Whether the replicas of its shard have used up their memory for entries that are not synced.
+    pub(super) is_memory_short: bool,
     pub(super) fault: Option<WriteFault>,
     /// Whether it has refused the last entries of its leader.
     pub(super) has_refused: bool,
@@ -65,10 +67,6 @@ struct Writing {
     bytes: usize,
 }
 
-fn bytes_of<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> usize {
-    entries.map(|entry| entry.bytes()).sum()
-}
-
 impl Durability {
     /// For a replica that the store has with this commit offset.
     pub(super) fn restored(commit: Position, last_committed: Option<EntryId>, tail_epoch: u64) -> Self {
@@ -77,10 +75,10 @@ impl Durability {
 
     /// Queues a change for the next write.
     pub(super) fn record(&mut self, change: Change) {
+        self.changes_bytes += change.bytes();
         match &change {
-            Change::Append(entries) => self.changes_bytes += bytes_of(entries.iter()),
-            Change::Open { epoch, entries, .. } => {
-                self.changes_bytes += bytes_of(entries.iter());
+            Change::Append(_) => {}
+            Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
                 self.is_proven = true;
                 if !mutations::on(Mutation::EarlierSyncCounts) {
@@ -88,7 +86,8 @@ impl Durability {
                 }
             }
             Change::Snapshot(chunk) => {
-                self.changes_bytes += 1 + chunk.bytes();
+                // Even an empty chunk has to be synced before the replica is idle.
+                self.changes_bytes += 1;
                 self.commit = chunk.to;
                 self.last_committed = chunk.last_entry;
             }
@@ -178,13 +177,15 @@ impl Durability {
         self.durable != before
     }
 
-    fn unsynced_bytes(&self) -> usize {
+    pub(super) fn unsynced_bytes(&self) -> usize {
         self.changes_bytes + self.writing.as_ref().map_or(0, |writing| writing.bytes)
     }
 
     /// Whether it can't take further entries now. It then asks the leader for them again once it [is idle](Durability::is_idle).
     pub(super) fn refuses_entries(&mut self) -> bool {
-        self.has_refused = self.is_disk_full || self.unsynced_bytes() > UNSYNCED_BYTES_MAX;
+        // Each replica may take one message, so that none has to wait for the others.
+        let bytes_max = if self.is_memory_short { 0 } else { UNSYNCED_BYTES_MAX };
+        self.has_refused = self.is_disk_full || self.unsynced_bytes() > bytes_max;
         self.has_refused
     }
 

@@ -230,6 +230,18 @@ impl Replication {
         }
     }
 
+    /// The size of the entries and chunks that wait for the disk.
+    pub(crate) fn unsynced_bytes(&self) -> usize {
+        self.disk.as_ref().map_or(0, |disk| disk.unsynced_bytes())
+    }
+
+    /// While memory is short, this replica takes entries of other nodes only when it has synced all earlier ones.
+    pub(crate) fn set_memory_short(&mut self, is_short: bool) {
+        if let Some(disk) = &mut self.disk {
+            disk.is_memory_short = is_short;
+        }
+    }
+
     pub(super) fn write_fault(&self) -> Option<WriteFault> {
         self.disk.as_ref()?.fault
     }

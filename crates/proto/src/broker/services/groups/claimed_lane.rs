@@ -6,7 +6,7 @@ use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
-use crate::broker::services::records::{ClaimId, News, Records, Urgency};
+use crate::broker::services::records::{ClaimId, News, Records, Urgency, is_disk_fault};
 use crate::class::LaneId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -159,8 +159,7 @@ impl ClaimedLane {
             News::Refused(code) => {
                 self.saving = None;
                 self.paused_until = turn.now + RETRY;
-                // The member waits for space on the disk.
-                self.refusal = Some(code).filter(|code| *code != ErrorCode::DiskFull);
+                self.refusal = Some(code);
             }
             News::Done => {
                 records.remove(id);
@@ -229,7 +228,9 @@ impl Services<'_> {
         if self.turn.work >= work_max {
             return Some(Duration::ZERO);
         }
-        if let Some(code) = claim.refusal.take()
+        // The members of a group that has begun wait for the disk, so that workers outlast its fault.
+        let is_new = !group.has_begun && group.lanes_watch.is_none();
+        if let Some(code) = claim.refusal.take().filter(|code| is_new || !is_disk_fault(*code))
             && let Some(member) = claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
         {
             self.subscriptions().refuse(member.connection, member.subscription, member.request, code);

@@ -64,7 +64,8 @@ pub(crate) enum News {
     Outrun,
     /// The record has changed. Another claim has taken it, or it was deleted or lost.
     Lost,
-    /// There is no capacity for the record. An open claim stays open, but its last change is not stored.
+    /// There is no capacity for the record. An open claim stays open, but its last change is not stored. A new claim goes on only if
+    /// an earlier attempt may have been stored.
     Refused(ErrorCode),
     /// The message that was due is stored.
     Published,
@@ -175,6 +176,11 @@ impl<H: Holder> Claim<H> {
 
     /// The next operation, unless one is in progress or nothing has to be done. The claim runs on `shard` of a member.
     pub(crate) fn poll(&mut self, membership: Membership, shard: u16) -> Option<Operation<H::Content>> {
+        // A successor may have given up the message, so a refused one is not repeated before the record is verified.
+        let is_refused = |pending: &mut Box<Pending<_>>| {
+            pending.operation == Operation::Publish && !pending.is_sent && !pending.is_in_doubt
+        };
+        self.pending.take_if(|pending| self.is_dirty && is_refused(pending));
         if self.pending.is_none() {
             let operation = self.next_operation(Owner { membership, shard, claim: self.id })?;
             let pending =
@@ -282,7 +288,9 @@ impl<H: Holder> Claim<H> {
         let code = refusal.code;
         pending.is_in_doubt |= refusal.outcome == Outcome::Unknown;
         let is_closed = self.is_closed();
-        let is_full = is_lack_of_capacity(code) && !pending.is_in_doubt;
+        // An owner waits for a stalled disk, because it has something to lose. A new client is told at once.
+        let is_stalled = code == ErrorCode::DiskStalled && !self.is_owner;
+        let is_full = (is_lack_of_capacity(code) || is_stalled) && !pending.is_in_doubt;
         // A message waits until there is capacity for it, unless it holds up a new claim.
         pending.refusals = pending.refusals.saturating_add(is_full.into());
         let is_worth_waiting = code == ErrorCode::DiskFull
@@ -308,6 +316,10 @@ impl<H: Holder> Claim<H> {
         } else {
             if let (Operation::Write(write), true) = (&mut pending.operation, pending.is_in_doubt) {
                 write.forbid_creation();
+            }
+            // The claim has to learn the outcome of its write, but its client need not wait for that.
+            if is_disk_fault(code) && !self.is_owner && !is_closed {
+                events.push(Event::News(News::Refused(code)));
             }
             pending.is_sent = false;
             self.pending = Some(Box::new(pending));
@@ -386,4 +398,9 @@ const fn is_lack_of_capacity(code: ErrorCode) -> bool {
         code,
         ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::DiskTopicsMax | ErrorCode::BodyTooLong
     )
+}
+
+/// Whether the disk takes no writes until an operator has acted, or until it answers again.
+pub(crate) const fn is_disk_fault(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::DiskFull | ErrorCode::DiskStalled)
 }

@@ -1,0 +1,151 @@
+//! [`DiskWindows`]: the bytes of each user's publishes that are on their way to a disk.
+//!
+//! The window of a connection does not bound them, because a user can open many connections, and a publish is copied for each of its
+//! keys. A user whose window is full is not read until one of its publishes has a result. The charge outlasts the connection.
+
+use crate::broker::base::budget::Shares;
+use crate::broker::base::identity::UserId;
+use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+/// The window of one user is this part of the memory for publishes without a result.
+const WINDOW_PART: usize = 8;
+
+/// When a full window has had no result for this long, the publishes of its user are refused.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct DiskWindows {
+    bytes: Shares<UserId>,
+    waiting: BTreeMap<UserId, Waiting>,
+    /// The users that have waited in vain, until their next result.
+    stuck: BTreeSet<UserId>,
+}
+
+/// The clients that wait for the window of one user.
+#[derive(Debug)]
+struct Waiting {
+    /// Some may have left.
+    clients: VecDeque<ConnectionId>,
+    until: Time,
+}
+
+impl DiskWindows {
+    /// Whether a user may publish once more. `bytes_max` is the memory for all users. Beyond it, each may have one publish in flight.
+    pub(super) fn is_open(&self, user: UserId, bytes_max: usize) -> bool {
+        let own = self.bytes.of(user);
+        own == 0
+            || (own < bytes_max / WINDOW_PART && self.bytes.total() < bytes_max)
+            || mutations::on(Mutation::DiskWindowUnlimited)
+    }
+
+    pub(super) fn charge(&mut self, user: UserId, bytes: usize) {
+        self.bytes.adjust(user, 0, bytes);
+    }
+
+    /// Whether the publishes of a user have to be refused, because the disk does not answer those that fill its window.
+    pub(super) fn is_stuck(&self, user: UserId) -> bool {
+        self.stuck.contains(&user)
+    }
+
+    /// Queues a client whose user's window is not open.
+    pub(super) fn wait(&mut self, user: UserId, id: ConnectionId, now: Time) {
+        let empty = Waiting { clients: VecDeque::new(), until: now + WAIT_MAX };
+        self.waiting.entry(user).or_insert(empty).clients.push_back(id);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.waiting.values().map(|waiting| waiting.until).min()
+    }
+
+    /// Returns the clients that have waited for too long. They have to be resumed, so that their publishes are refused.
+    pub(super) fn take_overdue(&mut self, now: Time) -> Vec<ConnectionId> {
+        let overdue = self.waiting.extract_if(.., |_, waiting| waiting.until <= now);
+        overdue
+            .inspect(|(user, _)| _ = self.stuck.insert(*user))
+            .flat_map(|(_, waiting)| waiting.clients)
+            .collect()
+    }
+
+    /// Releases a charge, and passes waiting clients to `resume`, which returns whether the client was still waiting. They get their
+    /// turns round-robin, one for each result. After the last result all are resumed, because no other would wake them.
+    pub(super) fn release(
+        &mut self,
+        user: UserId,
+        bytes: usize,
+        bytes_max: usize,
+        now: Time,
+        mut resume: impl FnMut(ConnectionId) -> bool,
+    ) {
+        self.bytes.adjust(user, bytes, 0);
+        let is_open = self.is_open(user, bytes_max);
+        self.stuck.remove(&user);
+        let Some(Waiting { clients: queue, until }) = self.waiting.get_mut(&user) else { return };
+        *until = now + WAIT_MAX;
+        while let Some(id) = queue.pop_front_if(|_| is_open) {
+            if resume(id) && self.bytes.of(user) > 0 {
+                break;
+            }
+        }
+        if queue.is_empty() {
+            self.waiting.remove(&user);
+        }
+    }
+
+    /// The clients that wait. For checks.
+    pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
+        assert!(self.waiting.keys().all(|user| self.bytes.of(*user) > 0), "no result will resume a client");
+        self.waiting.values().flat_map(|waiting| &waiting.clients).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mutations::detects;
+
+    const BYTES_MAX: usize = 8_000;
+
+    #[test]
+    fn full_window_of_one_user_leaves_that_of_another_open() {
+        detects(Mutation::DiskWindowUnlimited, || {
+            let [large, small] = [1, 2].map(UserId::new);
+            let mut windows = DiskWindows::default();
+            windows.charge(large, BYTES_MAX);
+            assert!(!windows.is_open(large, BYTES_MAX) && windows.is_open(small, BYTES_MAX));
+        });
+    }
+
+    #[test]
+    fn user_whose_window_gets_no_result_is_stuck_until_the_next_one() {
+        let user = UserId::new(1);
+        let mut windows = DiskWindows::default();
+        windows.charge(user, BYTES_MAX);
+        windows.wait(user, ConnectionId::default(), Time(0));
+        let deadline = windows.next_deadline().unwrap();
+        assert!(windows.take_overdue(Time(0)).is_empty() && !windows.is_stuck(user));
+        assert!(windows.take_overdue(deadline).len() == 1 && windows.is_stuck(user));
+        windows.release(user, 1, BYTES_MAX, deadline, |_| true);
+        assert!(!windows.is_stuck(user));
+    }
+
+    #[test]
+    fn each_result_resumes_one_client_and_the_last_result_all() {
+        let user = UserId::new(1);
+        let mut windows = DiskWindows::default();
+        windows.charge(user, 1_200);
+        (0..3).for_each(|_| windows.wait(user, ConnectionId::default(), Time(0)));
+        let resumed = [100, 600, 500].map(|bytes| {
+            let mut count = 0;
+            windows.release(user, bytes, BYTES_MAX, Time(0), |_| {
+                count += 1;
+                true
+            });
+            count
+        });
+        assert_eq!(resumed, [0, 1, 2]);
+    }
+}

@@ -1,0 +1,42 @@
+//! [`Expiring`]: an estimate of how many bytes of a replica have outlived their time to live, which tells when a sweep will pay.
+
+use super::block::Record;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The records with a time to live that no sweep has found expired, grouped by the binary logarithm of that time.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Expiring(BTreeMap<u8, Group>);
+
+/// Records that are taken to expire evenly between two times, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Group {
+    bytes: u64,
+    first_ms: u64,
+    last_ms: u64,
+}
+
+impl Expiring {
+    /// Counts a record if it has a time to live.
+    pub(super) fn add(&mut self, record: &Record<'_>) {
+        let Some(ttl_ms) = record.properties.ttl_ms() else { return };
+        let end_ms = record.time_ms + u64::from(ttl_ms);
+        let empty = Group { bytes: 0, first_ms: end_ms, last_ms: end_ms };
+        let group = self.0.entry(ttl_ms.ilog2() as u8).or_insert(empty);
+        group.bytes += record.share_bytes();
+        group.first_ms = group.first_ms.min(end_ms);
+        // This follows the latest record, so that one from a clock that was ahead does not delay all others.
+        group.last_ms = end_ms.max(group.first_ms);
+    }
+
+    pub(super) fn expired_bytes(&self, wall_ms: u64) -> u64 {
+        let expired = |group: &Group| {
+            if wall_ms >= group.last_ms {
+                return group.bytes;
+            }
+            let passed = u128::from(wall_ms.saturating_sub(group.first_ms));
+            (u128::from(group.bytes) * passed / u128::from(group.last_ms - group.first_ms + 1)) as u64
+        };
+        self.0.values().map(expired).sum()
+    }
+}

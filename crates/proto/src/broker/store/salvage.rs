@@ -1,0 +1,115 @@
+//! [`SalvagedLog`]: builds a replica anew from the summaries and the blocks that can still be read.
+
+use super::block::{Block, Record, Totals};
+use super::stored_log::StoredLog;
+use super::summary::{Head, Summary};
+use crate::broker::base::entry::Clock;
+use crate::broker::mail::store::{CellKey, UserAmounts};
+use crate::time::Time;
+use multibeam_wire::{Generation, Offset};
+use std::sync::Arc;
+
+/// A replica that is being copied into a new file.
+#[derive(Debug)]
+pub struct SalvagedLog {
+    summary: Summary,
+    cell_key: CellKey,
+    /// Some summaries are lost, so the heads and the last values have to be taken from the records.
+    lacks_summaries: bool,
+    messages: u64,
+}
+
+impl SalvagedLog {
+    /// Begins with a replica whose summaries were all read, and merged into `summary`. Also returns its unflushed blocks.
+    #[must_use]
+    pub fn complete(mut summary: Summary, mut log: StoredLog) -> (Self, Vec<Arc<Block>>) {
+        log.changes();
+        let blocks = log.begin_flush().map_or_else(Vec::new, |flush| {
+            summary.merge(flush.summary);
+            flush.blocks
+        });
+        summary.heads = log.heads;
+        (Self::new(summary, log.cell_key, false), blocks)
+    }
+
+    /// Begins with those summaries of a replica that could be read.
+    #[must_use]
+    pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
+        summary.header.generation = generation;
+        summary.has_evicted_producers = true;
+        Self::new(summary, cell_key, true)
+    }
+
+    fn new(mut summary: Summary, cell_key: CellKey, lacks_summaries: bool) -> Self {
+        summary.header.sweeps.bytes = 0;
+        summary.header.bytes_by_user = UserAmounts::default();
+        Self { summary, cell_key, lacks_summaries, messages: 0 }
+    }
+
+    /// The number of messages that were copied, including those whose commit was not stored yet.
+    #[must_use]
+    pub fn messages(&self) -> u64 {
+        self.messages + self.summary.header.tail.len() as u64
+    }
+
+    /// Returns the part of the next block after an offset, without the records that were purged or removed.
+    pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
+        let mut copy = Block::at(after);
+        for record in block.records().filter(|record| record.offset > after) {
+            if self.lacks_summaries {
+                self.restore_head(&record);
+            }
+            if self.summary.heads.get(record.topic).is_some_and(|head| record.offset > head.start) {
+                let user = self.cell_key.cells(record.properties.user());
+                self.summary.header.bytes_by_user.add(user, record.share_bytes());
+                self.messages += 1;
+                copy.push(&record);
+            }
+        }
+        copy.to = block.to;
+        copy.is_incomplete = block.is_incomplete;
+        self.summary.header.sweeps.bytes += copy.bytes() as u64;
+        copy
+    }
+
+    fn restore_head(&mut self, record: &Record<'_>) {
+        let creator = self.cell_key.cells(record.properties.user());
+        let known = self.summary.heads.get(record.topic).copied();
+        let mut head = known.unwrap_or(Head { creator, ..Head::default() });
+        if record.offset <= head.last {
+            return;
+        }
+        if record.properties.is_purge() {
+            head.start = head.start.max(record.prev);
+        }
+        if record.totals != Totals::UNKNOWN {
+            head.totals = record.totals;
+        }
+        head.last = record.offset;
+        head.time_ms = record.time_ms;
+        self.summary.heads.insert(record.topic.into(), head);
+        let entry = record.to_entry(Clock { now: Time(0), wall_ms: record.time_ms });
+        if entry.properties.is_last_value {
+            self.summary.values.insert(record.topic.into(), (record.offset, Arc::unwrap_or_clone(entry)));
+        }
+    }
+
+    /// The offset up to which the replica needs blocks, if they were found up to `found_to`.
+    #[must_use]
+    pub fn end(&self, found_to: Offset) -> Offset {
+        self.summary.header.commit.max(found_to)
+    }
+
+    /// The checkpoint of the replica, whose blocks end at `end`.
+    #[must_use]
+    pub fn into_checkpoint(mut self, end: Offset) -> Summary {
+        let header = &mut self.summary.header;
+        if end > header.commit {
+            header.commit = end;
+            header.tail.clear();
+            header.last_entry = None;
+        }
+        self.summary.trim(0, usize::MAX);
+        self.summary
+    }
+}

@@ -1,0 +1,92 @@
+//! [`Remains`]: reads the values of a damaged file, through its tree where that works, and otherwise from [`LoosePages`].
+
+use super::loose_pages::LoosePages;
+use crate::catalog::{self, Catalog};
+use crate::disk::Disk;
+use crate::error::{StorageError, catch_damage};
+use crate::read_only_disk::ReadOnlyDisk;
+use crate::tables::{self, BLOCKS, Key};
+use multibeam_proto::store::{Block, Summary};
+use multibeam_wire::Offset;
+use redb::{ReadOnlyDatabase, ReadTransaction, ReadableDatabase};
+use std::cell::OnceCell;
+use std::sync::Arc;
+
+pub(super) struct Remains {
+    disk: Arc<dyn Disk>,
+    /// `None` if the root of the file is damaged.
+    tree: Option<(ReadTransaction, ReadOnlyDatabase)>,
+    /// They are searched when the tree fails for the first time.
+    loose: OnceCell<LoosePages>,
+}
+
+/// Turns damage into `None`.
+fn unless_damaged<T>(result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    if let Err(StorageError::Damaged(_)) = result { Ok(None) } else { result.map(Some) }
+}
+
+impl Remains {
+    pub(super) fn open(disk: Arc<dyn Disk>, cache_bytes: usize) -> Result<Self, StorageError> {
+        let tree = catch_damage(|| {
+            let database = ReadOnlyDisk::open(Arc::clone(&disk), cache_bytes)?;
+            Ok((database.begin_read()?, database))
+        });
+        Ok(Self { disk, tree: unless_damaged(tree)?, loose: OnceCell::new() })
+    }
+
+    /// Returns the catalog, and whether it is certainly the latest one.
+    pub(super) fn catalog(&self) -> Result<(Catalog, bool), StorageError> {
+        if let Some(catalog) = self.in_tree(Catalog::read)? {
+            return Ok((catalog, true));
+        }
+        let versions: Vec<Catalog> = self.loose()?.documents(catalog::CATALOG_KEY)?;
+        let latest = versions.into_iter().max_by_key(|catalog| catalog.flushes);
+        latest
+            .map(|catalog| (catalog, false))
+            .ok_or_else(|| StorageError::damaged("its list of partitions is lost"))
+    }
+
+    pub(super) fn summary(&self, key: Key) -> Result<Option<Summary>, StorageError> {
+        match self.in_tree(|transaction| tables::read_document(transaction, key))? {
+            Some((summary, _)) => Ok(Some(summary)),
+            None => Ok(self.loose()?.documents(key)?.pop()),
+        }
+    }
+
+    /// The first readable block of a replica that ends after one offset and up to another.
+    pub(super) fn block(
+        &self,
+        number: u64,
+        after: Offset,
+        to: Offset,
+    ) -> Result<Option<Block>, StorageError> {
+        if after >= to {
+            return Ok(None);
+        }
+        let found = self.in_tree(|transaction| {
+            let blocks = transaction.open_table(BLOCKS)?;
+            let next = blocks.range((number, after.0 + 1)..(number + 1, 0))?.next().transpose()?;
+            Ok(next.and_then(|(key, value)| tables::decode::<Block>(key.value(), value.value())))
+        })?;
+        match found.flatten().filter(|block| block.from <= after && block.to > after) {
+            Some(block) => Ok(Some(block)),
+            None => Ok(self.loose()?.block(number, after, to)?),
+        }
+    }
+
+    fn in_tree<T>(
+        &self,
+        read: impl FnOnce(&ReadTransaction) -> Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let Some((transaction, _)) = &self.tree else { return Ok(None) };
+        unless_damaged(catch_damage(|| read(transaction)))
+    }
+
+    fn loose(&self) -> Result<&LoosePages, StorageError> {
+        if let Some(loose) = self.loose.get() {
+            return Ok(loose);
+        }
+        let found = LoosePages::find(Arc::clone(&self.disk))?;
+        Ok(self.loose.get_or_init(|| found))
+    }
+}
