@@ -398,7 +398,7 @@ pub enum Flood {
     HeldBodies,
     /// Messages with many keys, which the node copies into many inboxes.
     Inboxes,
-    /// Persistent MQTT sessions with new client ids and delayed wills, which it leaves behind.
+    /// Persistent MQTT sessions with new client ids and delayed wills, to which it never returns.
     Sessions,
     /// Subscriptions to all that it has stored, from the beginning.
     Histories,

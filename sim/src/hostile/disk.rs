@@ -57,7 +57,7 @@ pub(super) async fn read_histories(world: &Rc<World>, random: &mut Random) -> Op
     Some((raw, bytes))
 }
 
-/// Leaves sessions behind until one is refused.
+/// Opens persistent sessions and disconnects from them, until one is refused.
 pub(super) async fn leave_sessions(world: &World, random: &mut Random) -> Option<()> {
     let body = body(world);
     let expiry = encode_numbers(&[(Property::SessionExpiry, SESSION_S)]);
