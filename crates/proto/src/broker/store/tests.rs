@@ -263,6 +263,8 @@ impl Replicas {
         self.disk.flush();
         self.disk.sweep(self.retention, self.wall_ms());
         self.disk.log.evict_empty_topics();
+        // The disk may free an expired message before memory does, and then has an empty topic that memory has not.
+        self.has_evicted_topics |= self.disk.log.header.evicted_to > Offset(0);
     }
 
     fn is_retained(&self, offset: Offset) -> bool {
