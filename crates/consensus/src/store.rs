@@ -39,7 +39,7 @@ use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 /// Format of keys and values. Increase it with any change.
 const FORMAT: u8 = 2;
@@ -113,6 +113,8 @@ struct Inner {
     counted_writes: Mutex<u64>,
     /// The newest snapshot, cached to send the same bytes to each node.
     snapshot: Mutex<Option<StoredSnapshot>>,
+    /// The number of entries that the stored snapshot contains. Its receivers are also woken when the store fails.
+    snapshot_entries: watch::Sender<u64>,
     disk: Arc<dyn Disk>,
 }
 
@@ -181,6 +183,7 @@ impl Store {
                 counted_writes: Mutex::default(),
                 writes: Mutex::default(),
                 snapshot,
+                snapshot_entries: watch::Sender::new(0),
                 disk,
             }),
         };
@@ -188,7 +191,7 @@ impl Store {
         if is_new {
             store.inner.disk.keep().map_err(|error| StoreError::Open(error.to_string()))?;
         }
-        *lock(&store.inner.snapshot) = store.state("snapshot")?;
+        store.set_snapshot(store.state("snapshot")?);
         *lock(&store.inner.counted_writes) = store.state("writes")?.unwrap_or(0);
         Ok(store)
     }
@@ -251,7 +254,7 @@ impl Store {
             transaction.open_table(PROPERTIES)?.retain(|name, _| kept.contains(&name))?;
             Ok(())
         })?;
-        *lock(&self.inner.snapshot) = None;
+        self.set_snapshot(None);
         *lock(&self.inner.counted_writes) = 0;
         Ok(())
     }
@@ -306,6 +309,7 @@ impl Store {
     /// Records an error; the node has to stop.
     pub(crate) fn failed(&self, error: StoreError) -> StoreError {
         let _ = self.inner.fault.set(error.clone());
+        self.inner.snapshot_entries.send_modify(|_| ());
         error
     }
 

@@ -174,6 +174,8 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, to: LogId) -> Result<(), StorageError> {
+        // openraft purges the log while another task still stores the leader's snapshot. A crash between the two would leave neither.
+        self.0.await_snapshot(to.index).await.map_err(writing(ErrorSubject::Logs))?;
         let range = (Bound::Unbounded, Bound::Included(to.index));
         self.cut(range, Some(to)).await
     }

@@ -36,8 +36,25 @@ impl Store {
             transaction.open_table(STATE)?.insert("snapshot", bytes.as_slice())?;
             Ok(())
         })?;
-        *lock(&self.inner.snapshot) = Some(snapshot);
+        self.set_snapshot(Some(snapshot));
         Ok(())
+    }
+
+    /// Records which snapshot is on the disk.
+    pub(super) fn set_snapshot(&self, snapshot: Option<StoredSnapshot>) {
+        let count = |stored: &StoredSnapshot| stored.meta.last_log_id.map_or(0, |last| last.index + 1);
+        let contained = snapshot.as_ref().map(count);
+        *lock(&self.inner.snapshot) = snapshot;
+        self.inner
+            .snapshot_entries
+            .send_modify(|entries| *entries = contained.map_or(0, |it| it.max(*entries)));
+    }
+
+    /// Waits until the stored snapshot contains the entry at this index.
+    pub(super) async fn await_snapshot(&self, index: u64) -> Result<(), StoreError> {
+        let mut entries = self.inner.snapshot_entries.subscribe();
+        drop(entries.wait_for(|entries| *entries > index || self.fault().is_some()).await);
+        self.fault().cloned().map_or(Ok(()), Err)
     }
 }
 

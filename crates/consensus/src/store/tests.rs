@@ -58,6 +58,8 @@ impl StoreBuilder<Types, Log, Machine> for Builder {
     async fn build(&self) -> Result<((), Log, Machine), StorageError> {
         let store = Store::open(Memory::default()).unwrap();
         let machine = Machine::load(store.clone(), Arc::new(Published::default())).unwrap();
+        // The suite purges entries that are in no snapshot.
+        store.inner.snapshot_entries.send_replace(u64::MAX);
         Ok(((), Log(store), machine))
     }
 }
@@ -83,6 +85,22 @@ fn inverted_log_range_is_an_error() {
     let range = std::ops::Range { start: 5, end: 3 };
     block_on(Log(store.clone()).try_get_log_entries(range)).unwrap_err();
     assert!(store.fault().is_some());
+}
+
+#[test]
+fn log_is_not_purged_before_the_snapshot_is_stored() {
+    let store = Store::open(Memory::default()).unwrap();
+    let last = LogId::new(CommittedLeaderId::new(1, 1), 9);
+    let mut log = Log(store.clone());
+    block_on(async {
+        timeout(Duration::from_secs(1), log.purge(last)).await.unwrap_err();
+        assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, None);
+
+        let meta = SnapshotMeta { last_log_id: Some(last), ..Default::default() };
+        store.put_snapshot(StoredSnapshot { meta, metadata: Arc::default() }).unwrap();
+        log.purge(last).await.unwrap();
+        assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, Some(last));
+    });
 }
 
 #[test]
