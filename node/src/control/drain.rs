@@ -90,7 +90,8 @@ impl<P: Platform> Drain<P> {
         if self.base.metadata().members().len() > 1 && !self.base.is_isolated() {
             self.base.platform.timeout(ANNOUNCED_MAX, self.await_announcement(for_good)).await;
         }
-        let Some(until) = until else { return };
+        // Another node may have come back during the announcement.
+        let Some(until) = until.or_else(|| self.can_drain().then(|| self.begin_redirect())) else { return };
         while self.can_drain() {
             self.announce(for_good).await;
             let left @ Left { clients, leads, replicas } = self.left(false);
