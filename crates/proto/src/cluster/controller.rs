@@ -204,6 +204,7 @@ impl Controller {
             input,
             |node| leadership.fencing.is_leaving(node),
             &mut self.resignation,
+            self.observed.listening_since,
             now,
         ) {
             leadership.fencing.exclude(node, &input.metadata.members()[&node]);

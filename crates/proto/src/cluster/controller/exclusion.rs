@@ -169,15 +169,21 @@ impl Exclusion {
         })
     }
 
-    /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway.
+    /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway. `listening_since`: since when this node
+    /// has been running and hearing a majority.
     pub(super) fn choose(
         &mut self,
         input: &ControllerInput<'_>,
         is_leaving: impl Fn(NodeId) -> bool,
         resignation: &mut Resignation,
+        listening_since: Time,
         now: Time,
     ) -> Vec<NodeId> {
-        let links = self.broken_links(input, is_leaving, now);
+        let mut links = self.broken_links(input, is_leaving, now);
+        // If this node has stood still or was cut off, its peers need time to open their links again and to withdraw their reports.
+        if now.since(listening_since) < report_lifetime(input) {
+            links.retain(|(_, to)| *to != input.own.node);
+        }
         // A controller that is cut off would take all others for the faulty ones, and fence them once it is back.
         if links.is_empty()
             || !input.raft.voters.majority(|voter| input.is_alive(voter, now))
