@@ -223,7 +223,13 @@ impl<'a> Broker<'a> {
         } else if let Start::UnorderedGroup(name) = start {
             self.0.join_group(id, subscription, request, name, topic, GroupOrder::Unordered)
         } else {
-            self.0.subscriptions().parts(subscribe, cursors).and_then(|parts| {
+            let parts = self.0.subscriptions().parts(subscribe, cursors);
+            if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {
+                // Clients give up a subscription that is refused, but resume it after a reconnect.
+                self.close(id, CloseCode::TopicsMoved);
+                return request;
+            }
+            parts.and_then(|parts| {
                 self.0.clients().check_subscribe(id, subscription, topic)?;
                 if !id.is_internal() && !self.may_add(id, parts.len()) {
                     return Err(ErrorCode::SubscriptionsMax);

@@ -30,6 +30,9 @@ use std::collections::BTreeMap;
 /// How far the clock that has stamped a message may be ahead of the one that has numbered a later generation.
 const CLOCK_MARGIN_MS: u64 = 1000;
 
+/// A node learns of a change of the classes within this time, or notices that it is isolated.
+const CLASSES_DELAY_MAX_MS: u64 = 60_000;
+
 /// One topic log of a subscription, and where the subscription starts in it.
 pub(crate) struct Part {
     name: TopicLogName,
@@ -98,8 +101,23 @@ fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool 
     has_predecessor && time_ms < log.generation().0 + margin_ms && !mutations::on(Mutation::OpeningGapOmitted)
 }
 
+/// Whether a cursor in a partition that this node does not know comes from a node that has later classes.
+///
+/// A generation is the epoch in which it began. The limit in time keeps the cursor of another cluster from being refused for ever.
+fn is_from_later_classes(cursor: &Cursor, turn: &Turn) -> bool {
+    let began_ms = cursor.position.generation.0;
+    let routes = turn.routes();
+    routes.members.len() > 1
+        && began_ms > routes.epoch
+        && began_ms.abs_diff(turn.wall_ms(turn.now)) < CLASSES_DELAY_MAX_MS
+}
+
 impl Subscriptions<'_> {
     /// The topic logs of a subscription without a group. `earlier` has the cursors that have come before those of the request.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Offline`] if the client has seen later classes than this node. It would otherwise lose its positions in the new
+    /// partitions, and get their messages again.
     pub(crate) fn parts(
         &self,
         subscribe: &Subscribe<'_>,
@@ -114,6 +132,10 @@ impl Subscriptions<'_> {
         let cursors = earlier.iter().copied().chain(last_cursors.iter().flat_map(Cursors::iter));
         let cursors: BTreeMap<u32, Cursor> = cursors.map(|cursor| (cursor.partition, cursor)).collect();
         let filter = TopicFilter::has_wildcard(subscribe.topic);
+        let is_unknown = |cursor: &Cursor| !partitions.contains(&PartitionId::from_number(cursor.partition));
+        if filter && cursors.values().any(|it| is_from_later_classes(it, self.turn) && is_unknown(it)) {
+            return Err(ErrorCode::Offline);
+        }
         // A long name is shared with the log of its topic.
         let known = self.logs.find_topic(subscribe.topic);
         let text = known.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
