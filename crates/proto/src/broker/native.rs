@@ -29,7 +29,7 @@ use std::ops::Index;
 use std::time::Duration;
 
 /// Time to send the answer to a publish that has reached its deadline, if the client has already closed its sending direction.
-const LAST_ANSWER_MAX: Duration = Duration::from_millis(250);
+const LAST_ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// The state that [`Native`] works on. Indexing by the slot of a client gives its session.
 #[derive(Debug, Default)]
