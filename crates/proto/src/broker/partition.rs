@@ -270,9 +270,11 @@ impl PartitionsState {
             + self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum::<usize>()
     }
 
-    /// The size of the messages from other nodes that wait for the disk.
-    pub(crate) const fn unsynced_bytes(&self) -> usize {
+    /// The size of the messages from other nodes that wait for the disk or for their commit. One that waits for both counts twice.
+    pub(crate) fn unsynced_bytes(&self) -> usize {
+        let followers = self.replicas().filter(|(_, replication)| replication.leader_epoch().is_none());
         self.storage.received_bytes()
+            + followers.map(|(_, replication)| replication.tail_bytes()).sum::<usize>()
     }
 
     pub(crate) fn dedup_bytes(&self) -> usize {

@@ -92,7 +92,7 @@ pub struct Memory {
     /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without a result, and pages that
     /// are not sent yet.
     pub in_transit: usize,
-    /// Messages from other nodes that wait for the disk, see [`ShardConfig::unsynced_bytes_max`].
+    /// Messages from other nodes that wait for the disk or for their commit, see [`ShardConfig::unsynced_bytes_max`].
     pub unsynced: usize,
     pub budget: usize,
 }

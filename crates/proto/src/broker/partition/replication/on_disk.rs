@@ -230,6 +230,11 @@ impl Replication {
         }
     }
 
+    /// The size of the entries that are not committed yet.
+    pub(crate) const fn tail_bytes(&self) -> usize {
+        self.tail_bytes
+    }
+
     /// The size of the entries and chunks that wait for the disk.
     pub(crate) fn unsynced_bytes(&self) -> usize {
         self.disk.as_ref().map_or(0, |disk| disk.unsynced_bytes())
