@@ -28,7 +28,7 @@ use std::time::Duration;
 /// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// A user with at most this many bytes waiting in a partition on disk is not refused when memory is short.
+/// A user with at most this many bytes waiting in a partition is not refused when memory is short.
 const SPARED_BYTES: usize = 128 << 10;
 
 /// A partition that waits for something overdue is checked again after this time.
@@ -75,7 +75,8 @@ impl Partitions<'_> {
         // Those for another node that leads are sent at the end of the turn.
         let is_full = self.has_too_many_publishes()
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition))
-            && !self.is_next_spared(partition);
+            && !self.is_next_spared(partition, leads);
+        let work_before = self.turn.work;
         match if leads { self.append(partition, attempt, now) } else { Ok(None) } {
             Ok(Some(offset)) => {
                 self.state.known(partition).progressed(
@@ -93,15 +94,19 @@ impl Partitions<'_> {
                     if is_stalled { ErrorCode::DiskStalled } else { ErrorCode::Offline },
                 )
             }
-            Ok(None) => Advance::Waits { leads },
+            Ok(None) => {
+                // The same attempt is made in each turn. If it could use up the turn, the commits would never count as done.
+                self.turn.work = work_before;
+                Advance::Waits { leads }
+            }
             Err(code) => self.refuse_waiting(partition, code),
         }
     }
 
-    /// Whether the next waiting publish may wait for the disk although memory is short, because its user has little in the partition. The
-    /// windows of users bound that memory, see `DiskWindows`.
-    fn is_next_spared(&mut self, partition: PartitionId) -> bool {
-        self.turn.is_on_disk(partition.class)
+    /// Whether the next waiting publish may wait although memory is short, because its user has little in the partition. On disk, the
+    /// windows of users bound that memory, see `DiskWindows`. In memory it waits only for space in the tail of this leader.
+    fn is_next_spared(&mut self, partition: PartitionId, leads: bool) -> bool {
+        (leads || self.turn.is_on_disk(partition.class))
             && !self.state.known(partition).has_next_user_more_than(SPARED_BYTES)
             && !mutations::on(Mutation::DiskWindowUnlimited)
     }

@@ -1,6 +1,8 @@
 //! Publishes that wait for a leader, and commits.
 
 use super::*;
+use crate::broker::base::entry::Properties;
+use crate::broker::base::identity::UserId;
 use crate::broker::mail::command::PublishRequest;
 
 fn publish(number: u64) -> (ShardId, ShardCommand) {
@@ -88,4 +90,30 @@ fn publish_that_the_leader_does_not_answer_holds_no_reply_slot_for_long() {
     let link = (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) });
     assert!(!is_freed(vec![link, publish(1)], 0) && !is_freed(Vec::new(), 19));
     assert!(is_freed(Vec::new(), 20));
+}
+
+#[test]
+fn small_user_waits_for_the_tail_while_a_flood_is_refused() {
+    let routes = routes(1, 1, [(partition().0, PartitionInfo::of_two([1, 2].map(replica)))]);
+    let mut shard = shard(ShardConfig { messages_bytes_max: 16 << 20, ..config() }, Arc::clone(&routes));
+    shard.command(RUNTIME, ShardCommand::Routes(routes), NOW);
+    let publish_of = |user, number| {
+        let properties = Properties { user: UserId::new(user), ..Properties::default() };
+        let topic = topic().into();
+        let request =
+            PublishRequest { number, topic, properties, body: vec![0; 60_000], ..Default::default() };
+        (READER, ShardCommand::Publish(Box::new(request)))
+    };
+    // The replica does not answer, so the tail is full before the small user's publish is the next one.
+    let commands = (1..=200).map(|number| publish_of(if number == 30 { 2 } else { 1 }, number)).collect();
+    let mut answers = turn(&mut shard, commands, 1000, NOW);
+    (0..10).for_each(|_| answers.extend(turn(&mut shard, Vec::new(), 1000, NOW)));
+    let refused = answers.into_iter().filter_map(|(_, command)| match command {
+        Command::Shard(ShardCommand::Published(request) | ShardCommand::PublishedLate(request)) => {
+            request.results[0].is_err().then_some(request.number)
+        }
+        _ => None,
+    });
+    let refused: Vec<_> = refused.collect();
+    assert!(refused.contains(&29) && !refused.contains(&30), "{refused:?} were refused");
 }
