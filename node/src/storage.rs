@@ -207,9 +207,11 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             let (shards, writes) = self.writes.drain(..).unzip();
             self.waiting_since = None;
             self.writing_since = Some(now);
-            self.storage
-                .journal
-                .run(self.job(move |store| store.write(writes).map(|()| Done::Written(shards))));
+            self.storage.journal.run(self.job(move |store| {
+                store.write(writes)?;
+                store.store_new_classes()?;
+                Ok(Done::Written(shards))
+            }));
         }
         if self.next_maintenance().is_some_and(|at| at <= now) {
             self.is_maintaining = true;

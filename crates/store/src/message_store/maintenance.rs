@@ -55,6 +55,19 @@ impl MessageStore {
         Ok(())
     }
 
+    /// Flushes the journal if the last write has brought other classes. The journal does not have them, and a salvage without the
+    /// cluster's metadata needs them for each message that was acknowledged.
+    ///
+    /// # Errors
+    /// See [`StorageError`].
+    pub fn store_new_classes(&self) -> Result<(), StorageError> {
+        let state = lock(&self.state);
+        let classes = state.context.as_ref().map(|context| &context.classes);
+        let is_due = classes != state.stored_classes.as_ref() && classes.is_some() && state.can_flush();
+        drop(state);
+        if is_due { self.flush_now(&mut lock(&self.catalog)).map(drop) } else { Ok(()) }
+    }
+
     /// Replaces the reserve and the limits of topics by those of `settings`.
     pub fn set_limits(&self, settings: &StoreSettings) {
         let mut state = lock(&self.state);
@@ -357,6 +370,7 @@ impl MessageStore {
             }
         }
         state.flushed = catalog.flushed;
+        state.stored_classes = catalog.classes.clone().map(|(_, classes)| classes);
         state.unflushed_bytes -= batch_bytes;
         state.summary_bytes = catalog.replicas.values().map(|listed| listed.bytes() as u64).sum();
         state.metrics.flushes += 1;

@@ -9,7 +9,7 @@ use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
     Change, Context, Damage, RefusedUsers, Space, StoreStatus, StoredLog, TopicAmounts, TopicUsage,
 };
-use multibeam_proto::{PartitionId, Time};
+use multibeam_proto::{ClassSet, PartitionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -68,6 +68,8 @@ pub(super) struct State {
     pub(super) journal_bytes_max: usize,
     /// The newest context that a shard has sent.
     pub(super) context: Option<Context>,
+    /// The classes that the last flush has stored.
+    pub(super) stored_classes: Option<Arc<ClassSet>>,
     pub(super) repairs: BTreeMap<Damage, SnapshotChunk>,
     pub(super) status: Arc<StoreStatus>,
     pub(super) metrics: StoreMetrics,
@@ -97,6 +99,7 @@ impl State {
             status: Arc::new(StoreStatus { cell_key, ..StoreStatus::default() }),
             flushed,
             horizon: Horizon::new(catalog.horizon),
+            stored_classes: catalog.classes.clone().map(|(_, classes)| classes),
             ..Self::default()
         }
     }
