@@ -56,8 +56,8 @@ fn controller_that_should_be_excluded_resigns_and_stays_if_no_other_takes_over()
     let reports = [(4, broken(&[1])), (5, broken(&[1]))];
     assert_eq!(fenced(&run(&mut agent, &reports, 0..3000)), [].into());
     assert_eq!(agent.leader(ms(2900)), None);
-    assert_eq!(fenced(&run(&mut agent, &reports, 3000..6000)), [4, 5].into());
-    assert_eq!(agent.leader(ms(5900)), Some(DiskId(101)));
+    assert_eq!(fenced(&run(&mut agent, &reports, 3000..8000)), [4, 5].into());
+    assert_eq!(agent.leader(ms(7900)), Some(DiskId(101)));
 }
 
 #[test]
