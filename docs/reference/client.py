@@ -5,7 +5,7 @@
 import argparse, io, math, os, pathlib, random, select, socket, struct, sys, time
 
 DATA, HEARTBEAT, ACK, _, HELLO, WELCOME, SUBSCRIBE, SUBSCRIBED, _, GAP, ERROR, GOAWAY, REJECT, BYE = range(14)
-TOKEN, AUTHORIZED, UNSUBSCRIBED, FEATURE_TOKEN = 16, 17, 24, 8
+TOKEN, AUTHORIZED, UNSUBSCRIBED, BODY, FEATURE_TOKEN = 16, 17, 24, 25, 8
 REASONS = ["", "overflow", "generation", "uncertain", "conflated", "expired"]
 HEADER = struct.Struct(">HBBIIHH")  # magic, version, type, seq, ack_seq, window, length of the payload
 UNIT, WINDOW = 10, 256  # the node may have 256 units of 2 ** 10 bytes in flight
@@ -47,7 +47,7 @@ class Client:
         self.socket = socket.create_connection(server.rsplit(":", 1), timeout=5)
         self.input, self.heard_at, self.interval, self.renew_at = b"", time.monotonic(), 5, math.inf
         self.seq, self.received, self.owed = 0, 0, 0  # last frame sent; last one received; credit to acknowledge
-        self.requests, self.window, self.requests_max, self.channels = {}, 0, 0, {}
+        self.requests, self.window, self.requests_max, self.channels, self.pieces = {}, 0, 0, {}, b""
         self.send(HELLO, varints(FEATURE_TOKEN, UNIT) + self.producer + string("client.py") + varints(0) + self.token())
         for subscription, (topic, cursor) in enumerate(zip(self.topics, self.cursors)):
             start = varints(2, *list(cursor.values())[0]) if cursor else varints(0)  # after the cursor, or new messages
@@ -125,7 +125,10 @@ class Client:
             if [generation, offset - distance] > cursor[partition]:
                 print(topic, "earlier messages were", "conflated" if flags & 1 else "lost without notice")
             cursor[partition] = [generation, offset]
-            print(topic, f"{generation}:{offset}", payload.read().decode(errors="replace"), flush=True)
+            print(topic, f"{generation}:{offset}", (self.pieces + payload.read()).decode(errors="replace"), flush=True)
+            self.owed, self.pieces = self.owed + len(self.pieces), b""
+        elif kind == BODY:  # a piece of the next message
+            self.pieces += payload.read()
         elif kind == GAP:
             channel, _, _, generation, offset, reason = read_varints(payload, 6)
             topic, cursor, partition = self.channels[channel]

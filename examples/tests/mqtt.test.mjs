@@ -18,4 +18,6 @@ follow("docs/guide/mqtt.md", { examples: "mqtt" }, async (reader) => {
   await reader.run("--will-topic", { status: 137, isShown: false });
   await subscriber.shows();
   await reader.run("multibeam why", { isShown: false });
+  await reader.run("multibeam sessions panel", { isShown: false });
+  await reader.run("multibeam sessions delete", { isShown: false });
 });

@@ -16,11 +16,13 @@ mod key_help;
 mod keys;
 mod layers;
 mod limits;
+mod listeners;
 mod loop_limits;
 mod pem;
 mod reload;
 mod self_signed;
 mod transports;
+mod users;
 
 pub use auth::Auth;
 pub use backend::Backend;
@@ -34,12 +36,16 @@ pub use key_help::{auth_settings, general_settings, tls_settings, websocket_sett
 pub use keys::{Key, keys};
 pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
+pub(crate) use listeners::LISTENERS_MAX;
+pub use listeners::Listener;
 pub use loop_limits::LoopLimits;
 pub use multibeam_transport::{Network, NetworkError};
 pub(crate) use pem::{Pem, read_pem};
 pub use reload::{Change, Reload};
 pub use self_signed::self_signed;
 pub use transports::{CertificateSource, TlsSettings};
+pub use users::UserFiles;
+pub(crate) use users::Users;
 
 use multibeam_proto::ShardConfig;
 use multibeam_proto::monitoring::WatchdogSettings;
@@ -62,9 +68,12 @@ pub const TRUSTED_PROXIES_MAX: usize = 64;
 /// Where the memory of the machine is unknown.
 const MESSAGES_BYTES_DEFAULT: usize = 1 << 30;
 const VALUES_BYTES_DEFAULT: usize = 128 << 20;
-/// Least memory for messages of a shard: the last message of 16 topics, whatever its length. With less,
+/// Least memory for messages of a shard: the last message of 16 topics, if each fits into a frame. With less,
 /// topics would evict each other's only message.
 pub const MESSAGES_BYTES_PER_SHARD_MIN: usize = 16 * 64 * 1024;
+
+/// A message may take one part in this many of the memory for messages of a shard.
+const LONGEST_MESSAGE_PART: usize = 8;
 
 const _: () = assert!(MESSAGES_BYTES_PER_SHARD_MIN > 16 * BODY_BYTES_MAX);
 const _: () = assert!(MESSAGES_BYTES_DEFAULT / *SHARDS.end() >= MESSAGES_BYTES_PER_SHARD_MIN);
@@ -74,6 +83,8 @@ const _: () = assert!(MESSAGES_BYTES_DEFAULT / *SHARDS.end() >= MESSAGES_BYTES_P
 pub struct NodeConfig {
     /// Client address. With port 0 the system chooses the port.
     pub listen: SocketAddr,
+    /// Further client addresses.
+    pub listeners: Vec<Listener>,
     /// Address of the admin server and the HTTP API; a loopback address unless there are keys for tokens.
     pub admin: SocketAddr,
     /// A further address that serves only the HTTP API and the health checks.
@@ -157,6 +168,12 @@ pub enum ConfigError {
         shards * MESSAGES_BYTES_PER_SHARD_MIN
     )]
     MessagesTooFew { shards: usize, bytes: usize },
+    #[error(
+        "message_bytes_max = {message_bytes} is too large for the memory of {shards} shards; set \
+         messages_bytes_max to at least {}, or use fewer shards",
+        shards * message_bytes * LONGEST_MESSAGE_PART
+    )]
+    MessageTooLarge { shards: usize, message_bytes: usize },
     /// Settings of the section `[cluster]` contradict each other.
     #[error("{0}")]
     Cluster(String),
@@ -207,6 +224,7 @@ impl NodeConfig {
         }
         config.check()?;
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
+        config.shard.message_bytes_max = config.shard.message_bytes_max.min(config.longest_storable());
         config.shard.values_bytes_max = config.values_bytes_max / config.shards;
         config.shard.users_bytes_max = config.users_bytes_max / config.shards;
         config.shard.topics_bytes_max = config.topics_bytes_max / config.shards;
@@ -216,12 +234,21 @@ impl NodeConfig {
         Ok(config)
     }
 
+    /// The longest message that fits twice into each budget of a shard.
+    const fn longest_storable(&self) -> usize {
+        self.messages_bytes_max / self.shards / LONGEST_MESSAGE_PART
+    }
+
     /// Checks what depends on several settings.
     fn check(&self) -> Result<(), ConfigError> {
         let shards = self.shards;
         let bytes = self.messages_bytes_max;
         if bytes / shards < MESSAGES_BYTES_PER_SHARD_MIN {
             return Err(ConfigError::MessagesTooFew { shards, bytes });
+        }
+        let message_bytes = self.shard.message_bytes_max;
+        if self.sources.contains_key("limits.message_bytes_max") && message_bytes > self.longest_storable() {
+            return Err(ConfigError::MessageTooLarge { shards, message_bytes });
         }
         if self.cluster.is_configured()
             && self.cluster.announce_nodes
@@ -246,6 +273,7 @@ impl NodeConfig {
             listen: LISTEN_DEFAULT,
             admin: ADMIN_DEFAULT,
             api: None,
+            listeners: Vec::new(),
             shards: shards_default(),
             data_dir,
             ring_commands: 256,

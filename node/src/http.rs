@@ -23,6 +23,7 @@ mod problem;
 mod recovery;
 mod reload;
 mod server;
+mod sessions;
 mod shares;
 mod subscriptions;
 mod timeseries;
@@ -103,6 +104,8 @@ const INDEX: &str = "Multibeam node
                     nodes, like 'multibeam classes apply'; ?discard=true allows discarding messages on disk
 /groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
                     DELETE ?group=…&topic=…: delete the progress of one, like 'multibeam groups delete'
+/sessions           GET ?prefix=…&after=…: the persistent MQTT sessions, like 'multibeam sessions';
+                    DELETE ?session=…: delete one by its name or id, like 'multibeam sessions delete'
 /publish            POST {\"topic\": \"$notice.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
 ";
 
@@ -134,6 +137,8 @@ pub struct Admin {
     pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
     /// Why the node is stuck, if the watchdog has found that it is.
     pub(crate) stuck: Arc<Mutex<Option<String>>>,
+    /// The longest body that a caller may publish.
+    pub message_bytes_max: usize,
     /// The server has a loopback address.
     pub is_local: bool,
     /// For the expiry of tokens.
@@ -258,6 +263,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/alerts", get(alerts::list))
         .route("/timeseries", get(timeseries::list))
         .route("/groups", get(groups::list))
+        .route("/sessions", get(sessions::list))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
         .route_layer(middleware::from_fn_with_state(
@@ -275,6 +281,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route("/backup", post(backup::manifest))
         .route("/classes", post(change::apply_classes))
         .route("/groups", delete(groups::delete))
+        .route("/sessions", delete(sessions::delete))
         .route("/publish", post(notice::publish))
         .route("/reload", post(reload::reload))
         .route_layer(middleware::from_fn(origin::check_command))

@@ -22,6 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 pub struct ShardsSetup {
     /// Client address. With port 0 the system chooses one port for all shards.
     pub listen: SocketAddr,
+    /// Further client addresses.
+    pub further_listeners: Vec<SocketAddr>,
     /// Number of shards.
     pub shards: usize,
     /// Commands that one thread may have waiting in the ring of another.

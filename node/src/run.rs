@@ -140,7 +140,7 @@ pub async fn run<P: Platform>(
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
     let shards = control.clone();
     let watched = MonitorSetup {
-        listening,
+        listening: std::iter::once(listening).chain(config.listeners.iter().map(|it| it.address)).collect(),
         ask: Box::new(move |query| Box::pin(shards.ask(query))),
         metrics: Arc::clone(&metrics),
         settings: settings.clone(),
@@ -184,6 +184,7 @@ pub async fn run<P: Platform>(
         checked: Arc::default(),
         probed: Arc::default(),
         stuck: Arc::default(),
+        message_bytes_max: config.shard.message_bytes_max,
         is_local: admin.ip().is_loopback(),
         clock: platform.certificate_clock(),
         lease,
@@ -307,6 +308,7 @@ async fn start<P: Platform>(
     let shards = shard_count(config);
     let setup = ShardsSetup {
         listen: config.listen,
+        further_listeners: config.listeners.iter().map(|listener| listener.address).collect(),
         shards: config.shards,
         ring_commands: config.ring_commands,
         ring_replies: config.shard.ring_replies,

@@ -26,7 +26,7 @@ struct EpollRig {
 impl EpollRig {
     fn new() -> Self {
         let (address, mut listeners) = listen_shards("127.0.0.1:0".parse().unwrap(), 1).unwrap();
-        let sockets = ShardSockets::open(listeners.pop().unwrap(), usize::MAX).unwrap();
+        let sockets = ShardSockets::open(vec![listeners.pop().unwrap()], usize::MAX).unwrap();
         let Mailboxes { shards: mut mailboxes, runtime: other, .. } =
             Mailboxes::new(vec![sockets.doorbell()], 3, 3);
         let kernel = EpollKernel::new(EpollIo::new(sockets), mailboxes.pop().unwrap());

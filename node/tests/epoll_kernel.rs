@@ -47,7 +47,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Self {
         let (address, mut listeners) = listen_shards("127.0.0.1:0".parse().unwrap(), 1).unwrap();
-        let sockets = ShardSockets::open(listeners.pop().unwrap(), usize::MAX).unwrap();
+        let sockets = ShardSockets::open(vec![listeners.pop().unwrap()], usize::MAX).unwrap();
         Self { kernel: EpollKernel::new(EpollIo::new(sockets), NoMailbox), address }
     }
 
@@ -266,7 +266,7 @@ fn sends_of_a_batch_are_independent() {
 #[test]
 fn doorbell_wakes_before_and_during_a_wait() {
     let (address, mut listeners) = listen_shards("127.0.0.1:0".parse().unwrap(), 1).unwrap();
-    let sockets = ShardSockets::open(listeners.pop().unwrap(), usize::MAX).unwrap();
+    let sockets = ShardSockets::open(vec![listeners.pop().unwrap()], usize::MAX).unwrap();
     let doorbell = sockets.doorbell();
     let mut fixture = Fixture { kernel: EpollKernel::new(EpollIo::new(sockets), NoMailbox), address };
     // Before the wait, repeatedly, although the counter is never read.
@@ -281,7 +281,7 @@ fn doorbell_wakes_before_and_during_a_wait() {
     let ringer = doorbell.clone();
     let sleeper = std::thread::spawn(move || {
         let (_, mut listeners) = listen_shards("127.0.0.1:0".parse().unwrap(), 1).unwrap();
-        let sockets = ShardSockets::open(listeners.pop().unwrap(), usize::MAX).unwrap();
+        let sockets = ShardSockets::open(vec![listeners.pop().unwrap()], usize::MAX).unwrap();
         ready_in.send(sockets.doorbell()).unwrap();
         let mut kernel = EpollKernel::new(EpollIo::new(sockets), NoMailbox);
         kernel.wait(None).unwrap();
@@ -390,7 +390,7 @@ fn connections_wait_while_there_is_no_descriptor() {
 fn deferred_connection_is_accepted_with_its_first_bytes() {
     let (address, mut listeners) = listen_shards("127.0.0.1:0".parse().unwrap(), 1).unwrap();
     defer_accept(&listeners[0]).unwrap();
-    let sockets = ShardSockets::open(listeners.pop().unwrap(), usize::MAX).unwrap();
+    let sockets = ShardSockets::open(vec![listeners.pop().unwrap()], usize::MAX).unwrap();
     let mut fixture = Fixture { kernel: EpollKernel::new(EpollIo::new(sockets), NoMailbox), address };
     let _silent = TcpStream::connect(address).unwrap();
     let mut speaking = TcpStream::connect(address).unwrap();

@@ -19,6 +19,7 @@ pub mod kind {
     pub const PING: u8 = 18;
     pub const PARTS: u8 = 21;
     pub const UNSUBSCRIBED: u8 = 24;
+    pub const BODY: u8 = 25;
 }
 
 const MAGIC: [u8; 2] = [0x4d, 0x42];
@@ -34,6 +35,7 @@ pub struct Frame {
     pub ack: u32,
     /// In window units.
     pub window: u16,
+    /// That of a DATA frame ends with the pieces that have come before it in BODY frames.
     pub payload: Vec<u8>,
 }
 
@@ -81,6 +83,8 @@ pub struct FrameReader {
     /// Offset of `bytes` in the stream.
     start: u64,
     last: Frame,
+    /// The pieces for the next DATA frame.
+    pieces: Vec<u8>,
     invalid: bool,
 }
 
@@ -104,6 +108,11 @@ impl FrameReader {
                 Some(Ok((mut frame, bytes))) => {
                     frame.start = self.start + used as u64;
                     used += bytes;
+                    match frame.kind {
+                        kind::BODY => self.pieces.extend_from_slice(&frame.payload),
+                        kind::DATA => frame.payload.extend(std::mem::take(&mut self.pieces)),
+                        _ => {}
+                    }
                     on(&frame);
                     self.last = Frame { payload: Vec::new(), ..frame };
                 }
@@ -124,7 +133,7 @@ impl FrameReader {
 fn next(bytes: &[u8], last: &Frame) -> Option<Result<(Frame, usize), ()>> {
     let (mut frame, start, len) =
         if *bytes.first()? == MAGIC[0] { fixed(bytes)? } else { compact(bytes, last)? };
-    if frame.kind > kind::UNSUBSCRIBED {
+    if frame.kind > kind::BODY {
         return Some(Err(()));
     }
     let end = start + usize::try_from(len).ok().filter(|len| *len <= usize::from(u16::MAX))?;

@@ -156,6 +156,9 @@ pub struct PublisherPlan {
     pub burst: u64,
     /// Longest body.
     pub body_bytes: usize,
+    /// Share of messages with about the size of a frame or more, in percent. They are not limited by `body_bytes`.
+    #[serde(default)]
+    pub large_percent: u64,
     /// Share of publishes with several keys, in percent, where the topics permit it.
     pub many_percent: u64,
     /// Share of publishes with a time to live, in percent.

@@ -60,7 +60,13 @@ impl SimRig {
             let (world, mailbox) = (Rc::clone(&node), Rc::clone(&node_mailbox));
             async move {
                 let listen = "0.0.0.0:7400".parse()?;
-                let setup = ShardsSetup { listen, shards: 1, ring_commands: 3, ring_replies: 3 };
+                let setup = ShardsSetup {
+                    listen,
+                    further_listeners: Vec::new(),
+                    shards: 1,
+                    ring_commands: 3,
+                    ring_replies: 3,
+                };
                 let started =
                     SimPlatform::new(&world, 0).start_shards(&setup, |_, kernel| idle(kernel)).await?;
                 *mailbox.borrow_mut() = Some(started.mailbox);

@@ -159,7 +159,8 @@ test("numbers and limits match the tables of the protocol document", () => {
   const documented = new Map(table("What | At most"));
   const limitsByRow = {
     "payload of a frame": limits.PAYLOAD_BYTES_MAX,
-    "body of a message": limits.BODY_BYTES_MAX,
+    "body of a message": limits.MESSAGE_BYTES_MAX,
+    "body and headers in one DATA; piece in BODY": limits.BODY_BYTES_MAX,
     "headers of a message": limits.HEADERS_BYTES_MAX,
     "headers of a publish (count)": limits.HEADERS_MAX,
     "name of a header": limits.HEADER_NAME_BYTES_MAX,

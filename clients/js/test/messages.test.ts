@@ -103,7 +103,7 @@ test("headers are checked before a publish is sent", OPTIONS, async (t) => {
   for (const name of ["", "$a", "a b", "ö", "a\n", "n".repeat(65)]) await check("invalid", { [name]: "" });
   const twice = ["1", "2"].map((value) => ["a", value]);
   for (const headers of [many(33), { a: "x".repeat(4093) }, { a: 1 }, twice]) await check("invalid", headers);
-  await check("invalid", { a: "b" }, 65_021);
+  await check("invalid", { a: "b" }, (16 << 20) + 1);
   // A valid publish waits for a connection until its deadline.
   for (const headers of [many(32), { a: "x".repeat(4092) }, { ["n".repeat(64)]: "", a$: "" }])
     await check("timed_out", headers);

@@ -258,7 +258,7 @@ test("single node", OPTIONS, async (t) => {
     await t.test(`longest messages pass ${scheme}:`, async (t) => {
       const client = open(t, url, { WebSocket: webSocketClass(ca).WebSocket });
       const files = await subscribed(client, "long.topic");
-      const body = Uint8Array.from({ length: 65_024 }, (_, at) => at % 251);
+      const body = Uint8Array.from({ length: 1 << 20 }, (_, at) => at % 251);
       await Promise.all([client.publish("long.topic", body), client.publish("long.topic", body)]);
       assert.deepEqual([(await nextMessage(files)).body, (await nextMessage(files)).body], [body, body]);
     });

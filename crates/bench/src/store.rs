@@ -174,7 +174,7 @@ fn next_batch(
             number,
             topic: topic.as_str().into(),
             time_ms,
-            body: vec![b'x'; args.size],
+            body: vec![b'x'; args.size].into(),
             ..Entry::default()
         };
         entries.entry(context.classes.partition_of(&topic)).or_default().push(Arc::new(entry));

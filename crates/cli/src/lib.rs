@@ -27,6 +27,7 @@ mod purge;
 mod ready;
 mod salvage;
 mod serve;
+mod sessions;
 mod settings;
 pub mod stop;
 mod subscribe;
@@ -94,6 +95,8 @@ enum Command {
     Classes(classes::ClassesArgs),
     /// List consumer groups with their members and lag, or delete one.
     Groups(groups::GroupsArgs),
+    /// List the persistent MQTT sessions with their unread messages, or delete one.
+    Sessions(sessions::SessionsArgs),
     /// Create, inspect, repair and restore a cluster, and remove nodes from it.
     Cluster(cluster::ClusterArgs),
     /// Save the messages on disk of a running node, with the topic classes and revocations.
@@ -188,6 +191,7 @@ pub fn run() -> ExitCode {
         Some(Command::Token(args)) => token::token(args),
         Some(Command::Classes(args)) => classes::classes(&args),
         Some(Command::Groups(args)) => groups::groups(&args),
+        Some(Command::Sessions(args)) => sessions::sessions(&args),
         Some(Command::Cluster(args)) => cluster::cluster(&args),
         Some(Command::Dev(args)) => dev::dev(&args),
         Some(Command::Bench(args)) => bench::bench(&args),

@@ -167,6 +167,7 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let links =
         if links == multibeam_node::run::NO_LINKS { String::new() } else { format!("  links    {links}\n") };
     let api = config.api.map(|api| format!("  api      http://{}\n", reachable(api))).unwrap_or_default();
+    let further: String = config.listeners.iter().map(|it| format!("  listener {}\n", it.address)).collect();
     let server = reachable(*listening);
     let server = if server == LISTEN_DEFAULT { String::new() } else { format!(" --server {server}") };
     let command = command_name();
@@ -183,7 +184,7 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
         "multibeam {} is running with {shards} {}\n  \
            clients  {listening} (TCP or WebSocket{transports})\n  \
            admin    http://{admin} (/healthz, /readyz, /metrics, /v1/openapi.json)\n\
-         {api}{links}  \
+         {further}{api}{links}  \
            data     {}\n\
          to try it, open http://{admin}/ in a browser, or run each of these in its own terminal:\n  \
            {command} sub alarm.fire{server}{ca}\n  \

@@ -72,7 +72,7 @@ fn short(value: &Value) -> String {
 
 fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
     let NodeConfig { shard, cluster, auth, .. } = config;
-    let is_public = !config.listen.ip().is_loopback();
+    let is_public = config.public_client_address().is_some();
     let is_open = auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"));
     let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
     let all = [

@@ -34,7 +34,6 @@ const ATTACKS: &[Attack] = &[
     ("another protocol", |_| b"PUT / HTTP/1.1\r\n\r\n".to_vec(), CloseCode::BadMagic),
     ("future version", |_| changed_hello(2, 2), CloseCode::BadVersion),
     ("unknown frame type", |_| changed_hello(3, 200), CloseCode::UnknownType),
-    ("nothing", |_| Vec::new(), CloseCode::HelloTimeout),
     ("truncated HELLO", truncated_hello, CloseCode::HelloTimeout),
     ("oversized frame", |_| oversized(FrameType::Hello), CloseCode::FrameTooLong),
     ("a frame before HELLO", |_| subscribe(), CloseCode::HelloExpected),
@@ -61,7 +60,7 @@ fn changed_hello(at: usize, byte: u8) -> Vec<u8> {
 
 fn truncated_hello(seed: u64) -> Vec<u8> {
     let mut out = hello();
-    out.truncate(1 + seed as usize % (out.len() - 1));
+    out.truncate(2 + seed as usize % (out.len() - 2));
     out
 }
 

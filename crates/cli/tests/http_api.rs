@@ -135,7 +135,7 @@ fn messages_are_published_with_receipts_and_read_in_pages() {
     );
     assert_eq!(ask(&node, "/v1/history?topic=nothing.yet", "", &[]).1["events"], json!([]));
 
-    let long = output_of(curl(&node, "/v1/publish/a", "", &["--data-binary", "@-"]), &[0; 65_025]);
+    let long = output_of(curl(&node, "/v1/publish/a", "", &["--data-binary", "@-"]), &vec![0; (1 << 20) + 1]);
     assert_eq!(long.json()[0]["code"], "BODY_TOO_LONG");
     assert_eq!(refusal(ask(&node, "/v1/subscribe?topic=$.*", "", &[])), (403, 17));
     assert_eq!(ask(&node, "/v1/subscribe?topic=a&token=secret", "", &[]).0, 400);

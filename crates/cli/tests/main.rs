@@ -29,6 +29,7 @@ mod last_values;
 mod links;
 mod maintenance;
 mod monitor;
+mod mqtt;
 #[path = "support/node_process.rs"]
 mod node_process;
 #[path = "support/ports.rs"]

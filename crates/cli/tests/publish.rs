@@ -6,7 +6,7 @@ use crate::command_line::{
     scratch, wait_until,
 };
 use crate::node_process::NodeProcess;
-use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::limits::MESSAGE_BYTES_MAX;
 use serde_json::json;
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -66,8 +66,7 @@ fn pub_publishes_each_line_of_a_file() {
 #[test]
 fn pub_refuses_only_lines_that_are_too_long() {
     let node = node();
-    let longest = "x".repeat(BODY_BYTES_MAX);
-    let input = format!("one\n{longest}x\n{longest}\n");
+    let input = format!("one\n{}\n{}\n", "x".repeat(MESSAGE_BYTES_MAX + 1), "x".repeat(1 << 20));
     let run = |more: &[&str]| {
         output_of(client("pub", node.clients(), &[&["a.b", "-"][..], more].concat()), input.as_bytes())
     };
@@ -75,7 +74,7 @@ fn pub_refuses_only_lines_that_are_too_long() {
     assert_eq!(printed.code, Some(1));
     let lines: Vec<&str> = printed.stderr.lines().collect();
     let expected = [
-        "multibeam: message 2: the line is too long: a message has at most 65024 bytes",
+        "multibeam: message 2: the line is too long: a message has at most 16777216 bytes",
         "multibeam: 2 of 3 messages stored in a.b, 1 not stored",
     ];
     assert_eq!(lines, expected);
@@ -86,7 +85,7 @@ fn pub_refuses_only_lines_that_are_too_long() {
     let outcomes: Vec<_> = printed.json().iter().map(|line| line["outcome"].clone()).collect();
     assert_eq!(outcomes, [json!(null), json!("not_stored"), json!(null)]);
     assert_eq!(printed.stderr, "multibeam: 2 of 3 messages stored in a.b, 1 not stored\n");
-    assert!(printed.json()[1]["error"].as_str().unwrap().contains("65024"), "{printed:?}");
+    assert!(printed.json()[1]["error"].as_str().unwrap().contains("16777216"), "{printed:?}");
 
     let printed = run(&["--json", "--quiet"]);
     assert_eq!((printed.code, counts(&printed)), (Some(1), [2, 1, 0, 0]));

@@ -62,6 +62,7 @@ fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
         "auth.authenticated" => "'subscribe news'".to_owned(),
         "auth.jwks_url" | "auth.url" => format!("'{jwks_url}'"),
         "auth.jwks_ca" | "auth.url_ca" => format!("'{}'", secret.replace("secret.key", "tls.pem")),
+        "auth.password_file" | "auth.acl_file" => format!("'{}'", secret.replace("secret.key", "empty")),
         "presence" => "['load']".to_owned(),
         "auth.keys" => format!("['{secret}']"),
         "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
@@ -79,6 +80,7 @@ fn each_setting_that_can_change_is_changed_under_load() {
     let secret = scratch("reload").join("secret.key");
     output(multibeam(&["token", "--key", secret.to_str().unwrap(), "anybody"])).good();
     crate::tls::issue(secret.parent().unwrap(), 3);
+    std::fs::write(secret.with_file_name("empty"), "").unwrap();
     let provider = Provider::start(new_key("jwks-reload").0);
     let node = NodeProcess::start(Command::new(PROGRAM), "");
     let user = User::start(&node.clients().to_string(), "load");
@@ -93,6 +95,8 @@ fn each_setting_that_can_change_is_changed_under_load() {
         "auth.url",
         "auth.url_ca",
         "auth.url_cache_ms",
+        "auth.password_file",
+        "auth.acl_file",
     ];
     reloadable.sort_by_key(|key| last.iter().position(|it| it == key));
     let (stop, stopped) = mpsc::channel::<()>();

@@ -2,7 +2,7 @@
 
 use crate::error::PublishError;
 use crate::receipt::Receipt;
-use multibeam_wire::limits::{BODY_BYTES_MAX, HEADERS_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX};
+use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX, MESSAGE_BYTES_MAX};
 use multibeam_wire::{Headers, TopicName, fill_template};
 use std::time::Duration;
 
@@ -59,7 +59,7 @@ impl Publish {
     }
 
     /// Sets the time to live, counted from the call of publish. After it the message is no longer delivered,
-    /// and not sent if it is still queued in the client. In milliseconds, at most 49 days.
+    /// and not sent if it is still queued in the client. It is rounded to milliseconds.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl: Some(ttl), ..self }
     }
@@ -131,7 +131,6 @@ impl Publish {
     /// Checks topic, keys, headers and lengths.
     pub(crate) fn check(&self) -> Result<(), PublishError> {
         self.headers().check()?;
-        let mut body_bytes_max = BODY_BYTES_MAX - self.headers.len();
         match &self.keys {
             None => TopicName::check(&self.topic)?,
             Some(keys) => {
@@ -144,22 +143,17 @@ impl Publish {
                         return Err(PublishError::KeyTooLong { len: key.len() });
                     }
                     fill_template(&self.topic, key, &mut topic)?;
-                    // Each key has a length prefix of up to 2 bytes; the prefix of the list takes one more.
-                    body_bytes_max -= key.len() + 2;
                 }
-                body_bytes_max -= 1;
             }
         }
         let len = self.body.len();
-        if len > body_bytes_max {
-            Err(PublishError::BodyTooLong { len, len_max: body_bytes_max })
+        if len > MESSAGE_BYTES_MAX {
+            Err(PublishError::BodyTooLong { len, len_max: MESSAGE_BYTES_MAX })
         } else {
             Ok(())
         }
     }
 }
-
-const _: () = assert!(KEYS_MAX * (KEY_BYTES_MAX + 2) + HEADERS_BYTES_MAX < BODY_BYTES_MAX && KEYS_MAX < 128);
 
 /// Result of a successful publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

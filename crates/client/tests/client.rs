@@ -178,8 +178,8 @@ async fn driver_sleeps_while_socket_is_blocked() {
 async fn invalid_arguments_are_rejected_at_once() {
     let (client, _accepted) = client(config());
     assert_eq!(client.publish("a..b", "x").await, Err(TopicError::EmptySegment.into()));
-    let long = client.publish("a", vec![0; 70_000]).await.unwrap_err();
-    assert_eq!(long, PublishError::BodyTooLong { len: 70_000, len_max: 65_024 });
+    let long = client.publish("a", vec![0; 17 << 20]).await.unwrap_err();
+    assert_eq!(long, PublishError::BodyTooLong { len: 17 << 20, len_max: 16 << 20 });
     assert!(long.is_not_stored());
     assert_eq!(client.subscribe("", Start::New).unwrap_err(), SubscribeError::Topic(TopicError::Empty));
 }

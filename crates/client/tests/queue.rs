@@ -8,7 +8,7 @@ use multibeam_wire::{self as wire, Features, KeyResult, Payload, Position, Refus
 use std::time::Duration;
 
 /// Number, key count and time to live of each publish received on this connection.
-fn sent(rig: &Rig) -> Vec<(u64, usize, Option<u32>)> {
+fn sent(rig: &Rig) -> Vec<(u64, usize, Option<u64>)> {
     let publish = |received: &ClientFrame| match received {
         ClientFrame::Publish { number, keys, ttl_ms, .. } => Some((*number, keys.len(), *ttl_ms)),
         _ => None,
@@ -197,6 +197,7 @@ fn publish_with_more_keys_than_limit_is_sent_alone() {
 fn invalid_publish_is_rejected_before_it_is_queued() {
     let mut rig = Rig::new(config());
     let key = "k".repeat(129);
+    let len = wire::limits::MESSAGE_BYTES_MAX + 1;
     for (publish, error) in [
         (Publish::to("a..b", "x"), PublishError::Topic(TopicError::EmptySegment)),
         (Publish::to("a.*", "x"), PublishError::Topic(TopicError::BadCharacter)),
@@ -205,11 +206,7 @@ fn invalid_publish_is_rejected_before_it_is_queued() {
         (Publish::to_each("a.*", [""; 0], "x"), PublishError::KeyCount { count: 0 }),
         (to_users(65), PublishError::KeyCount { count: 65 }),
         (Publish::to_each("a.*", [key], "x"), PublishError::KeyTooLong { len: 129 }),
-        (Publish::to("a", [0; 65_025]), PublishError::BodyTooLong { len: 65_025, len_max: 65_024 }),
-        (
-            Publish::to_each("a.*", ["1", "2"], [0; 65_018]),
-            PublishError::BodyTooLong { len: 65_018, len_max: 65_017 },
-        ),
+        (Publish::to("a", vec![0; len]), PublishError::BodyTooLong { len, len_max: len - 1 }),
     ] {
         assert!(error.is_not_stored() && !error.is_retryable());
         assert_eq!(rig.session.publish(publish, 0), Err(error));
@@ -227,6 +224,17 @@ fn publish_with_all_fields_at_maximum_fits_into_frame() {
     rig.publish_with(Publish::to("t".repeat(255), vec![7; 65_024]).ttl(SECOND * 4_000_000));
     rig.reopen();
     assert_eq!(sent(&rig).len(), 2);
+}
+
+#[test]
+fn message_that_exceeds_the_queue_is_sent_in_pieces() {
+    let mut rig = Rig::connected(Config { publish_queue_bytes_max: 70_000, ..config() });
+    rig.publish_with(Publish::to("a", vec![7; 100_000]));
+    rig.reopen();
+    let piece =
+        |(.., frame): &(_, _, ClientFrame)| if let ClientFrame::Body(bytes) = frame { *bytes } else { 0 };
+    assert_eq!(rig.received.iter().map(piece).sum::<usize>(), 100_000);
+    assert_eq!(sent(&rig).len(), 1);
 }
 
 fn receipt(seq: u32, count: u32, partition: u32, offset: u64) -> wire::Receipt {

@@ -58,7 +58,7 @@ pub use base::prefetch::CACHE_LINE_BYTES;
 pub use base::routes::Routes;
 pub use base::scheduler::Scheduler;
 pub use base::shedding_queue::SheddingQueue;
-pub use base::stats::{Stat, StatKind, Stats};
+pub use base::stats::{NodeCounters, Stat, StatKind, Stats};
 pub use base::wake::Wake;
 pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
@@ -81,6 +81,7 @@ pub use mail::query::{
     SubscriptionsRow, UserRow,
 };
 pub use mail::self_checks::{PendingCheck, SelfChecks};
+pub use mail::sessions::{SessionList, StoredCursor, StoredSessionRow, StoredSubscription};
 pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
 pub use native::{FrameRange, Output, Staged};
 pub use partition::replication;

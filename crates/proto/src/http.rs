@@ -214,6 +214,15 @@ impl Event<'_> {
 impl Message<'_> {
     /// Appends all of the JSON object that comes before the body. The body and `"}` have to follow.
     pub fn write_head(&self, out: &mut Vec<u8>) -> BodyEncoding {
+        self.write_fields(out);
+        let encoding =
+            if str::from_utf8(self.body).is_ok() { BodyEncoding::Text } else { BodyEncoding::Base64 };
+        encoding.write_name(out);
+        encoding
+    }
+
+    /// Appends all of the JSON object that comes before the field with the body.
+    pub(crate) fn write_fields(&self, out: &mut Vec<u8>) {
         let Metadata { time_ms, sender, headers, is_last_value } = self.metadata;
         Event::Message(*self).write_start(self.topic, out);
         let partition = wire::PartitionId(self.partition.number());
@@ -241,13 +250,18 @@ impl Message<'_> {
         if is_last_value {
             out.extend_from_slice(br#","last_value":true"#);
         }
-        let is_text = str::from_utf8(self.body).is_ok();
-        out.extend_from_slice(if is_text { br#","text":""# } else { br#","base64":""# });
-        if is_text { BodyEncoding::Text } else { BodyEncoding::Base64 }
     }
 }
 
 impl BodyEncoding {
+    /// Appends the field for a body, up to its opening quote.
+    pub(crate) fn write_name(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(match self {
+            Self::Text => br#","text":""#,
+            Self::Base64 => br#","base64":""#,
+        });
+    }
+
     /// Appends a piece of a body. The length of each piece but the last has to be a multiple of three.
     pub fn write(self, piece: &[u8], out: &mut Vec<u8>) {
         match self {

@@ -21,14 +21,15 @@ pub use broker::{
     CallResult, CallSender, ClientAddress, ClientId, ClientInfo, ClientName, Column, Command,
     ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial, Footprint, FrameRange,
     GroupList, GroupName, GroupRow, HISTORY_BYTES_MAX, HISTORY_ENTRY_BYTES, HistoryRange, HistoryRequest,
-    LISTED_MAX, Lag, LinksCommand, Login, LoginResult, Loss, MemberRow, Memory, Needs, Output,
+    LISTED_MAX, Lag, LinksCommand, Login, LoginResult, Loss, MemberRow, Memory, Needs, NodeCounters, Output,
     PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, PendingCheck,
     Predecessor, Probed, Properties, PublishRefusal, PublishRequest, Query, QueryResult, RESERVE_PART,
-    Received, Redirect, RequestNumber, Routes, RuntimeCommand, Scheduler, SelfChecks, Shard, ShardCommand,
-    ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity, Staged, Stall, Stat, StatKind, Stats,
-    StoreCommand, Stored, StoredBytes, StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table,
-    TopicList, TopicLogName, TopicLogState, TopicOrder, TopicRow, Usage, User, UserId, UserKey, UserRow,
-    Wake, bound_producer, footprint, move_progress, progress_topics,
+    Received, Redirect, RequestNumber, Routes, RuntimeCommand, Scheduler, SelfChecks, SessionList, Shard,
+    ShardCommand, ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity, Staged, Stall, Stat,
+    StatKind, Stats, StoreCommand, Stored, StoredBytes, StoredCursor, StoredSessionRow, StoredSubscription,
+    StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList, TopicLogName,
+    TopicLogState, TopicOrder, TopicRow, Usage, User, UserId, UserKey, UserRow, Wake, bound_producer,
+    footprint, move_progress, progress_topics,
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{

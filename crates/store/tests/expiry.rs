@@ -66,7 +66,7 @@ fn sweeps_keep_up_with_flushes_that_exceed_a_step() {
     let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
     for _ in 0..30 {
         for _ in 0..40 {
-            node.store_entry(Entry { body: vec![1; 1_000], ..(*node.entry("a")).clone() });
+            node.store_entry(Entry { body: vec![1; 1_000].into(), ..(*node.entry("a")).clone() });
         }
         node.wait(Duration::from_millis(100)).unwrap();
     }

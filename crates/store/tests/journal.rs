@@ -12,7 +12,7 @@ fn with_unflushed_messages() -> Node {
 fn small_batch_changes_one_page_with_one_sync() {
     let mut node = with_unflushed_messages();
     let (before, syncs) = (node.files[JOURNAL].copy(), node.files.each_ref().map(MemoryDisk::syncs));
-    let entry = Entry { body: vec![1; 3_800], ..(*node.entry("a")).clone() };
+    let entry = Entry { body: vec![1; 3_800].into(), ..(*node.entry("a")).clone() };
     node.write(vec![Change::Append(vec![Arc::new(entry)])]).unwrap();
     let after = node.files[JOURNAL].copy();
     let changed = before.chunks(PAGE_BYTES).zip(after.chunks(PAGE_BYTES)).filter(|(old, new)| old != new);
@@ -28,7 +28,7 @@ fn batches_of_any_size_survive_while_the_ring_wraps_around() {
     for _ in 0..40 {
         // The largest ones exceed the ring.
         let body = vec![7; [10, 5_000, 70_000, 300_000][random.below(4) as usize]];
-        let entry = Arc::new(Entry { body, ..(*node.entry("a")).clone() });
+        let entry = Arc::new(Entry { body: body.into(), ..(*node.entry("a")).clone() });
         node.acknowledged.push(Arc::clone(&entry));
         let commit = Offset(node.acknowledged.len() as u64);
         node.write(vec![Change::Append(vec![entry]), Change::Commit(commit)]).unwrap();
@@ -46,7 +46,7 @@ fn batch_that_needs_a_flush_waits_while_the_volume_is_full() {
     node.files[MESSAGES].set_volume(Some((0, 1 << 30)));
     node.settle();
     let waits = [100, 300_000].map(|bytes| {
-        let entry = Arc::new(Entry { body: vec![0; bytes], ..Entry::default() });
+        let entry = Arc::new(Entry { body: vec![0; bytes].into(), ..Entry::default() });
         let changes = vec![(PARTITION, Change::Append(vec![entry]))];
         node.store().has_backlog([Write { context: node.context(), changes, repairs: Vec::new() }].iter())
     });
@@ -103,7 +103,7 @@ fn two_torn_writes_do_not_make_one_batch() {
     let mut node = Node::new(KEEP_ALL);
     for (fill, lost_page) in [(1, 0), (2, 1)] {
         let before = node.files[JOURNAL].copy();
-        let entry = Entry { body: vec![fill; 6_000], ..(*node.entry("a")).clone() };
+        let entry = Entry { body: vec![fill; 6_000].into(), ..(*node.entry("a")).clone() };
         node.write(vec![Change::Append(vec![Arc::new(entry)]), Change::Commit(Offset(1))]).unwrap();
         node.edit(JOURNAL, |bytes| {
             let pages = bytes.chunks_mut(PAGE_BYTES).zip(before.chunks(PAGE_BYTES));

@@ -116,7 +116,7 @@ impl Node {
         let body = format!("message {:040}", self.acknowledged.len()).into_bytes();
         Arc::new(Entry {
             topic: topic.into(),
-            body,
+            body: body.into(),
             time_ms: self.context().clock.wall_ms,
             ..Entry::default()
         })
@@ -176,7 +176,7 @@ impl Node {
                 return Ok(Some(messages));
             }
             messages.extend(
-                chunk.retained.iter().map(|retained| (retained.offset.0, retained.entry.body.clone())),
+                chunk.retained.iter().map(|retained| (retained.offset.0, retained.entry.body.to_vec())),
             );
             from = chunk.to;
         }
@@ -189,7 +189,7 @@ impl Node {
         };
         let retained =
             (0..self.acknowledged.len()).filter(|at| later(*at) < self.retention.messages as usize);
-        retained.map(|at| (at as u64 + 1, self.acknowledged[at].body.clone())).collect()
+        retained.map(|at| (at as u64 + 1, self.acknowledged[at].body.to_vec())).collect()
     }
 
     /// Ends the process, and changes one of its files.
@@ -206,7 +206,9 @@ impl Node {
         let body = self.acknowledged[message].body.clone();
         self.edit(file, |bytes| {
             let pages = bytes.chunks_mut(PAGE_BYTES);
-            pages.filter(|page| page.windows(body.len()).any(|it| it == body)).for_each(|page| page.fill(0));
+            pages
+                .filter(|page| page.windows(body.len()).any(|it| it == &body[..]))
+                .for_each(|page| page.fill(0));
         });
     }
 
@@ -333,8 +335,11 @@ fn any_flipped_bit_in_a_block_is_noticed() {
 fn purge_removes_earlier_messages_and_frees_their_space() {
     let mut node = Node::new(KEEP_ALL);
     node.run(100, 1).unwrap();
-    let marker =
-        Entry { properties: Properties::of_purge(), body: Vec::new(), ..(*node.entry("topic.0")).clone() };
+    let marker = Entry {
+        properties: Properties::of_purge(),
+        body: Vec::new().into(),
+        ..(*node.entry("topic.0")).clone()
+    };
     node.write(vec![Change::Append(vec![Arc::new(marker)]), Change::Commit(Offset(101))]).unwrap();
     node.start().unwrap();
     assert_eq!(node.messages().unwrap(), Some(vec![(101, Vec::new())]));
@@ -350,7 +355,7 @@ fn user_that_has_filled_the_disk_is_refused_until_its_messages_are_gone() {
     let mut node = Node::new(Retention { age: Some(Duration::from_secs(3600)), ..KEEP_ALL });
     node.settings.reserve_bytes = 8 << 20;
     node.start().unwrap();
-    let large = |_| Arc::new(Entry { body: vec![1; 60_000], ..(*node.entry("a")).clone() });
+    let large = |_| Arc::new(Entry { body: vec![1; 60_000].into(), ..(*node.entry("a")).clone() });
     node.write(vec![Change::Append((0..400).map(large).collect()), Change::Commit(Offset(400))]).unwrap();
     node.settle();
     node.files[1].set_volume(Some(((8 << 20) + 200_000, 1 << 30)));
@@ -420,8 +425,11 @@ fn journal_is_flushed_early_on_a_small_volume() {
     node.write(vec![Change::Reset(GENERATION)]).unwrap();
     node.files[1].set_volume(Some((60 << 20, 64 << 20)));
     node.run(1, 1).unwrap();
-    node.write(vec![Change::Append(vec![Arc::new(Entry { body: vec![1; 1 << 20], ..Entry::default() })])])
-        .unwrap();
+    node.write(vec![Change::Append(vec![Arc::new(Entry {
+        body: vec![1; 1 << 20].into(),
+        ..Entry::default()
+    })])])
+    .unwrap();
     assert!(node.store().next_maintenance().is_some_and(|at| at <= node.now));
 }
 
@@ -451,7 +459,7 @@ fn topics_of_ended_sessions_make_room_at_the_limit() {
     let sessions = states.iter().cycle().take(99).enumerate().map(|(number, (body, ttl_ms))| Entry {
         topic: format!("$.{number}.session").into(),
         properties: Properties { is_last_value: true, ttl_ms: *ttl_ms, ..Properties::default() },
-        body: body.clone(),
+        body: body.clone().into(),
         time_ms: now_ms,
         ..Entry::default()
     });

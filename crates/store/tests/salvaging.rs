@@ -97,7 +97,7 @@ fn any_zeroed_page_loses_only_what_is_reported() {
 fn messages_after_a_damaged_block_with_very_many_offsets_are_kept() {
     const SKIPPED: u64 = 1 << 30;
     let mut node = Node::new(KEEP_ALL);
-    let large = Arc::new(Entry { body: vec![1; 1000], ..(*node.entry("a")).clone() });
+    let large = Arc::new(Entry { body: vec![1; 1000].into(), ..(*node.entry("a")).clone() });
     let retained = vec![Retained { offset: Offset(SKIPPED), prev: Offset(0), entry: large }];
     node.write(vec![Change::Snapshot(Box::new(SnapshotChunk {
         to: Offset(SKIPPED),
@@ -152,8 +152,11 @@ fn file_whose_end_is_cut_off_keeps_what_is_reported() {
 fn copy_has_no_bytes_of_purged_messages() {
     let mut node = Node::new(KEEP_ALL);
     node.run(100, 1).unwrap();
-    let marker =
-        Entry { properties: Properties::of_purge(), body: Vec::new(), ..(*node.entry("topic.0")).clone() };
+    let marker = Entry {
+        properties: Properties::of_purge(),
+        body: Vec::new().into(),
+        ..(*node.entry("topic.0")).clone()
+    };
     node.write(vec![Change::Append(vec![Arc::new(marker)]), Change::Commit(Offset(101))]).unwrap();
     node.salvage().unwrap();
     for file in &node.files {

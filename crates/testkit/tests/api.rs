@@ -88,6 +88,7 @@ fn history(node: &mut Node, topic: &str, range: HistoryRange, limit: u32) -> Val
     let request = CallRequest::History(HistoryRequest { topic: topic.into(), range, limit });
     let result = call(node, Caller::Host(1), request);
     let CallResult::Page(page) = result else { panic!("{result:?}") };
+    let page = page.clone().finish();
     serde_json::from_slice(&page).unwrap()
 }
 

@@ -96,7 +96,7 @@ const CLOSES: &[(CloseCode, Action)] = &[
     }),
     (CloseCode::HelloTimeout, |node| {
         let peer = raw(node, b"MB\x01");
-        node.advance(Duration::from_secs(5));
+        node.advance(Duration::from_secs(31));
         peer
     }),
     (CloseCode::HelloTwice, |node| client_sending(node, &hello())),
@@ -220,8 +220,9 @@ type Request = fn(&mut Node, &mut Peer);
 const REQUESTS: &[(ErrorCode, Request)] = &[
     (ErrorCode::TopicInvalid, |node, peer| peer.send(node, &publish(1, "a..b", b""))),
     (ErrorCode::BodyTooLong, |node, peer| {
-        let body = vec![0; limits::BODY_BYTES_MAX + 1];
-        peer.send(node, &publish(1, "a", &body));
+        let piece = vec![0; limits::BODY_BYTES_MAX];
+        (0..17).for_each(|_| peer.send(node, &Payload::Body(&piece)));
+        peer.send(node, &publish(1, "a", b""));
     }),
     (ErrorCode::DedupExpired, |node, peer| {
         let other = Some(Generation(2));

@@ -198,12 +198,12 @@ fn unread_stream_holds_a_piece_of_a_long_event_and_completes_it_after_its_evicti
     let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, "topic=a", ""));
     stream.events(&mut node);
     let text = "\u{1}".repeat(64_000) + &"€".repeat(300);
+    let charged = node.shard.shard().memory().charged;
     for body in [text.as_bytes(), b"evicted", &[0xff; 65_000]] {
         publisher.publish(&mut node, "a", body);
     }
     let unsent = node.shard.asleep().map(|connection| connection.unsent_bytes).sum::<usize>();
     assert!(unsent < 40_000, "{unsent}");
-    let charged = node.shard.shard().memory().charged;
     node.advance(Duration::from_millis(300));
     assert!(node.shard.shard().memory().charged >= charged + unsent + text.len(), "the body is not charged");
     let events = stream.events(&mut node);

@@ -1,5 +1,8 @@
 //! MQTT clients of one shard, packet by packet.
 
+mod large_messages;
+mod like_mosquitto;
+
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
@@ -84,7 +87,16 @@ impl Device {
 
     fn receive(&mut self, node: &mut Node) -> Vec<String> {
         node.advance(Duration::from_millis(100));
-        let bytes = node.sockets.borrow_mut().pull(self.peer.socket, usize::MAX);
+        let mut bytes = Vec::new();
+        // The socket holds only a part of a large message.
+        loop {
+            let piece = node.sockets.borrow_mut().pull(self.peer.socket, usize::MAX);
+            if piece.is_empty() {
+                break;
+            }
+            bytes.extend(piece);
+            node.run();
+        }
         let (mut rest, mut received) = (&bytes[..], Vec::new());
         while let Step::Frame(packet, length) =
             decode(rest, self.version, Direction::ToClient, usize::MAX).unwrap()
@@ -104,8 +116,8 @@ impl Device {
 fn describe(packet: &Packet<'_>) -> String {
     let flag = |is_set, name| if is_set { name } else { "" };
     if let Packet::Publish(Publish { is_duplicate, qos, is_retained, topic, id, payload, .. }) = *packet {
-        let (flags, payload) =
-            ([flag(is_duplicate, " dup"), flag(is_retained, " retained")], String::from_utf8_lossy(payload));
+        let flags = [flag(is_duplicate, " dup"), flag(is_retained, " retained")];
+        let payload = String::from_utf8_lossy(payload);
         format!("{topic} {payload} q{} #{id}{}", qos as u8, flags.concat())
     } else if let Packet::ConnAck { is_session_present, reason, .. } = *packet {
         format!("CONNACK {reason:#x}{}", flag(is_session_present, " present"))

@@ -11,15 +11,19 @@
 
 #![forbid(unsafe_code)]
 
+mod access_list;
 mod claims;
 mod key;
+mod passwords;
 mod policy;
 mod revocations;
 mod rights;
 mod signing;
 
+pub use access_list::AccessList;
 pub use claims::{Audience, Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX, subject_of};
 pub use key::{Key, KeyError, KeyId};
+pub use passwords::{LineError, Passwords};
 pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError};
 pub use revocations::{MERGED_REVOCATIONS_MAX, REMOVALS_BYTES_MAX, REVOCATIONS_MAX, Revocation, Revocations};
 pub use rights::{Action, Filters, Manage, Rights, RightsError};

@@ -99,7 +99,7 @@ pub enum TokenError {
     KeyRemoved(SmolStr),
     #[error("the node now requires a different issuer or audience; reconnect with a new token")]
     PartiesChanged,
-    #[error("the back end has refused the credentials")]
+    #[error("the user name, password or cookie was refused")]
     Denied,
     /// The credentials themselves may be good.
     #[error("the back end at auth.url did not check the credentials: {0}")]

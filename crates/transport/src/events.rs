@@ -11,7 +11,7 @@ const PATH: &str = "/v1/subscribe";
 /// A complete request for server-sent events, or the preflight request of CORS for one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRequest {
-    /// Its token may come from a cookie. A browser sends cookies for any page, so with `*` among the origins it may not.
+    /// Its token may come from a cookie. A browser sends cookies for any page, so the origin of the page has to be listed.
     pub takes_cookie: bool,
     /// It names no origin, and a host that this node should not have. The name of a web page may have been changed to resolve to a
     /// loopback address (DNS rebinding), and a browser names no origin in requests to the page's own server.
@@ -25,6 +25,7 @@ impl EventRequest {
         input: &[u8],
         settings: &Settings,
         has_tls: bool,
+        requires_tls: bool,
         done: &mut Decoded,
     ) -> Option<Self> {
         let input = &input[..input.len().min(REQUEST_BYTES_MAX)];
@@ -44,7 +45,7 @@ impl EventRequest {
         done.forwarded_for = forwarded_for(pairs.clone(), &settings.trusted_proxies);
         let origins = &settings.origins;
         let has_origin = values("origin").next().is_some();
-        let refusal = if settings.requires_tls && !has_tls {
+        let refusal = if requires_tls && !has_tls {
             Some(End::new(CloseCode::TlsRequired, "this node needs TLS; use https://"))
         } else {
             let refused = values("origin").find(|origin| !origins.allow(origin));
@@ -53,7 +54,7 @@ impl EventRequest {
         let is_allowed = |host: &[u8]| {
             [&b"http://"[..], b"https://"].iter().any(|scheme| origins.allow(&[scheme, host].concat()))
         };
-        let takes_cookie = !(has_origin && origins.allow_all());
+        let takes_cookie = values("origin").all(|origin| origins.allow_cookies(origin));
         done.is_from_foreign_page = !takes_cookie;
         done.cookie = cookie(pairs).filter(|_| takes_cookie && refusal.is_none());
         Some(Self {

@@ -39,6 +39,8 @@ pub struct Transport {
     held: u16,
     /// Pongs since the output was last empty.
     pongs: u8,
+    /// Its listener refuses connections without TLS.
+    requires_tls: bool,
     /// Why no more input is decoded.
     end: Option<CloseCode>,
 }
@@ -119,7 +121,20 @@ impl Transport {
         let config = settings.tls.as_ref().filter(|_| kind == Kind::Tls);
         // It fails only for settings that `tls::server_config` does not make.
         let tls = config.and_then(|config| Records::new(Arc::clone(config)).ok()).map(Box::new);
-        Self { tls, framing: Framing::Unknown, held: 0, pongs: 0, end: None }
+        Self {
+            tls,
+            framing: Framing::Unknown,
+            held: 0,
+            pongs: 0,
+            requires_tls: settings.requires_tls,
+            end: None,
+        }
+    }
+
+    /// The same transport for a listener with its own rule, see [`Settings::requires_tls_at`].
+    #[must_use]
+    pub fn requiring_tls(self, requires_tls: bool) -> Self {
+        Self { requires_tls, ..self }
     }
 
     /// Set once the input has ended. The session has to be closed with it after it has handled the frames before.
@@ -208,8 +223,13 @@ impl Transport {
                 }
                 Framing::Upgrading if is_early => return Ok(0),
                 Framing::Upgrading
-                    if let Some(request) =
-                        EventRequest::decode(plain, settings, self.tls.is_some(), done) =>
+                    if let Some(request) = EventRequest::decode(
+                        plain,
+                        settings,
+                        self.tls.is_some(),
+                        self.requires_tls,
+                        done,
+                    ) =>
                 {
                     self.framing = Framing::Frames;
                     done.event_request = Some(request);
@@ -256,7 +276,7 @@ impl Transport {
     ) -> Result<Option<usize>, End> {
         let upgrade = Upgrade::decode(plain).map_err(|error| End::new(CloseCode::BadUpgrade, error))?;
         let Some(upgrade) = upgrade else { return Ok(None) };
-        if settings.requires_tls && self.tls.is_none() {
+        if self.requires_tls && self.tls.is_none() {
             return Err(End::new(CloseCode::TlsRequired, "this node needs TLS; connect with wss://"));
         }
         done.forwarded_for = forwarded_for(upgrade.headers.iter().copied(), &settings.trusted_proxies);
@@ -272,9 +292,7 @@ impl Transport {
         if let Some(origin) = upgrade.origin.filter(|origin| !is_library && !settings.origins.allow(origin)) {
             return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
         }
-        let takes_cookie = upgrade
-            .origin
-            .is_none_or(|origin| settings.origins.allow(origin) && !settings.origins.allow_all());
+        let takes_cookie = upgrade.origin.is_none_or(|origin| settings.origins.allow_cookies(origin));
         done.is_from_foreign_page = !takes_cookie;
         done.cookie = cookie(upgrade.headers.iter().copied()).filter(|_| takes_cookie);
         upgrade.accept(Some(subprotocol), answers);

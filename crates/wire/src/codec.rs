@@ -100,7 +100,7 @@ impl<'a> Reader<'a> {
 
     /// Reads a varint that is at most `max`.
     #[inline]
-    fn varint_up_to(&mut self, field: &'static str, max: u64) -> Result<u64, Unreadable> {
+    pub(crate) fn varint_up_to(&mut self, field: &'static str, max: u64) -> Result<u64, Unreadable> {
         let value = self.varint(field)?;
         if value <= max {
             Ok(value)

@@ -103,6 +103,7 @@ impl Decoder {
 fn travels(frame_type: FrameType, direction: Direction) -> Result<(), Rejection> {
     let travels = match frame_type {
         FrameType::Data
+        | FrameType::Body
         | FrameType::Heartbeat
         | FrameType::Ack
         | FrameType::WindowUpdate

@@ -47,7 +47,7 @@ error_codes! {
     /// The topic name is invalid. A name consists of segments separated by dots, such as 'chat.lobby', without spaces
     /// or wildcards.
     TopicInvalid = 1 "TOPIC_INVALID",
-    /// The message body exceeds the size limit. Send a smaller message, or a link to the data.
+    /// The message body exceeds the size limit. Send a smaller message, or raise the setting message_bytes_max.
     BodyTooLong = 2 "BODY_TOO_LONG",
     /// The node no longer knows whether an earlier attempt of this publish was stored, so it did not store this one.
     /// Publish it as a new message if a duplicate is acceptable.

@@ -26,7 +26,7 @@ use crate::close::CloseCode;
 use crate::codec::{Reader, Sink, Unreadable};
 use crate::header::{FrameType, Header};
 use crate::ids::{Generation, Offset, Position, SubscriptionId};
-use crate::limits::TOKEN_BYTES_MAX;
+use crate::limits::{BODY_BYTES_MAX, TOKEN_BYTES_MAX};
 use crate::rejection::InvalidPayload;
 
 /// Direction in which a frame is sent. DATA is a publish towards the node and a delivery towards the client.
@@ -76,6 +76,8 @@ pub enum Payload<'a> {
     SubscriptionToken(SubscriptionToken<'a>),
     SubscriptionAuthorized(SubscriptionAuthorized),
     Unsubscribed(Unsubscribed<'a>),
+    /// At most [`BODY_BYTES_MAX`] bytes of the body of the next DATA, which has no body of its own then.
+    Body(&'a [u8]),
 }
 
 impl<'a> Payload<'a> {
@@ -113,6 +115,7 @@ impl<'a> Payload<'a> {
             Self::SubscriptionToken(_) => FrameType::SubscriptionToken,
             Self::SubscriptionAuthorized(_) => FrameType::SubscriptionAuthorized,
             Self::Unsubscribed(_) => FrameType::Unsubscribed,
+            Self::Body(_) => FrameType::Body,
         }
     }
 
@@ -121,6 +124,7 @@ impl<'a> Payload<'a> {
     pub(crate) fn put_head<S: Sink>(&self, sink: &mut S) {
         match self {
             Self::Heartbeat | Self::Ack | Self::WindowUpdate | Self::Ping => {}
+            Self::Body(piece) => assert!(piece.len() <= BODY_BYTES_MAX),
             Self::Publish(publish) => publish.put_head(sink),
             Self::Delivery(delivery) => delivery.put_head(sink),
             Self::Hello(hello) => hello.put(sink),
@@ -152,6 +156,7 @@ impl<'a> Payload<'a> {
         match self {
             Self::Publish(publish) => publish.body,
             Self::Delivery(delivery) => delivery.body,
+            Self::Body(piece) => piece,
             Self::Heartbeat
             | Self::Ack
             | Self::WindowUpdate
@@ -229,6 +234,7 @@ impl<'a> Payload<'a> {
                 Self::SubscriptionAuthorized(SubscriptionAuthorized::decode(reader)?)
             }
             FrameType::Unsubscribed => Self::Unsubscribed(Unsubscribed::decode(reader)?),
+            FrameType::Body => Self::Body(reader.tail("piece", BODY_BYTES_MAX)?),
         })
     }
 }

@@ -108,6 +108,8 @@ frame_types! {
     SubscriptionAuthorized = 23 "SUBSCRIPTION_AUTHORIZED" false false,
     /// The node has ended a subscription; the session continues.
     Unsubscribed = 24 "UNSUBSCRIBED" false false,
+    /// A piece of a body that does not fit into the DATA that follows.
+    Body = 25 "BODY" false false,
 }
 
 /// A set of frame types: [`FrameType`], or that of the links between nodes.

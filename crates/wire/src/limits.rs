@@ -3,9 +3,15 @@
 /// Payload of a frame in bytes: the range of the 16-bit length field.
 pub const PAYLOAD_BYTES_MAX: usize = 65_535;
 
-/// Body and headers of a message together, in bytes. Leaves space in a frame for the longest topic name and all fields before the
-/// body; doubling it would need a wider length field.
+/// Body and headers together in one DATA frame, in bytes. Leaves space in the frame for the longest topic name and all fields before
+/// the body. A longer body is sent in BODY frames.
 pub const BODY_BYTES_MAX: usize = 65_024;
+
+/// Body of a message in bytes. A node has a lower limit for publishes unless it is configured otherwise.
+pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
+
+/// The length of the pieces into which the nodes and the SDKs cut a large body. Each shows the other side that a slow connection is alive.
+pub const PIECE_BYTES: usize = 16 << 10;
 
 /// Encoded headers of a message in bytes: names and values, each with one or two bytes for its length.
 pub const HEADERS_BYTES_MAX: usize = 4096;
@@ -18,6 +24,9 @@ pub const HEADER_NAME_BYTES_MAX: usize = 64;
 
 /// Sender of a message in bytes, which is the subject of a token.
 pub const SENDER_BYTES_MAX: usize = 128;
+
+/// Time to live of a message in milliseconds. It is the longest expiry interval of MQTT, which is about 136 years.
+pub const TTL_MS_MAX: u64 = u32::MAX as u64 * 1000;
 
 /// Messages of one partition that a subscription can begin with by [`crate::Replay::Recent`].
 pub const RECENT_MAX: u32 = 1000;

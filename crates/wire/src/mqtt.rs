@@ -13,7 +13,7 @@ pub mod names;
 mod properties;
 mod reader;
 
-pub use decode::{connect_version, decode};
+pub use decode::{connect_version, decode, publish_length, publish_topic};
 pub use properties::{Properties, Property, Value};
 
 use reader::Reader;
@@ -128,6 +128,8 @@ pub enum Packet<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connect<'a> {
     pub version: Version,
+    /// The client is another broker. This is an extension of MQTT 3 by mosquitto, which sets the highest bit of the protocol level.
+    pub is_bridge: bool,
     /// Clean Start in MQTT 5.0, and Clean Session in MQTT 3.
     pub is_clean: bool,
     /// In seconds. 0 turns the keep-alive off.
@@ -187,6 +189,12 @@ impl Options {
     #[must_use]
     pub fn limited_to(self, qos: Qos) -> Self {
         Self(self.0 & !3 | self.qos().min(qos) as u8)
+    }
+
+    /// Adds what a bridge of MQTT 3 expects and can't ask for: No Local, and Retain As Published.
+    #[must_use]
+    pub const fn for_bridge(self) -> Self {
+        Self(self.0 | 4 | 8)
     }
 
     /// No Local: the client does not get its own messages.

@@ -81,6 +81,7 @@ fn touch(payload: &Payload<'_>) -> u64 {
         | Payload::SubscriptionToken(_)
         | Payload::SubscriptionAuthorized(_)
         | Payload::Unsubscribed(_) => 0,
+        Payload::Body(piece) => piece.len() as u64,
         Payload::Authorized(authorized) => authorized.topics.iter().map(|topic| topic.len() as u64).sum(),
     }
 }

@@ -152,7 +152,8 @@ fn goaway_reasons_match() {
 fn limits_match() {
     let expected = [
         ("payload of a frame", limits::PAYLOAD_BYTES_MAX),
-        ("body of a message", limits::BODY_BYTES_MAX),
+        ("body of a message", limits::MESSAGE_BYTES_MAX),
+        ("body and headers in one DATA; piece in BODY", limits::BODY_BYTES_MAX),
         ("headers of a message", limits::HEADERS_BYTES_MAX),
         ("headers of a publish (count)", limits::HEADERS_MAX),
         ("name of a header", limits::HEADER_NAME_BYTES_MAX),

@@ -140,7 +140,7 @@ proptest! {
         let at = bytes.len() - 16;
         // The longest payloads cannot grow.
         let surplus = surplus.min(PAYLOAD_BYTES_MAX - at);
-        prop_assume!(frame_type != FrameType::Data && surplus > 0);
+        prop_assume!(!matches!(frame_type, FrameType::Data | FrameType::Body) && surplus > 0);
         bytes.extend(std::iter::repeat_n(0xEE, surplus));
         bytes[14..16].copy_from_slice(&((at + surplus) as u16).to_be_bytes());
         let mut decoder = Decoder::new(direction);

@@ -151,7 +151,7 @@ fn errors_in_fixed_headers_are_reported_early() {
         (&b"G"[..], Malformed::Magic.into()),
         (b"MX", Malformed::Magic.into()),
         (b"MB\x02", Incompatible::Version(2).into()),
-        (b"MB\x01\x19", Malformed::UnknownType(25).into()),
+        (b"MB\x01\x1a", Malformed::UnknownType(26).into()),
         (b"MB\x01\x40", Malformed::UnknownType(64).into()),
         (b"MB\x01\x05\0\0\0\0\0\0\0\0\0\0\0\0", Misbehaved::WrongDirection("WELCOME").into()),
         (b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\xff\xff", too_long.into()),
@@ -237,10 +237,10 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
         ),
         ("field generation at byte 4: the payload ends within it", FrameType::Data, ToNode, b"\x01\x01\x01a"),
         (
-            "field time to live at byte 4: 4294967296 exceeds the limit of 4294967295",
+            "field time to live at byte 4: 4398046511104 exceeds the limit of 4294967295000",
             FrameType::Data,
             ToNode,
-            b"\x02\x01\x01a\x80\x80\x80\x80\x10x",
+            b"\x02\x01\x01a\x80\x80\x80\x80\x80\x80\x01x",
         ),
         ("field keys at byte 4: must not be empty", FrameType::Data, ToNode, b"\x04\x01\x01*\x00"),
         (

@@ -171,6 +171,7 @@ impl<'a> Bytes<'a> {
                     valid_ms: self.number_u32(),
                 })
             }
+            FrameType::Body => Payload::Body(self.content(false, &mut Vec::new()).1),
             FrameType::Unsubscribed if !to_node => Payload::Unsubscribed(Unsubscribed {
                 subscription: SubscriptionId(self.number_u32()),
                 code: self.number() as u16,
@@ -213,7 +214,7 @@ impl<'a> Bytes<'a> {
         let number = self.number();
         let topic = self.text(TOPIC_BYTES_MAX);
         let retry_of = (flags & 1 != 0).then(|| Generation(self.number()));
-        let ttl_ms = (flags & 2 != 0).then(|| self.number_u32());
+        let ttl_ms = (flags & 2 != 0).then(|| self.number().min(multibeam_wire::limits::TTL_MS_MAX));
         let keys = if flags & 4 != 0 { self.list(|bytes| bytes.text(KEY_BYTES_MAX)) } else { Vec::new() };
         // The numbers of all keys must fit.
         let number = number.min(u64::MAX - (keys.len() as u64).saturating_sub(1));

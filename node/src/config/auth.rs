@@ -1,7 +1,7 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{Backend, ConfigError, Jwks, NodeConfig, read_pem};
+use super::{Backend, ConfigError, Jwks, NodeConfig, UserFiles, Users, read_pem};
 use multibeam_token::{KEYS_MAX, Key, Manage, Policy, Rights};
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;
@@ -32,6 +32,8 @@ pub struct Auth {
     pub jwks_grants_rights: bool,
     /// The back end that checks passwords and cookies.
     pub backend: Option<Backend>,
+    /// The users whose passwords the node checks itself.
+    pub user_files: Option<UserFiles>,
     /// Programs that embed a node may set keys here. The keys of the files are added to them.
     pub policy: Policy,
 }
@@ -57,11 +59,22 @@ impl Auth {
     }
 
     /// The policy with the present keys. It blocks on the file system, and on the network if the keys of the identity provider are
-    /// not cached yet.
+    /// not cached yet. It also checks the files of the users.
     ///
     /// # Errors
     /// Names the unusable file, the reason and the remedy.
     pub fn load(&self) -> Result<Arc<Policy>, String> {
+        self.load_users()?;
+        self.load_keys()
+    }
+
+    /// The users of the password file, if there is one. It blocks on the file system.
+    pub(crate) fn load_users(&self) -> Result<Option<Arc<Users>>, String> {
+        self.user_files.as_ref().map(|files| files.read().map(Arc::new)).transpose()
+    }
+
+    /// As [`Auth::load`], without the files of the users.
+    pub(crate) fn load_keys(&self) -> Result<Arc<Policy>, String> {
         let mut policy = self.policy.clone();
         for path in &self.key_files {
             let keys = read_keys(path)
@@ -121,6 +134,8 @@ pub(super) struct AuthFile {
     url: Option<String>,
     url_ca: Option<PathBuf>,
     url_cache_ms: Option<u64>,
+    password_file: Option<PathBuf>,
+    acl_file: Option<PathBuf>,
     issuer: Option<String>,
     audience: Option<String>,
     lifetime_max_ms: Option<u64>,
@@ -158,11 +173,21 @@ impl AuthFile {
         }
         let cache = self.url_cache_ms.map_or(Backend::CACHE_DEFAULT, Duration::from_millis);
         config.auth.backend = self.url.map(|url| Backend { url, ca: self.url_ca, cache });
+        if self.acl_file.is_some() && self.password_file.is_none() {
+            return Err(source.invalid("auth.acl_file", "auth.acl_file needs auth.password_file".to_owned()));
+        }
+        if self.acl_file.is_some() && self.anonymous == Some(Rights::all_topics()) {
+            let error = "auth.acl_file has no effect with anonymous = \"all\", because each user also has the \
+                         rights of anonymous clients; list fewer rights in auth.anonymous";
+            return Err(source.invalid("auth.acl_file", error.to_owned()));
+        }
+        config.auth.user_files =
+            self.password_file.map(|passwords| UserFiles { passwords, access_list: self.acl_file });
         config.auth.jwks = self.jwks_url.map(|url| Jwks::new(url, self.jwks_ca, &config.data_dir));
         config.auth.jwks_grants_rights = self.jwks_grants_rights;
         let policy = &mut config.auth.policy;
         policy.authenticated = self.authenticated;
-        policy.asks_backend = config.auth.backend.is_some();
+        policy.asks_backend = config.auth.backend.is_some() || config.auth.user_files.is_some();
         policy.accepts_certificates = config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
         policy.anonymous = self.anonymous;
         policy.issuer = self.issuer;
@@ -184,10 +209,12 @@ pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
         return Err(ConfigError::AdminNotLoopback(config.admin));
     }
     let has_logins = config.auth.policy.asks_backend || config.auth.policy.accepts_certificates;
+    let public = config.public_client_address();
     let anonymous = &mut config.auth.policy.anonymous;
     let rights = anonymous.take().or(has_logins.then(Rights::default));
-    let rights = rights.or_else(|| config.listen.ip().is_loopback().then(Rights::all_topics));
-    *anonymous = Some(rights.ok_or(ConfigError::NoRights(config.listen))?.with(Manage::Admin));
+    let rights = rights.or_else(|| public.is_none().then(Rights::all_topics));
+    *anonymous =
+        Some(rights.ok_or(ConfigError::NoRights(public.unwrap_or(config.listen)))?.with(Manage::Admin));
     config.auth.check_api_address(config.api)
 }
 
@@ -227,6 +254,9 @@ mod tests {
         let with_keys = |rights| open(&format!("{admin}keys = ['a.pem']\nanonymous = '{rights}'"));
         assert!(with_keys("manage monitor").is_ok() && with_keys("manage revoke").is_err());
         assert!(with_keys("manage admin").unwrap_err().contains("anyone who can reach"));
+        assert!(open("[[listener]]\naddress = '0.0.0.0:1883'").unwrap_err().contains("0.0.0.0:1883"));
+        let files = "[auth]\npassword_file = 'a'\nacl_file = 'b'\nanonymous = 'all'";
+        assert!(open(files).unwrap_err().contains("has no effect"));
         assert!(open("api = '0.0.0.0:1'").unwrap_err().contains("api address"));
         assert_eq!(open("api = '0.0.0.0:1'\n[auth]\njwks_url = 'https://a/b'"), Ok((false, false)));
         assert!(open("[auth]\nauthenticated = 'manage monitor'").unwrap_err().contains("individual tokens"));

@@ -74,6 +74,9 @@ pub(crate) const API_BYTES: RangeInclusive<usize> = 16 << 20..=128 << 20;
 /// A budget is never smaller, because it has to hold the largest request with its response.
 const API_BYTES_LEAST: usize = 4 << 20;
 
+/// A budget holds this many of the longest messages. A request may take three times its message, and one caller gets only a part.
+const API_MESSAGES_MIN: usize = 8;
+
 /// The store gets this part of the memory for messages, and at least so many bytes.
 const STORE_PART: usize = 4;
 const STORE_BYTES_MIN: usize = 8 << 20;
@@ -100,7 +103,9 @@ pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
 /// The memory for API requests and responses in progress. Callers with and without a token each have that much.
 pub(crate) fn api_bytes(config: &NodeConfig) -> usize {
     let bytes = (config.messages_bytes_max / API_BYTES_PART).clamp(*API_BYTES.start(), *API_BYTES.end());
-    config.memory_bytes.map_or(bytes, |memory| bytes.min(memory / HTTP_PART).max(API_BYTES_LEAST))
+    let bytes =
+        config.memory_bytes.map_or(bytes, |memory| bytes.min(memory / HTTP_PART).max(API_BYTES_LEAST));
+    bytes.max(API_MESSAGES_MIN * config.shard.message_bytes_max)
 }
 
 /// The memory for the cache and the unflushed messages of the store. It follows that for messages in memory.

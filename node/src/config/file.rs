@@ -42,6 +42,7 @@ pub(super) struct ConfigFile {
     cluster: ClusterFile,
     /// Topic classes, which take precedence over the built-in ones.
     class: Vec<ClassTable>,
+    listener: Vec<super::Listener>,
 }
 
 pub(super) fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
@@ -105,6 +106,7 @@ impl ConfigFile {
         config.shard.presence = self.presence.into();
         config.shard.connection_events = self.connection_events;
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
+        super::listeners::apply(self.listener, source, config)?;
         config.origins = self.websocket.origins;
         config.shard.classes = Arc::new(class_set(&self.class, self.storage, source)?);
         self.auth.apply(source, config)?;

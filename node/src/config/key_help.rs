@@ -38,6 +38,12 @@ pub fn general_settings() -> Vec<KeyHelp> {
             "Address of the admin server, which serves the console, the metrics and the HTTP API.",
         ),
         key(
+            "listener",
+            "none",
+            "tables with `address` and `tls`",
+            "Further addresses for clients. With `tls = true` a listener requires TLS, and with `tls = false` it does not.",
+        ),
+        key(
             "api",
             "none",
             ADDRESS,
@@ -129,6 +135,18 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             Backend::CACHE_DEFAULT.as_millis(),
             range(&auth::URL_CACHE_MS),
             "For how long a node reuses a positive answer from `url` for the same credentials.",
+        ),
+        key(
+            "password_file",
+            "none",
+            "a path",
+            "The names and password hashes of MQTT clients, as `mosquitto_passwd` writes them. Other names go to `url`, if that is set.",
+        ),
+        key(
+            "acl_file",
+            "all topics",
+            "a path",
+            "The rights of the users in `password_file`, in the format of mosquitto's `acl_file`.",
         ),
         key(
             "authenticated",

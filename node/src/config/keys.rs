@@ -78,6 +78,7 @@ pub fn keys() -> Vec<Key> {
     use Form::{List, Text, Toml};
     let mut keys = vec![
         key("listen", Text, BOUND, |it| json!(it.listen)),
+        key("listener", Toml, BOUND, |it| json!(it.listeners)),
         key("admin", Text, BOUND, |it| json!(it.admin)),
         key("api", Text, BOUND, |it| json!(it.api)),
         key("shards", Toml, RINGS, |it| json!(it.shards)),
@@ -105,6 +106,12 @@ pub fn keys() -> Vec<Key> {
         key("auth.url_cache_ms", Toml, None, |it| {
             json!(it.auth.backend.as_ref().map(|backend| backend.cache.as_millis()))
         }),
+        key("auth.password_file", Text, None, |it| {
+            json!(it.auth.user_files.as_ref().map(|files| path(&files.passwords)))
+        }),
+        key("auth.acl_file", Text, None, |it| {
+            json!(it.auth.user_files.as_ref().and_then(|files| files.access_list.as_deref()).map(path))
+        }),
         key("auth.authenticated", Text, None, |it| {
             json!(Some(rights(&it.auth.policy.authenticated)).filter(|it| !it.is_empty()))
         }),
@@ -130,7 +137,8 @@ pub fn keys() -> Vec<Key> {
         let restart = match limit.key {
             "http_connections_max" => DESCRIPTORS,
             "heartbeat_interval_ms" | "publish_window_bytes" => ANNOUNCED,
-            "messages_bytes_max"
+            "message_bytes_max"
+            | "messages_bytes_max"
             | "values_bytes_max"
             | "users_bytes_max"
             | "topics_bytes_max"

@@ -103,8 +103,8 @@ limits! {
     /// Interval in milliseconds at which the node and a client send heartbeats on an idle connection. A connection is
     /// closed after three intervals of silence.
     heartbeat_interval_ms: 1_000 to 600_000 => shard.heartbeat_interval;
-    /// Time in milliseconds that a new client has to complete its handshake by sending HELLO. A client that sends
-    /// nothing at all gets about one second more.
+    /// Time in milliseconds that a new client has to complete its handshake by sending HELLO, or CONNECT in MQTT. A
+    /// client that sends nothing at all gets about one second more.
     hello_timeout_ms: 100 to 60_000 => shard.hello_timeout;
     /// Time in milliseconds that a client has to acknowledge a message before it is disconnected. The SDKs delay
     /// acknowledgements by up to 500 ms to batch them.
@@ -115,6 +115,10 @@ limits! {
     /// Period in milliseconds over which clients are told to reconnect when their node is cut off from the cluster. It
     /// keeps them from all reaching the other nodes at once.
     goaway_spread_ms: 1 to 600_000 => shard.goaway_spread;
+    /// Maximum size in bytes of the body of a message that a client publishes through this node. It may be at most an
+    /// eighth of a shard's part of `messages_bytes_max`, and the default is lowered to that on a very small machine.
+    /// Messages of several MiB delay other clients for some milliseconds.
+    message_bytes_max: 1_024 to 16_777_216 => shard.message_bytes_max;
     /// Maximum size in bytes of the publishes that a client may have in flight without an answer. Each publish counts
     /// 16 bytes more for its header.
     publish_window_bytes: 1_024 to 16_777_216 => shard.publish_window_bytes;

@@ -40,7 +40,8 @@ impl NodeConfig {
         let is_closer = |present: std::net::SocketAddr, new: std::net::SocketAddr| {
             new.ip().is_loopback() && !present.ip().is_loopback()
         };
-        if !new.auth.has_keys() && (is_closer(self.listen, new.listen) || is_closer(self.admin, new.admin)) {
+        let has_left_public = self.public_client_address().is_some() && new.public_client_address().is_none();
+        if !new.auth.has_keys() && (has_left_public || is_closer(self.admin, new.admin)) {
             return Err(
                 "the new settings have no token keys, which is allowed only on a loopback address, but the \
                  node keeps its public address until it restarts; restart it"

@@ -192,8 +192,17 @@ impl Certificates {
         let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
         let origins = config.origins.clone();
         let trusted_proxies = config.limits.trusted_proxies.clone();
-        let is_local = config.listen.ip().is_loopback();
-        multibeam_transport::Settings { tls, requires_tls, origins, trusted_proxies, is_local }
+        let is_local = config.public_client_address().is_none();
+        let tls_by_listener =
+            config.listeners.iter().filter_map(|listener| Some((listener.address, listener.tls?))).collect();
+        multibeam_transport::Settings {
+            tls,
+            requires_tls,
+            tls_by_listener,
+            origins,
+            trusted_proxies,
+            is_local,
+        }
     }
 
     #[must_use]

@@ -1,6 +1,7 @@
-//! Asks the application's back end about the credentials that clients present in place of a token, and caches its positive answers.
+//! Checks the credentials that clients present in place of a token, by the password file or by asking the application's back end. Positive
+//! answers of the back end are cached.
 
-use crate::config::Backend;
+use crate::config::{Backend, Users};
 use crate::control::base::Base;
 use crate::control::reload::Reloader;
 use crate::control::runtime::ShardLogin;
@@ -10,10 +11,14 @@ use multibeam_token::digest;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 
 /// Calls in progress. Each has a thread.
 const CALLS_MAX: usize = 64;
+
+/// Passwords that are hashed at the same time. Each has a thread, and takes a core from the shards.
+const HASHES_MAX: usize = 2;
 
 /// Memory of the cache. The oldest answers are dropped first.
 const CACHE_BYTES_MAX: usize = 16 << 20;
@@ -77,7 +82,24 @@ impl<P: Platform> Logins<P> {
     pub(super) async fn serve(self: Rc<Self>, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
         let mut checker = None;
         let calls = Rc::new(Semaphore::new(CALLS_MAX));
+        let hashes = Rc::new(Semaphore::new(HASHES_MAX));
         while let Some((shard, login)) = logins.recv().await {
+            let users = match self.reloader.users().await {
+                Ok(users) => users,
+                Err(error) => {
+                    self.base.control.end_login(shard, login.0, LoginResult::Failed(error));
+                    continue;
+                }
+            };
+            let has_backend = self.reloader.current().config.auth.backend.is_some();
+            if let Some(users) = users.filter(|users| !has_backend || users.knows(&login.1)) {
+                let (owner, hashes) = (Rc::clone(&self), Rc::clone(&hashes));
+                self.base.platform.spawn(async move {
+                    let result = owner.check_password(users, &hashes, login.1).await;
+                    owner.base.control.end_login(shard, login.0, result);
+                });
+                continue;
+            }
             let checker = self.update_checker(&mut checker).await;
             let owner = Rc::clone(&self);
             let calls = Rc::clone(&calls);
@@ -89,6 +111,14 @@ impl<P: Platform> Logins<P> {
                 owner.base.control.end_login(shard, login.0, result);
             });
         }
+    }
+
+    async fn check_password(&self, users: Arc<Users>, hashes: &Semaphore, login: Login) -> LoginResult {
+        let _hash = hashes.acquire().await;
+        let issued_s = self.base.platform.wall_ms() / 1000;
+        let checked =
+            self.base.platform.run_blocking("passwords", move || users.check(&login, issued_s)).await;
+        checked.unwrap_or_else(|error| LoginResult::Failed(error.to_string()))
     }
 
     /// Returns the checker for the present settings.

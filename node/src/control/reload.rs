@@ -5,7 +5,7 @@
 
 mod jwks;
 
-use crate::config::{Change, Current, CurrentPublisher, NodeConfig};
+use crate::config::{Change, Current, CurrentPublisher, NodeConfig, Users};
 use crate::control::base::Base;
 use crate::control::certificates::Certificates;
 use crate::platform::Platform;
@@ -31,6 +31,8 @@ pub(super) struct Reloader<P: Platform> {
     current: RefCell<CurrentPublisher>,
     certificates: RefCell<Certificates>,
     messages: Weak<MessageStore>,
+    /// The users of the password file as of the last reload, or else of the first login.
+    users: RefCell<Option<Arc<Users>>>,
     /// Locked from the reading of files until their contents are in force.
     reloading: Arc<Mutex<()>>,
     /// Requests of the HTTP API whose tokens have named a key that this node does not have.
@@ -49,6 +51,7 @@ impl<P: Platform> Reloader<P> {
             current: RefCell::new(current),
             certificates: RefCell::new(certificates),
             messages,
+            users: RefCell::default(),
             reloading: Arc::default(),
             unknown_keys_over_http: Cell::default(),
         }
@@ -79,18 +82,29 @@ impl<P: Platform> Reloader<P> {
                      that it can read again",
             )?;
             let (config, changes) = present.reloaded(&(source.load)()?)?;
-            let policy = config.auth.load()?;
+            let users = config.auth.load_users()?;
+            let policy = config.auth.load_keys()?;
             let certificates = certificates.reloaded(&config);
             let error = certificates.errors().find_map(|(_, error)| error.cloned());
-            error.map_or(Ok((config, changes, policy, certificates)), Err)
+            error.map_or(Ok((config, changes, users, policy, certificates)), Err)
         });
         let (read, _reloading) = read.await?;
-        let (config, changes, policy, certificates) = read?;
+        let (config, changes, users, policy, certificates) = read?;
+        self.users.replace(users);
         if let Some(messages) = self.messages.upgrade() {
             messages.set_limits(&config.store);
         }
         self.install(Some(config), policy, certificates).await;
         Ok(changes)
+    }
+
+    /// The users of the password file, if there is one.
+    pub(super) async fn users(&self) -> Result<Option<Arc<Users>>, String> {
+        if self.users.borrow().is_none() && self.current().config.auth.user_files.is_some() {
+            let (users, _reloading) = self.read_files(|config, _| config.auth.load_users()).await?;
+            self.users.replace(users?);
+        }
+        Ok(self.users.borrow().clone())
     }
 
     /// Reads the wall clock and the files of keys and certificates periodically. Runs as long as the node.
@@ -109,8 +123,8 @@ impl<P: Platform> Reloader<P> {
                 }
                 continue;
             }
-            let read =
-                self.read_files(|config, certificates| (config.auth.load(), certificates.reloaded(config)));
+            let read = self
+                .read_files(|config, certificates| (config.auth.load_keys(), certificates.reloaded(config)));
             // If no thread could be started, the next round tries again.
             let Ok(((policy, certificates), _reloading)) = read.await else { continue };
             let error = policy.as_ref().err();

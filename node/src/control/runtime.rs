@@ -15,8 +15,8 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::replication::{PROBATION_MAX, Proposal};
 use multibeam_proto::{
-    ClassSet, ConnectionId, Login, LoginResult, PartitionId, Redirect, Replica, Routes, RuntimeCommand,
-    SelfChecks, ShardCommand, SpareCapacity, Time,
+    ClassSet, ConnectionId, Login, LoginResult, NodeCounters, PartitionId, Redirect, Replica, Routes,
+    RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity, Time,
 };
 use queries::PendingQuery;
 use std::collections::{BTreeMap, VecDeque};
@@ -71,6 +71,7 @@ pub struct Control {
     balance: watch::Sender<Surplus>,
     routes: watch::Sender<Arc<Routes>>,
     room: watch::Sender<SpareCapacity>,
+    counters: watch::Sender<Arc<NodeCounters>>,
     settings_changed: watch::Sender<()>,
     served: watch::Receiver<u64>,
     slow: watch::Receiver<SlowUntil>,
@@ -105,6 +106,7 @@ pub struct Requests {
     balance: watch::Receiver<Surplus>,
     routes: watch::Receiver<Arc<Routes>>,
     room: watch::Receiver<SpareCapacity>,
+    counters: watch::Receiver<Arc<NodeCounters>>,
     settings_changed: watch::Receiver<()>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
@@ -129,6 +131,7 @@ pub fn control() -> (Control, Requests, FromShards) {
         balance: watch::Sender::default(),
         routes: watch::Sender::default(),
         room: watch::Sender::default(),
+        counters: watch::Sender::default(),
         settings_changed: watch::Sender::default(),
         served: served.subscribe(),
         slow: slow.subscribe(),
@@ -141,6 +144,7 @@ pub fn control() -> (Control, Requests, FromShards) {
         balance: control.balance.subscribe(),
         routes: control.routes.subscribe(),
         room: control.room.subscribe(),
+        counters: control.counters.subscribe(),
         settings_changed: control.settings_changed.subscribe(),
         served,
         slow,
@@ -179,6 +183,11 @@ impl Control {
     /// Tells every shard which other nodes have capacity for clients. An idle shard is not woken without a change.
     pub fn set_room(&self, room: SpareCapacity) {
         self.room.send_if_modified(|value| std::mem::replace(value, Arc::clone(&room)) != room);
+    }
+
+    /// Gives every shard the statistics of the node.
+    pub fn set_counters(&self, counters: NodeCounters) {
+        self.counters.send_replace(Arc::new(counters));
     }
 
     /// Wakes every shard, so that it reads the new version of the settings.
@@ -257,6 +266,9 @@ pub async fn serve_mailbox<P: Platform>(
             Ok(()) = inbox.routes.changed() => task.set_routes(inbox.routes.borrow_and_update().clone()),
             Ok(()) = inbox.room.changed() => {
                 task.tell_all(&ShardCommand::SpareCapacity(inbox.room.borrow_and_update().clone()));
+            }
+            Ok(()) = inbox.counters.changed() => {
+                task.tell_all(&ShardCommand::Counters(inbox.counters.borrow_and_update().clone()));
             }
             Ok(()) = inbox.settings_changed.changed() => task.tell_all(&ShardCommand::SettingsChanged),
             Some((shard, result)) = inbox.login_results.recv() => task.shards[shard].unsent.push_back(result),

@@ -7,7 +7,7 @@ use crate::control::monitoring::Monitoring;
 use crate::control::report::Reporter;
 use crate::control::tickets::TicketKeys;
 use crate::platform::Platform;
-use multibeam_proto::{Stat, Time};
+use multibeam_proto::{NodeCounters, Stat, Time};
 use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
@@ -28,6 +28,8 @@ impl<P: Platform> Ticker<P> {
         let base = &self.base;
         let mut wait_until = base.platform.timer()?;
         let mut heartbeat_at = Time::default();
+        let started_at = base.now();
+        let mut counters_at = started_at;
         let mut turns = 0;
         let mut has_cursor_ahead = false;
         loop {
@@ -50,6 +52,11 @@ impl<P: Platform> Ticker<P> {
                         "a subscriber has a cursor past the end of a partition on disk; if the volumes were restored from \
                          snapshots, stop all nodes and run 'multibeam mark-restored' on each, or positions will be used twice"
                     );
+                }
+                if counters_at <= now && base.total(Stat::MqttConnections) > 0 {
+                    counters_at = now + NodeCounters::INTERVAL;
+                    let totals = Stat::ALL.iter().map(|stat| base.total(*stat)).collect();
+                    base.control.set_counters(NodeCounters { uptime: now.since(started_at), totals });
                 }
                 let present = base.total(Stat::Turns);
                 if std::mem::replace(&mut turns, present) != present {

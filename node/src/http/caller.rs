@@ -76,10 +76,13 @@ async fn authenticate(
         ));
     }
     let policy = peer.current.policy();
-    // A browser sends cookies for any page. With `*`, the list of origins does not tell which of them may use one.
+    // A browser sends cookies for any page. Only those that are listed may use one.
     let takes_cookie = parts.method == Method::GET
         && parts.uri.path().starts_with("/v1/")
-        && !(peer.current.transports.origins.allow_all() && parts.headers.contains_key(header::ORIGIN));
+        && parts
+            .headers
+            .get(header::ORIGIN)
+            .is_none_or(|origin| peer.current.transports.origins.allow_cookies(origin.as_bytes()));
     let text = bearer(&parts.headers).or_else(|| cookie(&parts.headers).filter(|_| takes_cookie));
     let Some(text) = text.filter(|_| !policy.keys.is_empty()) else {
         return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing.into()) };

@@ -69,11 +69,13 @@ pub(super) async fn list(
     let name = options.client.as_deref().map(ClientName::new);
     let topic = options.topic.as_deref().map(Into::into);
     let tracked = tracker.tracked();
-    let listening = tracker.listening;
+    let listening = Arc::clone(&tracker.listening);
     let snapshot = Arc::clone(&tracked);
     let read = move || {
         let mut sockets = Vec::new();
-        sock_diag::read(listening, true, |it| sockets.extend(options.selects(&it, &snapshot).then_some(it)))?;
+        sock_diag::read(&listening, true, |it| {
+            sockets.extend(options.selects(&it, &snapshot).then_some(it))
+        })?;
         sockets.sort_unstable_by_key(|socket| socket.id);
         std::io::Result::Ok(sockets)
     };

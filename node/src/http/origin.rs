@@ -1,4 +1,4 @@
-//! Rejects requests of web pages.
+//! Rejects requests of web pages other than the console.
 //!
 //! A request to a loopback address may need no token, and a browser on this machine can send it. What a page can send is
 //! limited in two ways:
@@ -7,7 +7,8 @@
 //!   of this server, and could read its responses. But browsers name the page's server in `Host`, so a `Host` has to be
 //!   a loopback address or `localhost` ([`check_host`]). Health checks of HTTP/1.0 have none, and browsers always do.
 //! * Requests of other pages carry `Origin`, and the content type `application/json` needs a CORS preflight, which this
-//!   server does not answer. So a command needs that content type and no `Origin` ([`check_command`]).
+//!   server does not answer. So a command needs that content type. If it has an `Origin`, it has to come from
+//!   the console of this server, with a token or at a loopback address ([`check_command`]).
 
 use super::caller::bearer;
 use super::server::Peer;
@@ -28,7 +29,7 @@ pub(super) async fn check_host(
     request: Request,
     next: Next,
 ) -> Response {
-    let has_token = peer.current.config.auth.has_keys() && bearer(request.headers()).is_some();
+    let has_token = has_token(&peer, request.headers());
     let api = peer.current.config.api.filter(|_| peer.is_api_only);
     if !api.map_or(admin.is_local, |api| api.ip().is_loopback()) || has_token || is_local(request.headers()) {
         return next.run(request).await;
@@ -38,6 +39,18 @@ pub(super) async fn check_host(
         "the header host must name a loopback address or localhost, so that web pages can't use this server; \
          use a URL such as http://localhost:7480",
     )
+}
+
+/// Whether the request has a token that will be verified. No browser adds one by itself.
+fn has_token(peer: &Peer, headers: &HeaderMap) -> bool {
+    peer.current.config.auth.has_keys() && bearer(headers).is_some()
+}
+
+/// Whether the page that sent the request was loaded from the host that the request is for.
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
+    let page = text(header::ORIGIN).and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
+    page.is_some() && page == text(header::HOST)
 }
 
 /// Whether there is no `Host`, or one that names this machine.
@@ -56,15 +69,20 @@ fn is_local(headers: &HeaderMap) -> bool {
 }
 
 /// Middleware for requests that change something.
-pub(super) async fn check_command(request: Request, next: Next) -> Response {
-    match may_command(request.headers()) {
+pub(super) async fn check_command(
+    Extension(peer): Extension<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    match may_command(request.headers(), has_token(&peer, request.headers())) {
         Ok(()) => next.run(request).await,
         Err((status, error)) => failed(status, error),
     }
 }
 
-fn may_command(headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
-    if headers.contains_key(header::ORIGIN) {
+fn may_command(headers: &HeaderMap, has_token: bool) -> Result<(), (StatusCode, &'static str)> {
+    let is_console = is_same_origin(headers) && (has_token || is_local(headers));
+    if headers.contains_key(header::ORIGIN) && !is_console {
         return Err((
             StatusCode::FORBIDDEN,
             "admin commands from web pages are rejected; use the multibeam command line or curl",
@@ -123,7 +141,7 @@ mod tests {
     #[test]
     fn commands_from_web_pages_are_rejected() {
         let status = |values: &[(&'static str, &'static str)]| {
-            may_command(&headers(values)).map_err(|(status, _)| status.as_u16())
+            may_command(&headers(values), false).map_err(|(status, _)| status.as_u16())
         };
         assert_eq!(status(&[("content-type", "application/json")]), Ok(()));
         assert_eq!(status(&[("content-type", "Application/JSON; charset=utf-8")]), Ok(()));
@@ -134,5 +152,20 @@ mod tests {
             status(&[("content-type", "application/json"), ("origin", "http://127.0.0.1:7480")]),
             Err(403)
         );
+    }
+
+    #[test]
+    fn only_the_console_may_command_with_a_token_or_at_a_loopback_address() {
+        for (origin, host, has_token, good) in [
+            ("http://localhost:7480", "localhost:7480", false, true),
+            ("http://localhost:3000", "localhost:7480", false, false),
+            ("http://rebound.example:7480", "rebound.example:7480", false, false),
+            ("null", "localhost:7480", false, false),
+            ("https://console.example", "console.example", true, true),
+            ("https://other.example", "console.example", true, false),
+        ] {
+            let headers = headers(&[("content-type", JSON), ("origin", origin), ("host", host)]);
+            assert_eq!(may_command(&headers, has_token).is_ok(), good, "{origin}");
+        }
     }
 }

@@ -36,6 +36,7 @@ const FILES: &[(&str, &str)] = embed![
     "messages.js",
     "nodes.js",
     "picture.js",
+    "sessions.js",
     "status.js",
     "style.css",
     "token.js",

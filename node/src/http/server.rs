@@ -114,7 +114,7 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
     let settings = Rc::new(settings);
     let shares = HttpShares::new(limits.connections, limits.bytes);
     let mut connections = JoinSet::new();
-    let mut was_full = false;
+    let mut full_at: Option<Instant> = None;
     loop {
         let ((io, from), is_api_only) = tokio::select! {
             biased;
@@ -125,13 +125,12 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
         while connections.try_join_next().is_some() {}
         let address = from.ip().to_canonical();
         let (slot, is_full) = shares.open(User::Address(address.into()));
-        if is_full && !was_full {
+        if is_full && full_at.replace(Instant::now()).is_none_or(|at| at.elapsed() >= LIMIT_QUIET) {
             tracing::warn!(
                 connections = limits.connections,
                 "admin server has too many connections; closing those of the users with the most"
             );
         }
-        was_full = is_full;
         let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
         let router = router.clone();
         let stopped = stopped.clone();
@@ -149,6 +148,9 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
     drop((listener, api, stopping));
     while connections.join_next().await.is_some() {}
 }
+
+/// The limit of connections is logged again only after it was not reached for this long.
+const LIMIT_QUIET: Duration = Duration::from_secs(10);
 
 /// One connection.
 struct Served {

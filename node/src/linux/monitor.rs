@@ -34,8 +34,8 @@ type Answer = Pin<Box<dyn Future<Output = Option<QueryResult>>>>;
 
 /// What a monitor needs of its node.
 pub struct MonitorSetup {
-    /// The bound client address.
-    pub listening: SocketAddr,
+    /// The bound addresses for clients.
+    pub listening: Arc<[SocketAddr]>,
     /// Asks all shards.
     pub ask: Box<dyn Fn(Query) -> Answer + Send>,
     pub metrics: Arc<[Arc<ShardMetrics>]>,

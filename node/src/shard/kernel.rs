@@ -6,7 +6,7 @@
 
 use multibeam_proto::{Command, ShardCommand};
 use std::io::IoSlice;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 
 /// Why a socket call failed. Each call site matches every variant and decides when to try again: at once, on
@@ -118,6 +118,11 @@ pub trait Io {
 
     /// The number under which the system's tables have the socket, if there are any.
     fn socket_id(&self, _sock: &Self::Sock) -> Option<NonZeroU32> {
+        None
+    }
+
+    /// The address at which a connection has arrived, if the kernel can have several listeners.
+    fn local_address(&self, _sock: &Self::Sock) -> Option<SocketAddr> {
         None
     }
 
@@ -245,6 +250,10 @@ impl<I: Io, M> Io for Joined<I, M> {
 
     fn socket_id(&self, sock: &Self::Sock) -> Option<NonZeroU32> {
         self.io.socket_id(sock)
+    }
+
+    fn local_address(&self, sock: &Self::Sock) -> Option<SocketAddr> {
+        self.io.local_address(sock)
     }
 
     fn register(&mut self, sock: &Self::Sock, token: Token) -> Result<(), Errno> {

@@ -91,7 +91,40 @@ impl Plan {
         if plan.cluster.slack_ms() > 0 {
             plan.adapt_to_slow_cluster();
         }
+        if Self::has_large_messages(seed) {
+            plan.add_large_messages(&mut Random::new(seed, "large messages"));
+        }
         plan
+    }
+
+    /// Whether the seed's plan has messages that do not fit into a frame: one of seven has.
+    #[must_use]
+    pub const fn has_large_messages(seed: u64) -> bool {
+        seed % 7 == 3
+    }
+
+    /// Lets each publisher send a few large messages, and leaves out the limits of a few bytes with which they would take minutes.
+    fn add_large_messages(&mut self, random: &mut Random) {
+        for publisher in &mut self.workload.publishers {
+            publisher.large_percent = random.pick(&[1, 2, 4]);
+        }
+        let host = &mut self.host;
+        host.rx_bytes = random.pick(&[20_000, 70_000]);
+        host.tx_bytes = random.pick(&[20_000, 70_000]);
+        host.relay_bytes = 70_000;
+        host.link_bytes = 70_000;
+        let node = &mut self.node;
+        node.read_budget = random.pick(&[20_000, 65_536]);
+        node.read_chunk = node.read_chunk.max(4096);
+        node.send_bytes = random.pick(&[20_000, 65_536]);
+        node.stage_bytes = 1 << 20;
+        node.connection_work_max = 16_384;
+        node.turn_work_max = 98_304;
+        node.messages_bytes_max = 1 << 30;
+        node.users_bytes_max = 1 << 30;
+        for class in node.classes.iter_mut().filter(|class| class.overflow == OverflowPlan::Disconnect) {
+            class.bytes = 1 << 20;
+        }
     }
 
     /// In half of the plans, some classes keep bursts. The others keep none, or no topic would overflow.

@@ -287,6 +287,7 @@ impl Run {
         });
         let token = plan.node.tokens.as_ref().map(|_| token("plant", SESSION_EXPIRY_S.into()).0);
         let connect = Connect {
+            is_bridge: false,
             version,
             is_clean: session != Session::Persistent,
             keep_alive_s: KEEP_ALIVE_S,

@@ -105,6 +105,7 @@ impl MqttClient {
         numbers.extend(self.mqtt.packet_bytes_max.map(|bytes| (Property::MaximumPacketSize, bytes)));
         let properties = encode_numbers(&numbers);
         let connect = Connect {
+            is_bridge: false,
             version: self.mqtt.version(),
             is_clean: !self.mqtt.is_persistent,
             keep_alive_s: KEEP_ALIVE_S,

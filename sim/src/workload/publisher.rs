@@ -7,8 +7,12 @@ use crate::plan::{OverflowPlan, PublisherPlan, matches};
 use crate::random::Random;
 use crate::world::{Phase, World};
 use multibeam_client::{Client, Publish, Publishing};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
+
+/// The bodies of large messages. The shortest of them still fit into a frame.
+const LARGE_BYTES: RangeInclusive<usize> = 60_000..=100_000;
 
 /// Templates for publishes with several keys.
 const TEMPLATES: &[&str] = &["user.*.msg", "device.*.telem", "alarm.*", "chat.room.*", "sys.*"];
@@ -158,7 +162,8 @@ impl Publisher {
         let unit_ms = if plan.client.interface.mqtt().is_some() { 1_000 } else { 1 };
         let ttl_ms = expiring.then(|| self.random.range(1..=plan.ttl_ms).next_multiple_of(unit_ms));
         let (topics, template) = many.map_or((vec![topic], None), |(topics, it)| (topics, Some(it)));
-        Some(self.invoke(topics, template, ttl_ms, plan.body_bytes))
+        let is_large = plan.large_percent > 0 && self.random.chance(plan.large_percent);
+        Some(self.invoke(topics, template, ttl_ms, if is_large { LARGE_BYTES } else { 0..=plan.body_bytes }))
     }
 
     /// Whether another message now could disconnect subscribers for good: their class disconnects each one
@@ -190,11 +195,11 @@ impl Publisher {
         topics: Vec<usize>,
         template: Option<&str>,
         ttl_ms: Option<u64>,
-        body_bytes: usize,
+        body_bytes: RangeInclusive<usize>,
     ) -> Draft {
         self.number += 1;
         let publish = PublishId { publisher: self.index, process: self.process, number: self.number };
-        let body = body(publish, self.random.length(0..=body_bytes));
+        let body = body(publish, self.random.length(body_bytes));
         let names = &self.world.plan.workload.topics;
         let name = template.unwrap_or(&names[topics[0]]).to_owned();
         let keys_for =
@@ -210,7 +215,7 @@ impl Publisher {
     async fn publish_last_messages(&mut self, client: &Client) {
         for topic in 0..self.world.plan.workload.topics.len() {
             loop {
-                let draft = self.invoke(vec![topic], None, None, 16);
+                let draft = self.invoke(vec![topic], None, None, 0..=16);
                 let publish = draft.publish;
                 let publishing = draft.send(client);
                 self.world.set_last_message(topic, publish);

@@ -16,8 +16,16 @@ import {
   Violation,
 } from "../wire/codes.js";
 import { creditOf, Decoder, encodeFrame, FrameType, type Header, nextSeq } from "../wire/framing.js";
-import { DETAIL_BYTES_MAX, EARLY_CREDIT_BYTES, PARTS_MAX, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
-import type { GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
+import {
+  DETAIL_BYTES_MAX,
+  EARLY_CREDIT_BYTES,
+  MESSAGE_BYTES_MAX,
+  PARTS_MAX,
+  PAYLOAD_BYTES_MAX,
+  PIECE_BYTES,
+  REQUESTS_IN_FLIGHT_MAX,
+} from "../wire/limits.js";
+import type { Delivery, GoAway, NodeFrame, ReceiptRange, Reject, Welcome } from "../wire/node-frames.js";
 import { decodePayload } from "../wire/node-frames.js";
 import { Position } from "../wire/position.js";
 import { type Context, OutputKind } from "./context.js";
@@ -100,6 +108,9 @@ export class Connection {
   #earlyBytes = 0;
   /** A publish that did not fit into the send window. Saves encoding it again until it fits. */
   #blocked: { publish: Publish; credit: number } | undefined;
+  /** The pieces of the body of the next delivery, and their length. */
+  #pieces: Uint8Array[] = [];
+  #piecesBytes = 0;
   #intervalMs = 0;
   /** When dialling or the handshake has taken too long. */
   #timeoutAtMs: number;
@@ -311,10 +322,19 @@ export class Connection {
     this.#requests.windowBytes = header.window << unitLog2;
 
     if (frame.type === FrameType.DATA || frame.type === FrameType.GAP || frame.type === FrameType.PROGRESS) {
-      const credit = frame.type === FrameType.DATA ? creditOf(payload) : 0;
+      const credit = frame.type === FrameType.DATA ? creditOf(payload) + this.#joinPieces(frame) : 0;
       this.#session.subscriptions.handleFrame(frame, (group) =>
         this.#deliveries.receive(credit, group, nowMs),
       );
+    } else if (frame.type === FrameType.BODY) {
+      this.#pieces.push(frame.piece);
+      this.#piecesBytes += frame.piece.length;
+      if (this.#piecesBytes > MESSAGE_BYTES_MAX)
+        throw new Violation(CloseCode.FRAME_TOO_LONG, "message is too long");
+      this.#requests.restartWait(nowMs);
+    } else if (frame.type === FrameType.HEARTBEAT && this.#requests.isFirstLarge) {
+      // The node answers each piece of a body in this way.
+      this.#requests.restartWait(nowMs);
     } else if (frame.type === FrameType.PARTS) {
       this.#session.subscriptions.handleParts(frame.parts);
     } else if (frame.type === FrameType.SUBSCRIBED) {
@@ -333,6 +353,17 @@ export class Connection {
       if (frame.reason === GoAwayReason.WITHDRAWN) this.isIsolated = false;
       this.goAway = frame;
     }
+  }
+
+  /** Gives a delivery the body that has come before it in BODY frames, if any. Returns the length of that body. */
+  #joinPieces(delivery: Delivery): number {
+    const bytes = this.#piecesBytes;
+    if (bytes === 0) return 0;
+    if (delivery.body.length > 0)
+      throw new Violation(CloseCode.BAD_PAYLOAD, "DATA has a body after BODY frames");
+    delivery.body = concat(this.#pieces.splice(0));
+    this.#piecesBytes = 0;
+    return bytes;
   }
 
   #handleWelcome(welcome: Welcome, nowMs: number): void {
@@ -445,10 +476,16 @@ export class Connection {
   #putPublishes(generation: bigint, nowMs: number): void {
     for (let publish; this.#requests.hasCapacity && (publish = this.#session.publishes.front());) {
       if (this.#blocked?.publish === publish && !this.#requests.fits(this.#blocked.credit)) return;
-      const payload = encodePayload(this.#session.publishes.frameOf(publish, nowMs));
+      const frame = this.#session.publishes.frameOf(publish, nowMs);
+      let payload = encodePayload(frame);
       const credit = creditOf(payload);
       this.#blocked = this.#requests.fits(credit) ? undefined : { publish, credit };
       if (this.#blocked) return;
+      if (payload.length > PAYLOAD_BYTES_MAX) {
+        for (let at = 0; at < frame.body.length; at += PIECE_BYTES)
+          this.#putPayload(FrameType.BODY, frame.body.subarray(at, at + PIECE_BYTES), nowMs);
+        payload = payload.subarray(0, -frame.body.length);
+      }
       this.#requests.add(nowMs, publish, credit);
       this.#putPayload(FrameType.DATA, payload, nowMs);
       this.#session.publishes.frontSent(publish, generation);

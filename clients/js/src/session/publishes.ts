@@ -11,7 +11,13 @@ import { utf8 } from "../wire/bytes.js";
 import type { PublishFrame } from "../wire/client-frames.js";
 import { FrameType } from "../wire/framing.js";
 import { encodeHeaders, headersFault, type Pairs } from "../wire/headers.js";
-import { BODY_BYTES_MAX, DEDUP_WINDOW, KEY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX } from "../wire/limits.js";
+import {
+  DEDUP_WINDOW,
+  KEY_BYTES_MAX,
+  KEYS_MAX,
+  MESSAGE_BYTES_MAX,
+  PAYLOAD_BYTES_MAX,
+} from "../wire/limits.js";
 import type { Refusal, Stored } from "../wire/node-frames.js";
 import { partitionName } from "../wire/position.js";
 import { topicFault } from "../wire/topic.js";
@@ -69,7 +75,9 @@ export class Publishes {
 
   hasCapacity(bytes = PAYLOAD_BYTES_MAX): boolean {
     const { publishQueueMessagesMax, publishQueueBytesMax } = this.#context.config;
-    return this.#open.size < publishQueueMessagesMax && this.#bytes + bytes <= publishQueueBytesMax;
+    // A message that is larger than the queue is accepted alone.
+    const fits = this.#bytes + bytes <= publishQueueBytesMax || this.#open.size === 0;
+    return this.#open.size < publishQueueMessagesMax && fits;
   }
 
   /** Queues a publish and returns its id. Throws a {@link PublishError} if it is invalid or the queue is full. */
@@ -119,7 +127,7 @@ export class Publishes {
   frameOf({ request, first, expiresAtMs }: Publish, nowMs: number): PublishFrame {
     const { topic, keys, headers, lastValue, body } = request;
     // A retry is sent even after its time to live, because only the answer tells whether it is stored.
-    const leftMs = Math.min(Math.max(Math.floor(expiresAtMs - nowMs), 1), 0xffff_ffff);
+    const leftMs = Math.min(Math.max(Math.floor(expiresAtMs - nowMs), 1), 0xffff_ffff * 1000);
     const ttlMs = expiresAtMs < Infinity ? leftMs : undefined;
     const number = BigInt(first?.number ?? this.#nextNumber);
     return {
@@ -274,21 +282,18 @@ function faultOf({
   }
   const fault = headersFault(headers);
   if (fault) return fault;
-  let bodyBytesMax = BODY_BYTES_MAX - encodeHeaders(headers).length;
   if (keys) {
     if (keys.length === 0 || keys.length > KEYS_MAX) return `use 1 to ${KEYS_MAX} keys`;
     if (!topic.split(".").includes("*")) return "a template needs one segment '*'";
-    // The list has a prefix of one byte, and each key one of up to two.
-    bodyBytesMax--;
     for (const key of keys) {
       const keyBytes = utf8(key).length;
       if (keyBytes > KEY_BYTES_MAX || key.includes(".")) {
         return `a key must be one segment of at most ${KEY_BYTES_MAX} bytes`;
       }
-      bodyBytesMax -= keyBytes + 2;
     }
   }
-  if (body.length > bodyBytesMax) return `the body has ${body.length} bytes; use at most ${bodyBytesMax}`;
+  if (body.length > MESSAGE_BYTES_MAX)
+    return `the body has ${body.length} bytes; use at most ${MESSAGE_BYTES_MAX}`;
   const topics = keys?.map((key) => topic.replace("*", () => key)) ?? [topic];
   return topics.map((name) => topicFault(name)).find(Boolean);
 }

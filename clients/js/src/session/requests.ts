@@ -5,7 +5,7 @@
 
 import { CloseCode, Violation } from "../wire/codes.js";
 import { fitsWindow } from "../wire/framing.js";
-import { REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
+import { PAYLOAD_BYTES_MAX, REQUESTS_IN_FLIGHT_MAX } from "../wire/limits.js";
 import type { Publish } from "./publishes.js";
 
 export class Requests {
@@ -22,6 +22,16 @@ export class Requests {
 
   get hasCapacity(): boolean {
     return this.#inFlight.length < this.countMax;
+  }
+
+  /** Whether the oldest request is a publish that does not fit into a frame. */
+  get isFirstLarge(): boolean {
+    return (this.#inFlight[0]?.credit ?? 0) > PAYLOAD_BYTES_MAX;
+  }
+
+  /** The node is busy with a large message in either direction, which its answers have to wait for. */
+  restartWait(nowMs: number): void {
+    if (this.#inFlight.length > 0) this.waitsSinceMs = nowMs;
   }
 
   fits(credit: number): boolean {

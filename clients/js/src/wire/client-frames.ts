@@ -67,6 +67,7 @@ export type ClientFrame =
   | { type: FrameType.CURSORS; cursors: PartCursor[] }
   | { type: FrameType.TOKEN; token: string }
   | { type: FrameType.SUBSCRIPTION_TOKEN; subscription: number; token: string }
+  | { type: FrameType.BODY; piece: Uint8Array }
   | { type: FrameType.BYE; code: number; detail: string }
   | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE | FrameType.PING };
 
@@ -117,6 +118,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
       return [frame.subscription];
     case FrameType.CURSORS:
       return [cursorFields(frame.cursors)];
+    case FrameType.BODY:
+      return [frame.piece];
     case FrameType.TOKEN:
       return [frame.token];
     case FrameType.SUBSCRIPTION_TOKEN:

@@ -31,6 +31,7 @@ export enum FrameType {
   SUBSCRIPTION_TOKEN,
   SUBSCRIPTION_AUTHORIZED,
   UNSUBSCRIBED,
+  BODY,
 }
 
 const SEQUENCED: FrameType[] = [
@@ -55,6 +56,7 @@ export const FIXED_ONLY: FrameType[] = [
   FrameType.SUBSCRIPTION_TOKEN,
   FrameType.SUBSCRIPTION_AUTHORIZED,
   FrameType.UNSUBSCRIBED,
+  FrameType.BODY,
 ];
 const CLIENT_ONLY: FrameType[] = [
   FrameType.HELLO,
@@ -175,8 +177,7 @@ export class Decoder {
   }
 
   #type(type: number): FrameType {
-    if (type > FrameType.UNSUBSCRIBED)
-      throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
+    if (type > FrameType.BODY) throw new Violation(CloseCode.UNKNOWN_TYPE, `frame type ${type} is unknown`);
     if (this.forbidden.includes(type)) {
       throw new Violation(CloseCode.WRONG_DIRECTION, `frame type ${type} is not allowed in this direction`);
     }

@@ -2,6 +2,8 @@
 
 export const PAYLOAD_BYTES_MAX = 65_535;
 export const BODY_BYTES_MAX = 65_024;
+export const MESSAGE_BYTES_MAX = 16 << 20;
+export const PIECE_BYTES = 16 << 10;
 export const HEADERS_BYTES_MAX = 4096;
 export const HEADERS_MAX = 32;
 export const HEADER_NAME_BYTES_MAX = 64;

@@ -125,6 +125,7 @@ export type NodeFrame =
   | { type: FrameType.AUTHORIZED; validMs: number; topics: string[] }
   | { type: FrameType.SUBSCRIPTION_AUTHORIZED; subscription: number; validMs: number }
   | { type: FrameType.UNSUBSCRIBED; subscription: number; code: number; detail: string }
+  | { type: FrameType.BODY; piece: Uint8Array }
   | { type: FrameType.BYE; code: number; detail: string }
   | { type: FrameType.HEARTBEAT | FrameType.ACK | FrameType.WINDOW_UPDATE };
 
@@ -143,6 +144,8 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
   switch (type) {
     case FrameType.DATA:
       return readDelivery(reader);
+    case FrameType.BODY:
+      return { type, piece: reader.body(0) };
     case FrameType.WELCOME:
       return readWelcome(reader);
     case FrameType.SUBSCRIBED:

@@ -1,6 +1,8 @@
 // The views of the console for operators, in a real Chromium against real nodes.
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createConnection } from "node:net";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Client, Subscription } from "multibeam";
@@ -121,6 +123,21 @@ runScenarios("console", 2, {
       .or(flame.getByText(warning))
       .or(flame.getByText("perf_event_open"))
       .waitFor();
+  },
+
+  async "session is listed with its unread messages, and deleted"(t, browser) {
+    const node = await serve(t);
+    const [host, port] = node.clients.split(":");
+    // A persistent session with the client id "panel" subscribes to "bell" at QoS 1, and disconnects.
+    const device = createConnection(Number(port), host).resume();
+    device.write("\x10\x11\0\x04MQTT\x04\0\0\0\0\x05panel\x82\x09\0\x01\0\x04bell\x01\xe0\0", "latin1");
+    await once(device, "close");
+    await publish(open(t, node), "bell", 3);
+    const page = await openConsole(t, browser, node, "#sessions");
+    await page.locator("#session-list tr", { hasText: /bell\s*1\s*3/ }).waitFor();
+    page.on("dialog", (dialog) => dialog.accept());
+    await page.getByRole("button", { name: "Delete the session panel" }).click();
+    await page.getByText("No persistent sessions found").waitFor();
   },
 
   async "groups are listed with their lag"(t, browser) {

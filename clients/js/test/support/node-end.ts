@@ -86,6 +86,8 @@ export function parseNodeFrame(line: Line): NodeFrame {
         body: line.body(),
       };
     }
+    case FrameType.BODY:
+      return { type, piece: line.body() };
     case FrameType.SUBSCRIBED:
       return { type, subscription: number("subscription"), parts: line.groups("channel").map(parsePart) };
     case FrameType.PARTS:
@@ -245,6 +247,8 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
       const token = features & Feature.token ? reader.string(4096) : undefined;
       return { type, features, unitLog2, producer, agent, system, token };
     }
+    case FrameType.BODY:
+      return { type, piece: reader.body(0) };
     case FrameType.TOKEN:
       return { type, token: reader.string(4096) };
     case FrameType.SUBSCRIPTION_TOKEN:
@@ -256,7 +260,7 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         number: reader.u64(),
         topic: string(),
         retryOf: flags & 1 ? reader.u64() : undefined,
-        ttlMs: flags & 2 ? reader.number() : undefined,
+        ttlMs: flags & 2 ? reader.number(0xffff_ffff * 1000) : undefined,
         keys: flags & 4 ? reader.list(64, 1, string) : undefined,
         headers: flags & 8 ? readHeaders(reader)[0] : undefined,
         lastValue: !!(flags & 16),
@@ -316,6 +320,8 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
     }
     case FrameType.TOKEN:
       return line({ token: frame.token });
+    case FrameType.BODY:
+      return line({ body: Buffer.from(frame.piece).toString() });
     case FrameType.SUBSCRIPTION_TOKEN:
       return line({ subscription: frame.subscription, token: frame.token });
     case FrameType.DATA: {

@@ -92,6 +92,7 @@ impl Handshake {
                 | Payload::SubscriptionToken(_)
                 | Payload::SubscriptionAuthorized(_)
                 | Payload::Unsubscribed(_)
+                | Payload::Body(_)
                 | Payload::Ping
                 | Payload::Token(_)
                 | Payload::Authorized(_) => {

@@ -136,7 +136,11 @@ fn ports(config: &NodeConfig) -> Vec<Port> {
         let address = address?;
         Some(Port { name, key, address, error: TcpListener::bind(address).err().map(|error| error.kind()) })
     };
-    addresses.into_iter().filter_map(port).collect()
+    let further = config
+        .listeners
+        .iter()
+        .map(|listener| ("client port", "address in [[listener]]", Some(listener.address)));
+    addresses.into_iter().chain(further).filter_map(port).collect()
 }
 
 #[allow(unsafe_code, reason = "rustix does not have adjtimex")]

@@ -462,6 +462,9 @@ impl Client {
                 Ok(())
             }
             Payload::Authorized(_) | Payload::SubscriptionAuthorized(_) | Payload::Parts(_) => Ok(()),
+            Payload::Body(_) => {
+                Err("the server sent a large message, which this load does not publish".to_owned())
+            }
             Payload::Unsubscribed(ended) => Err(format!("the server ended a subscription: {}", ended.detail)),
             Payload::Results(_) | Payload::Receipts(_) => {
                 Err("the server sent results of publishes that do not ask for results".to_owned())

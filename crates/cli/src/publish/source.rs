@@ -5,7 +5,7 @@
 
 use super::pace::Pace;
 use crate::Failure;
-use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::limits::MESSAGE_BYTES_MAX;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
@@ -107,7 +107,7 @@ impl Source {
 
 /// The error for a line that is too long.
 pub(super) fn too_long() -> String {
-    format!("the line is too long: a message has at most {BODY_BYTES_MAX} bytes")
+    format!("the line is too long: a message has at most {MESSAGE_BYTES_MAX} bytes")
 }
 
 fn send_lines(mut reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>) {
@@ -127,13 +127,13 @@ fn send_lines(mut reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>)
 /// Reads a line without its newline; `None` at the end of the input.
 fn next_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
-    let most = BODY_BYTES_MAX as u64 + 1;
+    let most = MESSAGE_BYTES_MAX as u64 + 1;
     if reader.by_ref().take(most).read_until(b'\n', &mut line)? == 0 {
         return Ok(None);
     }
     if line.last() == Some(&b'\n') {
         line.pop();
-    } else if line.len() > BODY_BYTES_MAX {
+    } else if line.len() > MESSAGE_BYTES_MAX {
         reader.skip_until(b'\n')?;
         return Ok(Some(Line::TooLong));
     }
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn lines_keep_their_bytes_and_have_a_maximum_length() {
-        let longest = vec![b'x'; BODY_BYTES_MAX];
+        let longest = vec![b'x'; MESSAGE_BYTES_MAX];
         let mut text = b"one\n\n\xff\r\n".to_vec();
         text.extend_from_slice(&longest);
         text.extend_from_slice(b"\nx");

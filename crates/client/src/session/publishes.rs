@@ -47,7 +47,6 @@ struct Sent {
 /// The publish to send next.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Front<'a> {
-    pub(super) id: PublishId,
     message: &'a Message,
     number: u64,
     retry_of: Option<Generation>,
@@ -62,8 +61,7 @@ impl<'a> Front<'a> {
     /// The frame to send. The time to live is at least 1 ms: a publish that was sent before is sent again
     /// even after it, because only the answer tells whether it is stored.
     pub(super) fn frame(&self, keys: &'a [&'a str], now_ms: u64) -> wire::Publish<'a> {
-        let left_ms =
-            |expires_ms: u64| u32::try_from(expires_ms.saturating_sub(now_ms)).unwrap_or(u32::MAX).max(1);
+        let left_ms = |expires_ms: u64| expires_ms.saturating_sub(now_ms).clamp(1, wire::limits::TTL_MS_MAX);
         wire::Publish {
             number: self.number,
             topic: self.message.publish.topic(),
@@ -177,9 +175,9 @@ impl Publishes {
     pub(super) fn front(&self) -> Option<Front<'_>> {
         if let Some(&id) = self.to_resend.first() {
             let Sent { message, number, first_sent_in, .. } = self.sent.get(&id)?;
-            return Some(Front { id, message, number: *number, retry_of: Some(*first_sent_in) });
+            return Some(Front { message, number: *number, retry_of: Some(*first_sent_in) });
         }
-        let (&id, message) = self.queue.first_key_value()?;
+        let (_, message) = self.queue.first_key_value()?;
         let numbers = message.publish.numbers();
         let oldest = self.sent.first_key_value().map_or(self.next_number, |(_, sent)| sent.number);
         if self.next_number + numbers - oldest > DEDUP_WINDOW as u64 {
@@ -189,7 +187,7 @@ impl Publishes {
         if self.numbers > 0 && self.numbers + numbers > self.numbers_max {
             return None;
         }
-        Some(Front { id, message, number: self.next_number, retry_of: None })
+        Some(Front { message, number: self.next_number, retry_of: None })
     }
 
     /// The front was sent to a node whose WELCOME had this generation. Returns its id, and whether it was sent before.
@@ -327,7 +325,8 @@ impl Publishes {
 
     fn fits(&self, bytes: usize) -> bool {
         let (messages, held_bytes) = self.held();
-        messages < self.messages_max && held_bytes + bytes <= self.bytes_max
+        // A message that is larger than the queue is accepted alone.
+        messages == 0 || (messages < self.messages_max && held_bytes + bytes <= self.bytes_max)
     }
 
     fn remove_sent(&mut self, id: PublishId) -> Option<Sent> {
@@ -373,7 +372,7 @@ impl Publishes {
 
     pub(super) fn invariants(&self) {
         let (messages, bytes) = self.held();
-        assert!(messages <= self.messages_max && bytes <= self.bytes_max);
+        assert!(messages <= self.messages_max && (bytes <= self.bytes_max || messages == 1));
         assert!(self.numbers <= DEDUP_WINDOW as u64);
         debug_assert!(self.to_resend.iter().all(|id| self.sent.contains_key(id)));
         if cfg!(debug_assertions) {

@@ -6,7 +6,7 @@
 //! ```
 
 use crate::ids::PublishId;
-use multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX;
+use multibeam_wire::limits::{PAYLOAD_BYTES_MAX, REQUESTS_IN_FLIGHT_MAX};
 use multibeam_wire::{Header, Misbehaved, Seq, SubscriptionId, WindowUnit, flow};
 use std::collections::VecDeque;
 
@@ -74,6 +74,16 @@ impl Requests {
     /// Since when the node has answered no request, if one is open.
     pub(super) fn waits_since_ms(&self) -> Option<u64> {
         (!self.in_flight.is_empty()).then_some(self.waits_since_ms)
+    }
+
+    /// The node is busy with a large message in either direction, which its answers have to wait for.
+    pub(super) const fn restart_wait(&mut self, now_ms: u64) {
+        self.waits_since_ms = now_ms;
+    }
+
+    /// Whether the oldest request is a publish that does not fit into a frame.
+    pub(super) fn is_first_large(&self) -> bool {
+        self.in_flight.front().is_some_and(|first| first.window_bytes as usize > PAYLOAD_BYTES_MAX)
     }
 
     /// Whether the request limit allows another request.

@@ -166,6 +166,7 @@ impl Link {
                 self.check_bounds();
             }
             ClientFrame::Bye(code) => panic!("BYE {code}"),
+            ClientFrame::Body(_) => panic!("the model has no large messages"),
             ClientFrame::Join(_) => panic!("the model has no groups"),
             ClientFrame::Replay(..) => panic!("the model has no replays"),
             ClientFrame::Ping | ClientFrame::Ack | ClientFrame::WindowUpdate => {}

@@ -29,6 +29,7 @@ mod client;
 pub(crate) mod cursors;
 mod disk_windows;
 mod dismissals;
+pub(crate) mod large_bodies;
 pub(crate) mod ledger;
 mod logins;
 mod pending;
@@ -70,6 +71,7 @@ use client::Gate;
 use cursors::Sub;
 use disk_windows::DiskWindows;
 use dismissals::Dismissals;
+use large_bodies::LargeBodies;
 use ledger::Ledger;
 use logins::Logins;
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId};
@@ -87,6 +89,7 @@ use window::Runs;
 pub(crate) struct ClientsState {
     pub(crate) ledger: Ledger,
     pub(crate) busiest: Busiest,
+    pub(crate) large_bodies: LargeBodies,
     rows: Column<Client>,
     runs: Runs,
     /// Clients whose output, deadline or stall may have changed.
@@ -377,6 +380,7 @@ impl ClientsState {
             "an open client has a close detail"
         );
         self.ledger.invariants();
+        self.large_bodies.invariants();
         self.pending.invariants(self);
     }
 
@@ -444,6 +448,7 @@ impl Clients<'_> {
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
         self.state.take_proof(id.slot);
+        self.state.large_bodies.remove(id.slot, &mut self.state.ledger);
         self.state.ledger.remove(id.slot);
         self.state.pending.remove(id.slot);
         self.state.subscription_tokens.remove_client(id.slot);

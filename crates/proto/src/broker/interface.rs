@@ -21,6 +21,7 @@
 //! All functions but [`Broker::find_client`] panic if the client is gone.
 
 mod class_change;
+mod large_messages;
 mod publish;
 mod publish_order;
 mod rights;
@@ -304,6 +305,10 @@ impl<'a> Broker<'a> {
         client.requests.release_memory(false);
         if client.is_in_group {
             self.0.note_sent_to_member(id.slot, now);
+        }
+        if self.client(id).are_requests_done() {
+            let clients = &mut *self.0.clients;
+            clients.large_bodies.release_published(id.slot, &mut clients.ledger);
         }
         self.0.clients().resume_for_requests(id);
     }

@@ -5,6 +5,7 @@
 pub(crate) mod call;
 pub(crate) mod command;
 pub(crate) mod groups;
+pub(crate) mod json_page;
 pub(crate) mod login;
 pub(crate) mod peer_message;
 mod peers;
@@ -12,6 +13,7 @@ pub(crate) mod query;
 pub(crate) mod replica_message;
 mod ring_quota;
 pub(crate) mod self_checks;
+pub(crate) mod sessions;
 pub(crate) mod store;
 pub(crate) mod topics;
 

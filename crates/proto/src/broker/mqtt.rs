@@ -15,6 +15,7 @@
 //! | `subscribe` | SUBSCRIBE and UNSUBSCRIBE |
 //! | `output` | writes replies, and the packet that ends a connection |
 //! | `deliveries` | writes messages and gaps, and gives them packet ids |
+//! | `counters` | sends the statistics of the node under `$SYS/broker` |
 //! | `message` | maps the properties of MQTT 5.0 to headers and back |
 //! | `reasons` | maps close codes and error codes to reason codes |
 //!
@@ -24,8 +25,10 @@
 mod client_ids;
 mod connect;
 mod connection;
+mod counters;
 mod deliveries;
 mod input;
+mod large_packets;
 mod message;
 mod new_groups;
 mod news;
@@ -37,10 +40,12 @@ mod session;
 mod store;
 mod subscribe;
 
+pub(crate) use store::list_session;
+
 use crate::broker::base::columns::Column;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
-use crate::broker::base::stats::Stat;
+use crate::broker::base::stats::{NodeCounters, Stat};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::requests::Answer;
@@ -58,6 +63,7 @@ use new_groups::NewGroups;
 use news::News;
 use smol_str::SmolStr;
 use std::ops::Index;
+use std::sync::Arc;
 use std::time::Duration;
 use store::{SessionStore, WILL_GRACE};
 
@@ -71,6 +77,8 @@ pub(crate) struct MqttState {
     store: SessionStore,
     client_ids: ClientIds,
     new_groups: NewGroups,
+    /// `None` until the node has had an MQTT client.
+    counters: Option<Arc<NodeCounters>>,
     buffers: Buffers,
 }
 
@@ -109,8 +117,13 @@ impl MqttState {
             store: SessionStore::new(topics),
             client_ids: ClientIds::new(topics),
             new_groups: NewGroups::new(topics),
+            counters: None,
             buffers: Buffers::default(),
         }
+    }
+
+    pub(crate) fn set_counters(&mut self, counters: Arc<NodeCounters>) {
+        self.counters = Some(counters);
     }
 
     /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes.
@@ -383,7 +396,10 @@ impl SocketProtocol for Mqtt<'_> {
                 _ = self.fail_request(id, "CONNECT or SUBSCRIBE", ErrorCode::Deadline)
             }
             (_, Some((_, code))) => self.broker.time_out(id, code, now),
-            (Phase::Open, None) => self.replay_retained(id, now),
+            (Phase::Open, None) => {
+                self.replay_retained(id, now);
+                self.send_counters(id, now);
+            }
             (Phase::Connecting | Phase::Closing(_), None) => {}
         }
         false

@@ -23,6 +23,7 @@ use crate::broker::interface::socket::{Received, SocketProtocol};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{Cursor, Part, Receipt};
+use output::UnsentMessage;
 use session::Session;
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -38,6 +39,8 @@ pub(crate) struct NativeState {
     buffers: Buffers,
     /// The cursors that sessions have sent in CURSORS frames for their next SUBSCRIBE.
     cursors: BTreeMap<ClientSlot, Vec<Cursor>>,
+    /// The large messages that sessions have been sent in part.
+    unsent: BTreeMap<ClientSlot, UnsentMessage>,
 }
 
 /// Memory that is reused for the output of all sessions.
@@ -76,6 +79,7 @@ impl NativeState {
     pub(crate) fn remove(&mut self, id: ConnectionId) {
         self.sessions.take(id.slot);
         self.cursors.remove(&id.slot);
+        self.unsent.remove(&id.slot);
     }
 
     pub(crate) fn release_memory(&mut self) {
@@ -122,6 +126,7 @@ impl SocketProtocol for Native<'_> {
         let deadline = now + self.broker.turn().config.publish_deadline;
         let (session, client) = self.session(id);
         if client.accepts_input() {
+            session.received_at = now;
             session.heartbeat_at = deadline;
             session.is_heartbeat_owed = false;
             self.broker.end_input(id);
@@ -135,10 +140,12 @@ impl SocketProtocol for Native<'_> {
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
-        if phase == Phase::Ending && has_late_request {
+        // On a shard that was held up, the result of a publish can come in the same turn as its deadline.
+        let is_extended = session.heartbeat_at > session.received_at + client.config().publish_deadline;
+        if phase == Phase::Ending && (has_late_request || (client.has_answers() && !is_extended)) {
             session.heartbeat_at = session.heartbeat_at.max(now + LAST_ANSWER_MAX);
         }
-        if is_unread && phase != Phase::Connecting {
+        if is_unread && !matches!(phase, Phase::Connecting | Phase::Ending) {
             session.postpone_silence(client.config(), now);
         }
         if phase == Phase::Open && now >= session.heartbeat_at {

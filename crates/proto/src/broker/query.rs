@@ -7,6 +7,7 @@
 mod connections;
 mod message;
 mod sessions;
+mod stored_sessions;
 mod subscriptions;
 mod topics;
 mod users;
@@ -17,6 +18,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::RuntimeCommand;
+use crate::broker::mail::groups::Lag;
 use crate::broker::mail::query::{
     ConnectionList, Query, QueryResult, SocketId, Subscriber, SubscriptionsRow, UserRow,
 };
@@ -25,9 +27,10 @@ use crate::broker::services::Services;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use smol_str::SmolStr;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
+use stored_sessions::SessionSearch;
 
 /// Subscribers that a result lists.
 pub const LISTED_MAX: usize = 1000;
@@ -58,12 +61,15 @@ struct OpenQuery {
     users: Vec<UserRow>,
     topics: TopicList,
     subscriptions: Vec<SubscriptionsRow>,
+    sessions: SessionSearch,
+    unread: BTreeMap<u32, Lag>,
 }
 
 /// The queries of a shard, with the owners that they read.
 pub(crate) struct Queries<'a> {
     pub(crate) state: &'a mut QueriesState,
     pub(crate) shard: Services<'a>,
+    pub(crate) list_session: stored_sessions::ListSession,
 }
 
 impl QueriesState {
@@ -95,11 +101,24 @@ impl Queries<'_> {
             self.shard.clients.ledger.slots()
         } else if matches!(*query, Query::LargestTopics { .. }) {
             self.shard.logs.end()
+        } else if let Query::Unread { cursors } = &*query {
+            cursors.len() as u32
         } else {
             self.shard.clients.slots()
         };
-        let (found, connections, users, topics, subscriptions) = Default::default();
-        open.push_back(OpenQuery { id, query, unchecked, found, connections, users, topics, subscriptions });
+        let (found, connections, users, topics, subscriptions, sessions, unread) = Default::default();
+        open.push_back(OpenQuery {
+            id,
+            query,
+            unchecked,
+            found,
+            connections,
+            users,
+            topics,
+            subscriptions,
+            sessions,
+            unread,
+        });
     }
 
     /// Works on one query, and sends results.
@@ -152,6 +171,12 @@ impl Queries<'_> {
             Query::LargestTopics { prefix, order } => self
                 .find_largest_topics(prefix, *order, open, now)
                 .then(|| QueryResult::Topics(take(&mut open.topics))),
+            Query::StoredSessions { prefix, after } => self
+                .find_stored_sessions(prefix, after, &mut open.sessions)
+                .then(|| QueryResult::StoredSessions(take(&mut open.sessions.list))),
+            Query::Unread { cursors } => {
+                self.count_unread(cursors, open).then(|| QueryResult::Unread(take(&mut open.unread)))
+            }
             Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
             Query::Subscriptions { client } => (self.find_sessions(client, open)
                 && self.list_subscriptions(open))

@@ -125,10 +125,10 @@ impl Index<ClientSlot> for SseState {
 }
 
 impl SseState {
-    /// Bytes that a stream keeps for an event that it has written in part.
+    /// Bytes that a stream keeps for an event that it has written in part, apart from the shared body.
     pub(crate) fn held_bytes(&self, slot: ClientSlot) -> usize {
         let long = self.streams.at(slot).and_then(|stream| stream.rare.as_ref()?.long.as_ref());
-        long.map_or(0, LongBody::bytes)
+        long.map_or(0, |long| long.last_lines.capacity())
     }
 
     pub(crate) fn release_memory(&mut self) {

@@ -343,6 +343,7 @@ impl Client {
             | Payload::SubscriptionToken(_)
             | Payload::SubscriptionAuthorized(_)
             | Payload::Unsubscribed(_)
+            | Payload::Body(_)
             | Payload::Token(_)
             | Payload::Authorized(_) => return Err(format!("{:?} from a node", frame.header.frame_type)),
         }

@@ -25,7 +25,7 @@ fn random_topic(random: &mut Random) -> String {
 
 impl World {
     /// Sets the last value of a topic to the number of the message, or deletes it.
-    fn publish_value(&mut self, topic: &str, is_deleted: bool, ttl_ms: Option<u32>) {
+    fn publish_value(&mut self, topic: &str, is_deleted: bool, ttl_ms: Option<u64>) {
         self.published += 1;
         let body = self.published.to_be_bytes();
         let value = Publish {

@@ -56,6 +56,13 @@ impl Origins {
         format!("pages of {origin} may not connect; an operator can add this origin to websocket.origins")
     }
 
+    /// Whether a page may act as the user whose cookies the browser adds. The browser adds them for any page, so only a listed origin
+    /// may, and no other page on the user's machine.
+    #[must_use]
+    pub fn allow_cookies(&self, origin: &[u8]) -> bool {
+        self.0.iter().any(|allowed| allowed != "*" && allowed.as_bytes().eq_ignore_ascii_case(origin))
+    }
+
     #[must_use]
     pub fn allow(&self, origin: &[u8]) -> bool {
         let is_loopback =
@@ -101,6 +108,10 @@ mod tests {
         ] {
             assert!(!origins.allow(origin.as_bytes()), "{origin}");
         }
+        assert!(
+            origins.allow_cookies(b"https://app.example.org")
+                && !origins.allow_cookies(b"http://localhost:5173")
+        );
         assert!(Origins::new(vec!["*".to_owned()]).unwrap().allow(b"null"));
     }
 

@@ -3,7 +3,9 @@
 use super::{Headers, position, put_position};
 use crate::codec::{Count, Reader, Sink, Unreadable};
 use crate::ids::{ChannelId, Generation, Offset, Position};
-use crate::limits::{BODY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX, SENDER_BYTES_MAX, TOPIC_BYTES_MAX};
+use crate::limits::{
+    BODY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX, SENDER_BYTES_MAX, TOPIC_BYTES_MAX, TTL_MS_MAX,
+};
 use crate::list::List;
 use crate::rejection::Fault;
 
@@ -32,8 +34,8 @@ pub struct Publish<'a> {
     pub keys: Keys<'a>,
     /// Set on a retry: the generation in which this number was first sent.
     pub retry_of: Option<Generation>,
-    /// Time to live in milliseconds; afterwards the message is not delivered.
-    pub ttl_ms: Option<u32>,
+    /// Time to live in milliseconds, at most [`TTL_MS_MAX`]; afterwards the message is not delivered.
+    pub ttl_ms: Option<u64>,
     /// Not validated.
     pub headers: Headers<'a>,
     /// The message becomes the last value of its topic. With an empty body, it deletes that value.
@@ -96,7 +98,7 @@ impl<'a> Publish<'a> {
             sink.varint(generation.0);
         }
         if let Some(ttl_ms) = self.ttl_ms {
-            sink.varint(ttl_ms.into());
+            sink.varint(ttl_ms);
         }
         if !self.keys.is_empty() {
             self.keys.0.put(sink, KEYS_MAX);
@@ -113,7 +115,11 @@ impl<'a> Publish<'a> {
             number,
             topic: reader.str("topic", TOPIC_BYTES_MAX)?,
             retry_of: if has(PUBLISH_RETRY) { Some(Generation(reader.varint("generation")?)) } else { None },
-            ttl_ms: if has(PUBLISH_TTL) { Some(reader.varint_u32("time to live")?) } else { None },
+            ttl_ms: if has(PUBLISH_TTL) {
+                Some(reader.varint_up_to("time to live", TTL_MS_MAX)?)
+            } else {
+                None
+            },
             keys: if has(PUBLISH_KEYS) { Keys::decode(reader, number)? } else { Keys::NONE },
             headers: if has(HEADERS) { Headers::decode(reader)? } else { Headers::NONE },
             is_last_value: has(LAST_VALUE),

@@ -41,12 +41,29 @@ pub fn decode(
     }
 }
 
+/// The length of the whole packet at the start of `input`, if that is a PUBLISH whose fixed header is complete.
+#[must_use]
+#[inline]
+pub fn publish_length(input: &[u8]) -> Option<usize> {
+    let mut reader = Reader(input);
+    reader.byte().ok().filter(|first| first >> 4 == 3)?;
+    let remaining = reader.partial_varint().ok()??;
+    Some(input.len() - reader.0.len() + remaining as usize)
+}
+
+/// The topic of the PUBLISH at the start of `input`, even if the rest of the packet is missing.
+#[must_use]
+pub fn publish_topic(input: &[u8]) -> Option<&str> {
+    let mut reader = Reader(input);
+    reader.byte().and_then(|_| reader.varint()).and_then(|_| topic_name(&mut reader, true)).ok()
+}
+
 /// The version that a CONNECT names, even if the packet is incomplete or invalid. A refusal has to be encoded in it.
 #[must_use]
 pub fn connect_version(input: &[u8]) -> Version {
     let mut reader = Reader(input);
     let protocol = reader.byte().and_then(|_| reader.varint()).and_then(|_| protocol(&mut reader));
-    protocol.unwrap_or_default()
+    protocol.unwrap_or_default().0
 }
 
 fn decode_body<'a>(
@@ -112,10 +129,12 @@ fn decode_body<'a>(
     })
 }
 
-fn protocol(body: &mut Reader<'_>) -> Result<Version, Violation> {
+/// Returns the version, and whether the client is a bridge.
+fn protocol(body: &mut Reader<'_>) -> Result<(Version, bool), Violation> {
     match (body.bytes()?, body.byte()?) {
-        (b"MQTT", 4) | (b"MQIsdp", 3) => Ok(Version::V3),
-        (b"MQTT", 5) => Ok(Version::V5),
+        (b"MQTT", 4) | (b"MQIsdp", 3) => Ok((Version::V3, false)),
+        (b"MQTT", 0x84) | (b"MQIsdp", 0x83) => Ok((Version::V3, true)),
+        (b"MQTT", 5) => Ok((Version::V5, false)),
         (b"MQTT" | b"MQIsdp", _) => Err(Violation {
             reason: reason::UNSUPPORTED_PROTOCOL_VERSION,
             detail: "the protocol version is not supported; use MQTT 3.1.1 or 5.0",
@@ -125,7 +144,7 @@ fn protocol(body: &mut Reader<'_>) -> Result<Version, Violation> {
 }
 
 fn connect<'a>(body: &mut Reader<'a>) -> Result<Connect<'a>, Violation> {
-    let version = protocol(body)?;
+    let (version, is_bridge) = protocol(body)?;
     let flags = body.byte()?;
     let [is_reserved, is_clean, has_will, is_retained, has_password, has_username] =
         [0, 1, 2, 5, 6, 7].map(|bit| flags >> bit & 1 == 1);
@@ -153,7 +172,17 @@ fn connect<'a>(body: &mut Reader<'a>) -> Result<Connect<'a>, Violation> {
     if !body.is_empty() {
         return Err(Violation::malformed("a CONNECT has more fields than its flags announce").unanswered());
     }
-    Ok(Connect { version, is_clean, keep_alive_s, properties, client_id, will, username, password })
+    Ok(Connect {
+        version,
+        is_bridge,
+        is_clean,
+        keep_alive_s,
+        properties,
+        client_id,
+        will,
+        username,
+        password,
+    })
 }
 
 fn topic_name<'a>(body: &mut Reader<'a>, may_be_empty: bool) -> Result<&'a str, Violation> {

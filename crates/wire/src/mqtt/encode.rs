@@ -61,6 +61,12 @@ impl Publish<'_> {
 
     /// Appends the packet.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
+        self.encode_head(version, out);
+        out.extend_from_slice(self.payload);
+    }
+
+    /// Appends all of the packet that comes before its payload.
+    pub fn encode_head(&self, version: Version, out: &mut Vec<u8>) {
         out.push(
             0x30 | u8::from(self.is_duplicate) << 3 | (self.qos as u8) << 1 | u8::from(self.is_retained),
         );
@@ -70,7 +76,6 @@ impl Publish<'_> {
             out.extend_from_slice(&self.id.to_be_bytes());
         }
         put_properties(self.properties, version, out);
-        out.extend_from_slice(self.payload);
     }
 
     fn remaining_len(&self, version: Version) -> usize {
@@ -99,10 +104,19 @@ impl Ack {
 }
 
 fn put_connect(connect: &Connect<'_>, out: &mut Vec<u8>) {
-    let Connect { version, is_clean, keep_alive_s, properties, client_id, will, username, password } =
-        *connect;
+    let Connect {
+        version,
+        is_bridge,
+        is_clean,
+        keep_alive_s,
+        properties,
+        client_id,
+        will,
+        username,
+        password,
+    } = *connect;
     put_bytes(b"MQTT", out);
-    out.push(if version == Version::V5 { 5 } else { 4 });
+    out.push(if version == Version::V5 { 5 } else { 4 | u8::from(is_bridge) << 7 });
     let will_flags = will.map_or(0, |will| 4 | (will.qos as u8) << 3 | u8::from(will.is_retained) << 5);
     let login_flags = u8::from(username.is_some()) << 7 | u8::from(password.is_some()) << 6;
     out.push(login_flags | will_flags | u8::from(is_clean) << 1);

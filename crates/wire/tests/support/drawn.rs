@@ -32,6 +32,7 @@ pub(crate) const TO_NODE: &[FrameType] = &[
     FrameType::Ping,
     FrameType::Cursors,
     FrameType::SubscriptionToken,
+    FrameType::Body,
 ];
 
 /// Frame types that a node sends.
@@ -54,6 +55,7 @@ pub(crate) const TO_CLIENT: &[FrameType] = &[
     FrameType::Parts,
     FrameType::SubscriptionAuthorized,
     FrameType::Unsubscribed,
+    FrameType::Body,
 ];
 
 /// Frame types of a direction.
@@ -104,6 +106,7 @@ impl Drawn {
                 Payload::Hello(Hello { agent: text, token: texts.first().unwrap_or(&""), ..hello })
             }
             Payload::Token(_) => Payload::Token(text),
+            Payload::Body(_) => Payload::Body(body),
             Payload::SubscriptionToken(token) => {
                 Payload::SubscriptionToken(SubscriptionToken { token: text, ..token })
             }
@@ -261,6 +264,9 @@ pub(crate) fn payload_of(frame_type: FrameType, direction: Direction) -> BoxedSt
                 .into()
             })
             .boxed(),
+        FrameType::Body => {
+            body(BODY_BYTES_MAX).prop_map(|body| Drawn { body, ..Payload::Body(&[]).into() }).boxed()
+        }
         FrameType::Unsubscribed => (number_u32(), any::<u16>(), text(DETAIL_BYTES_MAX))
             .prop_map(|(id, code, text)| {
                 let ended = Unsubscribed { subscription: SubscriptionId(id), code, detail: "" };
@@ -296,7 +302,10 @@ fn headers() -> impl Strategy<Value = Vec<u8>> {
 
 fn publish() -> BoxedStrategy<Drawn> {
     let keys = count(KEYS_MAX).prop_flat_map(|count| vec(text(KEY_BYTES_MAX), count));
-    let (retry_of, ttl_ms) = (option::of(number()), option::of(number_u32()));
+    let (retry_of, ttl_ms) = (
+        option::of(number()),
+        option::of(number().prop_map(|ms| ms.min(multibeam_wire::limits::TTL_MS_MAX))),
+    );
     (number(), text(TOPIC_BYTES_MAX), retry_of, ttl_ms, keys, headers(), any::<bool>(), body(BODY_BYTES_MAX))
         .prop_map(|(number, text, retry_of, ttl_ms, texts, headers, is_last_value, mut body)| {
             let number = number.min(u64::MAX - (texts.len() as u64).saturating_sub(1));

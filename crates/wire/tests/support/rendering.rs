@@ -75,6 +75,7 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             line.plain("subscription", authorized.subscription.0);
             line.plain("valid_ms", authorized.valid_ms);
         }
+        Payload::Body(piece) => line.bytes("body", piece),
         Payload::Unsubscribed(ended) => {
             line.plain("subscription", ended.subscription.0);
             line.plain("code", ended.code);

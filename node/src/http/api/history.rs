@@ -47,7 +47,10 @@ pub(super) async fn history(
     charge.add(PAGE_BYTES + CURSOR_PART_BYTES * cursor_bytes.min(PARTITIONS_MAX))?;
     let request = HistoryRequest { topic: topic.into(), range: options.range()?, limit };
     match admin.calls.call(&caller, CallRequest::History(request), charge).await? {
-        (CallResult::Page(page), charge) => respond(StatusCode::OK, page, charge),
+        (CallResult::Page(page), mut charge) => {
+            charge.resize(page.bytes_max())?;
+            respond(StatusCode::OK, page.finish(), charge)
+        }
         (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(&admin, "subscribe", topic)),
         (CallResult::Refused(code), _) => Err(Problem::refused(code, code.sentence())),
         (CallResult::Isolated, _) => Err(Problem::unavailable(

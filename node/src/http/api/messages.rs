@@ -7,13 +7,13 @@ use super::super::problem::Problem;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_proto::CallMessage;
-use multibeam_wire::limits::{BODY_BYTES_MAX, DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
+use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{ErrorCode, Headers, TopicName, fill_template};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use std::fmt;
 use std::marker::PhantomData;
-use std::num::NonZeroU32;
+use std::num::NonZeroU64;
 
 /// Items of any list in a request. The node must remember all messages of a request to recognise them when it is repeated.
 const ITEMS_MAX: usize = DEDUP_WINDOW;
@@ -39,7 +39,7 @@ struct Message {
     text: Option<String>,
     base64: Option<String>,
     keys: Option<Keys>,
-    ttl_ms: Option<NonZeroU32>,
+    ttl_ms: Option<NonZeroU64>,
     #[serde(default, deserialize_with = "pairs")]
     headers: Vec<(String, String)>,
     #[serde(default)]
@@ -52,7 +52,7 @@ struct Keys(#[serde(deserialize_with = "list")] Vec<String>);
 /// What a publish has besides its topic and body.
 #[derive(Default)]
 pub(super) struct Options {
-    ttl_ms: Option<NonZeroU32>,
+    ttl_ms: Option<NonZeroU64>,
     headers: Vec<(String, String)>,
     is_last_value: bool,
 }
@@ -96,11 +96,8 @@ impl Options {
             let expected = |what: &str| Problem::malformed(format!("the parameter {name} must be {what}"));
             match name.as_str() {
                 "ttl_ms" => {
-                    options.ttl_ms = Some(
-                        value
-                            .parse()
-                            .map_err(|_| expected("a number of milliseconds from 1 to 4294967295"))?,
-                    )
+                    options.ttl_ms =
+                        Some(value.parse().map_err(|_| expected("a number of milliseconds of at least 1"))?)
                 }
                 "last_value" => {
                     options.is_last_value = value.parse().map_err(|_| expected("true or false"))?
@@ -148,14 +145,8 @@ impl Options {
                 check_keys(&topic, keys).map_err(|error| Problem::refused(ErrorCode::KeysInvalid, error))?
             }
         }
-        if headers.len() + body.len() > BODY_BYTES_MAX {
-            let error = format!(
-                "the message is too large; the limit for its body and headers together is {BODY_BYTES_MAX} bytes"
-            );
-            return Err(Problem::refused(ErrorCode::BodyTooLong, error));
-        }
         let keys = keys.unwrap_or_default();
-        let ttl_ms = self.ttl_ms.map(NonZeroU32::get);
+        let ttl_ms = self.ttl_ms.map(|ttl_ms| ttl_ms.get().min(multibeam_wire::limits::TTL_MS_MAX));
         Ok(CallMessage {
             invalid_before: 0,
             topic,

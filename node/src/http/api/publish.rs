@@ -15,14 +15,16 @@ use hyper::body::Body as _;
 use multibeam_proto::CallMessage;
 use multibeam_proto::http::{PublishResult, Receipt};
 use multibeam_proto::{CallRequest, CallResult, PublishRefusal, Stored};
-use multibeam_wire::limits::BODY_BYTES_MAX;
 use multibeam_wire::{self as wire, ErrorCode};
 use serde::Serialize;
 use std::future::poll_fn;
 use std::pin::Pin;
 
-/// Body of a request with many messages. The longest message fits as JSON, in which a byte may take six.
-const BATCH_BYTES_MAX: usize = 512 * 1024;
+/// The body of a request with many messages may have this length, even if messages have to be small.
+const BATCH_BYTES_MIN: usize = 512 * 1024;
+
+/// The first buffer for a body of unknown length.
+const CHUNKED_BYTES: usize = 64 * 1024;
 
 /// A larger batch takes so long to parse that other requests have to get a turn after it.
 const SMALL_BATCH_BYTES: usize = 16 * 1024;
@@ -31,8 +33,6 @@ const KEY_BYTES_MAX: usize = 255;
 
 /// The charge for the outcome of one topic, and for its part of the answer, without the topic itself.
 const OUTCOME_BYTES: usize = 768;
-
-const _: () = assert!(6 * BODY_BYTES_MAX < BATCH_BYTES_MAX);
 
 /// A topic, and what became of the message for it.
 type Outcome = (String, Result<Receipt, Problem>);
@@ -54,7 +54,8 @@ pub(super) async fn one(
         topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()))?;
     let options = Options::from_query(query(options)?)?;
     let key = key(&headers)?;
-    let (body, charge) = read(&admin, &caller, body, BODY_BYTES_MAX).await.map_err(unsent(key.is_some()))?;
+    let read = read(&admin, &caller, body, admin.message_bytes_max, Some(&topic)).await;
+    let (body, charge) = read.map_err(unsent(key.is_some()))?;
     let (mut outcomes, charge) =
         store(&admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
     let (_, outcome) = outcomes.pop().expect("one message has one outcome");
@@ -68,7 +69,8 @@ pub(super) async fn many(
     body: Body,
 ) -> Result<Response, Problem> {
     let key = key(&headers)?;
-    let (body, charge) = read(&admin, &caller, body, BATCH_BYTES_MAX).await.map_err(unsent(key.is_some()))?;
+    let (body, charge) =
+        read(&admin, &caller, body, batch_bytes_max(&admin), None).await.map_err(unsent(key.is_some()))?;
     let messages = if body.len() <= SMALL_BATCH_BYTES {
         messages::batch(&body)?
     } else {
@@ -88,6 +90,21 @@ pub(super) async fn many(
         &Results { results },
         charge,
     )
+}
+
+/// The longest body of a request with many messages. The longest message fits in Base64.
+fn batch_bytes_max(admin: &Admin) -> usize {
+    BATCH_BYTES_MIN.max(admin.message_bytes_max / 2 * 3)
+}
+
+/// Refuses a message or a batch of this length, and logs that.
+fn too_large(admin: &Admin, caller: &Caller, topic: Option<&str>, bytes: usize, bytes_max: usize) -> Problem {
+    let what = topic
+        .map_or_else(|| "the batch".to_owned(), |topic| format!("the message for the topic {topic:.255}"));
+    let error = format!(
+        "{what} is too large: it has at least {bytes} bytes, but limits.message_bytes_max allows only {bytes_max}"
+    );
+    admin.log_refusal(caller.address, Problem::refused(ErrorCode::BodyTooLong, error))
 }
 
 fn key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
@@ -111,19 +128,15 @@ async fn read(
     caller: &Caller,
     mut body: Body,
     bytes_max: usize,
+    topic: Option<&str>,
 ) -> Result<(Vec<u8>, Charge), Problem> {
-    let too_long = || {
-        Problem::refused(
-            ErrorCode::BodyTooLong,
-            format!("the request body is too large; the limit is {bytes_max} bytes"),
-        )
-    };
-    let announced =
-        body.size_hint().exact().map_or(bytes_max, |bytes| bytes.try_into().unwrap_or(usize::MAX));
+    let too_long = |bytes| too_large(admin, caller, topic, bytes, bytes_max);
+    let announced = body.size_hint().exact().map(|bytes| bytes.try_into().unwrap_or(usize::MAX));
+    let announced = announced.unwrap_or(CHUNKED_BYTES.min(bytes_max));
     let mut kept = if !caller.policy.may_publish_anything(caller.authorization()) {
         Err(caller.forbidden(admin, "publish", "any topic"))
     } else if announced > bytes_max {
-        Err(too_long())
+        Err(too_long(announced))
     } else {
         // The messages of a batch are copied out of it.
         caller.charge(2 * announced).map(|charge| (Vec::with_capacity(announced), charge))
@@ -134,9 +147,13 @@ async fn read(
             let data = frame.map_err(Problem::malformed)?.into_data().unwrap_or_default();
             received += data.len();
             match &mut kept {
-                _ if received > BATCH_BYTES_MAX => return Err(too_long()),
-                Ok(_) if received > bytes_max => kept = Err(too_long()),
-                Ok((bytes, _)) => bytes.extend_from_slice(&data),
+                Ok(_) if received > bytes_max => kept = Err(too_long(received)),
+                Ok((bytes, charge)) => {
+                    if let Err(problem) = append(bytes, &data, bytes_max, charge) {
+                        kept = Err(problem);
+                    }
+                }
+                Err(problem) if received > 2 * batch_bytes_max(admin) => return Err(problem.clone()),
                 Err(_) => {}
             }
         }
@@ -145,6 +162,18 @@ async fn read(
     let received = receive_in_time(receive).await.flatten();
     caller.slot.set_served(true);
     kept.and_then(|kept| received.map(|()| kept))
+}
+
+/// Appends to a body, and charges for its growth.
+fn append(bytes: &mut Vec<u8>, data: &[u8], bytes_max: usize, charge: &mut Charge) -> Result<(), Problem> {
+    let length = bytes.len() + data.len();
+    if length > bytes.capacity() {
+        let capacity = (2 * length).min(bytes_max);
+        charge.resize(2 * capacity)?;
+        bytes.reserve_exact(capacity - bytes.len());
+    }
+    bytes.extend_from_slice(data);
+    Ok(())
 }
 
 /// Publishes the valid messages, and returns the outcome for each topic of all messages.
@@ -164,6 +193,13 @@ async fn store(
     let mut topics = Vec::new();
     for (index, Checked { topics: own, message }) in checked.into_iter().enumerate() {
         let invalid_before = index - messages.len();
+        let bytes_max = admin.message_bytes_max;
+        let message = message.and_then(|message| match message.body.len() {
+            bytes if bytes > bytes_max => {
+                Err(too_large(admin, caller, Some(&message.topic), bytes, bytes_max))
+            }
+            _ => Ok(message),
+        });
         let problem = message.map(|message| messages.push(CallMessage { invalid_before, ..message })).err();
         topics.extend(own.into_iter().map(|topic| (topic, problem.clone())));
     }

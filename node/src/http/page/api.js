@@ -10,14 +10,22 @@ const TIMEOUT_MS = 10_000;
 export class Refused extends Error {}
 
 /** Returns the JSON of an endpoint. Empty parameters are left out. */
-export async function get(path, parameters = {}, timeoutMs = TIMEOUT_MS) {
+export const get = (path, parameters = {}, timeoutMs = TIMEOUT_MS) =>
+  request("GET", path, parameters, timeoutMs);
+
+/** Deletes something, which needs the right `manage admin`. The server accepts commands only as JSON. */
+export const remove = (path, parameters) => request("DELETE", path, parameters, TIMEOUT_MS);
+
+async function request(method, path, parameters, timeoutMs) {
   if (waitsForToken("status")) throw new Refused("Enter a token first.");
   const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value !== ""));
   const [tokenSent, signal] = [token, AbortSignal.timeout(timeoutMs)];
   const headers = token ? { authorization: `Bearer ${token}` } : {};
-  const response = await fetch(query.size ? `${path}?${query}` : path, { headers, signal });
+  if (method !== "GET") headers["content-type"] = "application/json";
+  const response = await fetch(query.size ? `${path}?${query}` : path, { method, headers, signal });
   const body = await response.json();
-  if ([401, 403].includes(response.status)) {
+  // A token that may not delete is still good for everything else.
+  if (response.status === 401 || (response.status === 403 && method === "GET")) {
     if (tokenSent === token) askForToken("status", `Status: ${body.error}`);
     throw new Refused(body.error);
   }

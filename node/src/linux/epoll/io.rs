@@ -8,6 +8,7 @@ use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno as Os;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, SocketFlags};
+use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -37,26 +38,28 @@ const JOINED_BYTES_MAX: usize = 512;
 #[derive(Debug)]
 pub struct ShardSockets {
     epoll: OwnedFd,
-    listener: Option<OwnedFd>,
+    listeners: VecDeque<OwnedFd>,
     doorbell: Doorbell,
     timer: Timer,
     sockets_max: usize,
 }
 
 impl ShardSockets {
-    /// Registers `listener`, a new doorbell and a timer, for a shard that may open `sockets_max` connections.
+    /// Registers the listeners, a new doorbell and a timer, for a shard that may open `sockets_max` connections.
     ///
     /// # Errors
     /// No descriptor or memory left.
-    pub fn open(listener: OwnedFd, sockets_max: usize) -> std::io::Result<Self> {
+    pub fn open(listeners: Vec<OwnedFd>, sockets_max: usize) -> std::io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let doorbell = Doorbell::new()?;
         let timer = Timer::new()?;
         let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
-        epoll::add(&epoll, &listener, epoll::EventData::new_u64(LISTENER.0), edges)?;
+        for listener in &listeners {
+            epoll::add(&epoll, listener, epoll::EventData::new_u64(LISTENER.0), edges)?;
+        }
         epoll::add(&epoll, &doorbell, epoll::EventData::new_u64(DOORBELL.0), edges)?;
         epoll::add(&epoll, &timer, epoll::EventData::new_u64(TIMER.0), edges)?;
-        Ok(Self { epoll, listener: Some(listener), doorbell, timer, sockets_max })
+        Ok(Self { epoll, listeners: listeners.into(), doorbell, timer, sockets_max })
     }
 
     #[must_use]
@@ -122,10 +125,28 @@ impl Io for EpollIo {
     }
 
     fn accept(&mut self) -> Result<(OwnedFd, Option<IpAddr>), Errno> {
-        let Some(listener) = &self.sockets.listener else { return Err(Errno::Again) };
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let (sock, address) = rustix::net::acceptfrom_with(listener, flags).map_err(of_accept)?;
-        Ok((sock, address.and_then(|address| Some(SocketAddr::try_from(address).ok()?.ip()))))
+        let listeners = &mut self.sockets.listeners;
+        // They are served round-robin, so that a flood at one port does not hold up the others.
+        for _ in 0..listeners.len() {
+            listeners.rotate_left(1);
+            match rustix::net::acceptfrom_with(&listeners[0], SocketFlags::NONBLOCK | SocketFlags::CLOEXEC)
+                .map_err(of_accept)
+            {
+                Ok((sock, address)) => {
+                    return Ok((
+                        sock,
+                        address.and_then(|address| Some(SocketAddr::try_from(address).ok()?.ip())),
+                    ));
+                }
+                Err(Errno::Again) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Err(Errno::Again)
+    }
+
+    fn local_address(&self, sock: &OwnedFd) -> Option<SocketAddr> {
+        SocketAddr::try_from(rustix::net::getsockname(sock).ok()?).ok()
     }
 
     fn sockets_max(&self) -> usize {
@@ -202,7 +223,7 @@ impl Io for EpollIo {
     }
 
     fn stop_listening(&mut self) {
-        self.sockets.listener = None;
+        self.sockets.listeners.clear();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::Trouble;
 use super::sock_diag::STATES;
+use crate::config::LISTENERS_MAX;
 use aya::maps::{HashMap, MapData, PerCpuArray};
 use aya::programs::BtfTracePoint;
 use aya::{Btf, EbpfLoader, include_bytes_aligned};
@@ -74,7 +75,7 @@ fn boot_ns() -> u64 {
 
 impl Ebpf {
     /// An error is the innermost cause, on one line.
-    pub(super) fn load(listening: SocketAddr, connections_max: u32) -> Result<Self, String> {
+    pub(super) fn load(listening: &[SocketAddr], connections_max: u32) -> Result<Self, String> {
         Self::attach(listening, connections_max).map_err(|error| {
             let causes = std::iter::successors(Some(&*error), |error: &&dyn Error| (*error).source());
             causes
@@ -88,19 +89,22 @@ impl Ebpf {
         })
     }
 
-    fn attach(listening: SocketAddr, connections_max: u32) -> Result<Self, Box<dyn Error>> {
+    fn attach(listening: &[SocketAddr], connections_max: u32) -> Result<Self, Box<dyn Error>> {
         let namespace = std::fs::metadata("/proc/self/ns/net")?.ino() as u32;
-        let port = listening.port().to_be();
-        let address = match listening {
-            SocketAddr::V4(address) => u32::from_ne_bytes(address.ip().octets()),
-            SocketAddr::V6(_) => 0,
-        };
+        let mut ports = [0_u16; 1 + LISTENERS_MAX];
+        let mut addresses = [0_u32; 1 + LISTENERS_MAX];
+        for (index, listener) in listening.iter().enumerate() {
+            ports[index] = listener.port().to_be();
+            if let SocketAddr::V4(address) = listener {
+                addresses[index] = u32::from_ne_bytes(address.ip().octets());
+            }
+        }
         let btf = Btf::from_sys_fs()?;
         let mut programs = EbpfLoader::new()
             .btf(Some(&btf))
             .override_global("NAMESPACE", &namespace, true)
-            .override_global("PORT", &port, true)
-            .override_global("ADDRESS", &address, true)
+            .override_global("PORTS", &ports, true)
+            .override_global("ADDRESSES", &addresses, true)
             .map_max_entries("births", connections_max)
             .load(OBJECT)?;
         for name in PROGRAMS {

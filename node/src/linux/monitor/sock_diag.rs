@@ -73,7 +73,11 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
 ///
 /// # Errors
 /// The kernel lacks `sock_diag`, or a sandbox forbids netlink.
-pub fn read(listening: SocketAddr, with_details: bool, mut found: impl FnMut(Socket)) -> io::Result<()> {
+pub fn read(listening: &[SocketAddr], with_details: bool, mut found: impl FnMut(Socket)) -> io::Result<()> {
+    listening.iter().try_for_each(|listener| read_listener(*listener, with_details, &mut found))
+}
+
+fn read_listener(listening: SocketAddr, with_details: bool, mut found: impl FnMut(Socket)) -> io::Result<()> {
     let family = AddressFamily::NETLINK;
     let protocol = Some(netlink::SOCK_DIAG);
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, SocketFlags::CLOEXEC, protocol)?;
@@ -167,7 +171,7 @@ mod tests {
             client.write_all(b"abc").unwrap();
             accepted.peek(&mut [0]).unwrap();
             let mut sockets = Vec::new();
-            read(address, true, |socket| sockets.push(socket)).unwrap();
+            read(&[address], true, |socket| sockets.push(socket)).unwrap();
             let [Socket { id, peer, state, unread_bytes, round_trip_us, .. }] = sockets[..] else {
                 panic!("{sockets:?}");
             };

@@ -124,7 +124,7 @@ pub struct Tracked {
 /// Handle of the tracker's thread.
 #[derive(Debug)]
 pub struct Tracker {
-    pub listening: SocketAddr,
+    pub listening: Arc<[SocketAddr]>,
     tracked: Mutex<Arc<Tracked>>,
     ebpf: Mutex<Option<Ebpf>>,
 }
@@ -135,8 +135,11 @@ impl Tracker {
     /// # Errors
     /// The system has no room for another thread.
     pub fn start(setup: MonitorSetup, clock: Clock) -> io::Result<Arc<Self>> {
-        let tracker =
-            Arc::new(Self { listening: setup.listening, tracked: Mutex::default(), ebpf: Mutex::default() });
+        let tracker = Arc::new(Self {
+            listening: Arc::clone(&setup.listening),
+            tracked: Mutex::default(),
+            ebpf: Mutex::default(),
+        });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
         let task = Task { tracker: Arc::clone(&tracker), setup, clock, state: State::default() };
         std::thread::Builder::new().name("tracker".to_owned()).spawn(move || {
@@ -227,7 +230,7 @@ impl Task {
         // Also for those that wait to be accepted, or that the kernel is still closing.
         let entries = u32::try_from(connections + connections / 4 + 1024).unwrap_or(u32::MAX);
         let lacking = || Err("the process lacks CAP_BPF and CAP_PERFMON".to_owned());
-        match if may { Ebpf::load(self.tracker.listening, entries) } else { lacking() } {
+        match if may { Ebpf::load(&self.tracker.listening, entries) } else { lacking() } {
             Ok(ebpf) => {
                 *lock(&self.tracker.ebpf) = Some(ebpf);
                 // Parsing the kernel's type information has taken tens of megabytes.
@@ -265,7 +268,7 @@ impl Task {
         let state = &mut self.state;
         let mut sockets = Vec::new();
         let mut signs = BTreeMap::new();
-        let read = sock_diag::read(self.tracker.listening, false, |socket| {
+        let read = sock_diag::read(&self.tracker.listening, false, |socket| {
             sockets.push(socket.id);
             if let Some(sign) =
                 Trouble::of(&socket).map(|it| (socket.id, it)).filter(|_| signs.len() < TROUBLED_MAX)

@@ -50,7 +50,7 @@ pub(super) fn http_connections(limit: usize, config: &NodeConfig) -> usize {
 /// Descriptors that clients can't take.
 fn reserved(limit: usize, config: &NodeConfig) -> usize {
     let links = if config.cluster.is_configured() { LINKS } else { 0 };
-    FILES + http_connections(limit, config) + links + SHARD * config.shards
+    FILES + http_connections(limit, config) + links + (SHARD + config.listeners.len()) * config.shards
 }
 
 /// Client connections that this limit of open files has room for, whatever `connections_per_shard_max` is; 0 if the node

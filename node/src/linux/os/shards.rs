@@ -55,8 +55,13 @@ where
     F: Fn(usize, Kernel) -> Loop<Kernel> + Clone + Send + 'static,
 {
     let (listening, listeners) = listen_shards(setup.listen, setup.shards)?;
-    listeners.iter().try_for_each(defer_accept)?;
-    let open = |listener| ShardSockets::open(listener, sockets_max);
+    let mut listeners: Vec<_> = listeners.into_iter().map(|listener| vec![listener]).collect();
+    for address in &setup.further_listeners {
+        let (_, further) = listen_shards(*address, setup.shards)?;
+        listeners.iter_mut().zip(further).for_each(|(own, listener)| own.push(listener));
+    }
+    listeners.iter().flatten().try_for_each(defer_accept)?;
+    let open = |listeners| ShardSockets::open(listeners, sockets_max);
     let sockets = listeners.into_iter().map(open).collect::<io::Result<Vec<_>>>()?;
     let doorbells = sockets.iter().map(ShardSockets::doorbell).collect();
     let Mailboxes {
@@ -113,7 +118,13 @@ mod tests {
     #[test]
     fn panic_of_a_shard_is_reported_with_its_number() {
         let listen = "127.0.0.1:0".parse().expect("an address");
-        let setup = ShardsSetup { listen, shards: 2, ring_commands: 1, ring_replies: 1 };
+        let setup = ShardsSetup {
+            listen,
+            further_listeners: Vec::new(),
+            shards: 2,
+            ring_commands: 1,
+            ring_replies: 1,
+        };
         let make = |index, _| -> Loop<Kernel> { panic!("injected in {index}\nand more") };
         let clock = Clock::start();
         let started = start(clock, &Arc::new(Profile::new(clock)), &setup, usize::MAX, make)

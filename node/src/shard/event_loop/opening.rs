@@ -41,24 +41,37 @@ impl<K: Kernel> Loop<K> {
                 Err(error) => self.refuse(slot, Rejection::from(error).close_code(), now),
             }
         }
+        let requires_tls =
+            self.transports.requires_tls_at(|| self.kernel.local_address(self.connections.sock(slot)?));
         match sniff(&self.scratch[header..end]) {
             _ if self.shard.closing(self.connections.id(slot)).is_some() => {}
             None => return ControlFlow::Break(Received { used: header, needed: end - header + 1 }),
-            Some(Kind::Frames) if self.transports.requires_tls => {
-                self.refuse(slot, CloseCode::TlsRequired, now)
-            }
+            Some(Kind::Frames) if requires_tls => self.refuse(slot, CloseCode::TlsRequired, now),
             Some(Kind::Frames) => {}
-            Some(Kind::Mqtt) if self.transports.requires_tls => {
+            Some(Kind::Mqtt) if requires_tls => {
                 self.connections.set_transport(slot, Transport::new(Kind::Mqtt, &self.transports));
                 self.shard.open_mqtt(self.connections.id(slot), &self.scratch[header..end]);
                 self.refuse(slot, CloseCode::TlsRequired, now);
             }
-            Some(kind) => self.connections.set_transport(slot, Transport::new(kind, &self.transports)),
+            Some(kind) => self
+                .connections
+                .set_transport(slot, Transport::new(kind, &self.transports).requiring_tls(requires_tls)),
         }
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.flags.clear(Flags::OPENING);
         }
         ControlFlow::Continue(header)
+    }
+
+    /// Suppresses BYE for a client that has timed out before its protocol is known, and returns whether this is one. It may be an MQTT
+    /// device on a slow line. Such a client is treated like one whose HTTP request is incomplete, which gets no answer.
+    #[cold]
+    pub(super) fn mute_if_silent(&mut self, slot: u32) -> bool {
+        let is_silent = self.shard.closing(self.connections.id(slot)) == Some(CloseCode::HelloTimeout);
+        if is_silent {
+            self.connections.set_transport(slot, Transport::new(Kind::Http, &self.transports));
+        }
+        is_silent
     }
 
     /// A trusted proxy has sent its PROXY header, maybe with the address of the client, or has begun without one.

@@ -128,7 +128,8 @@ impl<K: Kernel> Loop<K> {
             return;
         }
         let tail = connection.tail().len();
-        if connection.flags.has(Flags::TRANSPORT) {
+        let flags = connection.flags;
+        if flags.has(Flags::TRANSPORT) || (flags.has(Flags::OPENING) && self.mute_if_silent(slot)) {
             return self.stage_encoded(slot, tail, now);
         }
         let bytes = self.staged_bytes.len();

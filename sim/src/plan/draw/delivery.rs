@@ -105,6 +105,7 @@ pub(super) fn workload(random: &mut Random, slow: bool) -> Workload {
             pause_ms: random.range(20..=120),
             burst: random.pick(&[1, 2, 6, 12]),
             body_bytes: random.pick(&[16, 40, 200, 900]),
+            large_percent: 0,
             many_percent: random.pick(&[0, 10, 50]),
             ttl_percent: random.pick(&[0, 0, 20, 60]),
             ttl_ms: random.pick(&[30, 200, 1_000]),

@@ -121,7 +121,7 @@ fn read_bodies(
     while let Some(cursor) = next {
         let page = storage.store.export(partition, generation, cursor)?;
         let messages = page.chunks.iter().flat_map(|chunk| &chunk.retained);
-        bodies.extend(messages.map(|message| (message.offset, message.entry.body.clone())));
+        bodies.extend(messages.map(|message| (message.offset, message.entry.body.to_vec())));
         next = page.next;
     }
     Ok(bodies)

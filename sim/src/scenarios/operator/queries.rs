@@ -28,6 +28,8 @@ const REQUESTS: &[(&str, &[u16])] = &[
     ("GET /topics", &[200]),
     ("GET /topics?prefix=user&order=memory", &[200]),
     ("GET /groups", &[200]),
+    ("GET /sessions", &[200]),
+    ("DELETE /sessions?session=nobody", &[404]),
     ("GET /why/slowest", &[200]),
     ("GET /v1/presence?topic=operator.watched", &[200]),
     ("GET /v1/history?topic=operator.*&last=3", &[200]),

@@ -5,7 +5,6 @@ use super::timers::{Expired, Timers};
 use crate::config::Config;
 use crate::error::{ConnectionError, PublishError, RefusalError};
 use crate::ids::PartitionId;
-use crate::ids::PublishId;
 use crate::receipt::Receipt;
 use crate::session::credentials::TokenNumber;
 use crate::session::deliveries::Deliveries;
@@ -15,12 +14,14 @@ use crate::session::rights::Refused;
 use crate::session::state::SessionState;
 use crate::session::subscriptions::Subscriptions;
 use multibeam_random::Random;
-use multibeam_wire::limits::PARTS_MAX;
-use multibeam_wire::limits::{EARLY_CREDIT_BYTES, REQUESTS_IN_FLIGHT_MAX};
+use multibeam_wire::limits::{
+    EARLY_CREDIT_BYTES, MESSAGE_BYTES_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, PIECE_BYTES, REQUESTS_IN_FLIGHT_MAX,
+};
 use multibeam_wire::{
-    self as wire, Authorized, Bye, CloseCode, Cursors, Encoder, ErrorCode, Features, Frame, GoAwayReason,
-    Header, Hello, KeyResult, Offset, Outcome, Payload, Position, ProducerId, Receipts, Refusal, Reject,
-    Rejection, Results, Seq, Subscribe, SubscriptionToken, SystemStart, Unsubscribed, Welcome, flow,
+    self as wire, Authorized, Bye, CloseCode, Cursors, Delivery, Encoder, ErrorCode, Features, Frame,
+    GoAwayReason, Header, Hello, KeyResult, Offset, Outcome, Payload, Position, ProducerId, Receipts,
+    Refusal, Reject, Rejection, Results, Seq, Subscribe, SubscriptionToken, SystemStart, Unsubscribed,
+    Welcome, flow,
 };
 
 /// Size of the unwritten output above which no more requests are added.
@@ -55,9 +56,8 @@ pub(super) struct Exchange {
     established: Option<Established>,
     requests: Requests,
     deliveries: Deliveries,
-    /// A publish that did not fit into the send window, and its payload bytes. Saves encoding it again until
-    /// it fits.
-    blocked: Option<(PublishId, u32)>,
+    /// The pieces of the body of the next delivery.
+    body: Vec<u8>,
     timers: Timers,
 }
 
@@ -87,7 +87,7 @@ impl Exchange {
             established: None,
             requests: Requests::new(),
             deliveries: Deliveries::new(config.window_unit, config.window_bytes, carried_bytes),
-            blocked: None,
+            body: Vec::new(),
             timers: Timers::new(config, now_ms),
         }
     }
@@ -195,7 +195,16 @@ impl Exchange {
         let SessionState { subscriptions, stats, notices, .. } = state;
         let (seq, queued) = match &frame.payload {
             Payload::Delivery(delivery) => {
-                let credit = flow::credit(frame.header.len.into());
+                let pieces = std::mem::take(&mut self.body);
+                let credit = flow::credit(frame.header.len.into()) + pieces.len() as u32;
+                let delivery = &match (&pieces[..], delivery.body) {
+                    (body, []) | ([], body) => Delivery { body, ..*delivery },
+                    _ => {
+                        return Err(
+                            self.protocol_error(CloseCode::BadPayload, "DATA has a body after BODY frames")
+                        );
+                    }
+                };
                 let of_group = subscriptions.is_group_channel(delivery.channel);
                 let seq = self
                     .deliveries
@@ -218,6 +227,12 @@ impl Exchange {
                     self.deliveries.receive_gap(of_group, now_ms).map_err(|code| self.violation(code))?;
                 subscriptions.handle_progress(progress, notices).map_err(|code| self.violation(code))?;
                 (seq, false)
+            }
+            Payload::Body(piece) => return self.handle_piece(piece, now_ms),
+            Payload::Heartbeat if self.requests.is_first_large() => {
+                // The node answers each piece of a body in this way.
+                self.requests.restart_wait(now_ms);
+                return Ok(());
             }
             Payload::Parts(parts) => {
                 return subscriptions.handle_parts(parts).map_err(|code| self.violation(code));
@@ -273,6 +288,17 @@ impl Exchange {
         if !queued {
             self.deliveries.ack(seq, now_ms);
         }
+        Ok(())
+    }
+
+    fn handle_piece(&mut self, piece: &[u8], now_ms: u64) -> Result<(), Ending> {
+        if self.body.len() + piece.len() > MESSAGE_BYTES_MAX {
+            return Err(
+                self.protocol_error(CloseCode::FrameTooLong, "BODY frames exceed the longest message")
+            );
+        }
+        self.body.extend_from_slice(piece);
+        self.requests.restart_wait(now_ms);
         Ok(())
     }
 
@@ -528,21 +554,13 @@ impl Exchange {
         let Some(established) = self.established else { return };
         while out.len() < OUTPUT_BYTES_MAX && self.requests.has_capacity_for_request() {
             let Some(front) = state.publishes.front() else { return };
-            let id = front.id;
-            if self.blocked.is_some_and(|(it, bytes)| it == id && !self.requests.has_capacity_for_data(bytes))
-            {
+            let keys = front.keys();
+            let publish = front.frame(&keys, now_ms);
+            let credit = flow::credit(publish.payload_bytes() as u32);
+            if !self.requests.has_capacity_for_data(credit) {
                 return;
             }
-            let keys = front.keys();
-            let payload = Payload::Publish(front.frame(&keys, now_ms));
-            let credit = match self.try_put(&payload, out, Requests::has_capacity_for_data) {
-                Ok(credit) => credit,
-                Err(credit) => {
-                    self.blocked = Some((id, credit));
-                    return;
-                }
-            };
-            self.blocked = None;
+            self.put_publish(publish, now_ms, out, &mut state.random);
             let Some((id, was_sent_before)) = state.publishes.front_sent(established.generation) else {
                 return;
             };
@@ -550,6 +568,24 @@ impl Exchange {
             state.stats.publishes_resent += u64::from(was_sent_before);
             self.timers.frame_sent(now_ms, &mut state.random);
         }
+    }
+
+    /// Appends a publish with the next number, and before it the pieces of a body that does not fit into its frame.
+    fn put_publish(
+        &mut self,
+        mut publish: wire::Publish<'_>,
+        now_ms: u64,
+        out: &mut Vec<u8>,
+        random: &mut Random,
+    ) {
+        if publish.payload_bytes() > PAYLOAD_BYTES_MAX {
+            for piece in std::mem::take(&mut publish.body).chunks(PIECE_BYTES) {
+                self.put(&Payload::Body(piece), now_ms, out, random);
+            }
+        }
+        let (ack_seq, window) = self.deliveries.header_fields();
+        self.encoder.encode(&Payload::Publish(publish), self.requests.last().next(), ack_seq, window, out);
+        self.deliveries.header_sent();
     }
 
     /// Appends a request with the next number if `fits` accepts its payload size. Returns that size in either

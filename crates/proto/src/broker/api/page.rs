@@ -2,6 +2,7 @@
 
 use crate::broker::base::work;
 use crate::broker::mail::call::{HISTORY_BYTES_MAX, HistoryRange, HistoryRequest};
+use crate::broker::mail::json_page::PageJson;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
@@ -9,10 +10,11 @@ use crate::class::PartitionId;
 use crate::http::{Event, Message, put, write_history_since};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
+use std::sync::Arc;
 
 /// Its times are in milliseconds since 1970, and each message is kept as JSON.
 #[derive(Debug)]
-pub(super) struct JsonPage(Page<u64, Box<[u8]>, GapReason>);
+pub(super) struct JsonPage(Page<u64, PageJson, GapReason>);
 
 const fn partition_of(cursor: &CursorView<'_>) -> wire::PartitionId {
     wire::PartitionId(cursor.log.partition.number())
@@ -54,19 +56,19 @@ impl JsonPage {
     }
 
     /// The page as JSON. `topic` is the topic or filter that was read.
-    pub(super) fn finish(self, topic: &str) -> Vec<u8> {
+    pub(super) fn finish(self, topic: &str) -> PageJson {
         let page = self.0.finish();
-        let mut json = br#"{"events":["#.to_vec();
-        json.reserve(page.bytes + page.items.len());
+        let mut out = PageJson { json: br#"{"events":["#.to_vec(), bodies: Vec::new() };
+        out.json.reserve(page.bytes.min(HISTORY_BYTES_MAX) + page.items.len());
         for (index, (partition, item)) in page.items.into_iter().enumerate() {
             if index > 0 {
-                json.push(b',');
+                out.json.push(b',');
             }
             match item {
-                Item::Message(message) => json.extend_from_slice(&message),
+                Item::Message(message) => out.append(message),
                 Item::Gap(page::Gap { from, to, reason }) => {
                     let partition = PartitionId::from_number(partition.0);
-                    Event::Gap { topic, partition, from, to, reason: reason.label() }.write(&mut json);
+                    Event::Gap { topic, partition, from, to, reason: reason.label() }.write(&mut out.json);
                 }
             }
         }
@@ -76,11 +78,11 @@ impl JsonPage {
             page.next.into_values().next().map(SavedCursor::Topic)
         };
         let cursor = cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
-        put(&mut json, format_args!("],\"cursor\":{cursor},\"more\":{}", page.has_more));
-        write_history_since(page.generation, &mut json);
-        json.extend_from_slice(b"}\n");
-        json.shrink_to_fit();
-        json
+        put(&mut out.json, format_args!("],\"cursor\":{cursor},\"more\":{}", page.has_more));
+        write_history_since(page.generation, &mut out.json);
+        out.json.extend_from_slice(b"}\n");
+        out.json.shrink_to_fit();
+        out
     }
 }
 
@@ -100,7 +102,8 @@ impl Sink for JsonPage {
         let position = message.position();
         let mut json_bytes = 0;
         self.0.add_message(partition_of(source), position, delivery.metadata.time_ms, || {
-            let mut json = Vec::new();
+            let mut out = PageJson::default();
+            let large = message.log().large_body(message.index());
             let message = Message {
                 topic: delivery.topic.unwrap_or(&message.log().text),
                 partition: source.log.partition,
@@ -108,9 +111,17 @@ impl Sink for JsonPage {
                 metadata: delivery.metadata,
                 body: delivery.body,
             };
-            Event::Message(message).write(&mut json);
-            json_bytes = json.len();
-            (json.into(), json_bytes)
+            if let Some(body) = large {
+                message.write_fields(&mut out.json);
+                out.push_body(Arc::clone(body));
+                out.json.push(b'}');
+            } else {
+                Event::Message(message).write(&mut out.json);
+            }
+            out.json.shrink_to_fit();
+            json_bytes = out.json.len();
+            let bytes_max = out.bytes_max();
+            (out, bytes_max)
         });
         from.turn_mut().work += work::of_parsed(json_bytes);
         Ok(())

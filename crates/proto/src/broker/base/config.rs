@@ -23,6 +23,8 @@ pub struct ShardConfig {
     /// Memory of this shard for last values and their indexes. At the limit, new ones are refused. The progress of groups may take an
     /// eighth more.
     pub values_bytes_max: usize,
+    /// The longest body that a client may publish. Nothing else depends on it, so the nodes of a cluster may differ.
+    pub message_bytes_max: usize,
     /// Each side of a connection sends at least one frame per interval.
     pub heartbeat_interval: Duration,
     /// Time for a client to send HELLO after its connection was accepted.
@@ -119,8 +121,9 @@ impl Default for ShardConfig {
             access: Access::default(),
             messages_bytes_max: 1 << 30,
             values_bytes_max: 256 << 20,
+            message_bytes_max: 1 << 20,
             heartbeat_interval: Duration::from_secs(20),
-            hello_timeout: Duration::from_secs(4),
+            hello_timeout: Duration::from_secs(30),
             ack_timeout: Duration::from_secs(30),
             publish_deadline: Duration::from_secs(5),
             goaway_spread: Duration::from_secs(10),

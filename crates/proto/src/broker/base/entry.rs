@@ -1,11 +1,13 @@
 //! Entries, which carry messages through a node, and a pool that reuses their memory.
 
+use crate::broker::base::body::{Body, SharedBody};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
 use crate::time::Time;
 use foldhash::quality::FixedState;
 use std::num::NonZeroU64;
 
+use multibeam_wire::limits::BODY_BYTES_MAX;
 use multibeam_wire::{Delivery, Headers, Metadata, ProducerId, Publish};
 use smol_str::SmolStr;
 use std::hash::BuildHasher;
@@ -28,6 +30,12 @@ pub(crate) const MOVED_HEADER: &str = "$moved";
 #[inline]
 pub(crate) fn is_moved_value(metadata: &Metadata<'_>) -> bool {
     metadata.is_last_value && metadata.headers.iter().any(|(name, _)| name == MOVED_HEADER)
+}
+
+/// Whether a message is *large*, which means that it does not fit into one frame.
+#[inline]
+pub(crate) const fn exceeds_frame(headers: &[u8], body: &[u8]) -> bool {
+    headers.len() + body.len() > BODY_BYTES_MAX
 }
 
 /// The header of a conditional publish, see [`condition`].
@@ -60,15 +68,14 @@ pub struct Entry {
     /// When the leader appended it, in milliseconds since 1970.
     pub time_ms: u64,
     pub properties: Properties,
-    #[serde(with = "serde_bytes")]
-    pub body: Vec<u8>,
+    pub body: Body,
 }
 
 /// What a publisher sends with a message, apart from its topic and body.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Properties {
     /// Time to live in milliseconds; 0 for no limit.
-    pub ttl_ms: u32,
+    pub ttl_ms: u64,
     /// The subject of the publisher's token; empty if there is none.
     pub sender: String,
     /// As [`Headers::as_bytes`].
@@ -130,7 +137,7 @@ impl Clock {
 /// [`Properties`] that are borrowed from a frame or from a message of another node. Both have the same encoding.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct PropertiesRef<'a> {
-    ttl_ms: u32,
+    ttl_ms: u64,
     sender: &'a str,
     #[serde(with = "serde_bytes")]
     headers: &'a [u8],
@@ -158,7 +165,7 @@ impl<'a> PropertiesRef<'a> {
         self.user
     }
 
-    pub(crate) fn ttl_ms(&self) -> Option<u32> {
+    pub(crate) fn ttl_ms(&self) -> Option<u64> {
         (self.ttl_ms > 0).then_some(self.ttl_ms)
     }
 
@@ -208,6 +215,18 @@ impl Entry {
         self.properties.sender.len() + self.properties.headers.len() + self.body.len()
     }
 
+    /// The body, if the message is [large](exceeds_frame). Logs refer to it instead of copying it.
+    #[inline]
+    pub(crate) fn large_body(&self) -> Option<&SharedBody> {
+        self.body.shared().filter(|body| exceeds_frame(&self.properties.headers, body))
+    }
+
+    /// The bytes that a log copies when it takes the message.
+    #[inline]
+    pub(crate) fn copied_bytes(&self) -> usize {
+        self.content_bytes() - self.large_body().map_or(0, |body| body.len())
+    }
+
     /// Whether it is the marker of a purge, which removes all earlier messages of its topic wherever it is stored.
     #[inline]
     pub(crate) fn is_purge(&self) -> bool {
@@ -226,7 +245,7 @@ impl Entry {
     /// When its time to live is over.
     pub(crate) fn expires_at(&self) -> Option<Time> {
         let ttl_ms = self.properties.ttl_ms;
-        (ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(ttl_ms.into())))
+        (ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(ttl_ms)))
     }
 
     pub(crate) fn metadata(&self) -> Metadata<'_> {
@@ -236,14 +255,23 @@ impl Entry {
         Metadata { time_ms: self.time_ms, sender, headers, is_last_value: *is_last_value }
     }
 
-    /// Copies time, properties and body from a stored frame. The body has to be empty before.
-    pub(crate) fn copy_content(&mut self, delivery: &Delivery<'_>, ttl_ms: u32, user: UserId) {
+    /// Copies time, properties and body from a stored message. `large` is its body, if the log shares that.
+    pub(crate) fn copy_content(
+        &mut self,
+        delivery: &Delivery<'_>,
+        large: Option<&SharedBody>,
+        ttl_ms: u64,
+        user: UserId,
+    ) {
         let Metadata { time_ms, sender, headers, is_last_value } = delivery.metadata;
         let sender = sender.unwrap_or_default();
         let headers = headers.as_bytes();
         self.time_ms = time_ms;
         self.properties.set(PropertiesRef { ttl_ms, sender, headers, is_last_value, user });
-        self.body.extend_from_slice(delivery.body);
+        match large {
+            Some(large) => self.body = Arc::clone(large).into(),
+            None => self.body.set(delivery.body),
+        }
     }
 
     /// What has to be equal in two attempts of one publish.
@@ -253,11 +281,11 @@ impl Entry {
 
     /// Takes a body without copying it, and leaves an empty buffer in its place. A body that wastes much of a large buffer is copied,
     /// because only its length is counted.
-    pub(crate) fn take_body(&mut self, body: &mut Vec<u8>) {
+    pub(crate) fn take_body(&mut self, body: &mut Body) {
         if body.capacity() <= POOLED_BODY_MAX.max(2 * body.len()) {
             std::mem::swap(&mut self.body, body);
         } else {
-            self.body.extend_from_slice(body);
+            self.body.set_from(body);
         }
     }
 
@@ -296,7 +324,7 @@ impl EntryPool {
         }
         debug_assert_eq!(Arc::strong_count(&entry), 1);
         if let Some(free) = Arc::get_mut(&mut entry) {
-            free.body.clear();
+            free.body.set(&[]);
             fill(free);
         }
         entry

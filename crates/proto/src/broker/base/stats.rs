@@ -2,6 +2,8 @@
 //!
 //! The values belong to the shard's thread. The node publishes copies for other threads.
 
+use std::time::Duration;
+
 macro_rules! stats {
     ($($(#[doc = $doc:literal])* $name:ident $metric:literal $kind:ident,)*) => {
         /// A statistic of a shard.
@@ -263,5 +265,23 @@ impl Stats {
     #[must_use]
     pub fn all(&self) -> &[u64] {
         &self.0
+    }
+}
+
+/// The statistics of a whole node at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct NodeCounters {
+    /// The time since the node has started.
+    pub uptime: Duration,
+    /// The sum over all shards for each of [`Stat::ALL`].
+    pub totals: Box<[u64]>,
+}
+
+impl NodeCounters {
+    /// How often they are taken and sent to MQTT clients. It is the default of mosquitto.
+    pub const INTERVAL: Duration = Duration::from_secs(10);
+
+    pub(crate) fn total(&self, stat: Stat) -> u64 {
+        self.totals.get(stat as usize).copied().unwrap_or(0)
     }
 }

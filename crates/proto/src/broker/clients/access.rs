@@ -14,7 +14,7 @@ use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::{Action, Authorization, Manage, Policy, Token, TokenError};
-use multibeam_wire::limits::DETAIL_BYTES_MAX;
+use multibeam_wire::limits::{DETAIL_BYTES_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, SubscriptionId};
 use std::collections::VecDeque;
 
@@ -311,7 +311,11 @@ impl Clients<'_> {
         let policy = &self.turn.config.access.policy;
         let own = self.state[id.slot].authorization();
         let is_monitor = || policy.may_manage(own, Manage::Monitor);
-        if id.is_internal() || needs_no_right(text) || (text.starts_with(CONSOLE_PREFIX) && is_monitor()) {
+        // On a node without keys, everybody has that right for the sake of the local admin server. It must not widen an access list.
+        let is_trusted =
+            || !policy.may_manage(None, Manage::Monitor) || policy.has_right(own, Action::Subscribe, ">");
+        let is_for_monitors = text.starts_with(CONSOLE_PREFIX) || (text.starts_with("$SYS.") && is_trusted());
+        if id.is_internal() || needs_no_right(text) || (is_for_monitors && is_monitor()) {
             return Ok(());
         }
         // The last segment stands for the users, and is no part of the right.
@@ -401,7 +405,22 @@ impl Clients<'_> {
         }))
     }
 
-    /// Tells the log of the first request of a client that is refused. Returns `code`.
+    /// Logs a message that is refused because of its size.
+    pub(crate) fn report_too_large(&mut self, id: ConnectionId, topic: &str, bytes: usize) {
+        let code = ErrorCode::BodyTooLong;
+        let limit = self.turn.config.message_bytes_max;
+        let topic = &topic[..topic.floor_char_boundary(TOPIC_BYTES_MAX)];
+        let detail = format!(
+            "a message of {bytes} bytes for the topic {topic:?} exceeds limits.message_bytes_max, which is {limit}"
+        );
+        self.state.checks.denials.push_back(Denial {
+            connection: id,
+            code: (code as u16, code.label()),
+            detail,
+        });
+    }
+
+    /// Logs the first request of a client that is refused. Returns `code`.
     pub(crate) fn report_once(
         &mut self,
         id: ConnectionId,

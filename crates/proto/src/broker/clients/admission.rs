@@ -46,6 +46,12 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 /// A client that is refused at a limit of connections returns after one to two times this.
 const LIMIT_PAUSE: Duration = Duration::from_secs(5);
 
+/// At this interval, a shard compares the retry-after times that were due with the clients that have returned.
+const RETURNS_PERIOD: Duration = Duration::from_secs(3);
+
+/// If fewer than one in this many have returned, the later times count as free.
+const RETURNS_PART: u64 = 8;
+
 /// What a client presents when it connects.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Credentials<'a> {
@@ -85,6 +91,8 @@ pub(super) struct Admission {
     retry_ns: u64,
     /// The same for addresses that fill most of a queue, so that they do not postpone the return of others.
     crowd_retry_ns: u64,
+    /// The returning clients that were admitted since this time.
+    returns: (u64, Time),
     /// Other nodes with spare capacity, each with the rate at which clients may be sent there.
     other_nodes: Vec<(SmolStr, u32, Bucket)>,
 }
@@ -127,6 +135,19 @@ impl Admission {
     /// The clients that wait. For checks.
     pub(super) fn queued(&self) -> impl Iterator<Item = ConnectionId> {
         self.new.iter().chain(self.returning.iter()).copied()
+    }
+
+    /// Gives the retry-after times out again if their clients do not return. Otherwise such clients could delay all
+    /// others by ten minutes.
+    fn release_unused_times(&mut self, interval_ns: u64, now: Time) {
+        let (returned, since) = self.returns;
+        let period = now.since(since);
+        if period >= RETURNS_PERIOD {
+            if returned < period.as_nanos() as u64 / interval_ns / RETURNS_PART {
+                self.retry_ns = 0;
+            }
+            self.returns = (0, now);
+        }
     }
 
     /// Whether more returning clients wait for this shard's own tokens than it has in a second.
@@ -277,6 +298,7 @@ impl Clients<'_> {
         if self.state.redirects.all() == Redirect::None {
             self.state.redirects.mark_seen(client);
         }
+        self.state.admission.returns.0 += u64::from(credentials.is_returning);
         self.state.pending.remove(id.slot);
         client.requests.wants_receipts = credentials.wants_receipts;
         client.requests.answer(Answer::Connected { names_nodes: credentials.wants_nodes });
@@ -393,6 +415,7 @@ impl Clients<'_> {
         let addresses = self.other_nodes(now);
         let now_ns = now.0.saturating_mul(1000);
         let admission = &mut self.state.admission;
+        admission.release_unused_times(interval_ns, now);
         let drained_ns = now_ns + (admission.waiting() as u64 + 1) * interval_ns;
         let next_ns = if is_of_crowd { &mut admission.crowd_retry_ns } else { &mut admission.retry_ns };
         let retry_ns = drained_ns.max(*next_ns);

@@ -245,6 +245,10 @@ impl Cursors {
         if self.first == NONE { None } else { Some(self.first) }
     }
 
+    pub(crate) const fn last_pending(&self) -> Option<SubIndex> {
+        if self.first == NONE { None } else { Some(self.last) }
+    }
+
     /// The subscription after a pending one in the queue.
     #[inline]
     pub(crate) fn pending_after(&self, index: SubIndex) -> Option<SubIndex> {

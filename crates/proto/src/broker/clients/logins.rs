@@ -1,11 +1,14 @@
 //! [`Logins`]: the ways to authenticate without a token. A client certificate names the subject. Other credentials, which are the user name
 //! and password of MQTT or the cookies of a browser, go to the application's back end, which answers with the claims of a token.
 //!
-//! A client is stalled while it waits for that answer. Addresses take turns, so one of them can't keep others from logging in.
+//! A client is stalled while it waits for that answer. Addresses are served round-robin, and each has a window of logins in progress. As in
+//! the slow start of TCP, it grows with each success and is halved by each failure. So an address that guesses passwords keeps the back end
+//! busy with one call at a time.
 
 use super::client::Gate;
 use super::{Clients, ClientsState, Phase, Stall};
 use crate::broker::base::fair_queue::FairQueue;
+use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, work};
 use crate::broker::mail::command::RuntimeCommand;
@@ -13,7 +16,7 @@ use crate::broker::mail::login::{Login, LoginResult};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::{Authorization, Claims, TokenError};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Unanswered logins of a shard.
 const LOGINS_MAX: usize = 32;
@@ -24,6 +27,19 @@ pub(super) struct Logins {
     /// A client that leaves stays in the queue.
     unsent: FairQueue<ConnectionId>,
     unanswered: usize,
+    /// The windows of the addresses that have logins in progress.
+    windows: BTreeMap<UserId, Window>,
+    /// The address of each login that is unsent or unanswered.
+    addresses: BTreeMap<ConnectionId, UserId>,
+}
+
+#[derive(Debug, Default)]
+struct Window {
+    in_progress: usize,
+    /// The logins that may be in progress beside the first.
+    extra: usize,
+    /// A client that leaves stays in the queue.
+    waiting: VecDeque<ConnectionId>,
 }
 
 /// What a client that is not admitted yet has besides a token.
@@ -51,7 +67,7 @@ impl Logins {
 
     /// The clients whose logins wait to be sent. For checks.
     pub(super) fn unsent(&self) -> impl Iterator<Item = ConnectionId> {
-        self.unsent.iter().copied()
+        self.unsent.iter().chain(self.windows.values().flat_map(|window| &window.waiting)).copied()
     }
 
     /// Whether the login of a client was sent, and has no answer yet.
@@ -82,10 +98,41 @@ impl ClientsState {
 
     pub(crate) fn handle_login_result(&mut self, id: ConnectionId, result: LoginResult) {
         self.logins.unanswered -= 1;
+        self.release_login(id, Some(matches!(result, LoginResult::Accepted { .. })));
         if self.resume(id, Stall::Login)
             && let Some(Proof::Sent { is_cookie }) = self.take_proof(id.slot)
         {
             self.logins.proofs.insert(id.slot, Proof::Answered { result, is_cookie });
+        }
+    }
+
+    /// Ends a login in the window of its address. `is_accepted` is `None` if it was never sent.
+    fn release_login(&mut self, id: ConnectionId, is_accepted: Option<bool>) {
+        let address = self.logins.addresses.remove(&id).expect("the login is in progress");
+        let window = self.logins.windows.get_mut(&address).expect("the address has a login in progress");
+        window.in_progress -= 1;
+        window.extra = match is_accepted {
+            Some(true) => LOGINS_MAX.min(window.extra + 1),
+            Some(false) => window.extra / 2,
+            None => window.extra,
+        };
+        self.fill_window(address);
+    }
+
+    /// Queues the waiting logins of an address that fit into its window.
+    fn fill_window(&mut self, address: UserId) {
+        let mut window = self.logins.windows.remove(&address).unwrap_or_default();
+        while window.in_progress <= window.extra
+            && let Some(id) = window.waiting.pop_front()
+        {
+            if self.get(id).is_some() {
+                window.in_progress += 1;
+                self.logins.addresses.insert(id, address);
+                self.logins.unsent.push(self.ledger.user_key(id.slot), id);
+            }
+        }
+        if window.in_progress > 0 {
+            self.logins.windows.insert(address, window);
         }
     }
 
@@ -119,7 +166,9 @@ impl Clients<'_> {
         let is_needed =
             token.is_empty() && matches!(self.state.logins.proofs.get(&id.slot), Some(Proof::Offered(_)));
         if is_needed {
-            self.state.logins.unsent.push(self.state.ledger.user_key(id.slot), id);
+            let address = self.state[id.slot].user_id();
+            self.state.logins.windows.entry(address).or_default().waiting.push_back(id);
+            self.state.fill_window(address);
             let gate = &mut self.state[id.slot].gate;
             *gate = if *gate == Gate::Full { Gate::Full } else { Gate::Admitted };
         }
@@ -151,6 +200,7 @@ impl Clients<'_> {
             {
                 return Some((id, *login));
             }
+            self.state.release_login(id, None);
         }
     }
 

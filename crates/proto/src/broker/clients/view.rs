@@ -221,6 +221,10 @@ impl<'a> ClientView<'a> {
         self.row.cursors.first_pending()
     }
 
+    pub(crate) const fn last_pending(self) -> Option<SubIndex> {
+        self.row.cursors.last_pending()
+    }
+
     #[inline]
     pub(crate) fn pending_after(self, sub: SubIndex) -> Option<SubIndex> {
         self.row.cursors.pending_after(sub)

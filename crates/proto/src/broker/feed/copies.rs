@@ -188,7 +188,7 @@ impl Feeds<'_> {
         let is_ignored = is_proxied && mutations::on(Mutation::ProxyChainIgnored);
         let prev = if is_ignored { last.offset } else { prev.max(last.offset) };
         self.logs.append(slot, &Arrival { position, prev, entry });
-        self.turn.work += work::of_bytes(entry.body.len());
+        self.turn.work += work::of_bytes(entry.copied_bytes());
         true
     }
 

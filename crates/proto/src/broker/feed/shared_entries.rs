@@ -78,6 +78,6 @@ pub(super) fn copy_entry(
         entry.number = 0;
         entry.ingress = stored.ingress;
         entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
-        entry.copy_content(delivery, stored.ttl_ms(), log.user());
+        entry.copy_content(delivery, log.large_body_of(delivery), stored.ttl_ms(), log.user());
     })
 }

@@ -1,7 +1,7 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 
 use super::{Broker, Halted, Ordered};
-use crate::broker::base::entry::PropertiesRef;
+use crate::broker::base::entry::{MOVED_HEADER, PropertiesRef, exceeds_frame};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -145,8 +145,8 @@ impl Broker<'_> {
     ) -> Result<RequestNumber, Halted> {
         let credit = terms.credit;
         let taken = match terms.rate {
-            _ if publish.headers.as_bytes().len() + publish.body.len() > limits::BODY_BYTES_MAX => {
-                Err(ErrorCode::BodyTooLong)
+            _ if self.is_too_large(id, publish) => {
+                return Ok(self.refuse_too_large(id, publish.topic, publish.body.len(), now));
             }
             _ if !are_headers_valid => Err(ErrorCode::HeadersInvalid),
             None => self.take_publish(id, publish, terms, now),
@@ -156,16 +156,43 @@ impl Broker<'_> {
             Ok(taken) => return taken,
             Err(code) => code,
         };
-        let request = self.open_publish(id, credit, now);
-        self.0.turn.stats.add(Stat::Refused, 1);
         // The first attempt may have had the right, or have been within the rate and the window.
         let may_be_stored = matches!(
             code,
             ErrorCode::Forbidden | ErrorCode::TokenRevoked | ErrorCode::PublishRate | ErrorCode::DiskStalled
         ) && publish.retry_of.is_some();
-        let refusal = PublishRefusal::of_attempt(code, may_be_stored);
+        Ok(self.refuse(id, credit, PublishRefusal::of_attempt(code, may_be_stored), now))
+    }
+
+    /// The node's own messages have to fit into a frame, except for a last value that it moves.
+    #[inline]
+    fn is_too_large(&self, id: ConnectionId, publish: &Publish<'_>) -> bool {
+        if self.0.clients[id.slot].is_trusted() {
+            exceeds_frame(publish.headers.as_bytes(), publish.body)
+                && publish.headers.iter().all(|(name, _)| name != MOVED_HEADER)
+        } else {
+            publish.body.len() > self.0.turn.config.message_bytes_max
+        }
+    }
+
+    /// Takes the next request of a client, which is a publish with a body of this many bytes, and refuses it.
+    #[cold]
+    pub(crate) fn refuse_too_large(
+        &mut self,
+        id: ConnectionId,
+        topic: &str,
+        bytes: usize,
+        now: Time,
+    ) -> RequestNumber {
+        self.report_too_large(id, topic, bytes);
+        self.refuse(id, 0, PublishRefusal::of_attempt(ErrorCode::BodyTooLong, false), now)
+    }
+
+    fn refuse(&mut self, id: ConnectionId, credit: u32, refusal: PublishRefusal, now: Time) -> RequestNumber {
+        let request = self.open_publish(id, credit, now);
+        self.0.turn.stats.add(Stat::Refused, 1);
         self.0.clients().end_publish(id, request, Err(refusal));
-        Ok(request)
+        request
     }
 
     /// Checks a publish and passes it on. Fails with the reason if it has to be refused.
@@ -375,8 +402,7 @@ impl Broker<'_> {
         request.keys.clear();
         request.predecessors.clear();
         request.results.clear();
-        request.body.clear();
-        request.body.extend_from_slice(publish.body);
+        request.body.set(publish.body);
         request
     }
 }

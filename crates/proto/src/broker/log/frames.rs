@@ -11,6 +11,7 @@
 pub(crate) use super::segment::{ENTRY_BYTES, IndexEntry};
 
 use super::segment::{Segment, frame_bytes_max};
+use crate::broker::base::body::SharedBody;
 use crate::broker::base::entry::{Ingress, is_moved_value};
 use crate::time::Time;
 use multibeam_wire::{Delivery, Offset};
@@ -164,7 +165,13 @@ impl Frames {
         self.moved_to > Offset(0) && self.entry(at).is_some_and(|entry| entry.offset <= self.moved_to)
     }
 
-    /// Length of the frame at `at`.
+    /// The body of the message `at`, if that is large. Its stored frame has no body then.
+    #[inline]
+    pub(crate) fn large_body(&self, at: usize) -> Option<&SharedBody> {
+        self.locate(at).0.large_body()
+    }
+
+    /// Length of the frame at `at`, including a large body.
     #[inline]
     pub(crate) fn frame_len(&self, at: usize) -> usize {
         let (segment, at) = self.locate(at);
@@ -193,22 +200,46 @@ impl Frames {
         self.open.prefetch_push();
     }
 
-    /// Adds a message.
-    pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u32) {
-        if self.open.occupied_bytes() + frame_bytes_max(delivery) > SEGMENT_BYTES && !self.open.is_empty() {
-            self.seal();
+    /// Adds a message that fits into a frame.
+    pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u64) {
+        if self.open.large_body().is_some() {
+            self.replace_open(Segment::default());
+        } else if self.open.occupied_bytes() + frame_bytes_max(delivery) > SEGMENT_BYTES
+            && !self.open.is_empty()
+        {
+            // The next messages are probably like the last ones.
+            self.replace_open(Segment::with_capacity(SEGMENT_BYTES, self.open.len() + self.open.len() / 16));
         }
-        if is_moved_value(&delivery.metadata) {
-            self.moved_to = delivery.position.offset;
-        }
+        self.note_moved_value(delivery);
         self.open.push(delivery, ingress, ttl_ms);
     }
 
+    /// Adds a large message. `head` is its delivery without the body.
+    pub(crate) fn push_large(
+        &mut self,
+        head: &Delivery<'_>,
+        body: SharedBody,
+        ingress: Ingress,
+        ttl_ms: u64,
+    ) {
+        self.note_moved_value(head);
+        self.replace_open(Segment::of_large(head, body, ingress, ttl_ms));
+    }
+
+    #[inline]
+    fn note_moved_value(&mut self, delivery: &Delivery<'_>) {
+        if is_moved_value(&delivery.metadata) {
+            self.moved_to = delivery.position.offset;
+        }
+    }
+
+    /// Seals the open segment unless it is empty.
     #[cold]
-    fn seal(&mut self) {
-        // The next messages are probably like the last ones.
-        let entries = self.open.len() + self.open.len() / 16;
-        let mut full = std::mem::replace(&mut self.open, Segment::with_capacity(SEGMENT_BYTES, entries));
+    fn replace_open(&mut self, next: Segment) {
+        let mut full = std::mem::replace(&mut self.open, next);
+        if full.is_empty() {
+            return;
+        }
         if 8 * full.memory_used() < 7 * full.memory() {
             full.shrink();
         }

@@ -9,11 +9,16 @@
 //! Each frame is a delivery with a compact header that only contains its length, so it is the same for all
 //! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
 //! a third of it, the others are moved to its start. So a log with one segment does not allocate after warm-up.
+//!
+//! A *large* message, which does not fit into a frame, has a segment of its own. Its frame has no body, and the segment refers to the
+//! shared one instead.
 
+use crate::broker::base::body::SharedBody;
 use crate::broker::base::entry::Ingress;
 use crate::broker::base::prefetch::prefetch_bytes;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::limits::TTL_MS_MAX;
 use multibeam_wire::{Delivery, Encoder, Offset, Payload, Position, Seq};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -27,21 +32,30 @@ pub(crate) struct IndexEntry {
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
     pub(crate) ingress: Ingress,
-    /// Time to live after `ingress`; 0 for no limit.
-    ttl_ms: u32,
-    /// Start of the frame, in bytes since the log's first frame, with wrap-around.
-    at: u32,
+    /// [`IndexEntry::ttl_ms`] and [`IndexEntry::at`] share one word, so that two entries fit into a cache line.
+    ttl_and_start: u64,
 }
+
+/// The start of a frame is counted modulo 4 MiB, which is more than the buffer of a segment ever holds.
+const START_BITS: u32 = 22;
+const START_MASK: u32 = (1 << START_BITS) - 1;
+
+const _: () = assert!(TTL_MS_MAX < 1 << (u64::BITS - START_BITS));
 
 impl IndexEntry {
     /// Time to live after `ingress`; 0 for no limit.
-    pub(crate) fn ttl_ms(&self) -> u32 {
-        self.ttl_ms
+    pub(crate) const fn ttl_ms(&self) -> u64 {
+        self.ttl_and_start >> START_BITS
+    }
+
+    /// Start of the frame, in bytes since the log's first frame, with wrap-around.
+    const fn at(&self) -> u32 {
+        self.ttl_and_start as u32 & START_MASK
     }
 
     /// When its time to live is over, if it has one.
     pub(super) fn expires_at(&self) -> Option<Time> {
-        (self.ttl_ms > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms.into())))
+        (self.ttl_ms() > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms())))
     }
 
     /// What is left of its time to live, if it has one.
@@ -50,7 +64,7 @@ impl IndexEntry {
     }
 
     pub(crate) fn expired(&self, now: Time) -> bool {
-        self.ttl_ms > 0 && now >= self.ingress.at_age(Duration::from_millis(self.ttl_ms.into()))
+        self.expires_at().is_some_and(|at| now >= at)
     }
 }
 
@@ -67,6 +81,8 @@ pub(super) struct Segment {
     start: u32,
     /// Copy of the last entry, if there is one. Saves a cache miss for subscriptions that are up to date.
     last: IndexEntry,
+    /// The body of its only message, if that is large. It counts in full for each log that refers to it.
+    large: Option<SharedBody>,
 }
 
 impl Segment {
@@ -77,6 +93,13 @@ impl Segment {
             bytes: Vec::with_capacity(bytes),
             ..Self::default()
         }
+    }
+
+    /// A segment with one large message. `head` is its delivery without the body.
+    pub(super) fn of_large(head: &Delivery<'_>, body: SharedBody, ingress: Ingress, ttl_ms: u64) -> Self {
+        let mut segment = Self { large: Some(body), ..Self::with_capacity(frame_bytes_max(head), 1) };
+        segment.push(head, ingress, ttl_ms);
+        segment
     }
 
     /// An empty segment whose frames begin at this value of [`IndexEntry::at`].
@@ -111,14 +134,24 @@ impl Segment {
         self.entries.partition_point(|entry| entry.offset <= offset)
     }
 
-    /// Total length of the frames.
+    #[inline]
+    pub(super) const fn large_body(&self) -> Option<&SharedBody> {
+        self.large.as_ref()
+    }
+
+    #[inline]
+    fn large_bytes(&self) -> usize {
+        self.large.as_ref().map_or(0, |body| body.len())
+    }
+
+    /// Total length of the frames, including a large body.
     pub(super) fn frame_bytes(&self) -> usize {
-        self.bytes.len() - self.byte_index(self.start)
+        self.bytes.len() - self.byte_index(self.start) + self.large_bytes()
     }
 
     /// Allocated bytes.
     pub(super) fn memory(&self) -> usize {
-        self.bytes.capacity() + self.entries.capacity() * ENTRY_BYTES
+        self.bytes.capacity() + self.entries.capacity() * ENTRY_BYTES + self.large_bytes()
     }
 
     /// The part of [`Segment::memory`] that is in use.
@@ -127,11 +160,11 @@ impl Segment {
     }
 
     fn byte_index(&self, at: u32) -> usize {
-        at.wrapping_sub(self.base) as usize
+        (at.wrapping_sub(self.base) & START_MASK) as usize
     }
 
     fn end(&self, at: usize) -> usize {
-        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at))
+        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at()))
     }
 
     /// Lengths of the frames from `at` on, up to the first gap or expired message.
@@ -144,21 +177,23 @@ impl Segment {
             entry = next.filter(|next| {
                 next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
             });
-            Some(next.map_or(self.bytes.len(), |next| self.byte_index(next.at)) - self.byte_index(this.at))
+            Some(
+                next.map_or(self.bytes.len(), |next| self.byte_index(next.at())) - self.byte_index(this.at()),
+            )
         })
     }
 
-    /// Length of the frame at `at`.
+    /// Length of the frame at `at`, including a large body.
     #[inline]
     pub(super) fn frame_len(&self, at: usize) -> usize {
-        self.entry(at).map_or(0, |entry| self.end(at) - self.byte_index(entry.at))
+        self.entry(at).map_or(0, |entry| self.end(at) - self.byte_index(entry.at()) + self.large_bytes())
     }
 
     /// The frames of a range of entries.
     pub(super) fn slice(&self, range: Range<usize>) -> &[u8] {
         match self.entry(range.start) {
             Some(first) if !range.is_empty() => {
-                &self.bytes[self.byte_index(first.at)..self.end(range.end - 1)]
+                &self.bytes[self.byte_index(first.at())..self.end(range.end - 1)]
             }
             Some(_) | None => &[],
         }
@@ -184,7 +219,7 @@ impl Segment {
     /// Prefetches the memory for the next message, and the entries that will be evicted for it.
     #[inline]
     pub(super) fn prefetch_push(&self) {
-        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at));
+        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at()));
         prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
         for entry in self.entries.front().into_iter().chain(self.entries.back()) {
             prefetch_bytes(entry, 2 * ENTRY_BYTES);
@@ -192,7 +227,7 @@ impl Segment {
     }
 
     /// Adds a message.
-    pub(super) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u32) {
+    pub(super) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u64) {
         let Position { offset, .. } = delivery.position;
         let frame_bytes_max = frame_bytes_max(delivery);
         let dead = self.byte_index(self.start);
@@ -206,7 +241,8 @@ impl Segment {
         // All header fields have their implied values, so that only the length is encoded.
         let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
         encoder.encode(&Payload::Delivery(*delivery), Seq(1), Seq(0), 0, &mut self.bytes);
-        let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_ms, at };
+        let ttl_and_start = ttl_ms.min(TTL_MS_MAX) << START_BITS | u64::from(at & START_MASK);
+        let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_and_start };
         self.last = entry;
         self.entries.push_back(entry);
     }
@@ -217,8 +253,9 @@ impl Segment {
         if self.entries.is_empty() {
             self.base = self.base.wrapping_add(self.bytes.len() as u32);
             self.bytes.clear();
+            self.large = None;
         }
-        self.start = self.entries.front().map_or(self.base, |first| first.at);
+        self.start = self.entries.front().map_or(self.base, |first| first.at());
         entry
     }
 

@@ -24,7 +24,8 @@ use super::blocks::Block;
 use super::idle::Kept;
 use super::losses::Losses;
 use super::memory::{Owner, PoolKind};
-use crate::broker::base::entry::{Entry, QOS_HEADER, is_moved_value};
+use crate::broker::base::body::SharedBody;
+use crate::broker::base::entry::{Entry, QOS_HEADER, exceeds_frame, is_moved_value};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
@@ -37,6 +38,7 @@ use multibeam_wire::{
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
+use std::sync::Arc;
 
 /// State of a topic log on its home shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -308,7 +310,17 @@ impl TopicLog {
             metadata: entry.metadata(),
             body: &entry.body,
         };
-        self.frames.get_or_insert_default().push(&delivery, entry.ingress, entry.properties.ttl_ms);
+        let frames = self.frames.get_or_insert_default();
+        let ttl_ms = entry.properties.ttl_ms;
+        match entry.large_body() {
+            None => frames.push(&delivery, entry.ingress, ttl_ms),
+            Some(body) => frames.push_large(
+                &Delivery { body: &[], ..delivery },
+                Arc::clone(body),
+                entry.ingress,
+                ttl_ms,
+            ),
+        }
         self.invariants();
     }
 
@@ -495,9 +507,25 @@ impl TopicLog {
         let mut decoder = Decoder::new(Direction::ToClient);
         decoder.agree_compact();
         match decoder.step(self.frames()?.slice(relative..relative + 1)) {
-            Ok(Step::Frame(Frame { payload: Payload::Delivery(delivery), .. }, _)) => Some((entry, delivery)),
+            Ok(Step::Frame(Frame { payload: Payload::Delivery(delivery), .. }, _)) => {
+                let body = self.large_body(index).map_or(delivery.body, |large| large);
+                Some((entry, Delivery { body, ..delivery }))
+            }
             other => unreachable!("a stored frame is {other:?}"),
         }
+    }
+
+    /// The shared body of the message at `index`, if that is too large for a frame.
+    #[inline]
+    pub(crate) fn large_body(&self, index: u64) -> Option<&SharedBody> {
+        self.frames()?.large_body(self.relative_index(index))
+    }
+
+    /// As [`TopicLog::large_body`], for a result of [`TopicLog::message`].
+    #[inline]
+    pub(crate) fn large_body_of(&self, delivery: &Delivery<'_>) -> Option<&SharedBody> {
+        let is_large = exceeds_frame(delivery.metadata.headers.as_bytes(), delivery.body);
+        is_large.then(|| self.large_body(self.index_after(delivery.position) - 1))?
     }
 
     /// Whether the message at `index` is a [moved value](is_moved_value).

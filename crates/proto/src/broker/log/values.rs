@@ -304,9 +304,9 @@ mod tests {
 
     const PARTITION: PartitionId = PartitionId::from_number(0);
 
-    fn value(topic: &str, body: &[u8], ttl_ms: u32) -> Entry {
+    fn value(topic: &str, body: &[u8], ttl_ms: u64) -> Entry {
         let properties = Properties { ttl_ms, is_last_value: true, ..Properties::default() };
-        Entry { topic: topic.into(), body: body.to_vec(), properties, ..Entry::default() }
+        Entry { topic: topic.into(), body: body.to_vec().into(), properties, ..Entry::default() }
     }
 
     #[test]
@@ -357,7 +357,7 @@ mod tests {
             let mut model = BTreeMap::new();
             for (at, (topic, length, ttl_ms)) in messages.iter().enumerate() {
                 let offset = Offset(at as u64 + 1);
-                let entry = value(topic, &vec![1; *length], *ttl_ms);
+                let entry = value(topic, &vec![1; *length], (*ttl_ms).into());
                 leader.apply(PARTITION, offset, &entry);
                 if at < applied {
                     replica.apply(PARTITION, offset, &entry);

@@ -1,6 +1,7 @@
 //! Calls: requests of the HTTP API, of operators and of the console that the admin thread passes to a shard, and their results. `api/` runs them.
 
 use super::command::{PublishRefusal, Stored};
+use super::json_page::PageJson;
 use crate::broker::base::entry::purge_headers;
 use crate::broker::base::identity::{ClientAddress, User};
 use multibeam_wire::{CloseCode, ErrorCode, SavedCursor};
@@ -69,7 +70,7 @@ pub struct CallMessage {
     pub topic: String,
     /// At most [`multibeam_wire::limits::KEYS_MAX`].
     pub keys: Vec<String>,
-    pub ttl_ms: Option<u32>,
+    pub ttl_ms: Option<u64>,
     /// As [`multibeam_wire::Headers::as_bytes`].
     pub headers: Vec<u8>,
     pub is_last_value: bool,
@@ -124,7 +125,7 @@ pub enum CallResult {
     /// One result for each topic of each message, in order.
     Published(Vec<Result<Stored, PublishRefusal>>),
     /// A page of history, as the JSON object that the caller gets.
-    Page(Vec<u8>),
+    Page(PageJson),
     /// The history can't be read.
     Refused(ErrorCode),
     /// The node is cut off from its cluster, so its history may be out of date.

@@ -16,7 +16,8 @@
 //! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`], [`ShardCommand::PublishedLate`],
 //!   [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`], [`ShardCommand::Redirect`], [`ShardCommand::Balance`],
 //!   [`ShardCommand::SpareCapacity`], [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`],
-//!   [`RuntimeCommand::QueryResult`], [`ShardCommand::StoreStatus`], [`ShardCommand::Stop`]. The sender keeps these
+//!   [`RuntimeCommand::QueryResult`], [`ShardCommand::StoreStatus`], [`ShardCommand::Counters`],
+//!   [`ShardCommand::Stop`]. The sender keeps these
 //!   until the ring has capacity. [`ShardCommand::UseShareOf`] is not kept, because the next [`ShardCommand::Append`]
 //!   shows that it still has to be sent.
 
@@ -25,12 +26,14 @@ use super::login::{Login, LoginResult};
 use super::query::{Query, QueryResult};
 use super::self_checks::SelfChecks;
 use super::store::{StoreReply, StoreRequest, StoreStatus};
+use crate::broker::base::body::Body;
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
+use crate::broker::base::stats::NodeCounters;
 use crate::broker::log::{Page, PageRequest, TopicLogName, TopicLogState};
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica, TopicLogId};
@@ -167,6 +170,8 @@ pub enum ShardCommand {
     Balance { clients: u32, to: Arc<[SmolStr]> },
     /// Runtime → shard: the other nodes that have capacity for more clients.
     SpareCapacity(SpareCapacity),
+    /// Runtime → shard: the statistics of the node, for MQTT clients.
+    Counters(Arc<NodeCounters>),
     /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::Shard::configure`].
     SettingsChanged,
     /// Runtime → shard: a query and its id.
@@ -327,6 +332,7 @@ impl ShardCommand {
             | Self::Call(..)
             | Self::LoginResult(_)
             | Self::StoreStatus(_)
+            | Self::Counters(_)
             | Self::Stop => false,
         }
     }
@@ -435,8 +441,8 @@ pub struct PublishRequest {
     /// For each of its messages, the one that has to be stored before it. Messages beyond the end of the list have none.
     pub predecessors: Vec<Option<Predecessor>>,
     pub properties: Properties,
-    /// At most [`multibeam_wire::limits::BODY_BYTES_MAX`] bytes. The home shard may take it, and leave another buffer here.
-    pub body: Vec<u8>,
+    /// The home shard may take it, and leave another buffer here.
+    pub body: Body,
     /// When the publisher's shard read the request.
     pub accepted_at: Time,
     /// The user to whom the publisher's shard has charged the messages for partitions on disk, and their bytes.

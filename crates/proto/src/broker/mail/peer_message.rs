@@ -150,7 +150,7 @@ impl PeerMessage {
                 entry.ingress = ingress.converted(theirs, now);
                 entry.time_ms = time_ms;
                 entry.topic = topic.into();
-                entry.body.extend_from_slice(body);
+                entry.body.set(body);
             })
         };
         Some(match message {
@@ -196,8 +196,12 @@ mod tests {
 
     #[test]
     fn message_survives_encoding_with_its_age() {
-        let entry =
-            Entry { topic: "a".into(), ingress: Time(900).into(), body: vec![7; 300], ..Entry::default() };
+        let entry = Entry {
+            topic: "a".into(),
+            ingress: Time(900).into(),
+            body: vec![7; 300].into(),
+            ..Entry::default()
+        };
         let publish =
             ForwardedPublish { number: 3, attempt: Attempt::default(), entry: Arc::new(entry.clone()) };
         let partition = PartitionId { class: ClassId(1), index: 2 };

@@ -1,6 +1,7 @@
 //! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/` answers them.
 
-use super::groups::GroupList;
+use super::groups::{GroupList, Lag};
+use super::sessions::{SessionList, StoredCursor};
 use super::topics::{TopicList, TopicOrder};
 use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
 use crate::broker::trace::latency::LatencyReport;
@@ -66,6 +67,15 @@ pub enum Query {
     Subscriptions {
         client: ClientName,
     },
+    /// The persistent sessions of MQTT whose names begin with `prefix` and come after `after`, or the one whose id is `prefix`.
+    StoredSessions {
+        prefix: SmolStr,
+        after: SmolStr,
+    },
+    /// Counts the retained messages after each cursor.
+    Unread {
+        cursors: Vec<StoredCursor>,
+    },
 }
 
 /// The result from one shard, or the merged results from several.
@@ -90,6 +100,9 @@ pub enum QueryResult {
     Topics(TopicList),
     /// It has one row more than [`SESSIONS_MAX`] if the client has further connections.
     Subscriptions(Vec<SubscriptionsRow>),
+    StoredSessions(SessionList),
+    /// By the index of the cursor. A partition without a leader has no entry.
+    Unread(BTreeMap<u32, Lag>),
 }
 
 impl Query {
@@ -106,6 +119,8 @@ impl Query {
                 | Self::LargestTopics { .. }
                 | Self::Topics { .. }
                 | Self::Subscriptions { .. }
+                | Self::StoredSessions { .. }
+                | Self::Unread { .. }
         )
     }
 }
@@ -144,6 +159,8 @@ impl QueryResult {
                 own.extend(other);
                 own.truncate(SESSIONS_MAX + 1);
             }
+            (Self::StoredSessions(own), Self::StoredSessions(other), _) => own.merge(other),
+            (Self::Unread(own), Self::Unread(other), _) => own.extend(other),
             (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,
             (Self::Message(own), Self::Message(other), _) => own.merge(other),
             (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {

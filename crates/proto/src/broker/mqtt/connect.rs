@@ -1,7 +1,8 @@
 //! CONNECT: admits the client, claims its session, restores its subscriptions, and sends CONNACK.
 
 use super::connection::{NAME_BYTES_MAX, Setup, SetupStep, Terms, Wait};
-use super::input::{ALIASES_MAX, PACKET_BYTES_MAX, native_topic};
+use super::input::{ALIASES_MAX, is_bridge_state, native_topic};
+use super::large_packets::publish_bytes_max;
 use super::ownership::Ownership;
 use super::replies::Content;
 use super::session::Session;
@@ -19,6 +20,7 @@ use crate::time::Time;
 use multibeam_token::{Token, digest};
 use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Version, Violation, reason};
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
+use smol_str::{SmolStr, format_smolstr};
 use std::borrow::Cow;
 
 /// Payload and headers of a will, which is part of the record of its session.
@@ -114,11 +116,18 @@ impl Mqtt<'_> {
             Version::V3 => u32::MAX,
             Version::V5 => number(Property::SessionExpiry).unwrap_or(0),
         });
-        let will = connect.will.map(|will| self.will(id, &will, expiry_s)).transpose();
+        let will = connect.will.filter(|will| !is_bridge_state(will.topic));
+        let will = will.map(|will| self.will(id, &will, expiry_s)).transpose();
         let will = will.map_err(|code| self.fail_request(id, "setting the will", code))?;
         let client_id = self.client_id(id, connect);
         let key = SessionKey::new(self.client(id).subject(), &client_id);
-        let request = Request { key, is_clean: connect.is_clean, expiry_s, will };
+        let short_id = &client_id[..client_id.floor_char_boundary(NAME_BYTES_MAX)];
+        let name = match self.client(id).subject() {
+            _ if expiry_s == 0 => SmolStr::default(),
+            None => short_id.into(),
+            Some(subject) => format_smolstr!("{subject}/{short_id}"),
+        };
+        let request = Request { key, name, is_clean: connect.is_clean, expiry_s, will };
         let connection = self.connection(id);
         connection.terms = Terms::of(connect);
         connection.name = connect.client_id[..connect.client_id.floor_char_boundary(NAME_BYTES_MAX)].into();
@@ -142,7 +151,8 @@ impl Mqtt<'_> {
             return Err(self.fail_request(id, "storing the session", code));
         }
         let expiry_s = request.expiry_s;
-        let will_bytes = request.will.as_ref().map_or(0, |will| will.bytes());
+        let name_bytes = if request.name.is_heap_allocated() { request.name.len() } else { 0 };
+        let heap_bytes = name_bytes + request.will.as_ref().map_or(0, |will| will.bytes());
         let payer = self.broker.payer(id);
         let MqttState { store, client_ids, .. } = self.state;
         let claim = client_ids.has_capacity().then(|| store.claim(id, payer, request, self.broker.turn()));
@@ -155,7 +165,7 @@ impl Mqtt<'_> {
             return Err(Halted);
         };
         let connection = self.connection(id);
-        connection.ownership = Ownership::new(claim, expiry_s, will_bytes);
+        connection.ownership = Ownership::new(claim, expiry_s, heap_bytes);
         connection.setup().expected_news = 1;
         Ok(())
     }
@@ -213,6 +223,7 @@ impl Mqtt<'_> {
 
     fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>) {
         let now = self.broker.turn().now;
+        let packet_bytes_max = publish_bytes_max(&self.broker.turn().config);
         let assigned_id = connect.client_id.is_empty().then(|| self.client_id(id, connect));
         let connection = self.connection(id);
         let setup = connection.setup.take().expect("the CONNECT is in progress");
@@ -229,7 +240,7 @@ impl Mqtt<'_> {
         {
             Property::SessionExpiry.put(Value::Number(connection.ownership.expiry_s()), &mut properties);
         }
-        Property::MaximumPacketSize.put(Value::Number(PACKET_BYTES_MAX as u32), &mut properties);
+        Property::MaximumPacketSize.put(Value::Number(packet_bytes_max as u32), &mut properties);
         let is_session_present = setup.is_session_present;
         let properties = mqtt::Properties::from_encoded(&properties);
         Packet::ConnAck { is_session_present, reason: reason::SUCCESS, properties }

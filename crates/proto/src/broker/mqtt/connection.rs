@@ -4,6 +4,8 @@ use super::ownership::Ownership;
 use super::replies::Replies;
 use super::session::{Session, number_of};
 use super::store::Request;
+use crate::broker::base::SubIndex;
+use crate::broker::base::body::UnsentBody;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::socket::SocketState;
@@ -50,8 +52,8 @@ pub(crate) struct Connection {
     pub(super) is_acknowledged: bool,
     /// The last packet is written.
     pub(super) is_ended: bool,
-    /// Deliveries wait for an acknowledgement or a save.
-    pub(super) is_blocked: bool,
+    /// Set while the pending cursors up to this one wait for an acknowledgement or a save. A later one may have a message at QoS 0.
+    pub(super) blocked_to: Option<SubIndex>,
     /// The reason for the close, if its close code does not determine it.
     pub(super) close_reason: Option<u8>,
     /// What the input waits for while it is paused.
@@ -70,14 +72,19 @@ pub(super) struct Extras {
     pub(super) leaves_at: Option<Time>,
     /// When to check whether subscriptions can get their retained messages again.
     pub(super) replay_at: Option<Time>,
+    /// When it gets the counters under `$SYS/broker` next.
+    pub(super) counters_at: Option<Time>,
     /// The publishes at QoS 1 and 2 that have no result yet.
     pub(super) order: Option<PublishOrder>,
+    /// The rest of the payload of a large message. Nothing else can be sent before it.
+    pub(super) unsent: Option<UnsentBody>,
 }
 
 /// What the client has stated in its CONNECT.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub(super) version: Version,
+    pub(super) is_bridge: bool,
     pub(super) keep_alive_s: u16,
     /// Its limits for deliveries: packets in flight, and bytes of one packet.
     pub(super) in_flight_max: u16,
@@ -103,6 +110,8 @@ pub(super) enum Wait {
     News,
     /// There is space for another reply.
     Replies,
+    /// The epoch of the messages at QoS 2 is saved.
+    Epoch,
 }
 
 /// The progress of a CONNECT or SUBSCRIBE. Nothing is delivered meanwhile.
@@ -133,7 +142,9 @@ impl Extras {
         self.aliases.is_empty()
             && self.leaves_at.is_none()
             && self.replay_at.is_none()
+            && self.counters_at.is_none()
             && self.order.is_none()
+            && self.unsent.is_none()
     }
 
     fn bytes(&self) -> usize {
@@ -159,11 +170,21 @@ impl Setup {
 impl Terms {
     /// The terms until the CONNECT is decoded.
     const fn new(version: Version) -> Self {
-        Self { version, keep_alive_s: 0, in_flight_max: DEFAULT_IN_FLIGHT, packet_bytes_max: u32::MAX }
+        Self {
+            version,
+            is_bridge: false,
+            keep_alive_s: 0,
+            in_flight_max: DEFAULT_IN_FLIGHT,
+            packet_bytes_max: u32::MAX,
+        }
     }
 
     pub(super) fn of(connect: &Connect<'_>) -> Self {
-        let terms = Self { keep_alive_s: connect.keep_alive_s, ..Self::new(connect.version) };
+        let terms = Self {
+            keep_alive_s: connect.keep_alive_s,
+            is_bridge: connect.is_bridge,
+            ..Self::new(connect.version)
+        };
         let number = |property| connect.properties.number(property).unwrap_or(u32::MAX);
         match connect.version {
             Version::V3 => terms,
@@ -204,7 +225,7 @@ impl Connection {
             extras: None,
             is_acknowledged: false,
             is_ended: false,
-            is_blocked: false,
+            blocked_to: None,
             close_reason: None,
             wait: Wait::Requests,
             received_at: accepted_at,
@@ -221,6 +242,15 @@ impl Connection {
     pub(super) fn replay_by(&mut self, at: Time) {
         let extras = self.extras.get_or_insert_default();
         extras.replay_at = Time::earliest(extras.replay_at, Some(at));
+    }
+
+    #[inline]
+    pub(super) fn unsent(&self) -> Option<&UnsentBody> {
+        self.extras.as_ref()?.unsent.as_ref()
+    }
+
+    pub(super) fn send_counters_at(&mut self, at: Time) {
+        self.extras.get_or_insert_default().counters_at = Some(at);
     }
 
     /// When the client has been silent for one and a half times its keep alive.
@@ -263,8 +293,8 @@ impl Connection {
         deadlines.into_iter().flatten()
     }
 
-    pub(super) const fn may_deliver(&self) -> bool {
-        !self.is_blocked && self.setup.is_none() && !self.replies.has_barrier()
+    pub(super) fn may_deliver(&self, client: ClientView<'_>) -> bool {
+        client.last_pending() != self.blocked_to && self.setup.is_none() && !self.replies.has_barrier()
     }
 
     pub(super) fn is_over(&self, wait: Wait, client: ClientView<'_>) -> bool {
@@ -279,6 +309,9 @@ impl Connection {
             }
             Wait::News => self.setup.as_ref().is_none_or(|setup| setup.expected_news == 0),
             Wait::Replies => !self.replies.is_full(),
+            Wait::Epoch => {
+                self.session.received.as_ref().is_none_or(|it| it.epoch_version <= self.ownership.saved())
+            }
         }
     }
 
@@ -310,7 +343,7 @@ impl Connection {
     }
 
     pub(super) fn handle_saved(&mut self, version: u32) {
-        self.is_blocked = false;
+        self.blocked_to = None;
         if self.ownership.handle_saved(version) {
             self.session.in_flight.handle_ids_saved();
         }
@@ -345,8 +378,9 @@ impl Connection {
 
 impl SocketState for Connection {
     fn wants_to_send(&self, client: ClientView<'_>) -> bool {
+        let has_deliveries = || self.may_deliver(client) && client.first_pending().is_some();
         self.has_control_output(client)
-            || (client.phase() == Phase::Open && self.may_deliver() && client.first_pending().is_some())
+            || (client.phase() == Phase::Open && (self.unsent().is_some() || has_deliveries()))
     }
 
     fn has_control_output(&self, client: ClientView<'_>) -> bool {
@@ -367,6 +401,7 @@ impl SocketState for Connection {
             client.token_deadline(),
             client.request_deadline(),
             self.ownership.save_due_at(),
+            self.extras.as_ref().and_then(|extras| extras.counters_at),
             // The end of a setup is followed by a check anyway.
             self.extras.as_ref().and_then(|extras| extras.replay_at).filter(|_| self.setup.is_none()),
         ];

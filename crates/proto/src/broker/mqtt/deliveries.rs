@@ -2,8 +2,9 @@
 
 use super::connection::{Connection, Terms};
 use super::output::Limits;
-use super::session::{GAP_FILTER, Packet, Place, Stage, number_of};
+use super::session::{GAP_FILTER, Packet, Place, Stage, can_overlap, number_of};
 use super::{Buffers, message};
+use crate::broker::base::body::UnsentBody;
 use crate::broker::base::entry::is_moved_value;
 use crate::broker::base::{SubIndex, Turn, work};
 use crate::broker::log::frames::IndexEntry;
@@ -15,6 +16,8 @@ use crate::http::Event;
 use crate::time::Time;
 use multibeam_wire::mqtt::{Properties, Property, Publish, Qos, Value, Version, names};
 use multibeam_wire::{Delivery, GapReason, Position};
+use std::sync::Arc;
+use std::time::Duration;
 
 /// See the module's documentation.
 pub(super) struct Deliveries<'a> {
@@ -87,7 +90,9 @@ impl Sink for Deliveries<'_> {
     }
 
     fn has_capacity(&self, turn: &Turn) -> bool {
-        self.out.len() < self.limits.end && turn.work < self.limits.work_max
+        self.out.len() < self.limits.end
+            && turn.work < self.limits.work_max
+            && self.connection.unsent().is_none()
     }
 }
 
@@ -108,9 +113,8 @@ impl<'a> Deliveries<'a> {
     }
 
     fn blocked(&self) -> Blocked {
-        let is_full = self.connection.session.in_flight.len() >= self.connection.terms.in_flight_max.into();
-        // The unsent packets that hold this subscription up may belong to a later one.
-        Blocked { has_sent: self.out.len() > self.source.start, blocks_all: is_full && !self.has_unsent }
+        // A later subscription may have a message at QoS 0, or the unsent packets that hold this one up.
+        Blocked { has_sent: self.out.len() > self.source.start, blocks_all: false }
     }
 
     /// The native subscription has moved to a position. Unsent packets before it have lost their messages.
@@ -205,14 +209,62 @@ impl<'a> Deliveries<'a> {
     ) -> Result<(), Waits> {
         let (entry, delivery) = message.decode();
         let Some(flags) = self.prepare(from, message, entry, &delivery) else { return Ok(()) };
+        if self.is_sent_by_another(from, message, entry) {
+            return Ok(());
+        }
         if self.is_too_long(&packet_of(self.buffers, flags, delivery.body)) {
             let to = message.position();
             self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
             from.record_loss(sub, "larger than the client allows", 1);
         } else if let Some(flags) = self.assign_id(from, message, flags)? {
-            packet_of(self.buffers, flags, delivery.body).encode(self.connection.terms.version, self.out);
+            let packet = packet_of(self.buffers, flags, delivery.body);
+            let version = self.connection.terms.version;
+            if let Some(body) = message.log().large_body(message.index()) {
+                packet.encode_head(version, self.out);
+                self.connection.extras.get_or_insert_default().unsent =
+                    Some(UnsentBody::new(Arc::clone(body)));
+            } else {
+                packet.encode(version, self.out);
+            }
         }
         Ok(())
+    }
+
+    /// Whether the client gets the message whose topic is in the buffer through an overlapping subscription. That is so if one with at
+    /// least the same QoS has sent it. At QoS 0 it is also so if one with a higher QoS is going to.
+    fn is_sent_by_another(
+        &mut self,
+        from: &mut Outgoing<'_>,
+        offered: Offered<'_>,
+        entry: IndexEntry,
+    ) -> bool {
+        let Source { index, place, .. } = self.source;
+        let position = offered.position();
+        let session = &mut self.connection.session;
+        // The client may have got it under this packet id on an earlier connection.
+        let has_packet =
+            self.has_unsent && session.in_flight.find_unsent(place, position.previous()).is_some();
+        let own = &session.subscriptions[index];
+        let own_qos = own.options.qos();
+        let arrived_at = entry.ingress.at_age(Duration::ZERO);
+        let mut others = session.overlaps.of(own.number).filter_map(|number| session.index_of(number));
+        !has_packet
+            && !offered.is_replayed_value()
+            && others.any(|other| {
+                let other = &session.subscriptions[other];
+                from.turn_mut().work += work::MATCH;
+                let has_passed = |cursor: CursorView<'_>| {
+                    number_of(cursor.subscription) == other.number
+                        && cursor.log.partition == self.source.partition
+                        && cursor.log.name().selects(offered.topic())
+                        && cursor.position >= Some(position)
+                };
+                other.options.qos() >= own_qos
+                    && can_overlap(&other.filter, &self.buffers.topic)
+                    && session.overlaps.had_begun(other.number, own.number, arrived_at)
+                    && ((own_qos == Qos::AtMostOnce && other.options.qos() > own_qos)
+                        || from.cursors().any(has_passed))
+            })
     }
 
     /// Puts the topic and the properties of a message into the buffers, and returns the flags of its packet. `None` if the client does not
@@ -228,7 +280,9 @@ impl<'a> Deliveries<'a> {
         let subscription = &self.connection.session.subscriptions[self.source.index];
         let buffers = &mut *self.buffers;
         let options = subscription.options;
-        if options.is_no_local() && message::is_from(metadata.headers, from.client().public_id()) {
+        if options.is_no_local()
+            && message::is_from(metadata.headers, from.client().public_id(), self.connection.producer.nonce)
+        {
             return None;
         }
         names::from_native(topic.unwrap_or(&offered.log().text), &mut buffers.topic);

@@ -1,8 +1,8 @@
 //! Input: decodes the packets of a client, and handles its publishes and acknowledgements.
 
-use super::connection::Wait;
+use super::connection::{Connection, Wait};
+use super::message::Origin;
 use super::replies::Content;
-use super::session::counter_of;
 use super::{Mqtt, message, reasons};
 use crate::broker::base::identity::bound_producer;
 use crate::broker::base::numbers::RequestNumber;
@@ -22,7 +22,7 @@ use multibeam_wire::mqtt::{
 use multibeam_wire::{CloseCode, Direction, ErrorCode, Headers, ProducerId, Step, flow};
 use smol_str::SmolStr;
 
-/// The longest packet of a client.
+/// The longest packet of a client that is decoded in place. Only a PUBLISH may be longer, see [`super::large_packets`].
 pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
 
 /// The longest CONNECT. It bounds what a node buffers for a client that is not admitted yet.
@@ -35,6 +35,12 @@ pub(super) const ALIASES_MAX: u16 = 10;
 /// translated, and becomes an invalid one.
 pub(super) fn native_topic(topic: &str, out: &mut String) {
     if topic.len() > 3 * TOPIC_BYTES_MAX { out.clear() } else { names::to_native(topic, out) }
+}
+
+/// Whether this is the topic in which a bridge of mosquitto announces that it is connected. The node accepts such a message or will and
+/// stores nothing, because a bridge gives up after a refusal. Connection events tell the same.
+pub(super) fn is_bridge_state(topic: &str) -> bool {
+    topic.strip_prefix("$SYS/broker/connection/").is_some_and(|rest| rest.ends_with("/state"))
 }
 
 impl Mqtt<'_> {
@@ -50,6 +56,14 @@ impl Mqtt<'_> {
             } else if client.stalled().is_some() {
                 break 0;
             } else if self.broker.check_share(id, used < bytes.len()).is_err() {
+                continue;
+            }
+            if let Some(length) = self.large_packet_length(id, &bytes[used..]) {
+                let received = self.receive_large(id, &bytes[used..], length, now);
+                used += received.used;
+                if received.needed > 0 {
+                    break received.needed;
+                }
                 continue;
             }
             match decode(&bytes[used..], version, Direction::ToNode, bytes_max) {
@@ -76,7 +90,12 @@ impl Mqtt<'_> {
         Received { used, needed }
     }
 
-    fn handle_packet(&mut self, id: ConnectionId, packet: &Packet<'_>, now: Time) -> Result<(), Halted> {
+    pub(super) fn handle_packet(
+        &mut self,
+        id: ConnectionId,
+        packet: &Packet<'_>,
+        now: Time,
+    ) -> Result<(), Halted> {
         let client = self.broker.client(id);
         if !self.state[id.slot].is_over(Wait::Replies, client) {
             self.wait(id, Wait::Replies)?;
@@ -148,7 +167,7 @@ impl Mqtt<'_> {
         match session.in_flight.handle_ack(ack, || ownership.require_save()) {
             Ok(true) => {
                 ownership.note_change(now);
-                connection.is_blocked = false;
+                connection.blocked_to = None;
             }
             Ok(false) if ack.kind == AckKind::PubRec && ack.reason < reason::UNSPECIFIED_ERROR => {
                 connection.replies.push(Content::Ack(Ack::new(AckKind::PubRel, ack.id)), None, 0);
@@ -159,6 +178,13 @@ impl Mqtt<'_> {
     }
 
     fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
+        if is_bridge_state(publish.topic) && publish.properties.number(Property::TopicAlias).is_none() {
+            let kind = if publish.qos == Qos::ExactlyOnce { AckKind::PubRec } else { AckKind::PubAck };
+            if publish.qos > Qos::AtMostOnce {
+                self.connection(id).replies.push(Content::Ack(Ack::new(kind, publish.id)), None, 0);
+            }
+            return Ok(());
+        }
         self.await_predecessors(id)?;
         // A refusal may end the connection. The client would then repeat all earlier messages that it has no answer for.
         if !self.broker.is_within_rate(id, now) {
@@ -175,6 +201,10 @@ impl Mqtt<'_> {
             connection.replies.push(Content::Ack(Ack::new(AckKind::PubRec, publish.id)), None, version);
             return Ok(());
         }
+        if is_exact {
+            self.await_epoch(id)?;
+        }
+        let connection = self.connection(id);
         let content = (is_exact && connection.ownership.is_persistent()).then(|| self.digest_of(publish));
         let connection = self.connection(id);
         let fingerprint = content.unwrap_or(0) as u32;
@@ -190,10 +220,10 @@ impl Mqtt<'_> {
             return Ok(());
         }
         let producer = content.map(|content| self.producer_of(id, publish.id, content));
+        let origin = self.connection(id).session.has_no_local().then(|| self.origin(id));
         let connection = &mut self.state.connections[id.slot];
         let buffers = &mut self.state.buffers;
         let client = self.broker.client(id);
-        let origin = connection.session.has_no_local().then(|| client.public_id());
         message::encode_headers(publish, origin, &mut buffers.metadata);
         let own = (connection.producer.id(client), connection.producer.last_number + 1);
         let (producer, number) = producer.map_or(own, |producer| (producer, 1));
@@ -239,6 +269,16 @@ impl Mqtt<'_> {
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
     }
 
+    /// Begins a new epoch for the messages at QoS 2 if one is due, and waits until the present one is saved.
+    fn await_epoch(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        if self.connection(id).session.received.as_ref().is_some_and(|received| received.needs_epoch()) {
+            self.wait(id, Wait::Requests)?;
+            let Connection { session, ownership, .. } = self.connection(id);
+            session.received.iter_mut().for_each(|received| received.begin_epoch(ownership.require_save()));
+        }
+        self.wait(id, Wait::Epoch)
+    }
+
     /// Puts the native topic of a PUBLISH into the buffer, and sets or uses its topic alias.
     fn resolve_topic(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<(), Halted> {
         let extras = &mut self.state.connections[id.slot].extras;
@@ -264,6 +304,17 @@ impl Mqtt<'_> {
         Ok(())
     }
 
+    /// The mark for a message to the topic in the buffer.
+    fn origin(&mut self, id: ConnectionId) -> Origin {
+        let turn = self.broker.turn();
+        let classes = &turn.config.classes;
+        if classes.class(classes.partition_of(&self.state.buffers.topic).class).hide_sender {
+            Origin::Hidden { salt: turn.random.next_u64(), secret: self.state[id.slot].producer.nonce }
+        } else {
+            Origin::Public(self.client(id).public_id())
+        }
+    }
+
     /// A hash of the topic in the buffer and of the payload.
     fn digest_of(&mut self, publish: &Publish<'_>) -> u128 {
         self.broker.turn().work += work::FRAME + work::of_parsed(publish.payload.len()) / 2;
@@ -272,15 +323,9 @@ impl Mqtt<'_> {
 
     /// The producer of one message at QoS 2 in a persistent session. A message that is stored, but not yet in the record of the session, is
     /// repeated on the next connection. It then gets the same producer as before, so its partition recognises it.
-    ///
-    /// A count of the earlier messages tells it from a new message with the same packet id and content. The client repeats its packets in
-    /// order (MQTT-4.6.0-1), but may send new ones first. So only messages whose packet ids share a counter with this one are counted.
     fn producer_of(&mut self, id: ConnectionId, packet_id: u16, content: u128) -> ProducerId {
         let connection = &self.state.connections[id.slot];
-        let done = connection.session.received.as_ref().map_or(0, |received| received.count(packet_id));
-        let pending =
-            connection.replies.receiving_ids().filter(|id| counter_of(*id) == counter_of(packet_id));
-        let mut index = u64::from(done.wrapping_add(pending.count() as u32));
+        let mut index = connection.session.received.as_ref().map_or(0, |received| received.use_of(packet_id));
         if mutations::on(Mutation::RepeatedPublishStored) {
             index = self.broker.turn().random.next_u64();
         }

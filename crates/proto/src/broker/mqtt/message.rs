@@ -9,12 +9,13 @@
 //! | a user property | a header of that name, or `$user-N` if the name is repeated or not valid for a header |
 //! | Message Expiry Interval | none; it is the time to live |
 //!
-//! A client with a No Local subscription also marks its messages with its public id in `$origin`.
+//! A client with a No Local subscription also marks its messages in `$origin`, see [`Origin`].
 
 use crate::broker::base::entry::{MOVED_HEADER, QOS_HEADER};
 use crate::broker::base::identity::ClientId;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use multibeam_token::digest;
 use multibeam_wire::Headers;
 use multibeam_wire::limits::{HEADER_NAME_BYTES_MAX, HEADERS_BYTES_MAX};
 use multibeam_wire::mqtt::{Property, Publish, Qos, Value};
@@ -33,8 +34,23 @@ const USER_PREFIX: &str = "$user-";
 /// User properties that keep their names. Each is compared with the earlier ones.
 const NAMED_MAX: usize = 32;
 
+/// The mark by which a session recognises its own messages.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Origin {
+    Public(ClientId),
+    /// For a class that hides senders: a random number, and its hash with a secret of the session. No two messages can be linked by it.
+    Hidden {
+        salt: u64,
+        secret: u64,
+    },
+}
+
+fn hash_of_origin(salt: u64, secret: u64) -> u64 {
+    digest(&[&salt.to_be_bytes(), &secret.to_be_bytes()]) as u64
+}
+
 /// Replaces `out` by the headers of a message. It stops once they are longer than a message may have.
-pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<ClientId>, out: &mut Vec<u8>) {
+pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<Origin>, out: &mut Vec<u8>) {
     out.clear();
     let mut put = |name: &str, value: &str| Headers::encode([(name, value)], out).as_bytes().len();
     match publish.qos {
@@ -42,8 +58,12 @@ pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<ClientId>, ou
         Qos::AtLeastOnce => {}
         Qos::ExactlyOnce => _ = put(QOS_HEADER, "2"),
     }
-    if let Some(origin) = origin {
-        _ = put(ORIGIN, &origin.to_string());
+    match origin {
+        None => {}
+        Some(Origin::Public(client)) => _ = put(ORIGIN, &client.to_string()),
+        Some(Origin::Hidden { salt, secret }) => {
+            _ = put(ORIGIN, &format!("{salt:x}-{:x}", hash_of_origin(salt, secret)))
+        }
     }
     let mut named = SmallVec::<[&str; NAMED_MAX]>::new();
     for (index, property) in publish.properties.iter().enumerate() {
@@ -83,10 +103,10 @@ fn is_header_name(name: &str) -> bool {
         && ![CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION_TEXT].contains(&name)
 }
 
-/// The time to live of a message in milliseconds. It is at most 49 days.
-pub(super) fn ttl_ms(publish: &Publish<'_>) -> Option<u32> {
+/// The time to live of a message in milliseconds.
+pub(super) fn ttl_ms(publish: &Publish<'_>) -> Option<u64> {
     let expiry_s = publish.properties.number(Property::MessageExpiry).filter(|seconds| *seconds > 0);
-    expiry_s.map(|seconds| seconds.saturating_mul(1000))
+    expiry_s.map(|seconds| u64::from(seconds) * 1000)
 }
 
 /// The QoS with which a message was published.
@@ -98,11 +118,15 @@ pub(super) fn qos_of(headers: Headers<'_>) -> Qos {
     }
 }
 
-pub(super) fn is_from(headers: Headers<'_>, origin: ClientId) -> bool {
-    headers
-        .iter()
-        .take(2)
-        .any(|(name, value)| name == ORIGIN && u64::from_str_radix(value, 16) == Ok(origin.0))
+/// Whether a message has the [`Origin`] of a client whose session has this secret.
+pub(super) fn is_from(headers: Headers<'_>, client: ClientId, secret: u64) -> bool {
+    let number = |text| u64::from_str_radix(text, 16).ok();
+    headers.iter().take(2).filter(|(name, _)| *name == ORIGIN).any(|(_, value)| match value.split_once('-') {
+        None => number(value) == Some(client.0),
+        Some((salt, hash)) => {
+            number(salt).is_some_and(|salt| number(hash) == Some(hash_of_origin(salt, secret)))
+        }
+    })
 }
 
 /// Appends the properties that stand for the headers of a message.
@@ -145,12 +169,12 @@ mod tests {
         let publish = Publish { properties: Properties::from_encoded(&properties), ..Publish::default() };
         let mut headers = Vec::new();
         let mut back = Vec::new();
-        encode_headers(&publish, Some(ClientId(7)), &mut headers);
+        encode_headers(&publish, Some(Origin::Hidden { salt: 1, secret: 2 }), &mut headers);
         let headers = Headers::from_encoded(&headers);
         encode_properties(headers, &mut back);
         assert_eq!(
-            (back, qos_of(headers), is_from(headers, ClientId(7))),
-            (properties, Qos::AtMostOnce, true)
+            (back, qos_of(headers), [2, 3].map(|secret| is_from(headers, ClientId(7), secret))),
+            (properties, Qos::AtMostOnce, [true, false])
         );
         let plain: Vec<_> = headers.iter().filter(|(name, _)| !name.starts_with('$')).collect();
         assert_eq!(plain, [("unit", "K"), ("content-type", "text/plain")]);

@@ -4,6 +4,7 @@ use super::connection::{Connection, Terms};
 use super::deliveries::Deliveries;
 use super::replies::Content;
 use super::{Buffers, Mqtt, reasons};
+use crate::broker::base::body::UnsentBody;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::{CloseDetail, Phase};
@@ -33,7 +34,7 @@ pub(super) struct Limits {
 }
 
 impl Mqtt<'_> {
-    /// See [`crate::Shard::stage`]. It exceeds `bytes_max` by at most one message with its gaps.
+    /// See [`crate::Shard::stage`]. It exceeds `bytes_max` by at most one message with its gaps, or the head of a large one.
     pub(crate) fn stage(
         &mut self,
         id: ConnectionId,
@@ -43,6 +44,7 @@ impl Mqtt<'_> {
     ) -> usize {
         let start = out.len();
         let limits = Limits { end: start + bytes_max, work_max: self.broker.turn().end_of_share() };
+        let was_large = self.state[id.slot].unsent().is_some();
         let mut writer = Writer {
             connection: &mut self.state.connections[id.slot],
             buffers: &mut self.state.buffers,
@@ -53,6 +55,11 @@ impl Mqtt<'_> {
         let is_too_slow = writer.write() == Stop::TooSlow;
         self.broker.turn().work += work::of_bytes(out.len() - start);
         self.broker.end_output(id, now);
+        let unsent = self.state[id.slot].unsent();
+        if was_large || unsent.is_some() {
+            self.broker.note_piece_sent(id, now);
+            self.broker.set_unsent_body(id, unsent.map(UnsentBody::whole));
+        }
         if is_too_slow {
             self.broker.turn().stats.add(Stat::TooSlow, 1);
             self.broker.close(id, CloseCode::TooSlow);
@@ -68,6 +75,10 @@ impl Writer<'_> {
         let phase = self.from.client().phase();
         if self.connection.is_ended || matches!(phase, Phase::Connecting | Phase::Ending) {
             return Stop::Exhausted;
+        }
+        self.write_unsent();
+        if self.out.len() >= self.limits.end {
+            return Stop::Full;
         }
         let version = self.connection.terms.version;
         let saved = self.connection.ownership.saved();
@@ -90,11 +101,20 @@ impl Writer<'_> {
                 .in_flight
                 .release(saved)
                 .for_each(|id| Ack::new(AckKind::PubRel, id).encode(version, self.out));
-            if self.connection.may_deliver() {
+            if self.connection.may_deliver(self.from.client()) {
                 return self.write_deliveries();
             }
         }
         Stop::Exhausted
+    }
+
+    /// Continues the payload of a large message until it is complete or the output is full.
+    fn write_unsent(&mut self) {
+        let Some(extras) = &mut self.connection.extras else { return };
+        if let Some(unsent) = &mut extras.unsent {
+            self.out.extend_from_slice(unsent.take_piece(self.limits.end.saturating_sub(self.out.len())));
+        }
+        extras.unsent.take_if(|unsent| unsent.rest().is_empty());
     }
 
     /// Writes the CONNACK that refuses the connection, or the DISCONNECT that ends it.
@@ -130,10 +150,12 @@ impl Writer<'_> {
         let mut deliveries = Deliveries::new(self.connection, self.buffers, self.out, self.limits);
         let stop = self.from.deliver(&mut deliveries);
         let has_freed = deliveries.has_freed();
+        self.write_unsent();
         if matches!(stop, Stop::Exhausted | Stop::Blocked) {
             let is_blocked = stop == Stop::Blocked;
             self.from.count(Stat::WindowFull, is_blocked.into());
-            self.connection.is_blocked = is_blocked && !has_freed;
+            self.connection.blocked_to =
+                self.from.client().last_pending().filter(|_| is_blocked && !has_freed);
         }
         stop
     }

@@ -60,6 +60,10 @@ impl Replies {
         self.barriers > 0
     }
 
+    pub(super) const fn has_encoded(&self) -> bool {
+        self.encoded_bytes > 0
+    }
+
     /// Its memory.
     pub(super) fn bytes(&self) -> usize {
         self.queue.capacity() * size_of::<Reply>() + self.encoded_bytes as usize

@@ -2,16 +2,20 @@
 //! packet in flight the position of its message. A session that is resumed finds these messages in the topic logs again.
 
 mod in_flight;
+mod overlaps;
+mod received;
 
 pub(super) use in_flight::{InFlight, Packet, Stage};
+pub(super) use overlaps::can_overlap;
+pub(super) use received::Received;
 
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::subscription::outgoing::CursorView;
-use multibeam_wire::mqtt::{Ack, Options, Qos, names, reason};
+use multibeam_wire::mqtt::{Options, Qos, names};
 use multibeam_wire::{Offset, Position, SubscriptionId};
+use overlaps::Overlaps;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use std::collections::BTreeMap;
 
 /// The subscription that is told of the gaps in the others.
 pub(super) const GAP_FILTER: &str = "$gap";
@@ -19,13 +23,6 @@ pub(super) const GAP_FILTER: &str = "$gap";
 /// The size of the subscriptions of a persistent session, see [`Subscription::weight`]. The rest of its record, which has to fit into one
 /// message, is for two wills and the packets in flight.
 pub(super) const WEIGHT_MAX: usize = 32 * 1024;
-
-/// Refused messages at QoS 2 that a session remembers.
-const REFUSED_MAX: usize = 64;
-
-/// Counters of a session for the messages at QoS 2 that it has received. Common clients have fewer packets in flight, and give them
-/// consecutive or small ids, so these do not share a counter.
-const COUNTERS: u16 = 64;
 
 /// An encoded subscription without its filter, and one of its cursors.
 const SUBSCRIPTION_WEIGHT: usize = 12;
@@ -50,6 +47,9 @@ pub(super) struct Session {
     no_local: u32,
     #[serde(skip)]
     gap_qos: Option<Qos>,
+    /// It is empty in MQTT 5.0.
+    #[serde(skip)]
+    pub(super) overlaps: Overlaps,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -100,18 +100,6 @@ pub(super) struct Cursor {
     pub(super) replay_to: Option<Offset>,
 }
 
-/// The messages that the client has published at QoS 2.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Received {
-    /// How many have their result, by [`counter_of`] their packet id. Missing counters are 0.
-    counts: Vec<u32>,
-    /// A bit set of the packet ids that the client has not released.
-    unreleased: BTreeMap<u16, u64>,
-    /// The last messages that were refused: packet id, fingerprint and reason. The client repeats one whose PUBREC it has missed, and
-    /// counting that again would change the producers of the later ones.
-    refused: Vec<(u16, u32, u8)>,
-}
-
 /// The number of the subscription that a native one belongs to.
 pub(super) const fn number_of(source: SubscriptionId) -> u32 {
     source.0 / 2
@@ -120,11 +108,6 @@ pub(super) const fn number_of(source: SubscriptionId) -> u32 {
 /// Whether a native subscription is the one for the parent level of a `#`.
 pub(super) const fn is_parent(source: SubscriptionId) -> bool {
     source.0 % 2 == 1
-}
-
-/// The counter for the messages at QoS 2 with this packet id.
-pub(super) const fn counter_of(id: u16) -> usize {
-    (id % COUNTERS) as usize
 }
 
 /// The weight of a subscription with this many cursors.
@@ -177,53 +160,6 @@ impl Cursor {
         if to > self.sent {
             self.replay_to.take_if(|end| to.generation != self.sent.generation || to.offset >= *end);
             self.sent = to;
-        }
-    }
-}
-
-impl Received {
-    fn bytes(&self) -> usize {
-        size_of::<Self>()
-            + 4 * self.counts.capacity()
-            + 48 * self.unreleased.len()
-            + 8 * self.refused.capacity()
-    }
-
-    fn has(&self, id: u16) -> bool {
-        self.unreleased.get(&(id / 64)).is_some_and(|bits| bits >> (id % 64) & 1 == 1)
-    }
-
-    /// How many messages have their result whose packet ids share the counter of this one.
-    pub(super) fn count(&self, id: u16) -> u32 {
-        self.counts.get(counter_of(id)).copied().unwrap_or(0)
-    }
-
-    /// The reason for which this message was refused.
-    pub(super) fn refusal(&self, id: u16, fingerprint: u32) -> Option<u8> {
-        self.refused
-            .iter()
-            .find(|refused| (refused.0, refused.1) == (id, fingerprint))
-            .map(|refused| refused.2)
-    }
-
-    /// Counts a message whose PUBREC is `ack`.
-    pub(super) fn add(&mut self, ack: Ack, fingerprint: u32) {
-        let counter = counter_of(ack.id);
-        self.counts.resize(self.counts.len().max(counter + 1), 0);
-        self.counts[counter] = self.counts[counter].wrapping_add(1);
-        self.refused.retain(|(id, ..)| *id != ack.id);
-        if ack.reason == reason::SUCCESS {
-            *self.unreleased.entry(ack.id / 64).or_default() |= 1 << (ack.id % 64);
-        } else {
-            self.refused.drain(..self.refused.len().saturating_sub(REFUSED_MAX - 1));
-            self.refused.push((ack.id, fingerprint, ack.reason));
-        }
-    }
-
-    pub(super) fn release(&mut self, id: u16) {
-        self.unreleased.entry(id / 64).and_modify(|bits| *bits &= !(1 << (id % 64)));
-        if self.unreleased.get(&(id / 64)) == Some(&0) {
-            self.unreleased.remove(&(id / 64));
         }
     }
 }
@@ -298,6 +234,7 @@ impl Session {
         self.configure(index, Options::default(), 0);
         let subscription = self.subscriptions.remove(index);
         self.in_flight.give_up(|packet| packet.place.source / 2 == subscription.number);
+        self.overlaps.remove(subscription.number);
         subscription
     }
 
@@ -305,6 +242,7 @@ impl Session {
     pub(super) fn bytes(&self) -> usize {
         self.subscriptions.capacity() * size_of::<Subscription>()
             + 4 * self.weight()
+            + self.overlaps.bytes()
             + 2 * self.in_flight.bytes()
             + self.received.as_deref().map_or(0, Received::bytes)
     }

@@ -4,10 +4,12 @@
 //! which connection owns it. This module adds the delay of wills, and tells the connections what has happened.
 
 mod holder;
+mod listed;
 mod record;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use listed::list_session;
 pub(super) use record::{SessionKey, Will};
 
 use super::client_ids::ClientIds;
@@ -23,6 +25,7 @@ use crate::broker::services::topics::ServiceTopics;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use holder::StoredSession;
+use smol_str::SmolStr;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -42,6 +45,8 @@ const PATIENCE: u8 = 8;
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) key: SessionKey,
+    /// See [`crate::StoredSessionRow::name`].
+    pub(super) name: SmolStr,
     pub(super) is_clean: bool,
     pub(super) expiry_s: u32,
     pub(super) will: Option<Box<Will>>,

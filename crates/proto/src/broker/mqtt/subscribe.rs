@@ -3,10 +3,10 @@
 //! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of an unordered
 //! consumer group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
 
-use super::connection::{Setup, SetupStep, Wait};
+use super::connection::{Connection, Setup, SetupStep, Wait};
 use super::replies::Content;
 use super::session::{Cursor, GAP_FILTER, Place, Subscription, WEIGHT_MAX, is_parent, number_of, weight_of};
-use super::{Mqtt, reasons};
+use super::{Mqtt, counters, reasons};
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
 use crate::broker::services::groups::GROUPS_PER_CLIENT_MAX;
@@ -14,7 +14,7 @@ use crate::broker::subscription::partitions_of;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
-use multibeam_wire::mqtt::{Filters, Options, Packet, Properties, Property, Qos, names, reason};
+use multibeam_wire::mqtt::{Filters, Options, Packet, Properties, Property, Qos, Version, names, reason};
 use multibeam_wire::{
     CloseCode, Cursors, ErrorCode, Offset, Position, Replay, Start, Subscribe, SubscriptionId,
 };
@@ -26,7 +26,7 @@ const REPLAY_EACH: Duration = Duration::from_millis(50);
 /// Begins with the retained messages, or goes on from the cursors that come with it.
 const VALUES: Start<'static> = Start::Replay(Replay::Values, Cursors::new(&[]));
 
-/// Other brokers publish their statistics below this. Tools subscribe to it as a matter of course, so that is granted.
+/// No topics exist below this, only [counters](super::counters). Tools subscribe to it as a matter of course, so that is always granted.
 const SYS_PREFIX: &str = "$SYS.";
 
 fn is_shared(filter: &str) -> bool {
@@ -83,6 +83,9 @@ impl Mqtt<'_> {
         let session = &mut connection.session;
         let is_persistent = connection.ownership.is_persistent();
         let subscription = &session.subscriptions[index];
+        if counters::is_for_counters(&subscription.filter) {
+            connection.extras.get_or_insert_default().counters_at = Some(self.broker.turn().now);
+        }
         let is_shared = is_shared(&subscription.filter);
         if is_shared || subscription.filter == GAP_FILTER {
             options = options.limited_to(Qos::AtLeastOnce);
@@ -128,6 +131,8 @@ impl Mqtt<'_> {
             let done = self.connection(id).setup().reasons.len();
             for (index, (filter, options)) in filters.iter().skip(done).enumerate() {
                 self.broker.check_share(id, index > 0)?;
+                let options =
+                    if self.connection(id).terms.is_bridge { options.for_bridge() } else { options };
                 self.add_filter(id, filter, options, identifier, now)?;
             }
             self.wait(id, Wait::Starts)?;
@@ -139,11 +144,27 @@ impl Mqtt<'_> {
         }
         self.wait(id, Wait::Requests)?;
         self.track_cursors(id, None, now);
+        let mut has_progress = false;
+        for index in 0..self.connection(id).session.subscriptions.len() {
+            if self.subscription(id, index).is_starting {
+                self.broker.check_share(id, std::mem::replace(&mut has_progress, true))?;
+                self.subscription(id, index).is_starting = false;
+                self.find_overlaps(id, index, now);
+            }
+        }
         let connection = self.connection(id);
-        connection.session.subscriptions.iter_mut().for_each(|subscription| subscription.is_starting = false);
         let reasons: Vec<u8> = connection.setup().reasons.iter().map(|(reason, _)| *reason).collect();
         self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons });
         Ok(())
+    }
+
+    /// Notes the older subscriptions that overlap with one that has begun. A client of MQTT 5.0 tells its copies apart by itself.
+    fn find_overlaps(&mut self, id: ConnectionId, index: usize, now: Time) {
+        let Connection { session, terms, .. } = &mut *self.state.connections[id.slot];
+        if terms.version == Version::V3 {
+            self.broker.turn().work += work::of_subscribers(2 * index);
+            session.overlaps.add(&session.subscriptions[..index], &session.subscriptions[index], now);
+        }
     }
 
     /// Ends the setup with a SUBACK or UNSUBACK, which waits until the session is saved.
@@ -156,7 +177,7 @@ impl Mqtt<'_> {
         let version = connection.ownership.require_save();
         connection.replies.push(content, None, version);
         connection.setup = None;
-        connection.is_blocked = false;
+        connection.blocked_to = None;
     }
 
     fn find(&mut self, id: ConnectionId, filter: &str) -> Option<usize> {
@@ -365,7 +386,10 @@ impl Mqtt<'_> {
             self.broker.check_dismissal(id)?;
             self.connection(id).setup().step = SetupStep::Restoring(next);
             match self.configure(id, index, options) {
-                Ok(_) => self.resume(id, index),
+                Ok(_) => {
+                    self.find_overlaps(id, index, now);
+                    self.resume(id, index);
+                }
                 // The classes have changed, so that it has more partitions than fit into the record.
                 Err(code) => {
                     self.remove_subscription(id, index);
@@ -509,7 +533,7 @@ impl Mqtt<'_> {
         if !subscription.is_tracked {
             subscription.cursors = Box::default();
         }
-        connection.is_blocked = false;
+        connection.blocked_to = None;
         connection.ownership.note_change(now);
     }
 }

@@ -5,6 +5,7 @@
 use super::Native;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
+use crate::broker::clients::large_bodies::Upload;
 use crate::broker::clients::{ClientView, Credentials, Phase};
 use crate::broker::interface::Halted;
 use crate::broker::interface::socket::Received;
@@ -13,8 +14,8 @@ use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{
-    CloseCode, Cursor, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Rejection, Seq, Step,
-    WindowUnit, flow,
+    CloseCode, Cursor, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Publish, Rejection,
+    Seq, Step, WindowUnit, flow,
 };
 
 /// Checks the sequence number and the acknowledgement of a frame. Returns how many deliveries it acknowledges for the first time.
@@ -85,7 +86,17 @@ impl Native<'_> {
         self.apply_header(id, &frame.header, acked, now);
         match &frame.payload {
             Payload::Publish(publish) => {
-                self.broker.publish(id, publish, flow::credit(frame.header.len.into()), now)?;
+                let credit = flow::credit(frame.header.len.into());
+                match self.broker.take_upload(id) {
+                    None => _ = self.broker.publish(id, publish, credit, now)?,
+                    Some(upload) => self.publish_upload(id, publish, upload, credit, now)?,
+                }
+            }
+            Payload::Body(piece) => {
+                let bytes_max = self.broker.turn().config.message_bytes_max;
+                self.broker.add_to_upload(id, piece, bytes_max, now);
+                // A PING of the client would have to wait for the remaining pieces.
+                self.state.sessions[id.slot].is_heartbeat_owed = true;
             }
             Payload::Subscribe(subscribe) => {
                 let cursors = self.state.cursors.remove(&id.slot).unwrap_or_default();
@@ -124,6 +135,31 @@ impl Native<'_> {
             | Payload::Unsubscribed(_)
             | Payload::Authorized(_) => self.broker.close(id, CloseCode::WrongDirection),
         }
+        Ok(())
+    }
+
+    /// Handles a publish whose body has come in BODY frames. `credit` is that of its DATA frame alone.
+    fn publish_upload(
+        &mut self,
+        id: ConnectionId,
+        publish: &Publish<'_>,
+        upload: Upload,
+        credit: u32,
+        now: Time,
+    ) -> Result<(), Halted> {
+        if !publish.body.is_empty() {
+            let detail = "DATA must have no body after BODY frames".to_owned();
+            self.broker.close_with(id, CloseCode::BadPayload, detail);
+        } else if upload.is_discarded() {
+            self.broker.refuse_too_large(id, publish.topic, upload.length, now);
+        } else {
+            let whole = Publish { body: &upload.bytes, ..*publish };
+            if self.broker.publish(id, &whole, credit + upload.length as u32, now).is_err() {
+                self.broker.put_upload_back(id, upload);
+                return Err(Halted);
+            }
+        }
+        self.broker.finish_upload(id, &upload);
         Ok(())
     }
 

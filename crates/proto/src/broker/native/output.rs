@@ -12,14 +12,16 @@
 
 mod answers;
 mod commit;
+mod large;
 mod staged;
 
+pub(super) use large::UnsentMessage;
 pub use staged::Staged;
 
-use super::session::Session;
+use super::session::{Sending, Session};
 use super::{Buffers, Native};
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{LogSlot, SubIndex, work};
+use crate::broker::base::{ClientSlot, LogSlot, SubIndex, work};
 use crate::broker::clients::Phase;
 use crate::broker::log::Logs;
 use crate::broker::log::frames::StoredFrame;
@@ -31,6 +33,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{CloseCode, Gap, Payload, Progress, Seq, flow};
 use staged::{Effect, Framing, OutputBuilder};
+use std::collections::BTreeMap;
 
 /// Result of [`crate::Shard::stage`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -74,6 +77,7 @@ enum Stop {
 struct Sender<'a> {
     session: &'a mut Session,
     buffers: &'a mut Buffers,
+    unsent: &'a mut BTreeMap<ClientSlot, UnsentMessage>,
     out: Outgoing<'a>,
 }
 
@@ -83,6 +87,7 @@ impl Native<'_> {
         Sender {
             session: &mut self.state.sessions[id.slot],
             buffers: &mut self.state.buffers,
+            unsent: &mut self.state.unsent,
             out: self.broker.outgoing(id, now),
         }
     }
@@ -122,7 +127,7 @@ impl Sender<'_> {
         out: &mut Vec<u8>,
         staged: &mut Vec<Staged>,
     ) -> Option<Output> {
-        if self.session.is_bye_sent {
+        if self.session.sending == Sending::Nothing {
             return Some(Output::default());
         }
         self.session.is_blocked_after_send = false;
@@ -140,6 +145,10 @@ impl Sender<'_> {
             out,
             staged,
         };
+        if self.session.sending == Sending::LargeMessage {
+            self.stage_rest(&mut output);
+            return Some(Output { bytes: output.bytes(), range: None });
+        }
         if client.has_answers() {
             self.stage_answers(&mut output);
         }
@@ -198,7 +207,6 @@ impl Sender<'_> {
 
     fn stage_subscription(&mut self, sub: SubIndex, output: &mut OutputBuilder<'_>, direct: bool) -> Stop {
         let mut ahead = self.out.lookahead(sub).expect("only subscriptions that have started are pending");
-        let framing = self.framing(sub, ahead.log);
         let mut stop = Stop::Empty;
         while let Some(next) = ahead.next() {
             stop = Stop::Exhausted;
@@ -214,7 +222,7 @@ impl Sender<'_> {
                 Next::Deliver { gaps, message, is_conflated } => (gaps, message, is_conflated),
             };
             if let Some(first) = message {
-                let (credit, _) = framing.sizes(ahead.log.frame_len(first));
+                let credit = self.credit_of(sub, ahead.log, first);
                 if !fits_window(self.out.client().window_bytes(), output.in_flight, credit) {
                     return Stop::OutOfCredit;
                 }
@@ -227,6 +235,10 @@ impl Sender<'_> {
                 output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
             }
             if let Some(first) = message {
+                if let Some(body) = ahead.log.large_body(first) {
+                    Self::stage_first_piece(sub, ahead.take(1, is_conflated), body, output);
+                    return Stop::Full;
+                }
                 self.stage_messages(sub, &mut ahead, first, is_conflated, output, direct);
             }
             if output.range.is_some() {

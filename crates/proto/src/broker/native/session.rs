@@ -24,14 +24,23 @@ pub(crate) struct Session {
     /// The last acknowledgement that was sent to the client.
     pub(super) sent_ack: Seq,
     pub(super) is_heartbeat_owed: bool,
-    /// The socket has accepted the close frame, at least in part.
-    pub(super) is_bye_sent: bool,
+    pub(super) sending: Sending,
     /// The value of [`ClientView::is_blocked`] once all staged output is sent.
     pub(super) is_blocked_after_send: bool,
     /// When the next heartbeat is due. In [`Phase::Ending`], the deadline for answers.
     pub(super) heartbeat_at: Time,
-    /// When the last frame was received, or the connection was accepted.
+    /// When the last frame or the end of the input was received, or the connection was accepted.
     pub(super) received_at: Time,
+}
+
+/// What a session may send next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Sending {
+    Anything,
+    /// Only the rest of a large message.
+    LargeMessage,
+    /// The socket has accepted the close frame, at least in part.
+    Nothing,
 }
 
 impl Session {
@@ -41,7 +50,7 @@ impl Session {
             unit: WindowUnit::DEFAULT,
             sent_ack: Seq(0),
             is_heartbeat_owed: false,
-            is_bye_sent: false,
+            sending: Sending::Anything,
             is_blocked_after_send: false,
             heartbeat_at: now,
             received_at: now,
@@ -100,13 +109,14 @@ impl SocketState for Session {
     fn wants_to_send(&self, client: ClientView<'_>) -> bool {
         let is_owed = client.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed;
         match client.phase() {
+            _ if self.sending == Sending::LargeMessage => true,
             Phase::Connecting | Phase::Ending => is_owed,
             Phase::Open => {
                 is_owed
                     || client.is_redirect_owed()
                     || (client.first_pending().is_some() && !client.is_blocked())
             }
-            Phase::Closing(_) => !self.is_bye_sent,
+            Phase::Closing(_) => !self.is_ended(),
         }
     }
 
@@ -138,7 +148,7 @@ impl SocketState for Session {
     }
 
     fn is_ended(&self) -> bool {
-        self.is_bye_sent
+        self.sending == Sending::Nothing
     }
 
     fn owes_answers(&self, client: ClientView<'_>) -> bool {

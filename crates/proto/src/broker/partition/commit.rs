@@ -258,8 +258,8 @@ impl Partitions<'_> {
         let body = uncommitted.or(committed).filter(is_present).map_or(&[][..], |value| &value.body);
         let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
         match uncommitted {
-            _ if is_met || body == entry.body || mutations::on(Mutation::ConditionIgnored) => {
-                Ok(body == entry.body && uncommitted.is_none())
+            _ if is_met || *body == *entry.body || mutations::on(Mutation::ConditionIgnored) => {
+                Ok(*body == *entry.body && uncommitted.is_none())
             }
             // The topic has a value whether or not that entry is lost.
             Some(_) if expected == 0 && committed.filter(is_present).is_some() => {

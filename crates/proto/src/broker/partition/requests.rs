@@ -69,7 +69,7 @@ impl Partitions<'_> {
             entry.ingress = now.into();
             entry.topic = target.topic;
             entry.properties.set(properties);
-            entry.body.extend_from_slice(publish.body);
+            entry.body.set(publish.body);
         });
         let attempt = Attempt { retry_of: publish.retry_of, predecessor };
         self.store_entry(target.partition, entry, attempt, origin, now, now);
@@ -118,14 +118,15 @@ impl Partitions<'_> {
             if target.home != own {
                 return moved.push((target.partition, index));
             }
-            self.turn.work += work::of_bytes(body.len());
+            self.turn.work +=
+                if body.shared().is_some() { work::MESSAGE } else { work::of_bytes(body.len()) };
             let entry = self.outbox.entries().fill(|entry| {
                 entry.producer = producer;
                 entry.number = number;
                 entry.ingress = now.into();
                 entry.topic = target.topic;
                 entry.properties.set(properties.borrowed());
-                if missing == 1 { entry.take_body(body) } else { entry.body.extend_from_slice(body) }
+                if missing == 1 { entry.take_body(body) } else { entry.body.set_from(body) }
             });
             let attempt =
                 Attempt { retry_of, predecessor: predecessors.get(index as usize).copied().flatten() };

@@ -172,7 +172,7 @@ impl Partitions<'_> {
             let log = &self.logs[slot];
             let (stored, delivery) = log.message(index).expect("the index is in the log");
             let mut entry = Entry { topic: log.text.clone(), ingress: stored.ingress, ..Entry::default() };
-            entry.copy_content(&delivery, stored.ttl_ms(), log.user());
+            entry.copy_content(&delivery, log.large_body(index), stored.ttl_ms(), log.user());
             bytes += entry.bytes();
             self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
             retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });

@@ -10,7 +10,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::class::{NOTICE_PATTERN, PartitionId};
 use crate::time::Time;
-use multibeam_wire::limits::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
+use multibeam_wire::limits::HEADERS_BYTES_MAX;
 use multibeam_wire::{ErrorCode, Headers, TopicFilter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -116,8 +116,8 @@ fn message_for(value: &Entry, now: Time) -> Option<Message> {
         Headers::encode([(MOVED_HEADER, "true")], &mut properties.headers);
     }
     // A value of the largest size has no room for the header. It is better stored without the condition than lost.
-    if properties.headers.len() > HEADERS_BYTES_MAX.min(BODY_BYTES_MAX - value.body.len()) {
+    if properties.headers.len() > HEADERS_BYTES_MAX {
         properties.headers.clone_from(&value.properties.headers);
     }
-    Some(Message { topic: value.topic.clone(), properties, body: value.body.clone(), producer: None })
+    Some(Message { topic: value.topic.clone(), properties, body: value.body.to_vec(), producer: None })
 }

@@ -21,6 +21,7 @@ mod record;
 pub(crate) mod tests;
 
 pub(crate) use claim::{News, is_disk_fault};
+pub(crate) use evictions::eviction_of;
 pub(crate) use holder::Holder;
 pub(crate) use record::{Content, Owner, Record, Tag, Write};
 

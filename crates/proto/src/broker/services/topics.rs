@@ -15,6 +15,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::wake::Wake;
 use crate::broker::mail::command::PublishRefusal;
 use crate::time::Time;
+use multibeam_wire::limits::TTL_MS_MAX;
 use multibeam_wire::{Cursors, ErrorCode, Generation, Position, Replay, Start, SubscriptionId};
 use multibeam_wire::{Outcome, ProducerId};
 use smol_str::SmolStr;
@@ -450,6 +451,6 @@ impl ServiceTopics {
 }
 
 /// A time to live in the unit of messages, in which 0 means that there is none.
-pub(crate) fn ttl_ms(ttl: Duration) -> u32 {
-    u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX).max(1)
+pub(crate) fn ttl_ms(ttl: Duration) -> u64 {
+    ttl.as_millis().clamp(1, TTL_MS_MAX.into()) as u64
 }

@@ -95,6 +95,7 @@ impl Shard {
             }
             ShardCommand::Balance { clients, to } => self.clients.balance(clients, to),
             ShardCommand::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
+            ShardCommand::Counters(counters) => self.protocols.mqtt.set_counters(counters),
             ShardCommand::SettingsChanged => {}
             ShardCommand::Query(id, query) => self.queries().handle_query(id, query),
             ShardCommand::Call(number, call) => self.api().handle_call(number, call, now),

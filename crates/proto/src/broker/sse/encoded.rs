@@ -3,6 +3,7 @@
 //! A long body can take six times its length as JSON. It is kept as it is, and each stream escapes only the pieces that its socket has
 //! room for.
 
+use crate::broker::base::body::{SharedBody, UnsentBody};
 use crate::broker::base::{Turn, work};
 use crate::broker::log::topic_log::TopicLog;
 use crate::class::PartitionId;
@@ -29,15 +30,17 @@ pub(super) struct Encoded {
     key: Option<(PartitionId, Position)>,
     /// The lines `event` and `data`. If the body is long, they end before it.
     pub(super) lines: Vec<u8>,
-    long: Option<(Arc<[u8]>, BodyEncoding)>,
+    /// Set if the body is long.
+    encoding: Option<BodyEncoding>,
+    /// A long body, unless it is so large that the log shares it.
+    copy: Option<SharedBody>,
 }
 
-/// The unwritten part of an event with a long body. It does not depend on the log, which may evict the message meanwhile.
+/// The unwritten part of an event with a long body.
 #[derive(Debug)]
 pub(super) struct LongBody {
-    body: Arc<[u8]>,
+    pub(super) body: UnsentBody,
     encoding: BodyEncoding,
-    written: usize,
     /// What follows the line `data`.
     pub(super) last_lines: Vec<u8>,
 }
@@ -59,7 +62,8 @@ impl EncodedMessages {
             slot.lines.extend_from_slice(b"event: message\ndata: ");
             let encoding = Message { topic, partition: log.partition, position, metadata, body }
                 .write_head(&mut slot.lines);
-            slot.long = is_long.then(|| (body.into(), encoding));
+            slot.encoding = is_long.then_some(encoding);
+            slot.copy = (is_long && log.large_body(index).is_none()).then(|| Arc::new(body.to_vec()));
             if !is_long {
                 encoding.write(body, &mut slot.lines);
                 slot.lines.extend_from_slice(END_OF_DATA);
@@ -71,29 +75,26 @@ impl EncodedMessages {
 }
 
 impl Encoded {
-    pub(super) fn long_body(&self) -> Option<LongBody> {
-        let (body, encoding) = self.long.clone()?;
-        Some(LongBody { body, encoding, written: 0, last_lines: Vec::new() })
+    /// The arguments are those of [`EncodedMessages::get`].
+    pub(super) fn long_body(&self, log: &TopicLog, index: u64) -> Option<LongBody> {
+        let encoding = self.encoding?;
+        let body =
+            self.copy.as_ref().or_else(|| log.large_body(index)).expect("the body is copied or shared");
+        Some(LongBody { body: UnsentBody::new(Arc::clone(body)), encoding, last_lines: Vec::new() })
     }
 }
 
 impl LongBody {
-    /// Other streams may share the body, but each of them may be the last to keep it.
-    pub(super) fn bytes(&self) -> usize {
-        self.body.len() + self.last_lines.capacity()
-    }
-
     /// Writes the next piece. Returns true if that completes the event.
     pub(super) fn write_piece(&mut self, out: &mut Vec<u8>, turn: &mut Turn) -> bool {
         let before = out.len();
-        let end = self.body.len().min(self.written + PIECE_BYTES);
-        self.encoding.write(&self.body[self.written..end], out);
-        self.written = end;
+        self.encoding.write(self.body.take_piece(PIECE_BYTES), out);
         turn.work += work::of_parsed(out.len() - before);
-        if end == self.body.len() {
+        let is_complete = self.body.rest().is_empty();
+        if is_complete {
             out.extend_from_slice(END_OF_DATA);
             out.extend_from_slice(&self.last_lines);
         }
-        end == self.body.len()
+        is_complete
     }
 }

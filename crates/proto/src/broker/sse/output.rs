@@ -75,6 +75,8 @@ impl Sse<'_> {
             stream.timer = heartbeat_at;
         }
         stream.free_unused();
+        let long = stream.rare.as_ref().and_then(|rare| rare.long.as_ref());
+        self.broker.set_unsent_body(id, long.map(|long| long.body.whole()));
         self.broker.acknowledge_all(id, now);
         self.broker.end_output(id, now);
         bytes
@@ -293,7 +295,7 @@ impl Sink for Events<'_> {
     ) -> Result<(), Blocked> {
         let encoded = self.encoded.get(message.log(), message.index(), from.turn_mut());
         self.out.extend_from_slice(&encoded.lines);
-        let mut long = encoded.long_body();
+        let mut long = encoded.long_body(message.log(), message.index());
         // The id follows the data, because some clients use it before the event is complete.
         let out = long.as_mut().map_or(&mut *self.out, |long| &mut long.last_lines);
         id::write(self.stream, from, Some(Moved { sub: source.sub, to: message.position() }), out);

@@ -57,7 +57,7 @@ impl<'a> Record<'a> {
 
     /// Whether its time to live is over.
     pub(super) fn has_expired(&self, wall_ms: u64) -> bool {
-        self.properties.ttl_ms().is_some_and(|ttl_ms| self.time_ms + u64::from(ttl_ms) <= wall_ms)
+        self.properties.ttl_ms().is_some_and(|ttl_ms| self.time_ms + ttl_ms <= wall_ms)
     }
 
     /// Whether it counts among the recent messages, because a subscription would get it.
@@ -69,7 +69,7 @@ impl<'a> Record<'a> {
         let mut properties = Properties::default();
         properties.set(self.properties);
         let ingress = clock.ingress(self.time_ms);
-        let body = self.body.to_vec();
+        let body = self.body.to_vec().into();
         Arc::new(Entry {
             topic: self.topic.into(),
             ingress,

@@ -20,7 +20,7 @@ impl Expiring {
     /// Counts a record if it has a time to live.
     pub(super) fn add(&mut self, record: &Record<'_>) {
         let Some(ttl_ms) = record.properties.ttl_ms() else { return };
-        let end_ms = record.time_ms + u64::from(ttl_ms);
+        let end_ms = record.time_ms + ttl_ms;
         let empty = Group { bytes: 0, first_ms: end_ms, last_ms: end_ms };
         let group = self.0.entry(ttl_ms.ilog2() as u8).or_insert(empty);
         group.bytes += record.share_bytes();

@@ -138,7 +138,7 @@ impl Summary {
     pub fn trim(&mut self, wall_ms: u64, numbers_max: usize) {
         self.heads.retain(|_, head| !head.is_evicted(&self.header));
         self.values.retain(|_, (_, value)| {
-            let ttl_ms = u64::from(value.properties.ttl_ms);
+            let ttl_ms = value.properties.ttl_ms;
             !value.body.is_empty() && (ttl_ms == 0 || wall_ms < value.time_ms + ttl_ms)
         });
         // A producer is kept with its whole window or not at all, because a part would make stored messages look refused.

@@ -207,7 +207,7 @@ impl Replicas {
         for event in events {
             match *event {
                 Event::Publish { topic, size, ttl_ticks, is_last_value } => {
-                    let ttl_ms = ttl_ticks * TICK_MS as u32;
+                    let ttl_ms = u64::from(ttl_ticks) * TICK_MS;
                     let properties = Properties { ttl_ms, is_last_value, ..Properties::default() };
                     self.publish(topic, properties, vec![self.published.len() as u8; size * BODY_BYTES]);
                 }
@@ -237,7 +237,7 @@ impl Replicas {
             ingress: self.now.into(),
             time_ms: self.wall_ms(),
             properties,
-            body,
+            body: body.into(),
             ..Entry::default()
         });
         let slot = self.memory.open_home(&name_of(&entry.topic), ShardId(0), position(self.end()));
@@ -282,7 +282,7 @@ impl Replicas {
             let (stored, delivery) = log.message(index).unwrap();
             let mut entry = Entry { topic: log.text.clone(), ingress: stored.ingress, ..Entry::default() };
             // Subscribers do not see the user, and memory does not keep it for each message.
-            entry.copy_content(&delivery, stored.ttl_ms(), UserId::default());
+            entry.copy_content(&delivery, None, stored.ttl_ms(), UserId::default());
             Arc::new(entry)
         })
     }

@@ -431,7 +431,7 @@ impl Subscriptions<'_> {
         };
         self.turn.stats.add(Stat::Pages, 1);
         for (_, entry) in page.messages {
-            self.turn.work += work::MATCH + work::of_bytes(entry.body.len());
+            self.turn.work += work::MATCH + work::of_bytes(entry.copied_bytes());
             self.outbox.entries().release(entry);
         }
         // A request with a replay is not shared.
@@ -443,7 +443,9 @@ impl Subscriptions<'_> {
             catch_ups.set_phase(subscriber, Phase::Held(number, Arc::clone(&held)));
             self.clients.wake_subscriber(subscriber);
         }
+        // A page with a large message may exceed the limit alone, and would be read again for ever.
         while catch_ups.held_bytes > bytes_max
+            && catch_ups.held.len() > 1
             && let Some(holder) = catch_ups.held.values().next().and_then(BTreeSet::first).copied()
         {
             // It is still pending, so it asks again as soon as its client can take more.

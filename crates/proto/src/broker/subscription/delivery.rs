@@ -90,6 +90,10 @@ impl<'a> Offered<'a> {
         self.log().message(self.index).expect("the message is in the log")
     }
 
+    pub(crate) fn topic(&self) -> &'a str {
+        self.decode().1.topic.unwrap_or(&self.log().text)
+    }
+
     /// Whether it comes from a replay of last values.
     pub(crate) fn is_replayed_value(&self) -> bool {
         self.ahead.is_replaying_values()

@@ -24,6 +24,9 @@ use std::sync::Arc;
 /// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
 const COPIED_BYTES_MAX: usize = 256 << 10;
 
+/// What a reference to a large body counts against that limit. It costs no time, but each log that holds it counts the whole body.
+const REFERENCE_BYTES: usize = COPIED_BYTES_MAX / 32;
+
 /// Subscribers of a topic log that are compared when it needs the share of another user.
 const SHARE_CANDIDATES_MAX: usize = 256;
 
@@ -81,14 +84,15 @@ impl Subscriptions<'_> {
                 self.pass_over(filter);
                 continue;
             }
-            let bytes = ENTRY_BYTES + entry.topic.len() + entry.content_bytes();
+            let reference_bytes = entry.large_body().map_or(0, |_| REFERENCE_BYTES);
+            let bytes = ENTRY_BYTES + entry.topic.len() + entry.copied_bytes() + reference_bytes;
             let Some(rest) = bytes_left.checked_sub(bytes).filter(|_| is_in_lane) else {
                 self.logs.lose(filter, offset);
                 self.notify_change(filter);
                 continue;
             };
             bytes_left = rest;
-            self.turn.work += work::MATCH + work::of_bytes(entry.content_bytes());
+            self.turn.work += work::MATCH + work::of_bytes(entry.copied_bytes());
             self.logs
                 .append(filter, &Arrival { position: Position { offset, ..last }, prev: last.offset, entry });
             self.notify(filter, entry);

@@ -52,16 +52,25 @@ MAP(births, HASH, u32, u64, 1, NO_PREALLOC);
 MAP(suspects, HASH, u32, struct suspect, 4096, 0);
 MAP(counters, PER_CPU_ARRAY, u32, u64, LIFETIMES + LIFETIME_BUCKETS, 0);
 
-// Set by the loader. Port and address are in network order; an address of 0 stands for any, and for IPv6.
-volatile const u32 NAMESPACE = 0, ADDRESS = 0;
-volatile const u16 PORT = 0;
+// Set by the loader, for each listener. Ports and addresses are in network order. An address of 0 stands for any, and for
+// IPv6. Unused entries have the port 0.
+enum { LISTENERS = 9 };
+volatile const u32 NAMESPACE = 0, ADDRESSES[LISTENERS] = {0};
+volatile const u16 PORTS[LISTENERS] = {0};
 
 static __attribute__((always_inline)) int is_ours(struct sock *sk) {
     // Not skc_num, which is cleared before the change to CLOSE.
     u16 port = 0;
     READ(port, ((struct inet_sock *)sk)->inet_sport);
-    if (port != PORT || sk->sk_protocol != PROTOCOL_TCP) return 0;
-    return sk->__sk_common.skc_net.net->ns.inum == NAMESPACE && (!ADDRESS || sk->__sk_common.skc_rcv_saddr == ADDRESS);
+    if (!port || sk->sk_protocol != PROTOCOL_TCP) return 0;
+    u32 address = sk->__sk_common.skc_rcv_saddr;
+#pragma unroll
+    for (int i = 0; i < LISTENERS; i++) {
+        if (port == PORTS[i] && (!ADDRESSES[i] || address == ADDRESSES[i])) {
+            return sk->__sk_common.skc_net.net->ns.inum == NAMESPACE;
+        }
+    }
+    return 0;
 }
 
 static __attribute__((always_inline)) void count(u32 index, u64 amount) {

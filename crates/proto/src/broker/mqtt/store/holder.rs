@@ -39,14 +39,14 @@ pub(super) struct StoredSession {
 
 impl StoredSession {
     pub(super) fn new(claim: u64, connection: ConnectionId, request: Request) -> Self {
-        let Request { key, is_clean, expiry_s, will } = request;
+        let Request { key, name, is_clean, expiry_s, will } = request;
         Self {
             key,
             claim: Some(claim),
             connection: Some(connection),
             is_clean,
             resumed: None,
-            record: SessionRecord { first_claim: claim, expiry_s, will, ..SessionRecord::default() },
+            record: SessionRecord { name, first_claim: claim, expiry_s, will, ..SessionRecord::default() },
             stored_state: None,
             closed_at: Time::default(),
             will_at: None,

@@ -16,6 +16,8 @@ pub(crate) struct SessionKey([u8; 16]);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(super) struct SessionRecord {
+    /// The name for the operator. It is empty unless the session is persistent.
+    pub(super) name: SmolStr,
     /// Nothing was sent to the client after `state` was taken.
     pub(super) is_exact: bool,
     /// The claim that began the session.

@@ -72,7 +72,8 @@ impl Application for Sessions {
         let Scenario { is_second_clean, expiry_s, will_delay_s } = self.scenario;
         let message = Message { body: vec![at as u8], ..Message::default() };
         let will = Some(Box::new(Will { message, delay_s: will_delay_s, right: None }));
-        let request = Request { key: key(), is_clean: at == 1 && is_second_clean, expiry_s, will };
+        let request =
+            Request { key: key(), name: "a".into(), is_clean: at == 1 && is_second_clean, expiry_s, will };
         StoredSession::new(at as u64, ConnectionId::default(), request)
     }
 

@@ -6,6 +6,7 @@ use crate::broker::base::SubIndex;
 use crate::broker::base::stats::Stat;
 use crate::broker::clients::Phase;
 use crate::broker::native::Native;
+use crate::broker::native::session::Sending;
 use crate::broker::subscription::lookahead::Batch;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -16,8 +17,14 @@ impl Native<'_> {
     #[inline]
     pub(crate) fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         let jittered = self.jittered_heartbeat();
+        let was_large = self.state[id.slot].sending == Sending::LargeMessage;
         let end = self.sender(id, now).commit(taken, staged, jittered);
         self.broker.end_output(id, now);
+        if was_large || self.state[id.slot].sending == Sending::LargeMessage {
+            self.broker.note_piece_sent(id, now);
+            self.broker
+                .set_unsent_body(id, self.state.unsent.get(&id.slot).map(|message| message.body.whole()));
+        }
         end
     }
 }
@@ -43,7 +50,10 @@ impl Sender<'_> {
                 Effect::Answer => self.out.answer_sent(),
                 Effect::Receipts(count) => self.out.receipts_sent(count),
                 Effect::Redirect => self.out.redirect_sent(),
-                Effect::Bye => self.session.is_bye_sent = true,
+                Effect::Bye => self.session.sending = Sending::Nothing,
+                Effect::FirstPiece { sub, batch } => self.commit_first_piece(sub, &batch),
+                Effect::Piece => self.commit_piece(),
+                Effect::EndOfLarge => self.commit_end_of_large(),
                 Effect::Gap { sub, to, reason, .. } => self.out.gap_sent(sub, to, reason),
                 Effect::Progress { sub, to } => self.out.progress_sent(sub, to),
                 Effect::Messages { sub, mut batch, each } => {

@@ -50,6 +50,15 @@ pub(super) enum Effect {
         batch: Batch,
         each: Option<u32>,
     },
+    /// Moves the cursor past a large message, whose remaining frames have to follow.
+    FirstPiece {
+        sub: SubIndex,
+        batch: Batch,
+    },
+    /// A further piece of its body.
+    Piece,
+    /// Its DATA frame.
+    EndOfLarge,
     Bye,
 }
 
@@ -57,10 +66,18 @@ impl Effect {
     /// The subscription whose cursor it moves.
     pub(super) const fn sub(&self) -> Option<SubIndex> {
         match *self {
-            Self::Gap { sub, .. } | Self::Progress { sub, .. } | Self::Messages { sub, .. } => Some(sub),
-            Self::Answer | Self::Parts | Self::Receipts(_) | Self::Header | Self::Redirect | Self::Bye => {
-                None
-            }
+            Self::Gap { sub, .. }
+            | Self::Progress { sub, .. }
+            | Self::Messages { sub, .. }
+            | Self::FirstPiece { sub, .. } => Some(sub),
+            Self::Answer
+            | Self::Parts
+            | Self::Receipts(_)
+            | Self::Header
+            | Self::Redirect
+            | Self::Piece
+            | Self::EndOfLarge
+            | Self::Bye => None,
         }
     }
 }

@@ -147,6 +147,8 @@ pub(super) struct Leader {
     /// Set from the proposal of a successor until the record changes.
     hand_over: Option<HandOver>,
     last_appended: Option<(Offset, Time)>,
+    /// The last message that did not fit into a frame.
+    last_large: Option<Offset>,
     /// When the last unsettled proposal was made.
     proposed_at: Option<Time>,
     /// The replica that commits wait for, and until when.
@@ -186,6 +188,7 @@ impl Leader {
             successor: None,
             hand_over: None,
             last_appended: None,
+            last_large: None,
             proposed_at: None,
             joining: None,
             join_wait: JOIN_WAIT_MIN,
@@ -380,7 +383,9 @@ impl Leader {
             follower.behind_since.get_or_insert(now);
             // A new replica that is still copying the snapshot is expected to be late.
             let is_timed = || follower.slow_until.is_some() || self.info.in_sync.contains(&follower.replica);
-            if follower.probe.is_none() && follower.phase != Phase::Unlinked && is_timed() {
+            // A large message takes long on any link, and delays those after it.
+            let is_after_large = follower.acked >= self.last_large;
+            if follower.probe.is_none() && follower.phase != Phase::Unlinked && is_after_large && is_timed() {
                 follower.probe = Some(Probe::new(offset, now));
             }
         }
@@ -837,6 +842,9 @@ impl Replication {
         let offset = Offset(self.applied.0 + self.tail.len() as u64 + 1);
         if leader.is_on_disk && leader.append_limit(now).is_some_and(|limit| offset > limit) {
             return Err(PublishStop::Braking);
+        }
+        if entry.large_body().is_some() {
+            leader.last_large = Some(offset);
         }
         leader.appended(offset, now);
         self.add_entry(entry);

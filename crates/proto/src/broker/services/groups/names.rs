@@ -87,7 +87,7 @@ pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position
         record.content.position = Some(moved(record.content.lane.partition, position));
         // Its owner is a node of the cluster that the backup was taken from.
         record.owner = None;
-        entry.body = record.encode();
+        entry.body = record.encode().into();
     }
 }
 

@@ -16,7 +16,7 @@ use crate::broker::services::topics::{Mailbox, Message, SendId, ServiceTopics, W
 use crate::time::Time;
 use multibeam_wire::SubscriptionId;
 use multibeam_wire::link::NodeId;
-use smol_str::format_smolstr;
+use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -69,6 +69,11 @@ pub(super) struct Evictions {
     inbox: Option<Inbox>,
 }
 
+/// The topic and the body of the message that evicts the owner of a record. `name` is that of the kind of record.
+pub(crate) fn eviction_of(name: &str, Owner { membership, shard, claim }: Owner) -> (SmolStr, Vec<u8>) {
+    (format_smolstr!("$.{name}-{:x}-{shard}.live.{claim:x}", membership.node.0), claim.to_be_bytes().into())
+}
+
 impl Evictions {
     pub(super) const fn new(name: &'static str, mailbox: Mailbox) -> Self {
         Self {
@@ -108,13 +113,13 @@ impl Evictions {
             self.queued.extend(self.retries.pop_front().map(|(_, eviction)| eviction));
         }
         let Some(eviction) = self.queued.pop_front() else { return false };
-        let Owner { membership, shard, claim } = eviction.owner;
-        if !turn.routes().has_ended(membership) {
+        if !turn.routes().has_ended(eviction.owner.membership) {
             turn.work += work::FRAME;
+            let (topic, body) = eviction_of(self.name, eviction.owner);
             let message = Message {
-                topic: format_smolstr!("$.{}-{:x}-{shard}.live.{claim:x}", self.name, membership.node.0),
+                topic,
                 properties: Properties { ttl_ms: ttl_ms(TTL), user: eviction.user, ..Properties::default() },
-                body: claim.to_be_bytes().into(),
+                body,
                 producer: None,
             };
             self.sending.insert(topics.send(self.mailbox, message), eviction);

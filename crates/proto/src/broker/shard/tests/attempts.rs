@@ -45,7 +45,7 @@ fn request(number: u64) -> PublishRequest {
         topic: topic().as_str().into(),
         producer: ProducerId(1),
         number,
-        body: number.to_string().into_bytes(),
+        body: number.to_string().into_bytes().into(),
         ..PublishRequest::default()
     }
 }

@@ -101,18 +101,19 @@ fn small_user_waits_for_the_tail_while_a_flood_is_refused() {
         let properties = Properties { user: UserId::new(user), ..Properties::default() };
         let topic = topic().into();
         let request =
-            PublishRequest { number, topic, properties, body: vec![0; 60_000], ..Default::default() };
+            PublishRequest { number, topic, properties, body: vec![0; 60_000].into(), ..Default::default() };
         (READER, ShardCommand::Publish(Box::new(request)))
     };
     // The replica does not answer, so the tail is full before the small user's publish is the next one.
     let commands = (1..=200).map(|number| publish_of(if number == 30 { 2 } else { 1 }, number)).collect();
     let mut answers = turn(&mut shard, commands, 1000, NOW);
     (0..10).for_each(|_| answers.extend(turn(&mut shard, Vec::new(), 1000, NOW)));
-    let refused = answers.into_iter().filter_map(|(_, command)| match command {
-        Command::Shard(ShardCommand::Published(request) | ShardCommand::PublishedLate(request)) => {
-            request.results[0].is_err().then_some(request.number)
-        }
-        _ => None,
+    let refused = answers.into_iter().filter_map(|(_, command)| {
+        let Command::Shard(ShardCommand::Published(request) | ShardCommand::PublishedLate(request)) = command
+        else {
+            return None;
+        };
+        request.results[0].is_err().then_some(request.number)
     });
     let refused: Vec<_> = refused.collect();
     assert!(refused.contains(&29) && !refused.contains(&30), "{refused:?} were refused");

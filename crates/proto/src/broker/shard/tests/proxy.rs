@@ -316,7 +316,7 @@ fn replica_catches_up_at_a_limited_rate() {
     let mut nodes = Nodes::new(2);
     nodes.set_in_sync(1, 1, &[1], &[1]);
     for (number, topic) in (1..=2_000).zip(partition().1) {
-        nodes.store(1, Entry { body: vec![7; 400], ..entry(&topic, number) });
+        nodes.store(1, Entry { body: vec![7; 400].into(), ..entry(&topic, number) });
     }
     nodes.run();
     let before = nodes.now;

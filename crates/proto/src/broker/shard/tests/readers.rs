@@ -107,7 +107,7 @@ fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
 }
 
 fn append(shard: &mut Shard, id: TopicLogId, offset: u64, prev: u64, body: &[u8]) {
-    let entry = Arc::new(Entry { body: body.into(), ..entry("a.1", offset) });
+    let entry = Arc::new(Entry { body: body.to_vec().into(), ..entry("a.1", offset) });
     shard.subscriptions().add_to_copy(id, Position::new(1, offset), Offset(prev), &entry, NOW);
 }
 
@@ -125,7 +125,7 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
     let request = PublishRequest {
         number: 1,
         topic: topic().into(),
-        body: vec![7; 10_000],
+        body: vec![7; 10_000].into(),
         ..PublishRequest::default()
     };
     let buffer = request.body.as_ptr();
@@ -156,7 +156,7 @@ fn filters_at_different_messages_share_the_entries_for_their_readers() {
         append(&mut shard, id, 1 + number % 2, 0, &body);
         let (entry, delivery) = shard.logs[id.slot].message(0).unwrap();
         lent.push(pool.entry(&shard.logs[id.slot], entry, &delivery, &mut EntryPool::default()));
-        assert_eq!(lent.last().unwrap().body, body);
+        assert_eq!(lent.last().unwrap().body[..], body);
     }
     let copies: std::collections::BTreeSet<_> = lent.iter().map(Arc::as_ptr).collect();
     assert_eq!(copies.len(), 2);

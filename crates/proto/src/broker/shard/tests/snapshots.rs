@@ -23,7 +23,8 @@ fn replica_that_catches_up_has_the_values_of_the_leader() {
         let topics: Vec<String> = topics.take(3).collect();
         let mut numbers = 1..;
         let mut set = |nodes: &mut Nodes, topic: usize, body: &[u8]| {
-            let mut value = Entry { body: body.to_vec(), ..entry(&topics[topic], numbers.next().unwrap()) };
+            let mut value =
+                Entry { body: body.to_vec().into(), ..entry(&topics[topic], numbers.next().unwrap()) };
             value.properties.is_last_value = true;
             nodes.store(1, value);
             nodes.run();
@@ -54,7 +55,7 @@ fn catch_up(evicted: Offset) {
             1,
             Entry {
                 producer: ProducerId(u128::from(number % 100)),
-                body: vec![7; 500],
+                body: vec![7; 500].into(),
                 ..entry(topic, number)
             },
         );

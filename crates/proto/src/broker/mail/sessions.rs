@@ -1,0 +1,110 @@
+//! [`SessionList`]: the stored sessions of MQTT, as the result of a query.
+//!
+//! The list has the cursors of each session. A second query counts the messages after them, because other shards have those.
+
+use super::call::CallMessage;
+use crate::class::PartitionId;
+use multibeam_wire::Position;
+use multibeam_wire::link::NodeId;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+/// The most sessions in a list.
+const SESSIONS_LISTED_MAX: usize = 100;
+
+/// The most subscriptions and cursors in a list. One session has fewer.
+const ENTRIES_MAX: usize = 4096;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SessionList {
+    /// The first ones in the order of their names.
+    pub rows: Vec<StoredSessionRow>,
+    /// The number of all sessions that match the query.
+    pub count: u64,
+    /// The first name that was left out, if any.
+    left_out: Option<SmolStr>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct StoredSessionRow {
+    /// The client id, after the subject and a slash if there is a subject. A long client id is cut.
+    pub name: SmolStr,
+    /// The key of the session in hexadecimal. Unlike the name, it is unique.
+    pub id: SmolStr,
+    /// The node that its client is connected to.
+    pub node: Option<NodeId>,
+    /// The time until it ends, unless its client is connected.
+    pub expires_in_s: Option<u64>,
+    pub has_will: bool,
+    /// Messages that were sent and not acknowledged. The cursors are past them.
+    pub in_flight: usize,
+    pub subscriptions: Vec<StoredSubscription>,
+    /// The topic of its record.
+    pub(crate) topic: SmolStr,
+    /// The topic and the body of the message that closes its connection.
+    pub(crate) eviction: Option<(SmolStr, Vec<u8>)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct StoredSubscription {
+    /// As the client has written it.
+    pub filter: SmolStr,
+    pub qos: u8,
+    /// There are none at QoS 0, and for a shared subscription.
+    pub cursors: Vec<StoredCursor>,
+}
+
+/// How far a session has read a topic or filter in one partition.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct StoredCursor {
+    pub(crate) text: SmolStr,
+    pub(crate) partition: PartitionId,
+    pub(crate) position: Position,
+}
+
+impl SessionList {
+    /// Whether a session of this name could still be listed.
+    pub(crate) fn has_room_for(&self, name: &str) -> bool {
+        self.left_out.as_deref().is_none_or(|left_out| name < left_out)
+    }
+
+    /// Adds a session that has been counted, and leaves out the last ones if the list gets too large.
+    pub(crate) fn insert(&mut self, row: StoredSessionRow) {
+        if self.has_room_for(&row.name) {
+            let at = self.rows.partition_point(|known| (&known.name, &known.id) < (&row.name, &row.id));
+            self.rows.insert(at, row);
+        }
+        while self.rows.len() > SESSIONS_LISTED_MAX
+            || (self.rows.len() > 1
+                && self.rows.iter().map(StoredSessionRow::entries).sum::<usize>() > ENTRIES_MAX)
+        {
+            self.left_out = self.rows.pop().map(|row| row.name);
+        }
+    }
+
+    pub(super) fn merge(&mut self, other: Self) {
+        self.count += other.count;
+        if let Some(name) = other.left_out.filter(|name| self.has_room_for(name)) {
+            self.rows.retain(|row| row.name < name);
+            self.left_out = Some(name);
+        }
+        other.rows.into_iter().for_each(|row| self.insert(row));
+    }
+}
+
+impl StoredSessionRow {
+    fn entries(&self) -> usize {
+        self.subscriptions.iter().map(|subscription| 1 + subscription.cursors.len()).sum()
+    }
+
+    /// The messages that delete the session and then close its connection. The node itself has to publish them, one after the other.
+    pub fn deletion(&self) -> impl Iterator<Item = CallMessage> + use<> {
+        let eviction = self.eviction.clone().map(|(topic, body)| CallMessage {
+            topic: topic.into(),
+            body,
+            ttl_ms: Some(60_000),
+            ..CallMessage::default()
+        });
+        std::iter::once(CallMessage::deletion(self.topic.to_string())).chain(eviction)
+    }
+}

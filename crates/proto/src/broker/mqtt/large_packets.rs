@@ -1,0 +1,97 @@
+//! Input of a PUBLISH that does not fit into the buffer of the event loop. It is collected as an upload, and then decoded as a whole.
+
+use super::Mqtt;
+use super::input::PACKET_BYTES_MAX;
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::work;
+use crate::broker::interface::socket::Received;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::limits::HEADERS_BYTES_MAX;
+use multibeam_wire::mqtt::{Packet, Violation, decode, publish_length, publish_topic, reason};
+use multibeam_wire::{Direction, Step};
+
+/// Space in a packet for its topic and its properties.
+const OVERHEAD_BYTES: usize = 2 * HEADERS_BYTES_MAX;
+
+/// The beginning of a packet that has any valid topic in it.
+const HEAD_BYTES: usize = 1024;
+
+/// The longest PUBLISH of a client.
+pub(super) fn publish_bytes_max(config: &ShardConfig) -> usize {
+    (config.message_bytes_max + OVERHEAD_BYTES).max(PACKET_BYTES_MAX)
+}
+
+impl Mqtt<'_> {
+    /// The length of the large packet that `input` begins or continues, if it does.
+    #[inline]
+    pub(super) fn large_packet_length(&self, id: ConnectionId, input: &[u8]) -> Option<usize> {
+        let start = self.broker.upload(id).map_or(input, |upload| &upload.bytes);
+        publish_length(start)
+            .filter(|length| *length > PACKET_BYTES_MAX && self.state[id.slot].is_acknowledged)
+    }
+
+    /// Takes input for a packet of this length, and handles the packet once it is complete.
+    pub(super) fn receive_large(
+        &mut self,
+        id: ConnectionId,
+        input: &[u8],
+        length: usize,
+        now: Time,
+    ) -> Received {
+        let missing = length - self.broker.upload(id).map_or(0, |upload| upload.length);
+        if missing == length && length > publish_bytes_max(&self.broker.turn().config) {
+            return self.refuse_large(id, input, length);
+        }
+        if !input.is_empty() {
+            self.connection(id).received_at = now;
+            self.broker.add_to_upload(id, &input[..missing.min(input.len())], length, now);
+        }
+        if input.len() < missing || !self.client(id).accepts_input() {
+            return Received { used: input.len(), needed: 1 };
+        }
+        let mut upload = self.broker.take_upload(id).expect("the packet is complete");
+        let is_handled =
+            match decode(&upload.bytes, self.state[id.slot].terms.version, Direction::ToNode, length) {
+                Ok(Step::Frame(packet, _)) => self.handle_large(id, &packet, length, now),
+                Ok(Step::Partial(_)) => unreachable!("the packet is complete"),
+                Err(violation) => {
+                    self.reject(id, violation);
+                    true
+                }
+            };
+        if is_handled {
+            self.broker.finish_upload(id, &upload);
+            return Received { used: missing, needed: 0 };
+        }
+        // The last byte stays in the input, so that the event loop passes it again when the connection is resumed.
+        upload.bytes.pop();
+        upload.length -= 1;
+        self.broker.put_upload_back(id, upload);
+        Received { used: missing - 1, needed: 0 }
+    }
+
+    /// Returns false if the packet has to be passed again.
+    fn handle_large(&mut self, id: ConnectionId, packet: &Packet<'_>, length: usize, now: Time) -> bool {
+        let payload = if let Packet::Publish(publish) = packet { publish.payload.len() } else { 0 };
+        self.broker.turn().work += work::FRAME + work::of_parsed(length - payload);
+        if length - payload > PACKET_BYTES_MAX {
+            let detail = "the properties of a message are too long";
+            self.reject(id, Violation { reason: reason::PACKET_TOO_LARGE, detail });
+            return true;
+        }
+        self.handle_packet(id, packet, now).is_ok()
+    }
+
+    /// Closes the connection as soon as the topic of the packet is known for the log.
+    fn refuse_large(&mut self, id: ConnectionId, input: &[u8], length: usize) -> Received {
+        let topic = publish_topic(input);
+        if topic.is_none() && input.len() < HEAD_BYTES {
+            return Received { used: 0, needed: input.len() + 1 };
+        }
+        self.broker.report_too_large(id, topic.unwrap_or_default(), length);
+        let detail = "a message exceeds the limit message_bytes_max of the server";
+        self.reject(id, Violation { reason: reason::PACKET_TOO_LARGE, detail });
+        Received { used: 0, needed: 0 }
+    }
+}

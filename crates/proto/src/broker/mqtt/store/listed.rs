@@ -1,0 +1,58 @@
+//! [`list_session`]: a stored session as an operator sees it.
+
+use super::holder::StoredSession;
+use super::record::SessionRecord;
+use crate::broker::base::entry::Entry;
+use crate::broker::base::routes::Routes;
+use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
+use crate::broker::mqtt::session::{Cursor, Session, Subscription};
+use crate::broker::services::records::{Holder, Record, eviction_of};
+use crate::class::{PartitionId, SESSION_SUFFIX};
+use crate::time::Time;
+
+/// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and its id.
+pub(crate) fn list_session(
+    value: &Entry,
+    routes: &Routes,
+    now: Time,
+    is_wanted: &mut dyn FnMut(&str, &str) -> bool,
+) -> Option<StoredSessionRow> {
+    if !value.topic.ends_with(SESSION_SUFFIX) || value.expires_at().is_some_and(|at| at <= now) {
+        return None;
+    }
+    let Record { owner, is_in_use, content, .. } = Record::<SessionRecord>::decode(&value.body)?;
+    let id = value.topic.split('.').nth(1)?;
+    if content.expiry_s == 0 || !is_wanted(&content.name, id) {
+        return None;
+    }
+    let owner = owner.filter(|owner| is_in_use && !routes.has_ended(owner.membership));
+    let session = Session::decode(&content.state, true);
+    Some(StoredSessionRow {
+        name: content.name,
+        id: id.into(),
+        node: owner.map(|owner| owner.membership.node),
+        expires_in_s: value.expires_at().map(|at| at.since(now).as_secs()),
+        has_will: content.will.is_some(),
+        in_flight: session.in_flight.len(),
+        subscriptions: session.subscriptions.iter().map(subscription_row).collect(),
+        topic: value.topic.clone(),
+        eviction: owner.map(|owner| eviction_of(StoredSession::NAME, owner)),
+    })
+}
+
+fn subscription_row(subscription: &Subscription) -> StoredSubscription {
+    let sources = subscription.sources();
+    let cursor = |Cursor { place, sent, .. }: &Cursor| {
+        let (_, text) = sources.iter().find(|(source, _)| source.0 == place.source)?;
+        Some(StoredCursor {
+            text: text.into(),
+            partition: PartitionId::from_number(place.partition),
+            position: *sent,
+        })
+    };
+    StoredSubscription {
+        filter: subscription.filter.clone(),
+        qos: subscription.options.qos() as u8,
+        cursors: subscription.cursors.iter().filter_map(cursor).collect(),
+    }
+}

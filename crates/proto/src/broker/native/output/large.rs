@@ -1,0 +1,92 @@
+//! Large messages: BODY frames with the pieces of the body, and then a DATA frame without a body.
+//!
+//! The message counts as sent with its first piece, so its cursor moves then. Until its DATA frame, the session sends nothing else and
+//! acknowledges no request. So the client gets everything in the same order as if the message had been one frame.
+
+use super::Sender;
+use super::staged::{Effect, OutputBuilder, Staged};
+use crate::broker::base::SubIndex;
+use crate::broker::base::body::{SharedBody, UnsentBody};
+use crate::broker::log::frames::StoredFrame;
+use crate::broker::log::topic_log::TopicLog;
+use crate::broker::native::session::Sending;
+use crate::broker::subscription::lookahead::Batch;
+use multibeam_wire::limits::PIECE_BYTES;
+use multibeam_wire::{ChannelId, Payload, Seq};
+use std::sync::Arc;
+
+/// The rest of a large message. It does not depend on the subscription, which may end meanwhile.
+#[derive(Debug)]
+pub(crate) struct UnsentMessage {
+    pub(super) body: UnsentBody,
+    /// The frame from the topic log.
+    stored: Box<[u8]>,
+    channel: ChannelId,
+    is_conflated: bool,
+}
+
+impl Sender<'_> {
+    /// The credit of the message at an index of the log of a subscription.
+    #[inline]
+    pub(super) fn credit_of(&self, sub: SubIndex, log: &TopicLog, index: u64) -> u32 {
+        let body_bytes = log.large_body(index).map_or(0, |body| body.len());
+        let (credit, _) = self.framing(sub, log).sizes(log.frame_len(index) - body_bytes);
+        credit + body_bytes as u32
+    }
+
+    /// Stages the first piece of the large message that is the only one of a batch.
+    pub(super) fn stage_first_piece(
+        sub: SubIndex,
+        batch: Batch,
+        body: &SharedBody,
+        output: &mut OutputBuilder<'_>,
+    ) {
+        output.frame(&Payload::Body(&body[..PIECE_BYTES]), Effect::FirstPiece { sub, batch });
+    }
+
+    /// The socket has accepted that piece, at least in part.
+    pub(super) fn commit_first_piece(&mut self, sub: SubIndex, batch: &Batch) {
+        let log = self.out.log(sub);
+        let frames = log.frames().expect("the log has not changed");
+        let at = log.relative_index(batch.first);
+        let mut body = UnsentBody::new(Arc::clone(frames.large_body(at).expect("the message is large")));
+        body.take_piece(PIECE_BYTES);
+        let message = UnsentMessage {
+            body,
+            stored: frames.slice(at..at + 1).into(),
+            channel: self.out.client().channel(sub),
+            is_conflated: batch.is_conflated,
+        };
+        self.unsent.insert(self.out.id().slot, message);
+        self.session.sending = Sending::LargeMessage;
+        self.out.charge_one(sub, batch.to, self.credit_of(sub, log, batch.first));
+        self.out.messages_sent(sub, batch);
+    }
+
+    /// Stages further pieces, and the DATA frame after the last one.
+    pub(super) fn stage_rest(&self, output: &mut OutputBuilder<'_>) {
+        let message = &self.unsent[&self.out.id().slot];
+        output.seq = Seq(output.seq.0.wrapping_sub(1));
+        output.ack = output.sent_ack;
+        for piece in message.body.rest().chunks(PIECE_BYTES) {
+            if output.full() {
+                return;
+            }
+            output.frame(&Payload::Body(piece), Effect::Piece);
+        }
+        let before = output.out.len();
+        output.copy(&StoredFrame::of(&message.stored), message.channel, message.is_conflated);
+        let bytes = output.out.len() - before;
+        output.staged.push(Staged { bytes, ack: output.ack, effect: Effect::EndOfLarge, is_last: false });
+    }
+
+    pub(super) fn commit_piece(&mut self) {
+        let message = self.unsent.get_mut(&self.out.id().slot).expect("a large message is being sent");
+        message.body.take_piece(PIECE_BYTES);
+    }
+
+    pub(super) fn commit_end_of_large(&mut self) {
+        self.unsent.remove(&self.out.id().slot);
+        self.session.sending = Sending::Anything;
+    }
+}

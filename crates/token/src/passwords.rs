@@ -1,0 +1,136 @@
+//! [`Passwords`]: user names with the hashes of their passwords, in the format that `mosquitto_passwd` writes.
+//!
+//! | line | hash |
+//! | --- | --- |
+//! | `NAME:$7$ITERATIONS$SALT$HASH` | PBKDF2 with HMAC-SHA-512 |
+//! | `NAME:$6$SALT$HASH` | SHA-512 of the password and the salt |
+//!
+//! Salts and hashes are in Base64.
+
+use crate::claims::SUBJECT_BYTES_MAX;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use ring::{digest, pbkdf2};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::num::NonZeroU32;
+
+/// More iterations would take seconds for each login.
+const ITERATIONS_MAX: u32 = 1_000_000;
+
+/// A line of a file of mosquitto that can't be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("line {line}: {detail}")]
+pub struct LineError {
+    pub line: usize,
+    pub detail: String,
+}
+
+#[derive(Clone, Default)]
+pub struct Passwords(BTreeMap<String, Hashed>);
+
+#[derive(Clone)]
+struct Hashed {
+    /// `None` for a single SHA-512.
+    iterations: Option<NonZeroU32>,
+    salt: Vec<u8>,
+    hash: Vec<u8>,
+}
+
+/// The lines that are neither empty nor comments, with their numbers.
+pub(crate) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+impl Passwords {
+    /// # Errors
+    /// The first line that is not valid.
+    pub fn parse(text: &str) -> Result<Self, LineError> {
+        let entry = |(line, text): (usize, &str)| {
+            let error = |detail: &str| LineError { line, detail: detail.to_owned() };
+            let (name, hashed) = text.split_once(':').ok_or_else(|| error("expected NAME:HASH"))?;
+            if !(1..=SUBJECT_BYTES_MAX).contains(&name.len()) {
+                return Err(error(&format!("a user name must have 1 to {SUBJECT_BYTES_MAX} bytes")));
+            }
+            let hashed = Hashed::parse(hashed).ok_or_else(|| {
+                error("the hash is not supported; set the password again with 'mosquitto_passwd -H sha512-pbkdf2'")
+            })?;
+            Ok((name.to_owned(), hashed))
+        };
+        lines(text).map(entry).collect::<Result<_, _>>().map(Self)
+    }
+
+    pub fn users(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    #[must_use]
+    pub fn has_user(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// Whether a user has this password. It takes as long as the hash demands, also for an unknown user.
+    #[must_use]
+    pub fn verify(&self, name: &str, password: &[u8]) -> bool {
+        let known = self.0.get(name);
+        known.or_else(|| self.0.values().next()).is_some_and(|hashed| hashed.verify(password))
+            && known.is_some()
+    }
+}
+
+impl fmt::Debug for Passwords {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Passwords").field("users", &self.0.len()).finish()
+    }
+}
+
+impl Hashed {
+    fn parse(text: &str) -> Option<Self> {
+        let (iterations, salt, hash) = match text.split('$').collect::<Vec<_>>()[..] {
+            ["", "6", salt, hash] => (None, salt, hash),
+            ["", "7", iterations, salt, hash] => (
+                Some(iterations.parse().ok().filter(|count: &NonZeroU32| count.get() <= ITERATIONS_MAX)?),
+                salt,
+                hash,
+            ),
+            _ => return None,
+        };
+        let hash = STANDARD.decode(hash).ok().filter(|hash| hash.len() == digest::SHA512_OUTPUT_LEN)?;
+        Some(Self { iterations, salt: STANDARD.decode(salt).ok()?, hash })
+    }
+
+    fn verify(&self, password: &[u8]) -> bool {
+        match self.iterations {
+            Some(iterations) => {
+                pbkdf2::verify(pbkdf2::PBKDF2_HMAC_SHA512, iterations, &self.salt, password, &self.hash)
+                    .is_ok()
+            }
+            // The salt is secret, so the time of this comparison tells a client nothing.
+            None => digest::digest(&digest::SHA512, &[password, &self.salt].concat()).as_ref() == self.hash,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `mosquitto_passwd` has written these lines. Both users have the password `secret`.
+    const FILE: &str = "\
+ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==
+bob:$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
+
+    #[test]
+    fn passwords_of_mosquitto_are_verified() {
+        let passwords = Passwords::parse(FILE).unwrap();
+        for name in ["ann", "bob"] {
+            assert!(passwords.verify(name, b"secret") && !passwords.verify(name, b"Secret"), "{name}");
+        }
+        assert!(!passwords.verify("eve", b"secret"));
+    }
+
+    #[test]
+    fn password_in_plain_text_is_an_error() {
+        assert_eq!(Passwords::parse("# users\nann:secret").unwrap_err().line, 2);
+    }
+}

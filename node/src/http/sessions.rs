@@ -1,0 +1,141 @@
+//! `/sessions`: lists the persistent sessions of MQTT with the messages that they have not read, and deletes one.
+
+use super::api::query;
+use super::caller::Caller;
+use super::problem::Problem;
+use super::why::hex;
+use super::{Admin, failed, json, operator};
+use crate::control::{ClusterAnswer, Request};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Query, State};
+use axum::http::StatusCode;
+use axum::response::Response;
+use multibeam_proto::{Lag, NodeId, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use smol_str::SmolStr;
+use std::collections::BTreeMap;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Selection {
+    #[serde(default)]
+    prefix: SmolStr,
+    #[serde(default)]
+    after: SmolStr,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct OneSession {
+    /// Its name or its id.
+    session: SmolStr,
+}
+
+/// The counts for the cursors of a list, which are taken in the order of the list.
+struct Unread {
+    by_cursor: BTreeMap<u32, Lag>,
+    next: u32,
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    parameters: Result<Query<Selection>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let Selection { prefix, after } = query(parameters)?;
+    let (list, silent) = find(&admin, prefix, after).await?;
+    let mut unread = Unread::count(&admin, &list).await?;
+    let sessions: Value = list.rows.iter().map(|row| describe(row, &mut unread)).collect();
+    let silent: Value = silent.into_iter().map(hex).collect();
+    Ok(json(StatusCode::OK, &json!({ "sessions": sessions, "count": list.count, "silent_nodes": silent })))
+}
+
+pub(super) async fn delete(
+    State(admin): State<Admin>,
+    caller: Caller,
+    parameters: Result<Query<OneSession>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let OneSession { session } = query(parameters)?;
+    let (list, silent) = find(&admin, session.clone(), SmolStr::default()).await?;
+    let found: Vec<_> = list.rows.iter().filter(|row| row.name == session || row.id == session).collect();
+    let row = match found[..] {
+        [row] => row,
+        [] if silent.is_empty() => {
+            let error = format!("no persistent session is named {session}; 'multibeam sessions' lists them");
+            return Ok(failed(StatusCode::NOT_FOUND, error));
+        }
+        [] => {
+            return Err(Problem::unavailable("a node that may have this session did not answer; try again"));
+        }
+        _ => {
+            let error = format!("several sessions are named {session}; give the id of one of them instead");
+            return Ok(failed(StatusCode::CONFLICT, error));
+        }
+    };
+    for message in row.deletion() {
+        if let Some(Err(error)) = operator::publish_all(&admin, &caller, vec![message]).await.pop() {
+            return Err(Problem::unavailable(format!(
+                "the session may not be deleted yet ({error}); repeat the command"
+            )));
+        }
+    }
+    Ok(json(StatusCode::OK, &json!({ "name": row.name, "id": row.id })))
+}
+
+/// Returns the sessions, and the nodes that did not answer.
+async fn find(admin: &Admin, prefix: SmolStr, after: SmolStr) -> Result<(SessionList, Vec<NodeId>), Problem> {
+    match ask(admin, multibeam_proto::Query::StoredSessions { prefix, after }).await? {
+        ClusterAnswer { result: Some(QueryResult::StoredSessions(list)), silent } => Ok((list, silent)),
+        ClusterAnswer { .. } => Err(Problem::no_node_answered()),
+    }
+}
+
+async fn ask(admin: &Admin, query: multibeam_proto::Query) -> Result<ClusterAnswer, Problem> {
+    admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)
+}
+
+fn describe(row: &StoredSessionRow, unread: &mut Unread) -> Value {
+    let lags: Vec<_> = row.subscriptions.iter().map(|subscription| unread.take(subscription)).collect();
+    let subscription = |(subscription, lag): (&StoredSubscription, &Option<Lag>)| {
+        json!({
+            "filter": subscription.filter, "qos": subscription.qos, "unread": lag.map(|lag| lag.messages),
+            "unread_is_upper_bound": lag.is_some_and(|lag| lag.is_upper_bound),
+        })
+    };
+    let total = sum(lags.iter().copied());
+    json!({
+        "name": row.name, "id": row.id, "node": row.node.map(hex), "expires_in_s": row.expires_in_s,
+        "has_will": row.has_will, "in_flight": row.in_flight, "unread": total.map(|lag| lag.messages),
+        "unread_is_upper_bound": total.is_some_and(|lag| lag.is_upper_bound),
+        "subscriptions": row.subscriptions.iter().zip(&lags).map(subscription).collect::<Value>(),
+    })
+}
+
+/// `None` if one of the parts is unknown.
+fn sum(mut parts: impl Iterator<Item = Option<Lag>>) -> Option<Lag> {
+    parts.try_fold(Lag::default(), |sum, part| {
+        let Lag { messages, is_upper_bound } = part?;
+        Some(Lag {
+            messages: sum.messages.saturating_add(messages),
+            is_upper_bound: sum.is_upper_bound || is_upper_bound,
+        })
+    })
+}
+
+impl Unread {
+    async fn count(admin: &Admin, list: &SessionList) -> Result<Self, Problem> {
+        let subscriptions = list.rows.iter().flat_map(|row| &row.subscriptions);
+        let cursors = subscriptions.flat_map(|subscription| subscription.cursors.iter().cloned()).collect();
+        match ask(admin, multibeam_proto::Query::Unread { cursors }).await?.result {
+            Some(QueryResult::Unread(by_cursor)) => Ok(Self { by_cursor, next: 0 }),
+            Some(_) | None => Err(Problem::no_node_answered()),
+        }
+    }
+
+    /// The sum for the next subscription. `None` if one of its partitions has no leader.
+    fn take(&mut self, subscription: &StoredSubscription) -> Option<Lag> {
+        let first = self.next;
+        self.next += subscription.cursors.len() as u32;
+        sum((first..self.next).map(|index| self.by_cursor.get(&index).copied()))
+    }
+}
