@@ -13,10 +13,17 @@ use std::sync::Arc;
 /// As many entries as the rings to a few shards hold.
 const SHARED_MAX: usize = 1024;
 
+/// The memory of those entries. No budget pays for them once their messages are evicted.
+const SHARED_BYTES_MAX: usize = 256 << 10;
+
+/// Readers drop entries in order. So if the entry this far behind the oldest one is unused, something else holds the oldest one.
+const OVERTAKEN_BY: usize = 16;
+
 /// Recently sent entries. All readers of a message get the same entry, and its memory is reused once they have dropped it.
 #[derive(Debug, Default)]
 pub(crate) struct SharedEntries {
     recent: VecDeque<(PartitionId, Position, Arc<Entry>)>,
+    bytes: usize,
 }
 
 impl SharedEntries {
@@ -32,17 +39,27 @@ impl SharedEntries {
             return;
         }
         self.release(pool);
+        self.bytes += entry.bytes();
         self.recent.push_back((partition, position, Arc::clone(entry)));
     }
 
     /// Returns the oldest entries to the pool, as far as all readers have dropped them.
     pub(super) fn release(&mut self, pool: &mut EntryPool) {
-        while let Some((.., oldest)) = self.recent.front()
-            && (Arc::strong_count(oldest) == 1 || self.recent.len() >= SHARED_MAX)
+        while self.may_release_oldest()
             && let Some((.., oldest)) = self.recent.pop_front()
         {
+            self.bytes -= oldest.bytes();
             pool.release(oldest);
         }
+    }
+
+    /// An entry can stay in use for long, for example as a last value. It must not keep the later ones alive.
+    fn may_release_oldest(&self) -> bool {
+        let is_unused = |at| self.recent.get(at).is_some_and(|(.., entry)| Arc::strong_count(entry) == 1);
+        is_unused(0)
+            || is_unused(OVERTAKEN_BY)
+            || self.recent.len() >= SHARED_MAX
+            || self.bytes > SHARED_BYTES_MAX
     }
 
     /// The entry for a message of a topic log. For a reader that lags, it may have to be copied from the log.
@@ -80,4 +97,25 @@ pub(super) fn copy_entry(
         entry.topic = delivery.topic.map_or_else(|| log.text.clone(), SmolStr::new);
         entry.copy_content(delivery, log.large_body_of(delivery), stored.ttl_ms(), log.user());
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_that_stays_in_use_keeps_few_others_alive() {
+        for (body_bytes, kept_max) in [(10, OVERTAKEN_BY + 1), (1 << 20, 1)] {
+            let mut shared = SharedEntries::default();
+            let mut pool = EntryPool::default();
+            let mut send = |offset| {
+                let entry = pool.fill(|entry| entry.body.set(&vec![0; body_bytes]));
+                shared.insert(PartitionId::default(), Position::new(1, offset), &entry, &mut pool);
+                entry
+            };
+            let _last_value = send(0);
+            (1..50).for_each(|offset| drop(send(offset)));
+            assert!(shared.recent.len() <= kept_max, "{} of {body_bytes} bytes", shared.recent.len());
+        }
+    }
 }
