@@ -45,13 +45,20 @@ pub fn mqtt(bytes: &[u8]) {
     }
 }
 
-/// The fields of a packet as text. `None` for what the other decoder does not support: MQTT 3.1, binary passwords and subscription
+/// The fields of a packet as text. `None` for what the other decoder does not support: MQTT 3.1, bridges, binary passwords and subscription
 /// identifiers. Packets without a message or options are not compared.
 fn describe(packet: &Packet<'_>, whole: &[u8]) -> Option<String> {
     Some(match packet {
-        Packet::Connect(Connect { is_clean, keep_alive_s, client_id, will, password, .. })
-            if !whole.windows(6).any(|name| name == b"MQIsdp")
-                && password.is_none_or(|it| str::from_utf8(it).is_ok()) =>
+        Packet::Connect(Connect {
+            is_bridge: false,
+            is_clean,
+            keep_alive_s,
+            client_id,
+            will,
+            password,
+            ..
+        }) if !whole.windows(6).any(|name| name == b"MQIsdp")
+            && password.is_none_or(|it| str::from_utf8(it).is_ok()) =>
         {
             let will = will.map(|will| (will.topic, will.payload, will.qos as u8, will.is_retained));
             format!("{:?}", (is_clean, keep_alive_s, client_id, will))
