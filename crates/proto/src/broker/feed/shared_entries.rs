@@ -16,7 +16,7 @@ const SHARED_MAX: usize = 1024;
 /// The memory of those entries. No budget pays for them once their messages are evicted.
 const SHARED_BYTES_MAX: usize = 256 << 10;
 
-/// Readers drop entries in order. So if the entry this far behind the oldest one is unused, something else holds the oldest one.
+/// Readers release entries in order. If the entry this many places after the oldest one is unused, the oldest one has another owner.
 const OVERTAKEN_BY: usize = 16;
 
 /// Recently sent entries. All readers of a message get the same entry, and its memory is reused once they have dropped it.
