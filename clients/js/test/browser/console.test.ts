@@ -129,8 +129,13 @@ runScenarios("console", 2, {
     const node = await serve(t);
     const [host, port] = node.clients.split(":");
     // A persistent session with the client id "panel" subscribes to "bell" at QoS 1, and disconnects.
-    const device = createConnection(Number(port), host).resume();
-    device.write("\x10\x11\0\x04MQTT\x04\0\0\0\0\x05panel\x82\x09\0\x01\0\x04bell\x01\xe0\0", "latin1");
+    const device = createConnection(Number(port), host);
+    device.write("\x10\x11\0\x04MQTT\x04\0\0\0\0\x05panel", "latin1");
+    await once(device, "data");
+    device.write("\x82\x09\0\x01\0\x04bell\x01", "latin1");
+    // The subscription is stored when the SUBACK comes.
+    await once(device, "data");
+    device.resume().write("\xe0\0", "latin1");
     await once(device, "close");
     await publish(open(t, node), "bell", 3);
     const page = await openConsole(t, browser, node, "#sessions");
