@@ -28,6 +28,9 @@ const VOTE_MOVED_MAX: Duration = Duration::from_secs(15);
 /// Time for which a stopping node waits until the cluster has recorded that. Otherwise it would count as failed.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
+/// Time for which a stopping member waits for a lease, if it still reaches a node that could take over.
+const LEASE_AWAITED_MAX: Duration = Duration::from_secs(1);
+
 /// Interval at which a drain for good logs what it still waits for.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -91,8 +94,9 @@ impl<P: Platform> Drain<P> {
             self.base.platform.timeout(ANNOUNCED_MAX, self.await_announcement(for_good)).await;
         }
         // Another node may have come back during the announcement.
-        let Some(until) = until.or_else(|| self.can_drain().then(|| self.begin_redirect())) else { return };
-        while self.can_drain() {
+        let can_drain = self.can_drain_soon().await;
+        let Some(until) = until.or_else(|| can_drain.then(|| self.begin_redirect())) else { return };
+        while self.can_drain_soon().await {
             self.announce(for_good).await;
             let left @ Left { clients, leads, replicas } = self.left(false);
             let may_stop = self.base.agent.borrow().may_stop(self.base.now());
@@ -175,6 +179,18 @@ impl<P: Platform> Drain<P> {
     /// isolation and not for the lease.
     fn can_drain(&self) -> bool {
         self.has_live_successor(self.base.own().node) && !self.base.is_isolated()
+    }
+
+    /// As [`Drain::can_drain`], but it waits for the lease of a node that has just joined again. Such a node may lead partitions already.
+    async fn can_drain_soon(&self) -> bool {
+        let until = self.base.now() + LEASE_AWAITED_MAX;
+        let own = self.base.own().node;
+        let may_get_lease =
+            || self.has_live_successor(own) && self.base.metadata().members().contains_key(&own);
+        while self.base.is_isolated() && may_get_lease() && self.base.now() < until {
+            self.base.platform.sleep(CHECK_INTERVAL).await;
+        }
+        self.can_drain()
     }
 
     /// Begins to redirect the clients, and returns the deadline for that.
