@@ -170,7 +170,8 @@ impl<P: Platform> Membership<P> {
         self.parts.routes.update();
         self.parts.lease.renew();
         let epoch = self.base.agent.borrow().metadata().epoch();
-        if epoch != self.events.borrow().epoch() {
+        let is_new_epoch = epoch != self.events.borrow().epoch();
+        if is_new_epoch {
             let agent = self.base.agent.borrow();
             let offline = self.parts.routes.partition_counts().offline;
             self.events.borrow_mut().metadata(agent.metadata(), offline);
@@ -181,6 +182,9 @@ impl<P: Platform> Membership<P> {
             self.base.links.table.borrow_mut().targets_version = version;
             dial::update_targets(self);
             self.base.progress.notify_waiters();
+        }
+        if is_new_epoch {
+            self.parts.standing.handle_metadata(|| self.process_outputs());
         }
     }
 

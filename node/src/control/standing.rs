@@ -11,7 +11,7 @@ use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Store, StoreError};
 use multibeam_proto::cluster::{OwnState, Standing, Witness};
-use multibeam_wire::link::{ClusterId, LinkWelcome};
+use multibeam_wire::link::{ClusterId, Incarnation, LinkWelcome};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
@@ -114,17 +114,7 @@ impl<P: Platform> OwnStanding<P> {
                 );
                 self.restart(process_outputs, || identity::give_up_disk(store, welcome.identity.cluster))?;
             }
-            Standing::IncarnationTooLow(highest) => {
-                tracing::warn!(
-                    %node,
-                    %peer,
-                    highest = highest.0,
-                    "the cluster remembers a later start of this node with another data directory, so this \
-                     machine's clock is or was wrong; this node restarts with a higher incarnation number; \
-                     check the clock"
-                );
-                self.restart(process_outputs, || identity::skip_incarnations(store, highest))?;
-            }
+            Standing::IncarnationTooLow(highest) => self.restart_above(highest, process_outputs)?,
             Standing::Survivor(cluster) => {
                 identity::store_recovered(store, cluster)?;
                 self.base.joined(cluster);
@@ -162,6 +152,27 @@ impl<P: Platform> OwnStanding<P> {
             has_lease: self.lease.until() > self.base.now(),
         };
         if is_trusted { Standing::of(&own, welcome) } else { Standing::Unchanged }
+    }
+
+    /// Acts on new metadata as [`OwnStanding::handle_welcome`] does on a LINK_WELCOME.
+    pub(super) fn handle_metadata(&self, process_outputs: impl FnOnce()) {
+        let own = self.base.agent.borrow().handshake_identity();
+        let highest = Standing::blocking_incarnation(&own, &self.base.metadata());
+        if let Some(highest) = highest.filter(|_| !self.is_withdrawn()) {
+            // An error has stopped the node already.
+            _ = self.restart_above(highest, process_outputs);
+        }
+    }
+
+    fn restart_above(&self, highest: Incarnation, process_outputs: impl FnOnce()) -> Result<(), StoreError> {
+        tracing::warn!(
+            node = %self.base.id(),
+            highest = highest.0,
+            "the cluster remembers a later start of this node with another data directory, so this \
+             machine's clock is or was wrong; this node restarts with a higher incarnation number; \
+             check the clock"
+        );
+        self.restart(process_outputs, || identity::skip_incarnations(&self.base.store, highest))
     }
 
     /// Ends this process after `prepare` has noted in the store how the next one differs.

@@ -108,6 +108,15 @@ impl Standing {
         }
         Self::Unchanged
     }
+
+    /// The incarnation that keeps this node from joining, according to its own metadata. The join of an earlier process can be committed
+    /// after the links of this one were established, so a LINK_WELCOME does not always show it.
+    #[must_use]
+    pub fn blocking_incarnation(own: &Identity, metadata: &ClusterMetadata) -> Option<Incarnation> {
+        let was_member = metadata.address_of(own.disk).is_some() || metadata.is_lost(own.disk);
+        let is_free = !was_member && !metadata.members().contains_key(&own.node);
+        metadata.last_incarnation(own.node).filter(|last| is_free && *last > own.incarnation)
+    }
 }
 
 #[cfg(test)]
