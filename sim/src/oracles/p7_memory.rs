@@ -84,7 +84,10 @@ pub fn check(world: &World, name: &str, incarnation: &Incarnation, index: usize,
     let held = account.bytes();
     let charged = charged_max.get();
     let of_replicas = REPLICA_BYTES * shard.replicas().count() as u64;
-    let overhead = (of_shard + of_mqtt + of_replicas) * stats.len() as u64;
+    // Only large messages fill the buffer in which a shard stages its output. It keeps its size, which a setting limits.
+    let has_large = world.plan.workload.publishers.iter().any(|publisher| publisher.large_percent > 0);
+    let of_staging = if has_large { knobs.stage_bytes as u64 } else { 0 };
+    let overhead = (of_shard + of_mqtt + of_replicas + of_staging) * stats.len() as u64;
     if held > charged + overhead {
         let detail =
             format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");

@@ -162,7 +162,9 @@ impl Publisher {
         let unit_ms = if plan.client.interface.mqtt().is_some() { 1_000 } else { 1 };
         let ttl_ms = expiring.then(|| self.random.range(1..=plan.ttl_ms).next_multiple_of(unit_ms));
         let (topics, template) = many.map_or((vec![topic], None), |(topics, it)| (topics, Some(it)));
-        let is_large = plan.large_percent > 0 && self.random.chance(plan.large_percent);
+        // A subscriber with a small window needs many round trips for a large message, and would never catch up with a stream of them.
+        let may_be_large = plan.large_percent > 0 && self.world.phase.get() == Phase::Faults;
+        let is_large = may_be_large && self.random.chance(plan.large_percent);
         Some(self.invoke(topics, template, ttl_ms, if is_large { LARGE_BYTES } else { 0..=plan.body_bytes }))
     }
 

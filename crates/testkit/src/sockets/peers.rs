@@ -72,6 +72,8 @@ impl Sockets {
         let Some(socket) = self.sockets.get_mut(&id) else { return Vec::new() };
         let count = max.min(socket.tx.len());
         let bytes = socket.tx.drain(..count).collect();
+        // A kernel frees what it has sent, and the simulator counts this buffer as memory of the node.
+        socket.tx.shrink_to(2 * socket.tx.len());
         self.update_edges(id);
         self.forget(id);
         bytes
