@@ -63,6 +63,9 @@ pub(super) struct MillionArgs {
     /// low, this runs in a guest kernel, which needs the packages user-mode-linux and iproute2.
     #[arg(long, conflicts_with_all = ["nodes", "rate", "patience", "base_port"])]
     one_node: bool,
+    /// With --one-node, the clients are MQTT devices with persistent sessions and wills.
+    #[arg(long, requires = "one_node")]
+    mqtt: bool,
     /// With --one-node, measures this `multibeam`, such as an earlier build.
     #[arg(long, value_name = "FILE", requires = "one_node")]
     program: Option<std::path::PathBuf>,

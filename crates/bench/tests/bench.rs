@@ -152,6 +152,18 @@ fn million_at_one_node_serves_the_probe_in_each_phase() {
 }
 
 #[test]
+fn million_devices_get_large_messages_and_leave_wills() {
+    let Output { status, stdout, stderr } =
+        bench(&["million", "--one-node", "--mqtt", "--connections", "100", "--seconds", "1", "--json"]);
+    assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
+    let report: Value = serde_json::from_slice(&stdout).unwrap();
+    let phase =
+        |name: &str| report["phases"].as_array().unwrap().iter().find(|it| it["name"] == name).unwrap();
+    assert_eq!(phase("messages of 1 MiB")["deliveries"], 500, "{report}");
+    assert_eq!(phase("half of the clients reset")["clients"], 50, "{report}");
+}
+
+#[test]
 fn pingpong_measures_round_trips() {
     let case = case(&["pingpong", "--rounds", "20"]);
     all_counted(&case, TURNS * 20, TURNS * 20);

@@ -2,6 +2,7 @@
 //! time. The round trips of the probe show how long the node lets a client wait while it is busy with the crowd.
 
 mod crowd;
+mod device;
 mod guest;
 mod probe;
 
@@ -28,6 +29,17 @@ const STUCK: usize = 60;
 
 /// The part of its time for which repeated broadcasts keep the node busy.
 const BUSY: f64 = 0.7;
+
+/// With MQTT: the number and the size of the large messages, and how many devices get each.
+const LARGE_MESSAGES: usize = 5;
+const LARGE_BYTES: usize = 1 << 20;
+const LARGE_SUBSCRIBERS: usize = 1_000;
+
+/// With MQTT: the budget for the record of each session, and that for its topic on disk. All devices count as one user.
+const SESSION_BUDGET_BYTES: u64 = 1024;
+
+/// The benchmark fails if no will is published for this long.
+const WILLS_CHECKED_EACH: Duration = Duration::from_secs(2);
 
 /// Pause at the end of a phase, so that its remaining work counts for it.
 const SETTLE: Duration = Duration::from_secs(1);
@@ -63,10 +75,14 @@ pub(super) fn one_node(args: &MillionArgs) -> Result<(), String> {
         return guest::run(args, &cores).map_err(|failure| format!("{error}\nin a guest kernel: {failure}"));
     }
     // On a single processor, the crowd only reads once the node has sent a broadcast to all.
-    let limits = format!(
+    let mut limits = format!(
         "[limits]\nheartbeat_interval_ms = {}\nack_timeout_ms = 600000\n",
         args.heartbeat_interval_ms
     );
+    if args.mqtt {
+        let bytes = SESSION_BUDGET_BYTES * u64::from(args.connections.max(100_000));
+        limits = format!("{limits}values_bytes_max = {bytes}\ntopics_bytes_max = {bytes}\n");
+    }
     let mut program = args.program.as_deref().map_or_else(this_program, |program| Ok(piped(program)))?;
     // Its audit log would have a line for each broadcast.
     program.stderr(std::process::Stdio::null());
@@ -76,13 +92,18 @@ pub(super) fn one_node(args: &MillionArgs) -> Result<(), String> {
     let mut run = Run { node, probe, crowd, progress: Progress::new(), phases: Vec::new() };
     let kernel_before = kernel_bytes();
     let steady = Duration::from_secs(args.seconds.into());
-    run.phase("connect", |run| run.crowd.connect(args.connections as usize, &run.progress))?;
+    run.phase("connect", |run| run.crowd.connect(args.connections as usize, args.mqtt, &run.progress))?;
     run.phase("idle", |run| run.crowd.serve_for(steady))?;
     let node_bytes = run.node.accounts().resident_bytes()?;
     let kernel_bytes = kernel_bytes().saturating_sub(kernel_before);
-    run.queries()?;
-    run.broadcasts(steady)?;
-    run.departures()?;
+    if args.mqtt {
+        run.large_messages()?;
+        run.wills()?;
+    } else {
+        run.queries()?;
+        run.broadcasts(steady)?;
+        run.departures()?;
+    }
     let MillionArgs { connections, heartbeat_interval_ms, .. } = *args;
     let machine = Machine::here(cores);
     let phases = run.phases;
@@ -176,6 +197,40 @@ impl Run {
             ))?;
         }
         self.crowd.serve_until(|crowd| crowd.deliveries() >= expected)
+    }
+
+    fn large_messages(&mut self) -> Result<(), String> {
+        let devices = LARGE_SUBSCRIBERS.min(self.crowd.len());
+        self.phase("further subscriptions", |run| run.crowd.subscribe_to_firmware(devices))?;
+        self.phase("messages of 1 MiB", |run| {
+            (0..LARGE_MESSAGES).try_for_each(|_| run.crowd.send_firmware(devices, LARGE_BYTES))
+        })
+    }
+
+    /// The phase lasts until the node has published all wills.
+    fn wills(&mut self) -> Result<(), String> {
+        self.phase("half of the clients reset", |run| {
+            let before = run.crowd.len();
+            run.crowd.reset_upper_half()?;
+            let expected = before - run.crowd.len();
+            let mut published = None;
+            loop {
+                run.crowd.serve_for(WILLS_CHECKED_EACH)?;
+                let count = run.published_wills()?;
+                if count >= expected {
+                    return Ok(());
+                } else if published.replace(count) == Some(count) {
+                    return Err(format!("the node has published only {count} of {expected} wills"));
+                }
+            }
+        })
+    }
+
+    fn published_wills(&mut self) -> Result<usize, String> {
+        let metrics = self.ask(Question::Look("/metrics"))?;
+        let line = metrics.lines().find(|line| line.starts_with("multibeam_mqtt_wills_total"));
+        let count = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
+        count.ok_or_else(|| "the metrics have no count of wills".to_owned())
     }
 
     fn departures(&mut self) -> Result<(), String> {

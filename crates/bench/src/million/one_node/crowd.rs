@@ -1,7 +1,10 @@
-//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics.
+//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics. With MQTT,
+//! they are [devices](Device).
 
+use super::device::Device;
 use crate::progress::Progress;
 use multibeam::load::Stopwatch;
+use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{
     Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start, Subscribe,
     SubscriptionId, SystemStart,
@@ -26,6 +29,12 @@ const NICENESS: i32 = 19;
 /// The longest wait for anything.
 const STEP_MAX: Duration = Duration::from_secs(1800);
 
+/// The most that a device reads at once.
+const READ_BYTES: usize = 256 << 10;
+
+/// The topic of the large messages for devices.
+const FIRMWARE: &str = "firmware";
+
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
 
 /// All these topics are in the one partition of the catch-all class.
@@ -35,6 +44,15 @@ pub(super) fn topic(client: usize) -> String {
 
 pub(super) fn source(client: usize) -> Ipv4Addr {
     Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + (client / CLIENTS_PER_ADDRESS) as u32)
+}
+
+pub(super) fn connect_from(from: Ipv4Addr, node: SocketAddr) -> io::Result<TcpStream> {
+    let socket =
+        rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_tcp_nodelay(&socket, true)?;
+    rustix::net::bind(&socket, &SocketAddrV4::new(from, 0))?;
+    rustix::net::connect(&socket, &node)?;
+    Ok(socket.into())
 }
 
 /// A connection with a blocking socket.
@@ -62,13 +80,8 @@ impl Client {
         topic: &str,
         system: SystemStart,
     ) -> io::Result<Self> {
-        let socket =
-            rustix::net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-        sockopt::set_tcp_nodelay(&socket, true)?;
-        rustix::net::bind(&socket, &SocketAddrV4::new(from, 0))?;
-        rustix::net::connect(&socket, &node)?;
         let inbound = Inbound::new(Direction::ToClient);
-        let mut client = Self { stream: socket.into(), inbound, sent: Seq(0), received: Seq(0) };
+        let mut client = Self { stream: connect_from(from, node)?, inbound, sent: Seq(0), received: Seq(0) };
         let features = Features::NONE;
         let producer = ProducerId(client.stream.local_addr()?.port().into());
         let hello = Hello { features, window_unit_log2: 10, producer, agent: "bench", system, token: "" };
@@ -113,12 +126,41 @@ impl Client {
     }
 }
 
+enum Member {
+    Native(Client),
+    Mqtt(Device),
+}
+
+impl Member {
+    const fn stream(&self) -> &TcpStream {
+        match self {
+            Self::Native(client) => &client.stream,
+            Self::Mqtt(device) => &device.stream,
+        }
+    }
+
+    /// Reads once, and acknowledges what it has got.
+    fn receive(&mut self, buffer: &mut [u8]) -> io::Result<Received> {
+        match self {
+            Self::Native(client) => {
+                let received = client.receive()?;
+                if received.needs_ack && received.end.is_none() {
+                    client.send(&[Payload::Ack])?;
+                }
+                Ok(received)
+            }
+            Self::Mqtt(device) => device.receive(buffer),
+        }
+    }
+}
+
 /// See the module's documentation. It fails if a client is closed, is refused, or gets a gap, unless it expects closes.
 pub(super) struct Crowd {
     node: SocketAddr,
     epoll: OwnedFd,
     events: Vec<epoll::Event>,
-    clients: Vec<Option<Client>>,
+    buffer: Vec<u8>,
+    clients: Vec<Option<Member>>,
     /// Subscribed clients that read.
     len: usize,
     deliveries: u64,
@@ -136,7 +178,16 @@ impl Crowd {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(describe)?;
         let events = Vec::with_capacity(512);
         let clients = Vec::new();
-        Ok(Self { node, epoll, events, clients, len: 0, deliveries: 0, expects_closes: false })
+        Ok(Self {
+            node,
+            epoll,
+            events,
+            buffer: vec![0; READ_BYTES],
+            clients,
+            len: 0,
+            deliveries: 0,
+            expects_closes: false,
+        })
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -151,13 +202,18 @@ impl Crowd {
         self.expects_closes = true;
     }
 
-    pub(super) fn connect(&mut self, count: usize, progress: &Progress) -> Result<(), String> {
+    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &Progress) -> Result<(), String> {
         self.clients.reserve_exact(count);
         for number in 0..count {
-            let client = Client::connect(self.node, source(number), &topic(number), SystemStart::New)
-                .map_err(describe)?;
+            let client = if is_mqtt {
+                Device::connect(self.node, source(number), number).map(Member::Mqtt)
+            } else {
+                Client::connect(self.node, source(number), &topic(number), SystemStart::New)
+                    .map(Member::Native)
+            };
+            let client = client.map_err(describe)?;
             let key = epoll::EventData::new_u64(number as u64);
-            epoll::add(&self.epoll, &client.stream, key, epoll::EventFlags::IN).map_err(describe)?;
+            epoll::add(&self.epoll, client.stream(), key, epoll::EventFlags::IN).map_err(describe)?;
             self.clients.push(Some(client));
             self.serve_until(|crowd| crowd.clients.len() - crowd.len < OPENING_MAX)?;
             if (number + 1).is_multiple_of(100_000) {
@@ -171,8 +227,8 @@ impl Crowd {
     pub(super) fn stop_reading(&mut self, count: usize) -> Result<(), String> {
         let stuck = 0..count.min(self.clients.len() / 2);
         for client in self.clients[stuck.clone()].iter().flatten() {
-            epoll::delete(&self.epoll, &client.stream).map_err(describe)?;
-            sockopt::set_socket_recv_buffer_size(&client.stream, 1).map_err(describe)?;
+            epoll::delete(&self.epoll, client.stream()).map_err(describe)?;
+            sockopt::set_socket_recv_buffer_size(client.stream(), 1).map_err(describe)?;
             self.len -= 1;
         }
         let mut publisher =
@@ -189,10 +245,33 @@ impl Crowd {
         Ok(())
     }
 
+    fn device(&mut self, number: usize) -> Result<&mut Device, String> {
+        match &mut self.clients[number] {
+            Some(Member::Mqtt(device)) => Ok(device),
+            Some(Member::Native(_)) | None => Err(format!("client {number} is not a connected device")),
+        }
+    }
+
+    /// The first devices subscribe to [`FIRMWARE`].
+    pub(super) fn subscribe_to_firmware(&mut self, devices: usize) -> Result<(), String> {
+        let expected = self.deliveries + devices as u64;
+        for number in 0..devices {
+            self.device(number)?.subscribe(FIRMWARE, Qos::AtMostOnce).map_err(describe)?;
+        }
+        self.serve_until(|crowd| crowd.deliveries >= expected)
+    }
+
+    /// Publishes one message to [`FIRMWARE`], and waits until this many devices have it.
+    pub(super) fn send_firmware(&mut self, devices: usize, bytes: usize) -> Result<(), String> {
+        let expected = self.deliveries + devices as u64;
+        self.device(0)?.publish(FIRMWARE, &vec![7; bytes]).map_err(describe)?;
+        self.serve_until(|crowd| crowd.deliveries >= expected)
+    }
+
     pub(super) fn reset_upper_half(&mut self) -> Result<(), String> {
         let half = self.clients.len() / 2;
         for client in self.clients[half..].iter_mut().filter_map(Option::take) {
-            sockopt::set_socket_linger(&client.stream, Some(Duration::ZERO)).map_err(describe)?;
+            sockopt::set_socket_linger(client.stream(), Some(Duration::ZERO)).map_err(describe)?;
             self.len -= 1;
         }
         Ok(())
@@ -223,7 +302,7 @@ impl Crowd {
     fn serve(&mut self, number: usize) -> Result<(), String> {
         let Some(client) = &mut self.clients[number] else { return Ok(()) };
         let received = client
-            .receive()
+            .receive(&mut self.buffer)
             .unwrap_or_else(|error| Received { end: Some(describe(error)), ..Received::default() });
         self.deliveries += received.deliveries;
         self.len += usize::from(received.is_subscribed);
@@ -233,7 +312,6 @@ impl Crowd {
                 self.len -= 1;
             }
             Some(reason) => return Err(reason),
-            None if received.needs_ack => client.send(&[Payload::Ack]).map_err(describe)?,
             None => {}
         }
         Ok(())

@@ -15,6 +15,9 @@ use std::{fs, io};
 const BASE_MIB: u32 = 1024;
 const CONNECTIONS_PER_MIB: u32 = 76;
 
+/// The same for MQTT devices, whose sessions are also in the data directory, which is in memory.
+const DEVICES_PER_MIB: u32 = 62;
+
 /// Each page of a process in the guest may be a mapping of its own in the host.
 const MAPPINGS_PER_CONNECTION: u32 = 1;
 
@@ -46,7 +49,8 @@ fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>, Str
         .and_then(|()| fs::set_permissions(&init, fs::Permissions::from_mode(0o700)))
         .map_err(|error| format!("can't write {}: {error}", init.display()))?;
     let mut kernel = Command::new("linux.uml");
-    kernel.arg(format!("mem={}M", BASE_MIB + args.connections / CONNECTIONS_PER_MIB));
+    let per_mib = if args.mqtt { DEVICES_PER_MIB } else { CONNECTIONS_PER_MIB };
+    kernel.arg(format!("mem={}M", BASE_MIB + args.connections / per_mib));
     kernel.arg(format!("init={}", init.display()));
     kernel.arg(format!("thash_entries={}", 4 * u64::from(args.connections)));
     kernel.args(["rootfstype=hostfs", "ro", "con=null", "con0=null,fd:2", "loglevel=0", "init_on_alloc=0"]);
