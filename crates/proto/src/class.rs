@@ -178,6 +178,10 @@ pub(crate) fn is_internal(topic: &str) -> bool {
 /// The end of the internal topics whose values are the records of MQTT sessions.
 pub(crate) const SESSION_SUFFIX: &str = ".session";
 
+pub(crate) fn is_session_record(topic: &str) -> bool {
+    is_internal(topic) && topic.ends_with(SESSION_SUFFIX)
+}
+
 /// Pattern of the built-in class for the messages of users.
 pub const USER_PATTERN: &str = "user.{id}.msg";
 

@@ -13,6 +13,8 @@ use super::memory::{Item, Owner, PoolKind};
 use super::topic_log::{Source, TopicLog};
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Usage};
+use crate::broker::base::entry::Entry;
+use crate::class::is_session_record;
 use crate::mutations::{self, Mutation};
 
 /// A topic log without messages, with its entries in the indexes and in the pools.
@@ -148,6 +150,20 @@ impl Logs {
             log.kept = Kept::Idle;
             log.queued = queued;
         });
+    }
+
+    /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only ever read as a last value, so
+    /// the log would be a second copy for each session.
+    #[inline]
+    pub(crate) fn evict_if_unneeded(&mut self, slot: LogSlot, written: &Entry) {
+        if written.properties.is_last_value
+            && is_session_record(&written.topic)
+            && matches!(self[slot].kept, Kept::Idle | Kept::IdleAndUsed)
+            && self[slot].is_idle()
+            && self[slot].pool == PoolKind::Cache
+        {
+            self.evict_topic(slot);
+        }
     }
 
     /// Evicts idle topics until their memory is within the budget.

@@ -168,8 +168,11 @@ impl Session {
     pub(super) fn encode(&self) -> Vec<u8> {
         let started: Vec<_> =
             self.subscriptions.iter().filter(|subscription| !subscription.is_starting).collect();
-        postcard::to_allocvec(&(started, self.next_number, &self.in_flight, &self.received))
-            .unwrap_or_default()
+        let mut state = postcard::to_allocvec(&(started, self.next_number, &self.in_flight, &self.received))
+            .unwrap_or_default();
+        // The claim keeps it for as long as the client is connected.
+        state.shrink_to_fit();
+        state
     }
 
     /// The subscriptions of the result still need [`Session::configure`]. If the state is not exact, the client may have got packets

@@ -104,7 +104,8 @@ struct Read<C> {
 #[derive(Debug)]
 pub(crate) struct Records<H: Holder> {
     mailbox: Mailbox,
-    all: BTreeMap<ClaimId, Claimed<H>>,
+    /// The claims are boxed, because the nodes of the tree may be half empty.
+    all: BTreeMap<ClaimId, Box<Claimed<H>>>,
     /// The number of claims of each user that do not own their record yet.
     taking: Shares<UserId>,
     /// Claims that may have an operation, by [`Urgency`].
@@ -132,7 +133,7 @@ impl ClaimId {
 /// For the service that uses the records. A claim may be done without the service knowing it yet, and calls for it then have no effect.
 impl<H: Holder> Records<H> {
     /// Memory of a claim, without what its holder has on the heap. The nodes of a B-tree are at least half full.
-    pub(crate) const CLAIM_BYTES: usize = 2 * size_of::<(ClaimId, Claimed<H>)>();
+    pub(crate) const CLAIM_BYTES: usize = size_of::<Claimed<H>>() + 2 * size_of::<(ClaimId, usize)>();
 
     pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
         let mailbox = topics.open_mailbox(Priority::Services);
@@ -202,7 +203,7 @@ impl<H: Holder> Records<H> {
 
     /// Removes a claim after its [`News::Done`].
     pub(crate) fn remove(&mut self, id: ClaimId) -> H {
-        let Claimed { claim, payer, is_taking, .. } = self.all.remove(&id).expect("the claim exists");
+        let Claimed { claim, payer, is_taking, .. } = *self.all.remove(&id).expect("the claim exists");
         assert!(claim.is_done(), "a claim is removed before it is done");
         self.taking.adjust(payer.user, is_taking.into(), 0);
         claim.into_holder()
@@ -285,7 +286,14 @@ impl<H: Holder> Records<H> {
     fn add(&mut self, id: ClaimId, claim: Claim<H>, payer: Payer) {
         self.all.insert(
             id,
-            Claimed { claim, payer, repeats: 0, is_paused: false, is_taking: true, is_queued: [false; 2] },
+            Box::new(Claimed {
+                claim,
+                payer,
+                repeats: 0,
+                is_paused: false,
+                is_taking: true,
+                is_queued: [false; 2],
+            }),
         );
         self.taking.adjust(payer.user, 0, 1);
         self.enqueue(id, self.urgency_of(id));
@@ -480,7 +488,7 @@ impl<H: Holder> Records<H> {
     }
 
     fn begin_operation(&mut self, id: ClaimId, own: Membership, topics: &mut ServiceTopics, turn: &mut Turn) {
-        let Claimed { claim, payer, .. } = self.all.get_mut(&id).expect("the claim exists");
+        let Claimed { claim, payer, .. } = &mut **self.all.get_mut(&id).expect("the claim exists");
         let Some(operation) = claim.poll(own, turn.setup.id.0) else { return };
         turn.work += work::FRAME;
         let holder = claim.holder();

@@ -51,6 +51,7 @@ impl Subscriptions<'_> {
             self.notify(slot, entry);
             self.begin_sample(slot, entry, self.turn.now);
             self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
+            self.logs.evict_if_unneeded(slot, entry);
             self.logs.evict_idle();
             self.logs.keep_within_budget(self.turn.now);
         }
