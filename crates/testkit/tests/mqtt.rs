@@ -2,6 +2,7 @@
 
 mod large_messages;
 mod like_mosquitto;
+mod shared_subscriptions;
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;

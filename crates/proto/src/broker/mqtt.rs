@@ -9,10 +9,10 @@
 //! | `store` | the records of the sessions that this shard owns, and their wills |
 //! | `client_ids` | gives each client id to one connection, for sessions without a record |
 //! | `news` | what these two tell a connection |
-//! | `new_groups` | stores where the group of a new shared subscription begins |
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
 //! | `connect` | CONNECT: admission, the claim of the session, and its restore |
 //! | `subscribe` | SUBSCRIBE and UNSUBSCRIBE |
+//! | `shared` | begins and ends the groups of shared subscriptions |
 //! | `output` | writes replies, and the packet that ends a connection |
 //! | `deliveries` | writes messages and gaps, and gives them packet ids |
 //! | `counters` | sends the statistics of the node under `$SYS/broker` |
@@ -30,13 +30,13 @@ mod deliveries;
 mod input;
 mod large_packets;
 mod message;
-mod new_groups;
 mod news;
 mod output;
 mod ownership;
 mod reasons;
 mod replies;
 mod session;
+mod shared;
 mod store;
 mod subscribe;
 
@@ -59,8 +59,8 @@ use client_ids::ClientIds;
 use connection::{Connection, Wait};
 use multibeam_wire::mqtt::{Violation, connect_version, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
-use new_groups::NewGroups;
 use news::News;
+use shared::{Holds, Restarts};
 use smol_str::SmolStr;
 use std::ops::Index;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ pub(crate) struct MqttState {
     connections: Column<Box<Connection>>,
     store: SessionStore,
     client_ids: ClientIds,
-    new_groups: NewGroups,
+    restarts: Restarts,
+    holds: Holds,
     /// `None` until the node has had an MQTT client.
     counters: Option<Arc<NodeCounters>>,
     buffers: Buffers,
@@ -116,7 +117,8 @@ impl MqttState {
             connections: Column::default(),
             store: SessionStore::new(topics),
             client_ids: ClientIds::new(topics),
-            new_groups: NewGroups::new(topics),
+            restarts: Restarts::new(topics),
+            holds: Holds::new(topics),
             counters: None,
             buffers: Buffers::default(),
         }
@@ -128,13 +130,19 @@ impl MqttState {
 
     /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes.
     pub(crate) fn wake(&self, topics: &ServiceTopics, turn: &Turn) -> Wake {
-        self.store.wake(turn).min(self.client_ids.wake(topics))
+        Wake::earliest([
+            self.store.wake(turn),
+            self.client_ids.wake(topics),
+            self.restarts.wake(),
+            self.holds.wake(turn),
+        ])
     }
 
     /// The routes are about to change from `before` to `after`.
     pub(crate) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
         if before.epoch != after.epoch {
             self.store.handle_routes(before, after, now);
+            self.holds.handle_routes(before, after, now);
         }
     }
 
@@ -158,6 +166,7 @@ impl MqttState {
         self.connections.iter().for_each(|(_, connection)| connection.session.invariants());
         self.store.invariants();
         self.client_ids.invariants();
+        self.holds.invariants();
     }
 }
 
@@ -307,14 +316,7 @@ impl Mqtt<'_> {
                 self.handle_news(id, news);
             }
         }
-        let now = self.broker.turn().now;
-        while let Some((id, result)) =
-            self.state.new_groups.poll_result(self.broker.service_context().topics, now)
-        {
-            if self.touch_if_open(id) {
-                self.handle_group_begun(id, result);
-            }
-        }
+        self.advance_shared();
     }
 
     /// Returns false if the connection has gone or is ending.
@@ -329,6 +331,7 @@ impl Mqtt<'_> {
 
     fn handle_news(&mut self, id: ConnectionId, news: News) {
         match news {
+            News::Discarded(state) => self.delete_holds(id, &state),
             News::Claimed { first_claim, resumes, resumed } => {
                 self.handle_claimed(id, first_claim, resumes, resumed)
             }
@@ -350,6 +353,7 @@ impl Mqtt<'_> {
     /// Gives up the session of a connection that is ending.
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
+        self.leave_groups(id);
         self.state.client_ids.release(id.slot, self.broker.turn());
         // A client that is sent away through no fault of its own is expected back.
         let is_expected = code.is_some_and(|code| {

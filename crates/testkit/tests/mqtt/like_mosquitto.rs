@@ -2,7 +2,9 @@
 
 use super::{Device, NOTHING, clean, message, node, session};
 use multibeam_proto::Stat;
-use multibeam_wire::mqtt::{Ack, AckKind, Connect, Packet, Properties, Property, Publish, Qos, Value};
+use multibeam_wire::mqtt::{
+    Ack, AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,
+};
 use std::time::Duration;
 
 #[test]
@@ -70,4 +72,21 @@ fn expiry_of_a_year_is_not_cut() {
     device.peer.send_raw(node, &packet);
     node.advance(Duration::from_millis(100));
     assert_eq!(node.sockets.borrow_mut().pull(device.peer.socket, usize::MAX), packet);
+}
+
+#[test]
+fn subscription_is_stored_although_the_client_awaits_no_answer() {
+    let node = &mut node();
+    let mut filters = Vec::new();
+    let filters = Filters::encode(&[("bell", Some(Options(1)))], &mut filters);
+    let packets = [
+        Packet::Connect(session("a")),
+        Packet::Subscribe { id: 1, properties: Properties::NONE, filters },
+        Packet::Disconnect { reason: 0, properties: Properties::NONE },
+    ];
+    let mut device = Device { peer: node.connect(), version: Version::V3 };
+    device.ask_all(node, &packets);
+    let (mut writer, _) = Device::connect(node, clean("writer"));
+    writer.publish(node, message("bell", "ring", Qos::AtLeastOnce));
+    assert_eq!(Device::connect(node, session("a")).1, ["CONNACK 0x0 present", "bell ring q1 #1"]);
 }

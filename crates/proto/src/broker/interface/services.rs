@@ -3,8 +3,8 @@
 use super::Broker;
 use crate::broker::base::identity::UserId;
 use crate::broker::services::ServiceContext;
+use crate::broker::services::groups::Restart;
 use crate::broker::services::records::Payer;
-use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, SubscriptionId};
@@ -35,15 +35,14 @@ impl Broker<'_> {
         self.0.clients().schedule_save(id, now)
     }
 
-    /// The messages that make the group `name` begin at the cursors of an ordinary subscription to the same topic or filter. Each is
-    /// refused with [`ErrorCode::ValueChanged`] if the group has a progress in its partition already.
-    pub(crate) fn first_progress(
+    /// Prepares to make the unordered group `name` begin at the cursors of an ordinary subscription to the same topic or filter.
+    pub(crate) fn restart_of_group(
         &mut self,
         id: ConnectionId,
         subscription: SubscriptionId,
         name: &str,
         text: &str,
-    ) -> Result<Vec<Message>, ErrorCode> {
-        self.0.first_progress(id, subscription, name, text)
+    ) -> Result<Restart, ErrorCode> {
+        self.0.restart_of_group(id, subscription, name, text)
     }
 }

@@ -3,6 +3,7 @@
 //! The list has the cursors of each session. A second query counts the messages after them, because other shards have those.
 
 use super::call::CallMessage;
+use super::groups::NAMED_ENTRIES;
 use crate::class::PartitionId;
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
@@ -41,6 +42,8 @@ pub struct StoredSessionRow {
     pub subscriptions: Vec<StoredSubscription>,
     /// The topic of its record.
     pub(crate) topic: SmolStr,
+    /// The topics of the records that keep its shared subscriptions alive.
+    pub(crate) holds: Vec<SmolStr>,
     /// The topic and the body of the message that closes its connection.
     pub(crate) eviction: Option<(SmolStr, Vec<u8>)>,
 }
@@ -94,7 +97,8 @@ impl SessionList {
 
 impl StoredSessionRow {
     fn entries(&self) -> usize {
-        self.subscriptions.iter().map(|subscription| 1 + subscription.cursors.len()).sum()
+        self.subscriptions.iter().map(|subscription| 1 + subscription.cursors.len()).sum::<usize>()
+            + NAMED_ENTRIES * self.holds.len()
     }
 
     /// The messages that delete the session and then close its connection. The node itself has to publish them, one after the other.
@@ -105,6 +109,7 @@ impl StoredSessionRow {
             ttl_ms: Some(60_000),
             ..CallMessage::default()
         });
-        std::iter::once(CallMessage::deletion(self.topic.to_string())).chain(eviction)
+        let records = std::iter::once(self.topic.clone()).chain(self.holds.clone());
+        records.map(|topic| CallMessage::deletion(topic.to_string())).chain(eviction)
     }
 }

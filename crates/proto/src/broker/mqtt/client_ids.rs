@@ -113,6 +113,10 @@ impl ClientIds {
         }
     }
 
+    pub(super) fn key_of(&self, slot: ClientSlot) -> Option<SessionKey> {
+        self.sessions.at(slot).map(|session| session.key)
+    }
+
     /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and may get [`News::TakenOver`]
     /// at any time.
     pub(super) fn claim(&mut self, id: ConnectionId, user: UserKey, key: SessionKey, turn: &mut Turn) {

@@ -40,9 +40,13 @@ impl Mqtt<'_> {
             self.admit(id, connect, now)?;
             self.claim(id, connect, now)?;
         }
+        if self.connection(id).setup().step != SetupStep::HoldingGroups {
+            self.wait(id, Wait::News)?;
+            self.restore_subscriptions(id, now)?;
+            self.wait(id, Wait::Requests)?;
+            self.hold_groups(id, |_| true);
+        }
         self.wait(id, Wait::News)?;
-        self.restore_subscriptions(id, now)?;
-        self.wait(id, Wait::Requests)?;
         self.acknowledge(id, connect);
         Ok(())
     }

@@ -3,6 +3,7 @@
 use super::ownership::Ownership;
 use super::replies::Replies;
 use super::session::{Session, number_of};
+use super::shared::HOLD_BYTES;
 use super::store::Request;
 use crate::broker::base::SubIndex;
 use crate::broker::base::body::UnsentBody;
@@ -50,6 +51,8 @@ pub(crate) struct Connection {
     pub(super) extras: Option<Box<Extras>>,
     /// The CONNACK that accepts the connection is queued or sent.
     pub(super) is_acknowledged: bool,
+    /// The number of its holds on groups, see [`super::shared`].
+    pub(super) holds: u8,
     /// The last packet is written.
     pub(super) is_ended: bool,
     /// Set while the pending cursors up to this one wait for an acknowledgement or a save. A later one may have a message at QoS 0.
@@ -133,7 +136,8 @@ pub(super) enum SetupStep {
     /// The subscriptions from this number on are not restored yet.
     Restoring(u32),
     Adding,
-    BeginningGroups,
+    RestartingGroups,
+    HoldingGroups,
     JoiningGroups,
 }
 
@@ -224,6 +228,7 @@ impl Connection {
             setup: None,
             extras: None,
             is_acknowledged: false,
+            holds: 0,
             is_ended: false,
             blocked_to: None,
             close_reason: None,
@@ -371,6 +376,7 @@ impl Connection {
             + self.ownership.bytes()
             + self.replies.bytes()
             + extras
+            + usize::from(self.holds) * HOLD_BYTES
             + self.session.bytes();
         (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)
     }

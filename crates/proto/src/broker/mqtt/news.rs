@@ -12,6 +12,8 @@ pub(super) enum News {
         /// The state of an earlier connection, and whether it is exact. `None` for a new session.
         resumed: Option<(Vec<u8>, bool)>,
     },
+    /// The new session has replaced one with this state.
+    Discarded(Vec<u8>),
     /// The client id of a transient session may have a record from an earlier connection, which has to be claimed.
     NeedsRecord,
     /// The state with this version is stored.

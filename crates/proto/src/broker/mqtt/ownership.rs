@@ -88,6 +88,10 @@ impl Ownership {
         self.read(|owned| owned.expiry_s)
     }
 
+    pub(super) fn claim(&self) -> Option<ClaimId> {
+        self.read(|owned| owned.claim)
+    }
+
     pub(super) fn first_claim(&self) -> u64 {
         self.read(|owned| owned.first_claim)
     }
@@ -225,7 +229,9 @@ impl Ownership {
         owned.due_at = None;
         let claim = owned.claim.take()?;
         let expiry_s = owned.expiry_s;
-        let state = owned.is_used.then(|| if expiry_s > 0 { state() } else { Vec::new() });
+        // A save that was required but has not begun yet is made up for here.
+        let state =
+            (owned.is_used || owned.is_required).then(|| if expiry_s > 0 { state() } else { Vec::new() });
         Some((claim, Ending { state, expiry_s, will_after: owned.has_will.then_some(will_after) }))
     }
 }

@@ -92,6 +92,10 @@ impl SessionStore {
         Some(self.records.claim(holder, payer, PATIENCE, turn))
     }
 
+    pub(super) fn key_of(&self, id: ClaimId) -> Option<SessionKey> {
+        self.records.holder(id).map(|session| session.key)
+    }
+
     /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one.
     pub(super) fn save(&mut self, id: ClaimId, version: u32, state: Vec<u8>, urgency: Urgency) {
         self.records.save(id, version, urgency, |session| session.set_state(state));
@@ -151,7 +155,20 @@ impl SessionStore {
         }
     }
 
+    fn report_discarded(&mut self, id: ClaimId) {
+        if self.records.holder(id).is_none_or(|session| session.discarded.is_empty()) {
+            return;
+        }
+        self.records.change_holder(id, |session| {
+            let state = std::mem::take(&mut session.discarded).into();
+            self.news.extend(session.connection.map(|connection| (connection, News::Discarded(state))));
+        });
+    }
+
     fn handle_news(&mut self, id: ClaimId, news: records::News, client_ids: &mut ClientIds, turn: &mut Turn) {
+        if matches!(news, records::News::Opened(_)) {
+            self.report_discarded(id);
+        }
         let session = self.records.holder(id).expect("a claim with news exists");
         let news = match news {
             records::News::Opened(_) => News::Claimed {

@@ -9,7 +9,7 @@ use super::session::{Cursor, GAP_FILTER, Place, Subscription, WEIGHT_MAX, is_par
 use super::{Mqtt, counters, reasons};
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
-use crate::broker::services::groups::GROUPS_PER_CLIENT_MAX;
+use crate::broker::services::groups::{GROUPS_PER_CLIENT_MAX, Lifetime};
 use crate::broker::subscription::partitions_of;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -40,7 +40,7 @@ impl Mqtt<'_> {
 
     /// The native subscriptions for a subscription. The parent level of a `#` is left out if the client has no right to it, because the
     /// right `a.>` is meant to allow `a/#`.
-    fn sources(&mut self, id: ConnectionId, index: usize) -> Vec<(SubscriptionId, String)> {
+    pub(super) fn sources(&mut self, id: ConnectionId, index: usize) -> Vec<(SubscriptionId, String)> {
         let mut sources = self.subscription(id, index).sources();
         sources.retain(|(source, text)| {
             let is_dispensable = is_parent(*source)
@@ -58,11 +58,11 @@ impl Mqtt<'_> {
         cursors: &[multibeam_wire::Cursor],
     ) {
         self.broker.turn().work += work::FRAME;
-        let request = self.broker.subscribe(id, subscribe, cursors);
+        let request = self.broker.subscribe_with_lifetime(id, subscribe, cursors, Lifetime::WhileHeld);
         self.subscription(id, index).requests[usize::from(is_parent(subscribe.subscription))] = Some(request);
     }
 
-    fn unsubscribe(&mut self, id: ConnectionId, number: u32) {
+    pub(super) fn unsubscribe(&mut self, id: ConnectionId, number: u32) {
         for source in [2 * number, 2 * number + 1].map(SubscriptionId) {
             self.broker.turn().work += work::of_subscribers(self.client(id).cursor_slots());
             if self.broker.has_subscription(id, source) {
@@ -73,6 +73,7 @@ impl Mqtt<'_> {
 
     fn remove_subscription(&mut self, id: ConnectionId, index: usize) {
         let number = self.connection(id).session.remove(index).number;
+        self.release_groups(id, number, 0);
         self.unsubscribe(id, number);
     }
 
@@ -136,9 +137,13 @@ impl Mqtt<'_> {
                 self.add_filter(id, filter, options, identifier, now)?;
             }
             self.wait(id, Wait::Starts)?;
-            self.begin_groups(id)?;
+            self.restart_groups(id)?;
         }
-        if self.connection(id).setup().step == SetupStep::BeginningGroups {
+        if self.connection(id).setup().step == SetupStep::RestartingGroups {
+            self.wait(id, Wait::News)?;
+            self.hold_groups(id, |subscription| subscription.is_starting);
+        }
+        if self.connection(id).setup().step == SetupStep::HoldingGroups {
             self.wait(id, Wait::News)?;
             self.join_groups(id);
         }
@@ -241,64 +246,6 @@ impl Mqtt<'_> {
             self.subscribe(id, index, &Subscribe { subscription: *source, topic: text, start }, &[]);
         }
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
-    }
-
-    /// The indexes of the new shared subscriptions, each with its group.
-    fn new_members(&mut self, id: ConnectionId) -> Vec<(usize, String)> {
-        let subscriptions = self.connection(id).session.subscriptions.iter().enumerate();
-        subscriptions
-            .filter(|(_, it)| it.is_starting)
-            .filter_map(|(index, it)| Some((index, it.group()?)))
-            .collect()
-    }
-
-    /// A shared subscription starts as an ordinary one. The positions of that become the first progress of its group, so that a new group
-    /// gets exactly the messages from SUBACK on.
-    fn begin_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
-        self.connection(id).setup().step = SetupStep::BeginningGroups;
-        // A refusal removes its subscription, which moves the later ones.
-        for (index, group) in self.new_members(id).into_iter().rev() {
-            let sources = self.sources(id, index);
-            let number = self.subscription(id, index).number;
-            for (source, text) in sources {
-                match self.begin_group(id, source, &group, &text) {
-                    Ok(news) => self.connection(id).setup().expected_news += news,
-                    Err(code) => {
-                        self.handle_lost_subscription(id, SubscriptionId(2 * number), code);
-                        break;
-                    }
-                }
-            }
-            self.unsubscribe(id, number);
-        }
-        if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
-    }
-
-    /// Returns the number of results that will follow.
-    fn begin_group(
-        &mut self,
-        id: ConnectionId,
-        source: SubscriptionId,
-        group: &str,
-        text: &str,
-    ) -> Result<usize, ErrorCode> {
-        let writes = self.broker.first_progress(id, source, group, text)?;
-        let user = self.client(id).user_id();
-        self.state.new_groups.begin(id, user, writes, self.broker.service_context().topics)
-    }
-
-    pub(super) fn handle_group_begun(&mut self, id: ConnectionId, result: Result<(), ErrorCode>) {
-        match result {
-            Ok(()) => self.connection(id).setup().expected_news -= 1,
-            Err(code) => _ = self.fail_request(id, "a shared subscription", code),
-        }
-    }
-
-    fn join_groups(&mut self, id: ConnectionId) {
-        self.connection(id).setup().step = SetupStep::JoiningGroups;
-        for (index, _) in self.new_members(id) {
-            self.resume(id, index);
-        }
     }
 
     /// A native subscription was refused, or has lost its right.
@@ -414,7 +361,7 @@ impl Mqtt<'_> {
     }
 
     /// Makes the native subscriptions for a subscription that has started before.
-    fn resume(&mut self, id: ConnectionId, index: usize) {
+    pub(super) fn resume(&mut self, id: ConnectionId, index: usize) {
         if self.subscription(id, index).is_tracked {
             return self.resume_from_cursors(id, index);
         }

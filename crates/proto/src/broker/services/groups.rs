@@ -25,11 +25,14 @@ mod names;
 mod other_shards;
 mod progress;
 mod report;
+mod restart;
 
+pub(crate) use names::{KEY_PREFIX, hold_topic, is_hold_topic};
 pub use names::{move_progress, progress_topics};
+pub(crate) use restart::Restart;
 
-use super::records::{Payer, Record, Records, Tag, Write};
-use super::topics::{Event, Kind, Mailbox, Message, Priority, ServiceTopics, WatchStart, Watched};
+use super::records::{Payer, Records};
+use super::topics::{Event, Kind, Mailbox, Priority, ServiceTopics, WatchStart, Watched};
 use super::{ServiceContext, Services, ServicesState, Users};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
@@ -82,6 +85,15 @@ const HAND_OVER_EACH: Duration = Duration::from_millis(20);
 /// The common prefix of a group's topics, built from its name, its topic or filter, and its order.
 type GroupKey = SmolStr;
 
+/// For how long a member needs the progress of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lifetime {
+    /// Until the progress expires, also after the member has left.
+    UntilExpiry,
+    /// As long as the member has a hold on the group. Without any holds, the next such member may [`Restart`] the group.
+    WhileHeld,
+}
+
 #[derive(Debug)]
 pub(super) struct Groups {
     all: BTreeMap<GroupKey, Group>,
@@ -117,6 +129,8 @@ struct Group {
     /// The lanes that the group is known to have had, and the watch that still reads them from its progress.
     lanes: BTreeSet<LaneId>,
     lanes_watch: Option<SubscriptionId>,
+    /// It has had a member with [`Lifetime::UntilExpiry`] on this shard.
+    is_lasting: bool,
     /// Whether a member is known to have read a lane.
     has_begun: bool,
     /// For a new group: where each partition ended when its first lane started on this shard.
@@ -193,6 +207,7 @@ impl Groups {
             claims: BTreeMap::new(),
             lanes: BTreeSet::new(),
             lanes_watch: Some(lanes_watch),
+            is_lasting: false,
             has_begun: false,
             beginnings: BTreeMap::new(),
             due_at: None,
@@ -421,7 +436,7 @@ impl Services<'_> {
         request: RequestNumber,
         name: &str,
         text: &str,
-        order: GroupOrder,
+        (order, lifetime): (GroupOrder, Lifetime),
     ) -> Result<(), ErrorCode> {
         let key = key_of(name, text, order)?;
         let lanes = checked_lanes(&self.turn.config.classes, text, order)?.len();
@@ -450,6 +465,7 @@ impl Services<'_> {
             self.turn.subscription_number(connection, subscription),
             Member { connection, subscription, request },
         );
+        group.is_lasting |= lifetime == Lifetime::UntilExpiry;
         group.assigned = None;
         groups.schedule(&key, now);
         groups.memberships.insert((connection.slot, subscription), key);
@@ -458,34 +474,23 @@ impl Services<'_> {
         Ok(())
     }
 
-    /// See [`crate::broker::interface::Broker::first_progress`].
-    pub(crate) fn first_progress(
+    /// See [`crate::broker::interface::Broker::restart_of_group`].
+    pub(crate) fn restart_of_group(
         &mut self,
         connection: ConnectionId,
         subscription: SubscriptionId,
         name: &str,
         text: &str,
-    ) -> Result<Vec<Message>, ErrorCode> {
+    ) -> Result<Restart, ErrorCode> {
         let key = key_of(name, text, GroupOrder::Unordered)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
-        let client = &self.clients[connection.slot];
-        let mut writes = Vec::new();
-        let cursors = client.cursors.with_id(subscription);
+        let cursors = self.clients[connection.slot].cursors.with_id(subscription);
         let cursors: BTreeMap<_, _> =
             cursors.map(|(_, sub)| (self.logs[sub.log].partition, sub.cursor)).collect();
-        for lane in self.turn.config.classes.lanes_of(text, GroupOrder::Unordered) {
-            let Some(cursor) = cursors.get(&lane.partition).copied() else { continue };
-            self.turn.work += work::FRAME;
-            let content = Progress { lane, position: Some(cursor), text: text.into() };
-            let tag = Tag::after(None, self.turn.random.next_u64());
-            let write = Write {
-                expected: None,
-                record: Some(Record { tag, owner: None, is_in_use: false, content }),
-            };
-            let ttl = Some(self.turn.config.group_expiry);
-            writes.push(write.message(progress_topic(&key, lane), client.user_id(), ttl));
-        }
-        Ok(writes)
+        let lanes = self.turn.config.classes.lanes_of(text, GroupOrder::Unordered);
+        self.turn.work += work::of_subscribers(lanes.len());
+        let starts = lanes.into_iter().filter_map(|lane| Some((lane, *cursors.get(&lane.partition)?)));
+        Ok(Restart::new(key, text, starts))
     }
 
     /// Records, for the messages just sent to a member, which acknowledgement will cover each position.

@@ -179,22 +179,10 @@ impl ServiceTopics {
 
     /// Publishes a message once. The mailbox gets the result.
     pub(crate) fn send(&mut self, mailbox: Mailbox, message: Message) -> SendId {
-        let id = self.add_send(mailbox, message);
-        self.enqueue(Task::Send(id));
-        id
-    }
-
-    /// As [`ServiceTopics::send`], after the pause that follows a refusal.
-    pub(crate) fn send_again(&mut self, mailbox: Mailbox, message: Message, now: Time) -> SendId {
-        let id = self.add_send(mailbox, message);
-        self.retry(Task::Send(id), now);
-        id
-    }
-
-    fn add_send(&mut self, mailbox: Mailbox, message: Message) -> SendId {
         self.last_send += 1;
         let id = SendId(self.last_send);
         self.sends.insert(id, (mailbox, message));
+        self.enqueue(Task::Send(id));
         id
     }
 

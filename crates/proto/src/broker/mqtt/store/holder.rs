@@ -32,6 +32,8 @@ pub(super) struct StoredSession {
     record: SessionRecord,
     /// The stored state while that is older than the one in `record`.
     stored_state: Option<Vec<u8>>,
+    /// The state of the session that this one replaces, until the connection is told of it.
+    pub(super) discarded: Box<[u8]>,
     closed_at: Time,
     /// Until when the client may return without its will being published.
     pub(super) will_at: Option<Time>,
@@ -48,6 +50,7 @@ impl StoredSession {
             resumed: None,
             record: SessionRecord { name, first_claim: claim, expiry_s, will, ..SessionRecord::default() },
             stored_state: None,
+            discarded: Box::default(),
             closed_at: Time::default(),
             will_at: None,
         }
@@ -133,10 +136,12 @@ impl Holder for StoredSession {
             self.record.first_claim = found.first_claim;
             self.record.resumes = found.resumes + 1;
             self.record.state = found.state;
+            self.discarded = Box::default();
         } else {
             self.record.first_claim = self.claim.expect("an adopted session never reads its record");
             self.record.resumes = 0;
             self.record.state = Vec::new();
+            self.discarded = found.state.into();
         }
     }
 
@@ -152,6 +157,7 @@ impl Holder for StoredSession {
             resumed: None,
             record,
             stored_state: None,
+            discarded: Box::default(),
             closed_at: now,
             will_at,
         })

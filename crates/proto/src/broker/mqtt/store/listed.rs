@@ -1,11 +1,12 @@
 //! [`list_session`]: a stored session as an operator sees it.
 
 use super::holder::StoredSession;
-use super::record::SessionRecord;
+use super::record::{SessionKey, SessionRecord};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::Routes;
 use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
 use crate::broker::mqtt::session::{Cursor, Session, Subscription};
+use crate::broker::mqtt::shared::hold_topics;
 use crate::broker::services::records::{Holder, Record, eviction_of};
 use crate::class::{PartitionId, SESSION_SUFFIX};
 use crate::time::Time;
@@ -36,6 +37,7 @@ pub(crate) fn list_session(
         in_flight: session.in_flight.len(),
         subscriptions: session.subscriptions.iter().map(subscription_row).collect(),
         topic: value.topic.clone(),
+        holds: hold_topics(SessionKey::of_topic(&value.topic)?, &session),
         eviction: owner.map(|owner| eviction_of(StoredSession::NAME, owner)),
     })
 }

@@ -50,6 +50,16 @@ impl SessionKey {
         Self(digest(&[subject.unwrap_or_default().as_bytes(), client_id.as_bytes()]).to_be_bytes())
     }
 
+    /// The key of a session without a client id.
+    pub(crate) fn of_nonce(nonce: u64) -> Self {
+        Self(u128::from(nonce).to_be_bytes())
+    }
+
+    /// The id of the holds that the subscription with this filter has on its groups.
+    pub(crate) fn hold_id(self, filter: &str) -> u128 {
+        digest(&[&self.0, filter.as_bytes()])
+    }
+
     /// The key of the record in a topic.
     pub(super) fn of_topic(topic: &str) -> Option<Self> {
         Some(Self(u128::from_str_radix(topic.split('.').nth(1)?, 16).ok()?.to_be_bytes()))

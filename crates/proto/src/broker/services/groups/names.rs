@@ -12,7 +12,7 @@ use multibeam_wire::{ErrorCode, Position, TopicName};
 use smol_str::{SmolStr, format_smolstr};
 
 /// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
-pub(super) const KEY_PREFIX: &str = "$.group-";
+pub(crate) const KEY_PREFIX: &str = "$.group-";
 
 /// The end of the key of an unordered group. It is not a digit of the hash before it.
 const UNORDERED_SUFFIX: &str = "u";
@@ -60,6 +60,17 @@ pub(super) fn progress_topic(key: &GroupKey, LaneId { partition, lane }: LaneId)
     }
     let [index, count, spread] = lane.to_bytes();
     format_smolstr!("{key}.cursor.{partition}-{index}-{count}-{spread}")
+}
+
+/// The topic of one hold on the unordered group `name`, see [`super::Lifetime::WhileHeld`]. `None` if the group is invalid.
+pub(crate) fn hold_topic(name: &str, text: &str, hold: u128) -> Option<SmolStr> {
+    let key = key_of(name, text, GroupOrder::Unordered).ok()?;
+    Some(format_smolstr!("{key}.hold.{hold:032x}"))
+}
+
+/// Whether a topic of a group is that of a hold.
+pub(crate) fn is_hold_topic(topic: &str) -> bool {
+    topic.split('.').nth(2) == Some("hold")
 }
 
 /// The topics whose last values are the progress of the groups `name` on a topic or filter, in either order. Deleting these values deletes

@@ -11,6 +11,10 @@ use multibeam_wire::Position;
 use smol_str::SmolStr;
 use std::time::Duration;
 
+/// The flags of an encoded progress.
+const HAS_POSITION: u8 = 1;
+const IS_LASTING: u8 = 2;
+
 /// Its encoded length depends only on the text, so that a full budget for values does not refuse later progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Progress {
@@ -19,6 +23,8 @@ pub(super) struct Progress {
     pub(super) position: Option<Position>,
     /// The topic or filter, which `multibeam groups` shows for a group without members.
     pub(super) text: SmolStr,
+    /// The group has had a member with [`super::Lifetime::UntilExpiry`].
+    pub(super) is_lasting: bool,
 }
 
 /// The progress that a claim of this shard has read or wants to store.
@@ -40,7 +46,9 @@ impl Content for Progress {
         let Position { generation, offset } = self.position.unwrap_or_default();
         out.extend(self.lane.partition.number().to_be_bytes());
         out.extend(self.lane.lane.to_bytes());
-        out.push(self.position.is_some().into());
+        out.push(
+            (HAS_POSITION * u8::from(self.position.is_some())) | (IS_LASTING * u8::from(self.is_lasting)),
+        );
         out.extend(generation.0.to_be_bytes());
         out.extend(offset.0.to_be_bytes());
         out.extend(self.text.as_bytes());
@@ -49,7 +57,7 @@ impl Content for Progress {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (partition, rest) = bytes.split_first_chunk()?;
         let (lane, rest) = rest.split_first_chunk()?;
-        let (has_position, rest) = rest.split_first()?;
+        let (flags, rest) = rest.split_first()?;
         let (generation, rest) = rest.split_first_chunk()?;
         let (offset, text) = rest.split_first_chunk()?;
         let position = Position::new(u64::from_be_bytes(*generation), u64::from_be_bytes(*offset));
@@ -58,7 +66,8 @@ impl Content for Progress {
                 partition: PartitionId::from_number(u32::from_be_bytes(*partition)),
                 lane: Lane::from_bytes(*lane),
             },
-            position: (*has_position != 0).then_some(position),
+            position: (flags & HAS_POSITION != 0).then_some(position),
+            is_lasting: flags & IS_LASTING != 0,
             text: str::from_utf8(text).ok()?.into(),
         })
     }
@@ -101,5 +110,6 @@ impl Holder for HeldProgress {
 
     fn inherit(&mut self, found: Progress, _is_in_use: bool) {
         self.progress.position = found.position;
+        self.progress.is_lasting |= found.is_lasting;
     }
 }

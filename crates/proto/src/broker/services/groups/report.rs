@@ -41,7 +41,7 @@ impl Services<'_> {
         for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
             let is_wanted = leads(stored_in) && is_listed(&value.topic);
             let progress = is_wanted.then(|| Progress::of_record(&value.body)).flatten();
-            let Some(Progress { lane, position: Some(position), text }) = progress else { continue };
+            let Some(Progress { lane, position: Some(position), text, .. }) = progress else { continue };
             let name = GroupName::new(name_of(&value.topic), &text, order_of(&value.topic));
             let Some(row) = list.row(name, 1) else { break };
             row.progress.insert(lane, position);

@@ -1,0 +1,171 @@
+//! Shared subscriptions. Each is a member of an unordered consumer group, and the group ends with the last session that has subscribed.
+//!
+//! A session has a *hold* on each of its groups, which is a record beside the progress of the group. SUBSCRIBE takes these steps:
+//!
+//! ```text
+//!  fix the start of an ordinary subscription ─► read the holds ─┬─ there are none: restart the group there ─┬─► store the own hold ─► join
+//!                                                               └───────────────────────────────────────────┘
+//! ```
+//!
+//! A member that finds no holds has fixed its start before any present member has got its SUBACK. So a restart never skips a message that
+//! a member is owed. `holds` keeps the holds, and `restarts` reads them and restarts the groups.
+
+mod holds;
+mod restarts;
+
+pub(super) use holds::{HOLD_BYTES, Holds};
+pub(super) use restarts::Restarts;
+
+use super::Mqtt;
+use super::connection::SetupStep;
+use super::session::{Session, Subscription};
+use super::store::SessionKey;
+use crate::broker::base::work;
+use crate::broker::interface::Halted;
+use crate::broker::services::groups::hold_topic;
+use crate::ids::ConnectionId;
+use multibeam_wire::{ErrorCode, SubscriptionId};
+use smol_str::SmolStr;
+
+/// The topics of all holds of a stored session.
+pub(super) fn hold_topics(key: SessionKey, session: &Session) -> Vec<SmolStr> {
+    let of_subscription = |subscription: &Subscription| {
+        let Some(group) = subscription.group() else { return Vec::new() };
+        let hold = key.hold_id(&subscription.filter);
+        subscription.sources().iter().filter_map(|(_, text)| hold_topic(&group, text, hold)).collect()
+    };
+    session.subscriptions.iter().flat_map(of_subscription).collect()
+}
+
+impl Mqtt<'_> {
+    /// A connection with an empty client id of MQTT 3 has no key, and gets one that no other connection has.
+    fn session_key(&self, id: ConnectionId) -> SessionKey {
+        let connection = &self.state[id.slot];
+        let stored = connection.ownership.claim().and_then(|claim| self.state.store.key_of(claim));
+        stored
+            .or_else(|| self.state.client_ids.key_of(id.slot))
+            .unwrap_or_else(|| SessionKey::of_nonce(connection.producer.nonce))
+    }
+
+    /// The indexes of the shared subscriptions that `is_wanted` accepts, each with its group.
+    fn members(&self, id: ConnectionId, is_wanted: fn(&Subscription) -> bool) -> Vec<(usize, String)> {
+        let subscriptions = self.state[id.slot].session.subscriptions.iter().enumerate();
+        let wanted = subscriptions.filter(|(_, subscription)| is_wanted(subscription));
+        wanted.filter_map(|(index, subscription)| Some((index, subscription.group()?))).collect()
+    }
+
+    /// Restarts the groups of the new shared subscriptions, unless they are held. These have started as ordinary subscriptions.
+    pub(super) fn restart_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        self.connection(id).setup().step = SetupStep::RestartingGroups;
+        // A refusal removes its subscription, which moves the later ones.
+        for (index, group) in self.members(id, |subscription| subscription.is_starting).into_iter().rev() {
+            let sources = self.sources(id, index);
+            let subscription = &self.state[id.slot].session.subscriptions[index];
+            let number = subscription.number;
+            let own_hold = self.session_key(id).hold_id(&subscription.filter);
+            for (source, text) in sources {
+                if let Err(code) = self.restart_group(id, source, &group, &text, own_hold) {
+                    self.handle_lost_subscription(id, SubscriptionId(2 * number), code);
+                    break;
+                }
+            }
+            self.unsubscribe(id, number);
+        }
+        if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
+    }
+
+    fn restart_group(
+        &mut self,
+        id: ConnectionId,
+        source: SubscriptionId,
+        group: &str,
+        text: &str,
+        own_hold: u128,
+    ) -> Result<(), ErrorCode> {
+        let restart = self.broker.restart_of_group(id, source, group, text)?;
+        let user = self.client(id).user_id();
+        self.state.restarts.begin(id, user, restart, own_hold, self.broker.service_context().topics)?;
+        self.connection(id).setup().expected_news += 1;
+        Ok(())
+    }
+
+    /// Stores the holds of the shared subscriptions that `is_wanted` accepts.
+    pub(super) fn hold_groups(&mut self, id: ConnectionId, is_wanted: fn(&Subscription) -> bool) {
+        self.connection(id).setup().step = SetupStep::HoldingGroups;
+        for (index, group) in self.members(id, is_wanted) {
+            let connection = &self.state[id.slot];
+            let hold = holds::Hold {
+                id: self.session_key(id).hold_id(&connection.session.subscriptions[index].filter),
+                expiry_s: connection.ownership.expiry_s(),
+            };
+            for (source, text) in self.sources(id, index) {
+                let Some(topic) = hold_topic(&group, &text, hold.id) else { continue };
+                let payer = self.broker.payer(id);
+                self.broker.turn().work += work::FRAME;
+                self.state.holds.take(id, source, payer, topic, hold, self.broker.turn());
+                let connection = self.connection(id);
+                connection.holds += 1;
+                connection.setup().expected_news += 1;
+            }
+        }
+    }
+
+    pub(super) fn join_groups(&mut self, id: ConnectionId) {
+        self.connection(id).setup().step = SetupStep::JoiningGroups;
+        for (index, _) in self.members(id, |subscription| subscription.is_starting) {
+            self.resume(id, index);
+        }
+    }
+
+    /// Gives up the holds of one subscription. They last for `expiry_s` more seconds.
+    pub(super) fn release_groups(&mut self, id: ConnectionId, number: u32, expiry_s: u32) {
+        for source in [2 * number, 2 * number + 1].map(SubscriptionId) {
+            if self.connection(id).holds > 0 && self.state.holds.release(id.slot, source, expiry_s) {
+                self.connection(id).holds -= 1;
+            }
+        }
+    }
+
+    /// The connection has ended. Its holds last as long as its session.
+    pub(super) fn leave_groups(&mut self, id: ConnectionId) {
+        let connection = &self.state.connections[id.slot];
+        if connection.setup.as_ref().is_some_and(|setup| setup.step == SetupStep::RestartingGroups) {
+            self.state.restarts.cancel(id, self.broker.service_context().topics);
+        }
+        if connection.holds == 0 {
+            return;
+        }
+        let expiry_s = connection.ownership.expiry_s();
+        for (index, _) in self.members(id, |_| true) {
+            let Subscription { number, is_starting, .. } = self.state[id.slot].session.subscriptions[index];
+            self.release_groups(id, number, if is_starting { 0 } else { expiry_s });
+        }
+    }
+
+    /// Deletes the holds of the stored session that a clean connect has replaced.
+    pub(super) fn delete_holds(&mut self, id: ConnectionId, discarded_state: &[u8]) {
+        self.broker.turn().work += work::of_parsed(discarded_state.len());
+        let user = self.client(id).user_id();
+        for topic in hold_topics(self.session_key(id), &Session::decode(discarded_state, true)) {
+            self.state.restarts.delete_hold(user, topic, self.broker.service_context().topics);
+        }
+    }
+
+    /// Lets the restarts and the holds take their steps, and passes their results to the connections.
+    pub(super) fn advance_shared(&mut self) {
+        let mut context = self.broker.service_context();
+        self.state.restarts.advance(context.topics, context.turn);
+        self.state.holds.advance(&mut context);
+        while let Some((id, result)) =
+            self.state.restarts.poll_result().or_else(|| self.state.holds.poll_result())
+        {
+            if !self.touch_if_open(id) {
+                continue;
+            }
+            match result {
+                Ok(()) => self.connection(id).setup().expected_news -= 1,
+                Err(code) => _ = self.fail_request(id, "a shared subscription", code),
+            }
+        }
+    }
+}

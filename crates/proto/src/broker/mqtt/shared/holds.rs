@@ -1,0 +1,240 @@
+//! [`Holds`]: the records that tell which sessions have a shared subscription.
+//!
+//! A connection owns the holds of its session. When it ends, they expire with the session. If its node leaves the cluster, another node
+//! closes them.
+
+use crate::broker::base::routes::Routes;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{ClientSlot, Turn};
+use crate::broker::mqtt::store::WILL_GRACE;
+use crate::broker::services::ServiceContext;
+use crate::broker::services::groups::{KEY_PREFIX, is_hold_topic};
+use crate::broker::services::orphans::Rules;
+use crate::broker::services::records::{
+    ClaimId, Content, Holder, News, Owner, Payer, Record, Records, Urgency,
+};
+use crate::broker::services::topics::ServiceTopics;
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
+use multibeam_wire::{ErrorCode, SubscriptionId};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Memory of one hold on its shard.
+pub(in crate::broker::mqtt) const HOLD_BYTES: usize =
+    Records::<ClaimedHold>::CLAIM_BYTES + 2 * size_of::<(Member, Wanted)>() + TOPIC_BYTES_MAX;
+
+/// The pause before a hold that was lost is claimed again.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// A native subscription of a connection.
+type Member = (ClientSlot, SubscriptionId);
+
+/// The content of the record.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Hold {
+    /// A hash of the key of the session and of the filter.
+    pub(super) id: u128,
+    /// For how many seconds it outlives its connection.
+    pub(super) expiry_s: u32,
+}
+
+#[derive(Clone, Debug)]
+struct ClaimedHold {
+    topic: SmolStr,
+    hold: Hold,
+    /// `None` once it is released.
+    member: Option<Member>,
+}
+
+/// A hold that a connection needs.
+#[derive(Debug)]
+struct Wanted {
+    holder: ClaimedHold,
+    payer: Payer,
+    /// `None` during the pause before the next claim.
+    claim: Option<ClaimId>,
+    /// The connection that still waits for the first result.
+    waiting: Option<ConnectionId>,
+}
+
+#[derive(Debug)]
+pub(in crate::broker::mqtt) struct Holds {
+    records: Records<ClaimedHold>,
+    wanted: BTreeMap<Member, Wanted>,
+    retries: VecDeque<(Time, Member)>,
+    results: VecDeque<(ConnectionId, Result<(), ErrorCode>)>,
+}
+
+impl Holds {
+    pub(in crate::broker::mqtt) fn new(topics: &mut ServiceTopics) -> Self {
+        Self {
+            records: Records::new(topics),
+            wanted: BTreeMap::new(),
+            retries: VecDeque::new(),
+            results: VecDeque::new(),
+        }
+    }
+
+    pub(in crate::broker::mqtt) fn wake(&self, turn: &Turn) -> Wake {
+        let retry = Wake::at(self.retries.front().map(|(at, _)| *at));
+        Wake::earliest([Wake::now_if(!self.results.is_empty()), retry, self.records.wake(turn)])
+    }
+
+    /// The routes are about to change from `before` to `after`.
+    pub(in crate::broker::mqtt) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
+        self.records.handle_routes(before, after, now);
+    }
+
+    pub(in crate::broker::mqtt) fn invariants(&self) {
+        self.records.invariants();
+        for (member, wanted) in &self.wanted {
+            let is_claimed = wanted.claim.is_some_and(|claim| self.records.holder(claim).is_some());
+            assert!(is_claimed || self.retries.iter().any(|(_, due)| due == member), "a hold has no claim");
+        }
+    }
+
+    /// Stores a hold, and keeps it until it is released. The connection gets one result.
+    pub(super) fn take(
+        &mut self,
+        connection: ConnectionId,
+        source: SubscriptionId,
+        payer: Payer,
+        topic: SmolStr,
+        hold: Hold,
+        turn: &mut Turn,
+    ) {
+        let member = (connection.slot, source);
+        let holder = ClaimedHold { topic, hold, member: Some(member) };
+        self.wanted.insert(member, Wanted { holder, payer, claim: None, waiting: Some(connection) });
+        self.claim(member, turn);
+    }
+
+    /// Lets a hold expire after `expiry_s` seconds. Returns false if there is none.
+    pub(super) fn release(&mut self, slot: ClientSlot, source: SubscriptionId, expiry_s: u32) -> bool {
+        let Some(wanted) = self.wanted.remove(&(slot, source)) else { return false };
+        self.results.extend(wanted.waiting.map(|connection| (connection, Ok(()))));
+        if let Some(claim) = wanted.claim {
+            self.records.change_holder(claim, |holder| holder.member = None);
+            // The next member may follow at once, and should not find the hold.
+            self.records.close(claim, Urgency::Urgent, |holder| holder.hold.expiry_s = expiry_s);
+        }
+        true
+    }
+
+    pub(super) fn poll_result(&mut self) -> Option<(ConnectionId, Result<(), ErrorCode>)> {
+        self.results.pop_front()
+    }
+
+    pub(super) fn advance(&mut self, context: &mut ServiceContext<'_>) {
+        let now = context.turn.now;
+        self.records.receive(context.topics, context.turn);
+        while let Some((_, member)) = self.retries.pop_front_if(|(at, _)| *at <= now) {
+            self.claim(member, context.turn);
+        }
+        self.records.advance(context);
+        while let Some((claim, news)) = self.records.poll_news() {
+            self.handle_news(claim, news, now);
+        }
+    }
+
+    /// Any present owner is an earlier connection of the same session, so the claim does not wait for it.
+    fn claim(&mut self, member: Member, turn: &mut Turn) {
+        if let Some(wanted) = self.wanted.get_mut(&member).filter(|wanted| wanted.claim.is_none()) {
+            wanted.claim = Some(self.records.claim(|_| wanted.holder.clone(), wanted.payer, 0, turn));
+        }
+    }
+
+    fn handle_news(&mut self, claim: ClaimId, news: News, now: Time) {
+        let member = self.records.holder(claim).expect("a claim with news exists").member;
+        let wanted = member.and_then(|member| self.wanted.get_mut(&member));
+        let result = match news {
+            News::Opened(_) => Ok(()),
+            News::Refused(code) => Err(code),
+            News::Wanted => return self.records.verify(claim),
+            News::Done => {
+                self.records.remove(claim);
+                if let Some((member, wanted)) = member.zip(wanted) {
+                    wanted.claim = None;
+                    self.retries.push_back((now + RETRY, member));
+                }
+                return;
+            }
+            News::Adopted
+            | News::Taken
+            | News::Saved(_)
+            | News::Outrun
+            | News::Lost
+            | News::Published
+            | News::Dropped => return,
+        };
+        let waiting = wanted.and_then(|wanted| wanted.waiting.take());
+        self.results.extend(waiting.map(|connection| (connection, result)));
+    }
+}
+
+impl Hold {
+    /// The hold in a stored value, unless it has ended with the node of its connection.
+    pub(super) fn of_value(body: &[u8], routes: &Routes) -> Option<Self> {
+        let Record { owner, content, .. } = Record::<Self>::decode(body)?;
+        let is_connected = owner.is_some_and(|owner| !routes.has_ended(owner.membership));
+        (is_connected || content.is_kept()).then_some(content)
+    }
+}
+
+impl Content for Hold {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(self.id.to_be_bytes());
+        out.extend(self.expiry_s.to_be_bytes());
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (id, expiry_s) = bytes.split_first_chunk()?;
+        Some(Self { id: u128::from_be_bytes(*id), expiry_s: u32::from_be_bytes(expiry_s.try_into().ok()?) })
+    }
+
+    fn is_kept(&self) -> bool {
+        self.expiry_s > 0
+    }
+}
+
+impl Holder for ClaimedHold {
+    type Content = Hold;
+
+    const NAME: &'static str = "holds";
+
+    const EVICTS_WHILE_WAITING: bool = false;
+
+    const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+    /// The delay is that of the sessions, so that both expire together.
+    const ORPHANS: Option<Rules> = Some(Rules {
+        prefix: KEY_PREFIX,
+        owner_of: |value| {
+            let owner = is_hold_topic(&value.topic).then(|| Owner::of_record(&value.body))??;
+            Some(owner.membership)
+        },
+        delay: WILL_GRACE,
+        unused_pause_max: Duration::from_secs(8),
+    });
+
+    fn topic(&self) -> SmolStr {
+        self.topic.clone()
+    }
+
+    fn content(&self) -> &Hold {
+        &self.hold
+    }
+
+    fn ttl(&self, record: &Record<Hold>, _turn: &Turn) -> Option<Duration> {
+        record.owner.is_none().then(|| Duration::from_secs(record.content.expiry_s.into()))
+    }
+
+    fn inherit(&mut self, _found: Hold, _is_in_use: bool) {}
+
+    fn adopt(topic: &str, hold: Hold, _now: Time) -> Option<Self> {
+        Some(Self { topic: topic.into(), hold, member: None })
+    }
+}

@@ -1,0 +1,241 @@
+//! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there are none.
+
+use super::holds::Hold;
+use crate::broker::base::budget::{Budget, Shares};
+use crate::broker::base::entry::Properties;
+use crate::broker::base::identity::UserId;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{Turn, work};
+use crate::broker::services::groups::Restart;
+use crate::broker::services::topics::{
+    Event, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched,
+};
+use crate::ids::ConnectionId;
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, SubscriptionId};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// Lanes that are being restarted, and holds that are being deleted. A user that is within its share may begin a further group, however
+/// many lanes that has.
+const WRITES: Budget = Budget::lasting(4096);
+
+/// The pause before a group is read again, after another writer has come first.
+const RETRY: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TaskId(u64);
+
+/// What a task reads. The progress comes first, so a member whose hold is stored after the second read makes the writes fail.
+#[derive(Clone, Copy, Debug)]
+enum Reading {
+    Progress,
+    Holds,
+}
+
+/// The restart of one group. It alternates between its reads and a batch of writes, until no write has a conflict.
+#[derive(Debug)]
+struct Task {
+    /// `None` once the connection has ended or has got an error. The task then only waits for its writes.
+    connection: Option<ConnectionId>,
+    user: UserId,
+    restart: Restart,
+    /// A hold with this id is left from an earlier subscription of the same client, and does not count.
+    own_hold: u128,
+    /// The writes without a result.
+    writes: usize,
+    has_conflict: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Writer {
+    Restart(TaskId),
+    Deletion(UserId),
+}
+
+#[derive(Debug)]
+pub(in crate::broker::mqtt) struct Restarts {
+    mailbox: Mailbox,
+    tasks: BTreeMap<TaskId, Task>,
+    last_task: u64,
+    reads: BTreeMap<SubscriptionId, (TaskId, Reading)>,
+    writes: BTreeMap<SendId, Writer>,
+    retries: VecDeque<(Time, TaskId)>,
+    counts: Shares<UserId>,
+    results: VecDeque<(ConnectionId, Result<(), ErrorCode>)>,
+}
+
+impl Restarts {
+    pub(in crate::broker::mqtt) fn new(topics: &mut ServiceTopics) -> Self {
+        Self {
+            mailbox: topics.open_mailbox(Priority::Services),
+            tasks: BTreeMap::new(),
+            last_task: 0,
+            reads: BTreeMap::new(),
+            writes: BTreeMap::new(),
+            retries: VecDeque::new(),
+            counts: Shares::default(),
+            results: VecDeque::new(),
+        }
+    }
+
+    pub(in crate::broker::mqtt) fn wake(&self) -> Wake {
+        Wake::at(self.retries.front().map(|(at, _)| *at))
+    }
+
+    /// Begins a restart. The connection gets one result, which is also a success if the group is held.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Deadline`] if too many restarts of the user are in progress.
+    pub(super) fn begin(
+        &mut self,
+        connection: ConnectionId,
+        user: UserId,
+        restart: Restart,
+        own_hold: u128,
+        topics: &mut ServiceTopics,
+    ) -> Result<(), ErrorCode> {
+        if !WRITES.admits(self.counts.usage(user).with(1)) {
+            return Err(ErrorCode::Deadline);
+        }
+        self.counts.adjust(user, 0, 1 + restart.lanes());
+        self.last_task += 1;
+        let id = TaskId(self.last_task);
+        let connection = Some(connection);
+        self.tasks.insert(id, Task { connection, user, restart, own_hold, writes: 0, has_conflict: false });
+        self.read(id, Reading::Progress, topics);
+        Ok(())
+    }
+
+    /// Ends the restarts of a connection.
+    pub(super) fn cancel(&mut self, connection: ConnectionId, topics: &mut ServiceTopics) {
+        let own = self.tasks.values_mut().filter(|task| task.connection == Some(connection));
+        own.for_each(|task| task.connection = None);
+        let is_cancelled =
+            |_: &SubscriptionId, (id, _): &mut (TaskId, Reading)| self.tasks[id].connection.is_none();
+        for (watch, (id, _)) in self.reads.extract_if(.., is_cancelled).collect::<Vec<_>>() {
+            topics.unwatch(watch);
+            self.finish(id);
+        }
+    }
+
+    /// Deletes a hold that has no owner. There is only one attempt, because a later one could delete a new hold of the same session. If it
+    /// fails, the hold ends when its session would have expired.
+    pub(super) fn delete_hold(&mut self, user: UserId, topic: SmolStr, topics: &mut ServiceTopics) {
+        if WRITES.admits(self.counts.usage(user).with(1)) {
+            self.counts.adjust(user, 0, 1);
+            let properties = Properties { is_last_value: true, user, ..Properties::default() };
+            let send = topics.send(self.mailbox, Message { topic, properties, ..Message::default() });
+            self.writes.insert(send, Writer::Deletion(user));
+        }
+    }
+
+    pub(super) fn poll_result(&mut self) -> Option<(ConnectionId, Result<(), ErrorCode>)> {
+        self.results.pop_front()
+    }
+
+    /// Handles what has come in, within one share of the turn.
+    pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
+        while let Some((_, id)) = self.retries.pop_front_if(|(at, _)| *at <= turn.now) {
+            self.read(id, Reading::Progress, topics);
+        }
+        let work_max = turn.end_of_share();
+        while let Some(event) = topics.poll(self.mailbox) {
+            match event {
+                Event::Sent { send, result } => self.handle_sent(send, result, turn.now),
+                Event::Watched { watch, watched } => self.handle_watched(watch, &watched, topics, turn),
+            }
+            if turn.work >= work_max {
+                break;
+            }
+        }
+    }
+
+    fn read(&mut self, id: TaskId, reading: Reading, topics: &mut ServiceTopics) {
+        let task = &self.tasks[&id];
+        if task.connection.is_none() {
+            return self.finish(id);
+        }
+        let filter = match reading {
+            Reading::Progress => task.restart.progress_filter(),
+            Reading::Holds => task.restart.holds_filter(),
+        };
+        self.reads.insert(topics.watch(self.mailbox, filter, WatchStart::Values), (id, reading));
+    }
+
+    fn handle_watched(
+        &mut self,
+        watch: SubscriptionId,
+        watched: &Watched,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+    ) {
+        let (id, reading) = self.reads[&watch];
+        let task = self.tasks.get_mut(&id).expect("a task outlives its read");
+        let is_held = match (watched, reading) {
+            (Watched::Message(body), Reading::Progress) => task.restart.handle_progress(body),
+            (Watched::Message(body), Reading::Holds) => {
+                Hold::of_value(body, turn.routes()).is_some_and(|hold| hold.id != task.own_hold)
+            }
+            (Watched::Current | Watched::Skipped | Watched::Lost | Watched::Interrupted, _) => false,
+        };
+        turn.work += work::MATCH;
+        if !is_held && !matches!(watched, Watched::Current) {
+            return;
+        }
+        self.reads.remove(&watch);
+        topics.unwatch(watch);
+        match reading {
+            _ if is_held => self.finish(id),
+            Reading::Progress => self.read(id, Reading::Holds, topics),
+            Reading::Holds => self.write(id, topics, turn),
+        }
+    }
+
+    fn write(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let task = self.tasks.get_mut(&id).expect("the task exists");
+        let writes = task.restart.take_writes(task.user, turn);
+        task.writes = writes.len();
+        for write in writes {
+            self.writes.insert(topics.send(self.mailbox, write), Writer::Restart(id));
+        }
+        self.end_round_if_done(id, turn.now);
+    }
+
+    fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
+        let id = match self.writes.remove(&send).expect("the write is in progress") {
+            Writer::Restart(id) => id,
+            Writer::Deletion(user) => return self.counts.adjust(user, 1, 0),
+        };
+        let task = self.tasks.get_mut(&id).expect("a task outlives its writes");
+        task.writes -= 1;
+        match result.map_err(|refusal| refusal.code) {
+            Ok(_) => {}
+            // A write gets the second error while another write to its topic is not committed yet.
+            Err(ErrorCode::ValueChanged | ErrorCode::Offline) => task.has_conflict = true,
+            Err(code) => {
+                self.results.extend(task.connection.take().map(|connection| (connection, Err(code))))
+            }
+        }
+        self.end_round_if_done(id, now);
+    }
+
+    fn end_round_if_done(&mut self, id: TaskId, now: Time) {
+        let task = self.tasks.get_mut(&id).expect("the task exists");
+        if task.writes > 0 {
+            return;
+        }
+        if std::mem::take(&mut task.has_conflict) {
+            self.retries.push_back((now + RETRY, id));
+        } else {
+            self.finish(id);
+        }
+    }
+
+    fn finish(&mut self, id: TaskId) {
+        let task = self.tasks.remove(&id).expect("the task exists");
+        self.counts.adjust(task.user, 1 + task.restart.lanes(), 0);
+        self.results.extend(task.connection.map(|connection| (connection, Ok(()))));
+    }
+}

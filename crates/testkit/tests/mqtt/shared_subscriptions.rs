@@ -1,0 +1,92 @@
+//! A shared subscription lasts as long as a session has it.
+
+use super::{Device, NOTHING, Node, clean, message, node, session, subscribe};
+use multibeam_wire::Start;
+use multibeam_wire::mqtt::{Connect, Filters, Packet, Properties, Property, Qos, Value};
+use std::time::Duration;
+
+const FILTER: &str = "$share/doors/open";
+
+fn member(node: &mut Node, connect: Connect<'_>) -> Device {
+    Device::subscribed(node, connect, FILTER, Qos::AtMostOnce)
+}
+
+fn send_command(node: &mut Node, payload: &str) {
+    let (mut writer, _) = Device::connect(node, clean("writer"));
+    writer.publish(node, message("open", payload, Qos::AtLeastOnce));
+}
+
+/// What a new member gets of a command before its SUBSCRIBE, and of one after it.
+fn received_by_next_member(node: &mut Node, connect: Connect<'_>) -> Vec<String> {
+    node.advance(Duration::from_secs(1));
+    send_command(node, "old");
+    let (mut next, _) = Device::connect(node, connect);
+    let mut received = next.subscribe(node, FILTER, Qos::AtMostOnce).split_off(1);
+    node.advance(Duration::from_secs(1));
+    send_command(node, "new");
+    received.extend(next.receive(node));
+    received
+}
+
+const ONLY_NEW: [&str; 1] = ["open new q0 #0"];
+const BOTH: [&str; 2] = ["open old q0 #0", "open new q0 #0"];
+
+#[test]
+fn it_ends_with_a_clean_session() {
+    for next in ["first", "second"] {
+        let node = &mut node();
+        member(node, clean("first")).vanish(node);
+        assert_eq!(received_by_next_member(node, clean(next)), ONLY_NEW);
+    }
+}
+
+#[test]
+fn it_lasts_while_a_persistent_session_is_offline() {
+    let node = &mut node();
+    member(node, session("first")).vanish(node);
+    member(node, clean("second")).vanish(node);
+    assert_eq!(received_by_next_member(node, clean("third")), BOTH);
+}
+
+#[test]
+fn it_ends_when_a_resumed_session_unsubscribes() {
+    let node = &mut node();
+    member(node, session("first")).vanish(node);
+    let (mut first, _) = Device::connect(node, session("first"));
+    let mut filters = Vec::new();
+    let filters = Filters::encode(&[(FILTER, None)], &mut filters);
+    first.ask(node, &Packet::Unsubscribe { id: 2, filters });
+    assert_eq!(received_by_next_member(node, clean("second")), ONLY_NEW);
+    assert_eq!(first.receive(node), NOTHING);
+}
+
+#[test]
+fn it_ends_when_a_clean_connect_replaces_the_session() {
+    let node = &mut node();
+    member(node, session("first")).vanish(node);
+    Device::connect(node, clean("first"));
+    assert_eq!(received_by_next_member(node, clean("second")), ONLY_NEW);
+}
+
+#[test]
+fn it_ends_when_the_session_expires() {
+    let mut expiry = Vec::new();
+    Property::SessionExpiry.put(Value::Number(10), &mut expiry);
+    for (offline_s, expected) in [(5, &BOTH[..]), (15, &ONLY_NEW)] {
+        let node = &mut node();
+        member(node, Connect { properties: Properties::from_encoded(&expiry), ..clean("first") })
+            .vanish(node);
+        node.advance(Duration::from_secs(offline_s));
+        assert_eq!(received_by_next_member(node, clean("second")), expected);
+    }
+}
+
+#[test]
+fn group_with_a_native_member_keeps_its_progress() {
+    let node = &mut node();
+    let mut native = node.client();
+    native.send(node, &subscribe(1, "open", Start::UnorderedGroup("doors")));
+    node.advance(Duration::from_secs(1));
+    node.sockets.borrow_mut().reset(native.socket);
+    assert_eq!(received_by_next_member(node, clean("second")), BOTH);
+}
