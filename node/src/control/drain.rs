@@ -94,8 +94,11 @@ impl<P: Platform> Drain<P> {
             self.base.platform.timeout(ANNOUNCED_MAX, self.await_announcement(for_good)).await;
         }
         // Another node may have come back during the announcement.
-        let can_drain = self.can_drain_soon().await;
-        let Some(until) = until.or_else(|| can_drain.then(|| self.begin_redirect())) else { return };
+        let until = match until {
+            Some(until) => until,
+            None if self.can_drain_soon().await => self.begin_redirect(),
+            None => return,
+        };
         while self.can_drain_soon().await {
             self.announce(for_good).await;
             let left @ Left { clients, leads, replicas } = self.left(false);

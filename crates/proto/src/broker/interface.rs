@@ -40,7 +40,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Admitted, ClientView, CloseDetail, Credentials, Exceeded, Stall};
-use crate::broker::services::groups::Lifetime;
+use crate::broker::services::groups::MemberKind;
 use crate::broker::services::{Services, is_without_presence};
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::broker::trace::history::Event;
@@ -209,16 +209,16 @@ impl<'a> Broker<'a> {
         subscribe: &Subscribe<'_>,
         cursors: &[Cursor],
     ) -> RequestNumber {
-        self.subscribe_with_lifetime(id, subscribe, cursors, Lifetime::UntilExpiry)
+        self.subscribe_as(id, subscribe, cursors, MemberKind::Native)
     }
 
-    /// As [`Broker::subscribe`]. The lifetime only matters for a member of a group.
-    pub(crate) fn subscribe_with_lifetime(
+    /// As [`Broker::subscribe`]. The kind only matters for a member of a group.
+    pub(crate) fn subscribe_as(
         &mut self,
         id: ConnectionId,
         subscribe: &Subscribe<'_>,
         cursors: &[Cursor],
-        lifetime: Lifetime,
+        kind: MemberKind,
     ) -> RequestNumber {
         let Subscribe { subscription, topic, start } = *subscribe;
         let request = self.0.clients[id.slot].requests.open(0, None);
@@ -232,9 +232,9 @@ impl<'a> Broker<'a> {
         } else if is_without_presence(&self.0.turn.config.presence, topic) {
             self.0.clients().check_subscribe(id, subscription, topic).and(Err(ErrorCode::PresenceUnavailable))
         } else if let Start::Group(name) = start {
-            self.0.join_group(id, subscription, request, name, topic, (GroupOrder::ByKey, lifetime))
+            self.0.join_group(id, subscription, request, name, topic, (GroupOrder::ByKey, kind))
         } else if let Start::UnorderedGroup(name) = start {
-            self.0.join_group(id, subscription, request, name, topic, (GroupOrder::Unordered, lifetime))
+            self.0.join_group(id, subscription, request, name, topic, (GroupOrder::Unordered, kind))
         } else {
             let parts = self.0.subscriptions().parts(subscribe, cursors);
             if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {

@@ -166,6 +166,7 @@ impl MqttState {
         self.connections.iter().for_each(|(_, connection)| connection.session.invariants());
         self.store.invariants();
         self.client_ids.invariants();
+        self.restarts.invariants();
         self.holds.invariants();
     }
 }
@@ -331,7 +332,7 @@ impl Mqtt<'_> {
 
     fn handle_news(&mut self, id: ConnectionId, news: News) {
         match news {
-            News::Discarded(state) => self.delete_holds(id, &state),
+            News::Discarded(state) => self.handle_discarded(id, &state),
             News::Claimed { first_claim, resumes, resumed } => {
                 self.handle_claimed(id, first_claim, resumes, resumed)
             }

@@ -3,7 +3,7 @@
 use super::Broker;
 use crate::broker::base::identity::UserId;
 use crate::broker::services::ServiceContext;
-use crate::broker::services::groups::Restart;
+use crate::broker::services::groups::{MemberKind, Restart};
 use crate::broker::services::records::Payer;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -42,7 +42,8 @@ impl Broker<'_> {
         subscription: SubscriptionId,
         name: &str,
         text: &str,
+        kind: MemberKind,
     ) -> Result<Restart, ErrorCode> {
-        self.0.restart_of_group(id, subscription, name, text)
+        self.0.restart_of_group(id, subscription, name, text, kind)
     }
 }

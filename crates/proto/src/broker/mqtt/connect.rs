@@ -44,7 +44,7 @@ impl Mqtt<'_> {
             self.wait(id, Wait::News)?;
             self.restore_subscriptions(id, now)?;
             self.wait(id, Wait::Requests)?;
-            self.hold_groups(id, |_| true);
+            self.hold_groups(id, |_| true)?;
         }
         self.wait(id, Wait::News)?;
         self.acknowledge(id, connect);

@@ -229,7 +229,7 @@ impl Ownership {
         owned.due_at = None;
         let claim = owned.claim.take()?;
         let expiry_s = owned.expiry_s;
-        // A save that was required but has not begun yet is made up for here.
+        // The final write includes a required save that has not begun.
         let state =
             (owned.is_used || owned.is_required).then(|| if expiry_s > 0 { state() } else { Vec::new() });
         Some((claim, Ending { state, expiry_s, will_after: owned.has_will.then_some(will_after) }))

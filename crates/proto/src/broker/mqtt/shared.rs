@@ -18,27 +18,38 @@ pub(super) use restarts::Restarts;
 
 use super::Mqtt;
 use super::connection::SetupStep;
-use super::session::{Session, Subscription};
+use super::session::{Session, Subscription, is_parent};
 use super::store::SessionKey;
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
-use crate::broker::services::groups::hold_topic;
+use crate::broker::services::groups::{GROUPS_PER_CLIENT_MAX, MemberKind, hold_topic};
 use crate::ids::ConnectionId;
 use multibeam_wire::{ErrorCode, SubscriptionId};
 use smol_str::SmolStr;
 
-/// The topics of all holds of a stored session.
-pub(super) fn hold_topics(key: SessionKey, session: &Session) -> Vec<SmolStr> {
+// A filter that ends with `/#` has two holds.
+const _: () = assert!(2 * GROUPS_PER_CLIENT_MAX <= u8::MAX as usize);
+
+pub(super) const fn member_kind(source: SubscriptionId) -> MemberKind {
+    if is_parent(source) { MemberKind::SharedParent } else { MemberKind::Shared }
+}
+
+/// The topics and the ids of the holds of stored subscriptions.
+pub(super) fn holds_of(key: SessionKey, subscriptions: &[Subscription]) -> Vec<(SmolStr, u128)> {
     let of_subscription = |subscription: &Subscription| {
         let Some(group) = subscription.group() else { return Vec::new() };
         let hold = key.hold_id(&subscription.filter);
-        subscription.sources().iter().filter_map(|(_, text)| hold_topic(&group, text, hold)).collect()
+        subscription
+            .sources()
+            .iter()
+            .filter_map(|(source, text)| Some((hold_topic(&group, text, member_kind(*source), hold)?, hold)))
+            .collect()
     };
-    session.subscriptions.iter().flat_map(of_subscription).collect()
+    subscriptions.iter().flat_map(of_subscription).collect()
 }
 
 impl Mqtt<'_> {
-    /// A connection with an empty client id of MQTT 3 has no key, and gets one that no other connection has.
+    /// A client of MQTT 3 without a client id gets a random key.
     fn session_key(&self, id: ConnectionId) -> SessionKey {
         let connection = &self.state[id.slot];
         let stored = connection.ownership.claim().and_then(|claim| self.state.store.key_of(claim));
@@ -82,7 +93,7 @@ impl Mqtt<'_> {
         text: &str,
         own_hold: u128,
     ) -> Result<(), ErrorCode> {
-        let restart = self.broker.restart_of_group(id, source, group, text)?;
+        let restart = self.broker.restart_of_group(id, source, group, text, member_kind(source))?;
         let user = self.client(id).user_id();
         self.state.restarts.begin(id, user, restart, own_hold, self.broker.service_context().topics)?;
         self.connection(id).setup().expected_news += 1;
@@ -90,7 +101,11 @@ impl Mqtt<'_> {
     }
 
     /// Stores the holds of the shared subscriptions that `is_wanted` accepts.
-    pub(super) fn hold_groups(&mut self, id: ConnectionId, is_wanted: fn(&Subscription) -> bool) {
+    pub(super) fn hold_groups(
+        &mut self,
+        id: ConnectionId,
+        is_wanted: fn(&Subscription) -> bool,
+    ) -> Result<(), Halted> {
         self.connection(id).setup().step = SetupStep::HoldingGroups;
         for (index, group) in self.members(id, is_wanted) {
             let connection = &self.state[id.slot];
@@ -99,8 +114,11 @@ impl Mqtt<'_> {
                 expiry_s: connection.ownership.expiry_s(),
             };
             for (source, text) in self.sources(id, index) {
-                let Some(topic) = hold_topic(&group, &text, hold.id) else { continue };
+                let Some(topic) = hold_topic(&group, &text, member_kind(source), hold.id) else { continue };
                 let payer = self.broker.payer(id);
+                if !self.state.holds.has_capacity(payer) {
+                    return Err(self.fail_request(id, "a shared subscription", ErrorCode::Deadline));
+                }
                 self.broker.turn().work += work::FRAME;
                 self.state.holds.take(id, source, payer, topic, hold, self.broker.turn());
                 let connection = self.connection(id);
@@ -108,6 +126,7 @@ impl Mqtt<'_> {
                 connection.setup().expected_news += 1;
             }
         }
+        Ok(())
     }
 
     pub(super) fn join_groups(&mut self, id: ConnectionId) {
@@ -132,21 +151,41 @@ impl Mqtt<'_> {
         if connection.setup.as_ref().is_some_and(|setup| setup.step == SetupStep::RestartingGroups) {
             self.state.restarts.cancel(id, self.broker.service_context().topics);
         }
-        if connection.holds == 0 {
+        let expiry_s = connection.ownership.expiry_s();
+        let has_holds = connection.holds > 0;
+        if !connection.is_acknowledged && expiry_s > 0 {
+            self.renew_holds(id, expiry_s);
+        }
+        if !has_holds {
             return;
         }
-        let expiry_s = connection.ownership.expiry_s();
         for (index, _) in self.members(id, |_| true) {
             let Subscription { number, is_starting, .. } = self.state[id.slot].session.subscriptions[index];
             self.release_groups(id, number, if is_starting { 0 } else { expiry_s });
         }
     }
 
-    /// Deletes the holds of the stored session that a clean connect has replaced.
-    pub(super) fn delete_holds(&mut self, id: ConnectionId, discarded_state: &[u8]) {
-        self.broker.turn().work += work::of_parsed(discarded_state.len());
+    /// The connection has ended before its CONNECT was complete. The expiry of a resumed session begins again all the same.
+    fn renew_holds(&mut self, id: ConnectionId, expiry_s: u32) {
+        let claim = self.state[id.slot].ownership.claim();
+        let Some(state) = claim.and_then(|claim| self.state.store.resumed_state(claim)) else { return };
+        self.broker.turn().work += work::of_parsed(state.len());
+        let payer = self.broker.payer(id);
+        for (topic, hold) in holds_of(self.session_key(id), &Session::decode(&state, true).subscriptions) {
+            self.state.holds.renew(payer, topic, holds::Hold { id: hold, expiry_s }, self.broker.turn());
+        }
+    }
+
+    /// A clean connect has replaced the stored session with this state.
+    pub(super) fn handle_discarded(&mut self, id: ConnectionId, state: &[u8]) {
+        self.broker.turn().work += work::of_parsed(state.len());
+        self.delete_holds(id, &Session::decode(state, true).subscriptions);
+    }
+
+    /// Deletes the holds that an earlier connection has left for these subscriptions.
+    pub(super) fn delete_holds(&mut self, id: ConnectionId, subscriptions: &[Subscription]) {
         let user = self.client(id).user_id();
-        for topic in hold_topics(self.session_key(id), &Session::decode(discarded_state, true)) {
+        for (topic, _) in holds_of(self.session_key(id), subscriptions) {
             self.state.restarts.delete_hold(user, topic, self.broker.service_context().topics);
         }
     }

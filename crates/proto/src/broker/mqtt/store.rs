@@ -96,6 +96,11 @@ impl SessionStore {
         self.records.holder(id).map(|session| session.key)
     }
 
+    /// The state that a claim has found, if it resumes a session.
+    pub(super) fn resumed_state(&self, id: ClaimId) -> Option<Vec<u8>> {
+        self.records.holder(id)?.resumed().map(|(state, _)| state)
+    }
+
     /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one.
     pub(super) fn save(&mut self, id: ClaimId, version: u32, state: Vec<u8>, urgency: Urgency) {
         self.records.save(id, version, urgency, |session| session.set_state(state));

@@ -6,10 +6,11 @@
 use super::connection::{Connection, Setup, SetupStep, Wait};
 use super::replies::Content;
 use super::session::{Cursor, GAP_FILTER, Place, Subscription, WEIGHT_MAX, is_parent, number_of, weight_of};
+use super::shared::member_kind;
 use super::{Mqtt, counters, reasons};
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
-use crate::broker::services::groups::{GROUPS_PER_CLIENT_MAX, Lifetime};
+use crate::broker::services::groups::GROUPS_PER_CLIENT_MAX;
 use crate::broker::subscription::partitions_of;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -58,7 +59,7 @@ impl Mqtt<'_> {
         cursors: &[multibeam_wire::Cursor],
     ) {
         self.broker.turn().work += work::FRAME;
-        let request = self.broker.subscribe_with_lifetime(id, subscribe, cursors, Lifetime::WhileHeld);
+        let request = self.broker.subscribe_as(id, subscribe, cursors, member_kind(subscribe.subscription));
         self.subscription(id, index).requests[usize::from(is_parent(subscribe.subscription))] = Some(request);
     }
 
@@ -72,7 +73,12 @@ impl Mqtt<'_> {
     }
 
     fn remove_subscription(&mut self, id: ConnectionId, index: usize) {
-        let number = self.connection(id).session.remove(index).number;
+        let removed = self.connection(id).session.remove(index);
+        let number = removed.number;
+        // A subscription that is refused while its session is restored has not claimed its holds yet.
+        if !self.connection(id).is_acknowledged {
+            self.delete_holds(id, &[removed]);
+        }
         self.release_groups(id, number, 0);
         self.unsubscribe(id, number);
     }
@@ -141,7 +147,7 @@ impl Mqtt<'_> {
         }
         if self.connection(id).setup().step == SetupStep::RestartingGroups {
             self.wait(id, Wait::News)?;
-            self.hold_groups(id, |subscription| subscription.is_starting);
+            self.hold_groups(id, |subscription| subscription.is_starting)?;
         }
         if self.connection(id).setup().step == SetupStep::HoldingGroups {
             self.wait(id, Wait::News)?;

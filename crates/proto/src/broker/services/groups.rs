@@ -48,7 +48,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claimed_lane::ClaimedLane;
 use multibeam_wire::{ErrorCode, Position, SubscriptionId};
-use names::{checked_lanes, key_of, name_of, order_of, progress_topic, right_of};
+use names::{checked_lanes, key_of, name_of, order_of, progress_filter, progress_topic, right_of};
 use other_shards::OtherShards;
 use progress::{HeldProgress, Progress};
 use serde::{Deserialize, Serialize};
@@ -85,13 +85,15 @@ const HAND_OVER_EACH: Duration = Duration::from_millis(20);
 /// The common prefix of a group's topics, built from its name, its topic or filter, and its order.
 type GroupKey = SmolStr;
 
-/// For how long a member needs the progress of its group.
+/// How a member has joined its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Lifetime {
-    /// Until the progress expires, also after the member has left.
-    UntilExpiry,
-    /// As long as the member has a hold on the group. Without any holds, the next such member may [`Restart`] the group.
-    WhileHeld,
+pub(crate) enum MemberKind {
+    /// The progress is kept until it expires, also after the member has left.
+    Native,
+    /// Through a shared subscription, which has a hold on the group. Without any holds, the next such member may [`Restart`] the group.
+    Shared,
+    /// The same for the topic `a` of the filter `a/#`. It has another group than a shared subscription to `a`.
+    SharedParent,
 }
 
 #[derive(Debug)]
@@ -129,8 +131,8 @@ struct Group {
     /// The lanes that the group is known to have had, and the watch that still reads them from its progress.
     lanes: BTreeSet<LaneId>,
     lanes_watch: Option<SubscriptionId>,
-    /// It has had a member with [`Lifetime::UntilExpiry`] on this shard.
-    is_lasting: bool,
+    /// It has had a native member on this shard.
+    has_native_member: bool,
     /// Whether a member is known to have read a lane.
     has_begun: bool,
     /// For a new group: where each partition ended when its first lane started on this shard.
@@ -191,7 +193,7 @@ impl Groups {
         topics: &mut ServiceTopics,
     ) {
         let watch = topics.watch(self.mailbox, format_smolstr!("{key}.shard.*"), WatchStart::Oldest);
-        let lanes_watch = topics.watch(self.mailbox, format_smolstr!("{key}.cursor.*"), WatchStart::Values);
+        let lanes_watch = topics.watch(self.mailbox, progress_filter(key), WatchStart::Values);
         self.watches.insert(watch, key.clone());
         self.watches.insert(lanes_watch, key.clone());
         let group = Group {
@@ -207,7 +209,7 @@ impl Groups {
             claims: BTreeMap::new(),
             lanes: BTreeSet::new(),
             lanes_watch: Some(lanes_watch),
-            is_lasting: false,
+            has_native_member: false,
             has_begun: false,
             beginnings: BTreeMap::new(),
             due_at: None,
@@ -436,9 +438,9 @@ impl Services<'_> {
         request: RequestNumber,
         name: &str,
         text: &str,
-        (order, lifetime): (GroupOrder, Lifetime),
+        (order, kind): (GroupOrder, MemberKind),
     ) -> Result<(), ErrorCode> {
-        let key = key_of(name, text, order)?;
+        let key = key_of(name, text, order, kind)?;
         let lanes = checked_lanes(&self.turn.config.classes, text, order)?.len();
         self.clients().check_subscribe(connection, subscription, text)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
@@ -465,7 +467,7 @@ impl Services<'_> {
             self.turn.subscription_number(connection, subscription),
             Member { connection, subscription, request },
         );
-        group.is_lasting |= lifetime == Lifetime::UntilExpiry;
+        group.has_native_member |= kind == MemberKind::Native;
         group.assigned = None;
         groups.schedule(&key, now);
         groups.memberships.insert((connection.slot, subscription), key);
@@ -481,8 +483,9 @@ impl Services<'_> {
         subscription: SubscriptionId,
         name: &str,
         text: &str,
+        kind: MemberKind,
     ) -> Result<Restart, ErrorCode> {
-        let key = key_of(name, text, GroupOrder::Unordered)?;
+        let key = key_of(name, text, GroupOrder::Unordered, kind)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         let cursors = self.clients[connection.slot].cursors.with_id(subscription);
         let cursors: BTreeMap<_, _> =

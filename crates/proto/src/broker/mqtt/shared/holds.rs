@@ -3,6 +3,7 @@
 //! A connection owns the holds of its session. When it ends, they expire with the session. If its node leaves the cluster, another node
 //! closes them.
 
+use crate::broker::base::budget::Budget;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
@@ -26,6 +27,9 @@ use std::time::Duration;
 pub(in crate::broker::mqtt) const HOLD_BYTES: usize =
     Records::<ClaimedHold>::CLAIM_BYTES + 2 * size_of::<(Member, Wanted)>() + TOPIC_BYTES_MAX;
 
+/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them while a partition is offline.
+const TAKING: Budget = Budget::lasting(16 * 1024);
+
 /// The pause before a hold that was lost is claimed again.
 const RETRY: Duration = Duration::from_millis(200);
 
@@ -45,7 +49,7 @@ pub(super) struct Hold {
 struct ClaimedHold {
     topic: SmolStr,
     hold: Hold,
-    /// `None` once it is released.
+    /// `None` once it is released, or if it is only claimed to be released with a new time to live.
     member: Option<Member>,
 }
 
@@ -93,6 +97,18 @@ impl Holds {
         for (member, wanted) in &self.wanted {
             let is_claimed = wanted.claim.is_some_and(|claim| self.records.holder(claim).is_some());
             assert!(is_claimed || self.retries.iter().any(|(_, due)| due == member), "a hold has no claim");
+        }
+    }
+
+    /// Whether a user may begin another claim.
+    pub(super) fn has_capacity(&self, payer: Payer) -> bool {
+        TAKING.admits(self.records.taking(payer.user).with(1))
+    }
+
+    /// Lets the time to live of a hold without a connection begin again.
+    pub(super) fn renew(&mut self, payer: Payer, topic: SmolStr, hold: Hold, turn: &mut Turn) {
+        if self.has_capacity(payer) {
+            self.records.claim(|_| ClaimedHold { topic, hold, member: None }, payer, 0, turn);
         }
     }
 
@@ -151,6 +167,9 @@ impl Holds {
         let member = self.records.holder(claim).expect("a claim with news exists").member;
         let wanted = member.and_then(|member| self.wanted.get_mut(&member));
         let result = match news {
+            News::Opened(_) if member.is_none() => {
+                return self.records.close(claim, Urgency::Background, |_| {});
+            }
             News::Opened(_) => Ok(()),
             News::Refused(code) => Err(code),
             News::Wanted => return self.records.verify(claim),
@@ -176,11 +195,10 @@ impl Holds {
 }
 
 impl Hold {
-    /// The hold in a stored value, unless it has ended with the node of its connection.
-    pub(super) fn of_value(body: &[u8], routes: &Routes) -> Option<Self> {
+    /// The hold in a message. That of a node that has left the cluster counts until it is adopted, because the node may come back.
+    pub(super) fn of_value(body: &[u8]) -> Option<Self> {
         let Record { owner, content, .. } = Record::<Self>::decode(body)?;
-        let is_connected = owner.is_some_and(|owner| !routes.has_ended(owner.membership));
-        (is_connected || content.is_kept()).then_some(content)
+        (owner.is_some() || content.is_kept()).then_some(content)
     }
 }
 

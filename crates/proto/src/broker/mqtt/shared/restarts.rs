@@ -1,4 +1,5 @@
-//! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there are none.
+//! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there are none. It also
+//! deletes the holds of sessions that no longer exist.
 
 use super::holds::Hold;
 use crate::broker::base::budget::{Budget, Shares};
@@ -8,7 +9,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
 use crate::broker::services::groups::Restart;
 use crate::broker::services::topics::{
-    Event, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched,
+    Event, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched, ttl_ms,
 };
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -24,14 +25,20 @@ const WRITES: Budget = Budget::lasting(4096);
 /// The pause before a group is read again, after another writer has come first.
 const RETRY: Duration = Duration::from_millis(20);
 
+/// A marker is only needed until its own task has read it.
+const MARKER_TTL: Duration = Duration::from_mins(1);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TaskId(u64);
 
-/// What a task reads. The progress comes first, so a member whose hold is stored after the second read makes the writes fail.
+/// What a task reads, in this order.
 #[derive(Clone, Copy, Debug)]
 enum Reading {
     Progress,
+    /// The holds that were stored when the read began. These may be outdated, and one that is replaced meanwhile may be left out.
     Holds,
+    /// The later holds, up to a message with this body that the task has published among them. It has then seen all earlier holds.
+    UpToMarker([u8; 8]),
 }
 
 /// The restart of one group. It alternates between its reads and a batch of writes, until no write has a conflict.
@@ -43,6 +50,8 @@ struct Task {
     restart: Restart,
     /// A hold with this id is left from an earlier subscription of the same client, and does not count.
     own_hold: u128,
+    /// The last reads have found a hold or a native member.
+    is_held: bool,
     /// The writes without a result.
     writes: usize,
     has_conflict: bool,
@@ -51,6 +60,8 @@ struct Task {
 #[derive(Clone, Copy, Debug)]
 enum Writer {
     Restart(TaskId),
+    /// The marker for this read.
+    Marker(UserId, SubscriptionId),
     Deletion(UserId),
 }
 
@@ -84,6 +95,20 @@ impl Restarts {
         Wake::at(self.retries.front().map(|(at, _)| *at))
     }
 
+    pub(in crate::broker::mqtt) fn invariants(&self) {
+        let of_tasks = self.tasks.values().map(|task| (task.user, 1 + task.restart.lanes()));
+        let of_writes = self.writes.values().filter_map(|writer| match writer {
+            Writer::Restart(_) => None,
+            Writer::Marker(user, _) | Writer::Deletion(user) => Some((*user, 1)),
+        });
+        self.counts.invariants(of_tasks.chain(of_writes));
+        for (id, task) in &self.tasks {
+            let is_reading = self.reads.values().any(|(reader, _)| reader == id);
+            let is_paused = self.retries.iter().any(|(_, due)| due == id);
+            assert!(is_reading || is_paused || task.writes > 0, "a restart waits for nothing");
+        }
+    }
+
     /// Begins a restart. The connection gets one result, which is also a success if the group is held.
     ///
     /// # Errors
@@ -103,7 +128,10 @@ impl Restarts {
         self.last_task += 1;
         let id = TaskId(self.last_task);
         let connection = Some(connection);
-        self.tasks.insert(id, Task { connection, user, restart, own_hold, writes: 0, has_conflict: false });
+        self.tasks.insert(
+            id,
+            Task { connection, user, restart, own_hold, is_held: false, writes: 0, has_conflict: false },
+        );
         self.read(id, Reading::Progress, topics);
         Ok(())
     }
@@ -143,7 +171,7 @@ impl Restarts {
         let work_max = turn.end_of_share();
         while let Some(event) = topics.poll(self.mailbox) {
             match event {
-                Event::Sent { send, result } => self.handle_sent(send, result, turn.now),
+                Event::Sent { send, result } => self.handle_sent(send, result, topics, turn.now),
                 Event::Watched { watch, watched } => self.handle_watched(watch, &watched, topics, turn),
             }
             if turn.work >= work_max {
@@ -159,7 +187,7 @@ impl Restarts {
         }
         let filter = match reading {
             Reading::Progress => task.restart.progress_filter(),
-            Reading::Holds => task.restart.holds_filter(),
+            Reading::Holds | Reading::UpToMarker(_) => task.restart.holds_filter(),
         };
         self.reads.insert(topics.watch(self.mailbox, filter, WatchStart::Values), (id, reading));
     }
@@ -173,29 +201,58 @@ impl Restarts {
     ) {
         let (id, reading) = self.reads[&watch];
         let task = self.tasks.get_mut(&id).expect("a task outlives its read");
-        let is_held = match (watched, reading) {
-            (Watched::Message(body), Reading::Progress) => task.restart.handle_progress(body),
-            (Watched::Message(body), Reading::Holds) => {
-                Hold::of_value(body, turn.routes()).is_some_and(|hold| hold.id != task.own_hold)
-            }
-            (Watched::Current | Watched::Skipped | Watched::Lost | Watched::Interrupted, _) => false,
-        };
         turn.work += work::MATCH;
-        if !is_held && !matches!(watched, Watched::Current) {
-            return;
+        match (watched, reading) {
+            (Watched::Message(body), Reading::Progress) => task.is_held |= task.restart.handle_progress(body),
+            (Watched::Message(body), Reading::Holds | Reading::UpToMarker(_)) => {
+                task.is_held = Hold::of_value(body).is_some_and(|hold| hold.id != task.own_hold);
+                if task.is_held || matches!(reading, Reading::UpToMarker(marker) if *body == marker) {
+                    self.end_read(watch, topics);
+                    self.write(id, topics, turn);
+                }
+            }
+            (Watched::Current, Reading::Progress) => {
+                let is_held = task.is_held;
+                self.end_read(watch, topics);
+                if is_held { self.write(id, topics, turn) } else { self.read(id, Reading::Holds, topics) }
+            }
+            (Watched::Current, Reading::Holds) => self.publish_marker(id, watch, topics, turn),
+            // A hold or the marker may be missing.
+            (_, Reading::UpToMarker(_)) => {
+                self.end_read(watch, topics);
+                self.retries.push_back((turn.now + RETRY, id));
+            }
+            (Watched::Skipped | Watched::Lost | Watched::Interrupted, Reading::Progress | Reading::Holds) => {
+            }
         }
-        self.reads.remove(&watch);
+    }
+
+    fn end_read(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) -> Option<TaskId> {
+        let (id, _) = self.reads.remove(&watch)?;
         topics.unwatch(watch);
-        match reading {
-            _ if is_held => self.finish(id),
-            Reading::Progress => self.read(id, Reading::Holds, topics),
-            Reading::Holds => self.write(id, topics, turn),
-        }
+        Some(id)
+    }
+
+    fn publish_marker(
+        &mut self,
+        id: TaskId,
+        watch: SubscriptionId,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+    ) {
+        let Task { user, restart, own_hold, .. } = &self.tasks[&id];
+        let marker = turn.random.next_u64().to_be_bytes();
+        let properties = Properties { ttl_ms: ttl_ms(MARKER_TTL), user: *user, ..Properties::default() };
+        let message =
+            Message { topic: restart.hold_topic(*own_hold), properties, body: marker.into(), producer: None };
+        self.counts.adjust(*user, 0, 1);
+        self.writes.insert(topics.send(self.mailbox, message), Writer::Marker(*user, watch));
+        self.reads.insert(watch, (id, Reading::UpToMarker(marker)));
     }
 
     fn write(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
-        let writes = task.restart.take_writes(task.user, turn);
+        let writes = task.restart.take_writes(std::mem::take(&mut task.is_held), task.user, turn);
         task.writes = writes.len();
         for write in writes {
             self.writes.insert(topics.send(self.mailbox, write), Writer::Restart(id));
@@ -203,16 +260,24 @@ impl Restarts {
         self.end_round_if_done(id, turn.now);
     }
 
-    fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
+    fn handle_sent(&mut self, send: SendId, result: SendResult, topics: &mut ServiceTopics, now: Time) {
         let id = match self.writes.remove(&send).expect("the write is in progress") {
-            Writer::Restart(id) => id,
+            Writer::Restart(id) => {
+                self.tasks.get_mut(&id).expect("a task outlives its writes").writes -= 1;
+                id
+            }
+            Writer::Marker(user, watch) => {
+                self.counts.adjust(user, 1, 0);
+                // The read may have ended already.
+                let Some(id) = result.err().and_then(|_| self.end_read(watch, topics)) else { return };
+                id
+            }
             Writer::Deletion(user) => return self.counts.adjust(user, 1, 0),
         };
-        let task = self.tasks.get_mut(&id).expect("a task outlives its writes");
-        task.writes -= 1;
+        let task = self.tasks.get_mut(&id).expect("the task exists");
         match result.map_err(|refusal| refusal.code) {
             Ok(_) => {}
-            // A write gets the second error while another write to its topic is not committed yet.
+            // A write is also refused as offline while another write to its topic is not committed yet.
             Err(ErrorCode::ValueChanged | ErrorCode::Offline) => task.has_conflict = true,
             Err(code) => {
                 self.results.extend(task.connection.take().map(|connection| (connection, Err(code))))

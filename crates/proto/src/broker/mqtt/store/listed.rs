@@ -6,7 +6,7 @@ use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::Routes;
 use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
 use crate::broker::mqtt::session::{Cursor, Session, Subscription};
-use crate::broker::mqtt::shared::hold_topics;
+use crate::broker::mqtt::shared::holds_of;
 use crate::broker::services::records::{Holder, Record, eviction_of};
 use crate::class::{PartitionId, SESSION_SUFFIX};
 use crate::time::Time;
@@ -28,6 +28,7 @@ pub(crate) fn list_session(
     }
     let owner = owner.filter(|owner| is_in_use && !routes.has_ended(owner.membership));
     let session = Session::decode(&content.state, true);
+    let holds = holds_of(SessionKey::of_topic(&value.topic)?, &session.subscriptions);
     Some(StoredSessionRow {
         name: content.name,
         id: id.into(),
@@ -37,7 +38,7 @@ pub(crate) fn list_session(
         in_flight: session.in_flight.len(),
         subscriptions: session.subscriptions.iter().map(subscription_row).collect(),
         topic: value.topic.clone(),
-        holds: hold_topics(SessionKey::of_topic(&value.topic)?, &session),
+        holds: holds.into_iter().map(|(topic, _)| topic).collect(),
         eviction: owner.map(|owner| eviction_of(StoredSession::NAME, owner)),
     })
 }

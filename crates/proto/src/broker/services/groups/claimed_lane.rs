@@ -170,10 +170,11 @@ impl ClaimedLane {
         true
     }
 
-    /// Saves the progress if it has moved, has to be renewed, or has to be marked as lasting.
-    fn save_if_due(&mut self, is_lasting: bool, records: &mut Records<HeldProgress>, turn: &mut Turn) {
+    /// Saves the progress if it has moved, has to be renewed, or has to be marked for a native member.
+    fn save_if_due(&mut self, has_native_member: bool, records: &mut Records<HeldProgress>, turn: &mut Turn) {
         let Ownership::Owned(id, _) = self.ownership else { return };
-        let lacks_mark = is_lasting && records.holder(id).is_some_and(|held| !held.progress.is_lasting);
+        let lacks_mark =
+            has_native_member && records.holder(id).is_some_and(|held| !held.progress.has_native_member);
         let is_due = self.progress > self.saving || self.renew_at <= turn.now || lacks_mark;
         if is_due && self.paused_until <= turn.now {
             turn.work += work::MATCH;
@@ -182,7 +183,7 @@ impl ClaimedLane {
             self.renew_at = turn.now + turn.config.group_expiry / RENEWALS;
             records.save(id, self.version, Urgency::Urgent, |held| {
                 held.advance(self.progress);
-                held.progress.is_lasting |= is_lasting;
+                held.progress.has_native_member |= has_native_member;
             });
         }
     }
@@ -240,7 +241,7 @@ impl Services<'_> {
             self.subscriptions().refuse(member.connection, member.subscription, member.request, code);
             return Some(Duration::ZERO);
         }
-        claim.save_if_due(group.is_lasting, &mut groups.records, self.turn);
+        claim.save_if_due(group.has_native_member, &mut groups.records, self.turn);
         let is_owned = matches!(claim.ownership, Ownership::Owned(..));
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
@@ -275,8 +276,12 @@ impl Services<'_> {
         match claim.ownership {
             Ownership::Unclaimed => {
                 self.turn.work += work::SUBSCRIPTION;
-                let progress =
-                    Progress { lane, position: None, text: group.text.clone(), is_lasting: group.is_lasting };
+                let progress = Progress {
+                    lane,
+                    position: None,
+                    text: group.text.clone(),
+                    has_native_member: group.has_native_member,
+                };
                 let held = |_| HeldProgress { group: key.clone(), progress };
                 let patience = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { PATIENCE };
                 claim.ownership =

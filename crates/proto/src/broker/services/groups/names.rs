@@ -1,7 +1,7 @@
 //! The names of the internal topics of a group, and the operations on stored progress that tools need.
 
-use super::GroupKey;
 use super::progress::Progress;
+use super::{GroupKey, MemberKind};
 use crate::broker::base::entry::Entry;
 use crate::broker::services::records::Record;
 use crate::broker::subscription::partitions_of;
@@ -17,7 +17,12 @@ pub(crate) const KEY_PREFIX: &str = "$.group-";
 /// The end of the key of an unordered group. It is not a digit of the hash before it.
 const UNORDERED_SUFFIX: &str = "u";
 
-pub(super) fn key_of(name: &str, text: &str, order: GroupOrder) -> Result<GroupKey, ErrorCode> {
+pub(super) fn key_of(
+    name: &str,
+    text: &str,
+    order: GroupOrder,
+    kind: MemberKind,
+) -> Result<GroupKey, ErrorCode> {
     // The rosters of a group on internal topics would be messages of that group.
     if is_internal(text) {
         return Err(ErrorCode::TopicReserved);
@@ -26,7 +31,10 @@ pub(super) fn key_of(name: &str, text: &str, order: GroupOrder) -> Result<GroupK
         return Err(ErrorCode::GroupInvalid);
     }
     // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
-    let hash = digest(&[text.as_bytes()]);
+    let hash = match kind {
+        MemberKind::Native | MemberKind::Shared => digest(&[text.as_bytes()]),
+        MemberKind::SharedParent => digest(&[text.as_bytes(), b"/#"]),
+    };
     let suffix = if order == GroupOrder::Unordered { UNORDERED_SUFFIX } else { "" };
     Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}{suffix}"))
 }
@@ -62,10 +70,21 @@ pub(super) fn progress_topic(key: &GroupKey, LaneId { partition, lane }: LaneId)
     format_smolstr!("{key}.cursor.{partition}-{index}-{count}-{spread}")
 }
 
-/// The topic of one hold on the unordered group `name`, see [`super::Lifetime::WhileHeld`]. `None` if the group is invalid.
-pub(crate) fn hold_topic(name: &str, text: &str, hold: u128) -> Option<SmolStr> {
-    let key = key_of(name, text, GroupOrder::Unordered).ok()?;
-    Some(format_smolstr!("{key}.hold.{hold:032x}"))
+/// The topic of one hold on the unordered group `name`, see [`MemberKind::Shared`]. `None` if the group is invalid.
+pub(crate) fn hold_topic(name: &str, text: &str, kind: MemberKind, hold: u128) -> Option<SmolStr> {
+    Some(hold_topic_of(&key_of(name, text, GroupOrder::Unordered, kind).ok()?, hold))
+}
+
+pub(super) fn hold_topic_of(key: &GroupKey, hold: u128) -> SmolStr {
+    format_smolstr!("{key}.hold.{hold:032x}")
+}
+
+pub(super) fn holds_filter(key: &GroupKey) -> SmolStr {
+    format_smolstr!("{key}.hold.*")
+}
+
+pub(super) fn progress_filter(key: &GroupKey) -> SmolStr {
+    format_smolstr!("{key}.cursor.*")
 }
 
 /// Whether a topic of a group is that of a hold.
@@ -80,8 +99,13 @@ pub(crate) fn is_hold_topic(topic: &str) -> bool {
 /// If the name, topic or filter is invalid for a group.
 pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
     let mut topics = Vec::new();
-    for order in [GroupOrder::ByKey, GroupOrder::Unordered] {
-        let key = key_of(name, text, order)?;
+    let kinds = [
+        (GroupOrder::ByKey, MemberKind::Native),
+        (GroupOrder::Unordered, MemberKind::Native),
+        (GroupOrder::Unordered, MemberKind::SharedParent),
+    ];
+    for (order, kind) in kinds {
+        let key = key_of(name, text, order, kind)?;
         topics
             .extend(checked_lanes(classes, text, order)?.into_iter().map(|lane| progress_topic(&key, lane)));
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The flags of an encoded progress.
 const HAS_POSITION: u8 = 1;
-const IS_LASTING: u8 = 2;
+const HAS_NATIVE_MEMBER: u8 = 2;
 
 /// Its encoded length depends only on the text, so that a full budget for values does not refuse later progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -23,8 +23,8 @@ pub(super) struct Progress {
     pub(super) position: Option<Position>,
     /// The topic or filter, which `multibeam groups` shows for a group without members.
     pub(super) text: SmolStr,
-    /// The group has had a member with [`super::Lifetime::UntilExpiry`].
-    pub(super) is_lasting: bool,
+    /// The group has had a native member, so a shared subscription must not restart it.
+    pub(super) has_native_member: bool,
 }
 
 /// The progress that a claim of this shard has read or wants to store.
@@ -47,7 +47,8 @@ impl Content for Progress {
         out.extend(self.lane.partition.number().to_be_bytes());
         out.extend(self.lane.lane.to_bytes());
         out.push(
-            (HAS_POSITION * u8::from(self.position.is_some())) | (IS_LASTING * u8::from(self.is_lasting)),
+            (HAS_POSITION * u8::from(self.position.is_some()))
+                | (HAS_NATIVE_MEMBER * u8::from(self.has_native_member)),
         );
         out.extend(generation.0.to_be_bytes());
         out.extend(offset.0.to_be_bytes());
@@ -67,7 +68,7 @@ impl Content for Progress {
                 lane: Lane::from_bytes(*lane),
             },
             position: (flags & HAS_POSITION != 0).then_some(position),
-            is_lasting: flags & IS_LASTING != 0,
+            has_native_member: flags & HAS_NATIVE_MEMBER != 0,
             text: str::from_utf8(text).ok()?.into(),
         })
     }
@@ -110,6 +111,6 @@ impl Holder for HeldProgress {
 
     fn inherit(&mut self, found: Progress, _is_in_use: bool) {
         self.progress.position = found.position;
-        self.progress.is_lasting |= found.is_lasting;
+        self.progress.has_native_member |= found.has_native_member;
     }
 }

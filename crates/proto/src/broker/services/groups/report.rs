@@ -1,6 +1,6 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
-use super::names::{KEY_PREFIX, name_of, order_of};
+use super::names::{KEY_PREFIX, is_hold_topic, name_of, order_of};
 use super::progress::Progress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
@@ -37,9 +37,11 @@ impl Services<'_> {
                 Some((*lane, self.lag_after(&group.text, *lane, claim.progress_of_consumer()?)?))
             }));
         }
+        let mut scanned = 0;
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
         for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
-            let is_wanted = leads(stored_in) && is_listed(&value.topic);
+            scanned += 1;
+            let is_wanted = leads(stored_in) && is_listed(&value.topic) && !is_hold_topic(&value.topic);
             let progress = is_wanted.then(|| Progress::of_record(&value.body)).flatten();
             let Some(Progress { lane, position: Some(position), text, .. }) = progress else { continue };
             let name = GroupName::new(name_of(&value.topic), &text, order_of(&value.topic));
@@ -50,7 +52,7 @@ impl Services<'_> {
         list.ends = led
             .filter_map(|partition| Some((partition, self.partitions.newest(partition, self.turn)?)))
             .collect();
-        self.turn.work += work::MATCH * list.entries() as u64;
+        self.turn.work += work::MATCH * list.entries() as u64 + scanned;
         list
     }
 

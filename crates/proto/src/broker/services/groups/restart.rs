@@ -1,10 +1,10 @@
 //! [`Restart`]: the writes that make an unordered group begin at given positions, whatever progress it had before.
 //!
 //! A shared subscription of MQTT uses this when its first member arrives. Each write is conditional on the version that was read, and only
-//! moves a lane forwards. So it can't disturb a member that has begun to read the lane in the meantime.
+//! moves a lane forwards. So the write fails if a member has begun to read the lane in the meantime.
 
 use super::GroupKey;
-use super::names::progress_topic;
+use super::names::{hold_topic_of, holds_filter, progress_filter, progress_topic};
 use super::progress::Progress;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{Turn, work};
@@ -12,7 +12,7 @@ use crate::broker::services::records::{Record, Tag, Write};
 use crate::broker::services::topics::Message;
 use crate::class::LaneId;
 use multibeam_wire::Position;
-use smol_str::{SmolStr, format_smolstr};
+use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
 #[derive(Debug)]
@@ -41,34 +41,40 @@ impl Restart {
 
     /// The filter for the progress of the group. Its values have to be passed to [`Restart::handle_progress`].
     pub(crate) fn progress_filter(&self) -> SmolStr {
-        format_smolstr!("{}.cursor.*", self.key)
+        progress_filter(&self.key)
     }
 
     pub(crate) fn holds_filter(&self) -> SmolStr {
-        format_smolstr!("{}.hold.*", self.key)
+        holds_filter(&self.key)
     }
 
-    /// Returns whether the progress is lasting, so that the group must not be restarted.
+    pub(crate) fn hold_topic(&self, hold: u128) -> SmolStr {
+        hold_topic_of(&self.key, hold)
+    }
+
+    /// Returns whether the group has had a native member, so that its progress must be kept.
     pub(crate) fn handle_progress(&mut self, body: &[u8]) -> bool {
         let Some(Record { tag, content, .. }) = Record::<Progress>::decode(body) else { return false };
         if let Some(lane) = self.lanes.get_mut(&content.lane) {
             lane.found = Some((tag, content.position));
         }
-        content.is_lasting
+        content.has_native_member
     }
 
     /// The writes for the values that were passed since the last call. If one of them is refused with
-    /// [`multibeam_wire::ErrorCode::ValueChanged`], the values have to be read again.
-    pub(crate) fn take_writes(&mut self, user: UserId, turn: &mut Turn) -> Vec<Message> {
+    /// [`multibeam_wire::ErrorCode::ValueChanged`], the values have to be read again. A group that `is_held` only gets the lanes
+    /// that it lacks.
+    pub(crate) fn take_writes(&mut self, is_held: bool, user: UserId, turn: &mut Turn) -> Vec<Message> {
         let mut writes = Vec::new();
         for (lane, start) in &mut self.lanes {
             let (expected, stored) = start.found.take().unzip();
             let position = Some(start.position);
-            if stored.flatten() >= position {
+            if stored.flatten() >= position || (is_held && stored.is_some()) {
                 continue;
             }
             turn.work += work::FRAME;
-            let content = Progress { lane: *lane, position, text: self.text.clone(), is_lasting: false };
+            let content =
+                Progress { lane: *lane, position, text: self.text.clone(), has_native_member: false };
             let tag = Tag::after(expected, turn.random.next_u64());
             let write =
                 Write { expected, record: Some(Record { tag, owner: None, is_in_use: false, content }) };

@@ -121,7 +121,7 @@ fn model_detects_progress_from_a_former_owner() {
 #[test]
 fn record_has_the_same_length_whatever_its_owner_and_its_position() {
     let lane = LaneId { partition: PartitionId::from_number(7), lane: Lane::from_bytes([3, 24, 1]) };
-    let content = Progress { lane, position: None, text: "job.*".into(), is_lasting: false };
+    let content = Progress { lane, position: None, text: "job.*".into(), has_native_member: false };
     let empty = Record { tag: Tag::after(None, 1), owner: None, is_in_use: false, content };
     let mut full = empty.clone();
     full.content.position = Some(Position::new(u64::MAX, u64::MAX));
