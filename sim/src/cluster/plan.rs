@@ -155,12 +155,11 @@ impl ClusterPlan {
     }
 
     /// Time from the last fault until the cluster has to serve (P12): 10 s, plus what the operator has added to the
-    /// time-out of the consensus. If the operator has voters replaced within that time, the writes for that come first.
+    /// time-out of the consensus. An election, an exclusion and new leaders take about ten writes of the consensus in a row.
     #[must_use]
     pub fn served_within_ms(&self) -> u64 {
         let added_ms = self.consensus_timeout_ms.saturating_sub(Self::single_node().consensus_timeout_ms);
-        let within_ms = 10_000 + added_ms;
-        if self.voter_patience_ms < within_ms { within_ms + self.slack_ms() } else { within_ms }
+        10_000 + added_ms + self.slack_ms()
     }
 
     /// No fault begins earlier, so that the cluster can form.
