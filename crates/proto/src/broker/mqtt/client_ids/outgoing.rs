@@ -29,6 +29,9 @@ const RETRY: Duration = Duration::from_millis(100);
 /// An announcement is late if it is older by this much than one that was stored before it. Clocks usually differ by far less.
 const LATE_MS: u64 = 2000;
 
+/// How far the ids of a shard may be ahead of its clock.
+const AHEAD_MS_MAX: u64 = LATE_MS / 2;
+
 /// The low bits of an [`AnnouncementId`] are random.
 const RANDOM_BITS: u32 = 20;
 
@@ -90,7 +93,9 @@ impl Outgoing {
         turn: &mut Turn,
     ) -> AnnouncementId {
         let id = turn.wall_ms(turn.now) << RANDOM_BITS | turn.random.below(1 << RANDOM_BITS);
-        self.last_id = AnnouncementId(id.max(self.last_id.0 + 1));
+        // Ids grow, unless the clock was set back by much. This shard would otherwise win against all later connections elsewhere.
+        let is_far_ahead = self.last_id.0 > id + (AHEAD_MS_MAX << RANDOM_BITS);
+        self.last_id = AnnouncementId(if is_far_ahead { id } else { id.max(self.last_id.0 + 1) });
         let kind = if client.is_some() { Kind::Connect } else { Kind::Record };
         self.queued.insert(self.last_id, Pending { key, kind, client });
         self.last_id
