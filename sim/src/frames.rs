@@ -93,7 +93,7 @@ impl FrameReader {
     /// message, and PARTS with its SUBSCRIBED.
     #[must_use]
     pub const fn is_between_frames(&self) -> bool {
-        self.bytes.is_empty() && !matches!(self.last.kind, kind::GAP | kind::PARTS)
+        self.bytes.is_empty() && !matches!(self.last.kind, kind::GAP | kind::PARTS | kind::BODY)
     }
 
     /// Adds bytes and calls `on` for each frame that they complete.
