@@ -110,9 +110,14 @@ impl<P: Platform> Operator<P> {
         let node =
             find_node(&self.base.metadata(), name).ok_or_else(|| RemoveError::Unknown(name.to_owned()))?;
         let is_member = || self.base.metadata().members().contains_key(&node);
-        let deadline = self.base.now() + REMOVED_MAX;
-        while (is_member() || self.hears(node)) && self.base.now() < deadline && node != self.base.own().node
-        {
+        let noticed_at = self.base.now() + REMOVED_MAX;
+        // If the node was the controller, its membership only ends after an election.
+        let agreed_at = noticed_at + self.proposer.agreed_max();
+        let is_awaited = || {
+            let now = self.base.now();
+            if self.hears(node) { now < noticed_at } else { is_member() && now < agreed_at }
+        };
+        while is_awaited() && node != self.base.own().node {
             self.base.platform.sleep(RETRY).await;
         }
         if self.hears(node) {
