@@ -93,18 +93,16 @@ pub(crate) fn is_hold_topic(topic: &str) -> bool {
 }
 
 /// The topics whose last values are the progress of the groups `name` on a topic or filter, in either order. Deleting these values deletes
-/// the groups.
+/// the groups. For a filter `a.>`, they include the group that the shared subscription `a/#` has for the topic `a`.
 ///
 /// # Errors
 /// If the name, topic or filter is invalid for a group.
 pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec<SmolStr>, ErrorCode> {
     let mut topics = Vec::new();
-    let kinds = [
-        (GroupOrder::ByKey, MemberKind::Native),
-        (GroupOrder::Unordered, MemberKind::Native),
-        (GroupOrder::Unordered, MemberKind::SharedParent),
-    ];
-    for (order, kind) in kinds {
+    let parent =
+        text.strip_suffix(".>").map(|parent| (parent, GroupOrder::Unordered, MemberKind::SharedParent));
+    let groups = [GroupOrder::ByKey, GroupOrder::Unordered].map(|order| (text, order, MemberKind::Native));
+    for (text, order, kind) in groups.into_iter().chain(parent) {
         let key = key_of(name, text, order, kind)?;
         topics
             .extend(checked_lanes(classes, text, order)?.into_iter().map(|lane| progress_topic(&key, lane)));
