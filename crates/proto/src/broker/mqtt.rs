@@ -310,6 +310,9 @@ impl Mqtt<'_> {
         let mut context = self.broker.service_context();
         store.advance(client_ids, &mut context);
         client_ids.advance(context.topics, context.turn, |slot| context.users.key_of(slot));
+        while let Some(charge) = self.state.store.poll_ended_charge() {
+            self.broker.release_charge(charge);
+        }
         while let Some((id, news)) =
             self.state.store.poll_news().or_else(|| self.state.client_ids.poll_news())
         {
@@ -363,7 +366,8 @@ impl Mqtt<'_> {
         let Connection { ownership, session, .. } = self.connection(id);
         let will_after = if is_expected { WILL_GRACE } else { Duration::ZERO };
         if let Some((claim, ending)) = ownership.end(|| session.encode(), will_after) {
-            self.state.store.close(claim, ending, now);
+            let bytes = ownership.bytes() + ending.state.as_ref().map_or(0, Vec::len);
+            self.state.store.close(claim, ending, || self.broker.keep_charge(id, bytes), now);
         }
     }
 }

@@ -98,6 +98,13 @@ pub(crate) struct Account {
     group_bytes: u32,
 }
 
+/// A charge that outlives the connection that has caused it.
+#[derive(Debug)]
+pub(crate) struct KeptCharge {
+    account: AccountId,
+    bytes: usize,
+}
+
 /// A connection in the account of its user.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Link {
@@ -125,6 +132,8 @@ pub(crate) struct Ledger {
     closing_bytes: usize,
     /// The part of `bytes` for groups, without their members.
     group_bytes: usize,
+    /// The part of `bytes` in [`KeptCharge`]s.
+    kept_bytes: usize,
     /// What is charged for the unacknowledged deliveries of each member of groups.
     members: BTreeMap<ClientSlot, usize>,
     by_bytes: Ranking<AccountId>,
@@ -176,6 +185,7 @@ impl Ledger {
             connections: 0,
             closing_bytes: 0,
             group_bytes: 0,
+            kept_bytes: 0,
             members: BTreeMap::new(),
             by_bytes: Ranking::new(RANKED_BYTES_MIN),
             by_connections: Ranking::new(RANKED_CONNECTIONS_MIN),
@@ -347,6 +357,19 @@ impl Ledger {
         self.adjust(slot, bytes, 0);
     }
 
+    /// Charges the user of a closing connection for bytes that are in use already, and stay so after the connection has gone.
+    pub(crate) fn keep(&mut self, slot: ClientSlot, bytes: usize) -> Option<KeptCharge> {
+        let account = self.account_of(slot)?;
+        self.kept_bytes += bytes;
+        self.book(account, 0, bytes);
+        Some(KeptCharge { account, bytes })
+    }
+
+    pub(crate) fn release_kept(&mut self, KeptCharge { account, bytes }: KeptCharge) {
+        self.kept_bytes -= bytes;
+        self.book(account, bytes, 0);
+    }
+
     /// Raises the charge for what groups remember of their deliveries to a member.
     pub(crate) fn raise_member(&mut self, slot: ClientSlot, bytes: usize) {
         let charged = self.members.entry(slot).or_default();
@@ -469,7 +492,10 @@ impl Ledger {
         let bytes_of = |(_, link): (ClientSlot, &Link)| link.bytes.get() as usize;
         assert_eq!(self.index.len(), self.accounts.len(), "an account is not in the index");
         assert_eq!(self.bytes, accounts().map(|(_, account)| account.bytes).sum::<usize>());
-        assert_eq!(self.bytes, self.links.iter().map(bytes_of).sum::<usize>() + self.group_bytes);
+        assert_eq!(
+            self.bytes,
+            self.links.iter().map(bytes_of).sum::<usize>() + self.group_bytes + self.kept_bytes
+        );
         let closing = self.links.iter().filter(|(slot, link)| link.newer == *slot);
         assert_eq!(self.closing_bytes, closing.map(bytes_of).sum::<usize>());
         for (id, account) in accounts() {

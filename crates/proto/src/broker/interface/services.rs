@@ -2,6 +2,7 @@
 
 use super::Broker;
 use crate::broker::base::identity::UserId;
+use crate::broker::clients::ledger::KeptCharge;
 use crate::broker::services::ServiceContext;
 use crate::broker::services::groups::{MemberKind, Restart};
 use crate::broker::services::records::Payer;
@@ -23,6 +24,15 @@ impl Broker<'_> {
         } else {
             Payer { user: UserId::ANONYMOUS, ..payer }
         }
+    }
+
+    /// Charges the user of a closing connection for state that outlives it. Returns `None` if the connection has no user.
+    pub(crate) fn keep_charge(&mut self, id: ConnectionId, bytes: usize) -> Option<KeptCharge> {
+        self.0.clients.ledger.keep(id.slot, bytes)
+    }
+
+    pub(crate) fn release_charge(&mut self, charge: KeptCharge) {
+        self.0.clients.ledger.release_kept(charge);
     }
 
     /// Counts a new stored session, with its will, against the rate of the client's user.

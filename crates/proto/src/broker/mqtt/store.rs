@@ -19,6 +19,7 @@ use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
+use crate::broker::clients::ledger::KeptCharge;
 use crate::broker::services::ServiceContext;
 use crate::broker::services::records::{self, ClaimId, Holder, Payer, Records, Urgency};
 use crate::broker::services::topics::ServiceTopics;
@@ -26,7 +27,7 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use holder::StoredSession;
 use smol_str::SmolStr;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// A client whose node has failed, or has sent it away, has this long to connect again before its will is published.
@@ -68,12 +69,21 @@ pub(super) struct SessionStore {
     records: Records<StoredSession>,
     /// The times at which the delays of wills end.
     delayed_wills: BTreeSet<(Time, ClaimId)>,
+    /// The charges for the sessions whose connections have ended, and those that have to be released.
+    charges: BTreeMap<ClaimId, KeptCharge>,
+    ended_charges: Vec<KeptCharge>,
     news: VecDeque<(ConnectionId, News)>,
 }
 
 impl SessionStore {
     pub(super) fn new(topics: &mut ServiceTopics) -> Self {
-        Self { records: Records::new(topics), delayed_wills: BTreeSet::new(), news: VecDeque::new() }
+        Self {
+            records: Records::new(topics),
+            delayed_wills: BTreeSet::new(),
+            charges: BTreeMap::new(),
+            ended_charges: Vec::new(),
+            news: VecDeque::new(),
+        }
     }
 
     /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or [`News::Refused`]. Returns `None` if its
@@ -106,11 +116,23 @@ impl SessionStore {
         self.records.save(id, version, urgency, |session| session.set_state(state));
     }
 
-    /// The connection of a session has ended. It gets no further news.
-    pub(super) fn close(&mut self, id: ClaimId, ending: Ending, now: Time) {
+    /// The connection of a session has ended. It gets no further news. `charge` is called if the session goes on.
+    pub(super) fn close(
+        &mut self,
+        id: ClaimId,
+        ending: Ending,
+        charge: impl FnOnce() -> Option<KeptCharge>,
+        now: Time,
+    ) {
+        self.charges.extend(self.records.holder(id).and_then(|_| Some((id, charge()?))));
         self.records.change_holder(id, |session| session.connection = None);
         self.records.close(id, Urgency::Background, |session| session.close(ending, now));
         self.delay_will(id);
+    }
+
+    /// The next charge of a session that is done. It has to be polled after [`SessionStore::advance`].
+    pub(super) fn poll_ended_charge(&mut self) -> Option<KeptCharge> {
+        self.ended_charges.pop()
     }
 
     /// The next news for a connection, which may have gone meanwhile.
@@ -191,6 +213,7 @@ impl SessionStore {
             records::News::Published => return turn.stats.add(Stat::MqttWills, 1),
             records::News::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
             records::News::Done => {
+                self.ended_charges.extend(self.charges.remove(&id));
                 if let Some(at) = self.records.remove(id).will_at {
                     self.delayed_wills.remove(&(at, id));
                 }
