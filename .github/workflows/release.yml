@@ -47,12 +47,33 @@ jobs:
       # The checkout belongs to another user than the one in the container.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: packaging/build archive deb wheel
-      # Both architectures build the source distribution for Python, and a release needs it only once.
+      # Both architectures build the pure wheel and the source distributions, and a release needs them only once.
       - if: runner.arch != 'X64'
-        run: rm "target/packages/multibeam-$(packaging/version).tar.gz"
+        run: rm target/packages/multibeam{,_native}-"$(packaging/version)".tar.gz target/packages/*-none-any.whl
       - uses: actions/upload-artifact@v4
         with:
           name: packages-native-${{ runner.arch }}
+          path: target/packages
+
+  # The compiled extra of the Python SDK, for both architectures in one file. The server itself runs only on Linux.
+  wheel-macos:
+    needs: version
+    runs-on: macos-14
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with: { persist-credentials: false }
+      - uses: actions/setup-python@v5
+        with: { python-version: "3.11" }
+      - run: rustup default 1.95 && rustup target add x86_64-apple-darwin aarch64-apple-darwin
+      - run: pip install --constraint packaging/requirements.txt maturin
+      - run: >-
+          maturin build --locked --release --target universal2-apple-darwin
+          --manifest-path clients/python/native/Cargo.toml --out target/packages
+      - run: pip install ./clients/python target/packages/*.whl && python -I -c 'import multibeam, multibeam_native'
+      - uses: actions/upload-artifact@v4
+        with:
+          name: packages-wheel-macos
           path: target/packages
 
   image:
@@ -89,7 +110,7 @@ jobs:
           path: target/packages
 
   test:
-    needs: [native, image, portable]
+    needs: [native, wheel-macos, image, portable]
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -162,7 +183,7 @@ jobs:
     steps:
       - uses: actions/download-artifact@v4
         with: { name: release }
-      - run: mkdir dist && mv ./*.whl "multibeam-$VERSION.tar.gz" dist
+      - run: mkdir dist && mv ./*.whl multibeam{,_native}-"$VERSION".tar.gz dist
       - uses: pypa/gh-action-pypi-publish@release/v1
         with: { skip-existing: true }
 

@@ -4,6 +4,6 @@ import { follow } from "./reader.mjs";
 follow("docs/guide/setup.md", {}, async (reader) => {
   reader.take("sh", "cargo install --locked --path crates/cli");
   await reader.run("multibeam --version");
-  reader.take("sh", "pip install ./clients/python --requirement examples/requirements.txt");
+  reader.take("sh", "pip install ./clients/python ./clients/python/native --requirement examples/requirements.txt");
   reader.take("sh", "packaging/build npm");
 });

@@ -4,9 +4,8 @@ from . import blocking
 from ._api import HttpApi, Removal
 from ._client import Client
 from ._errors import ApiError, ConnectError, HistoryError, MultibeamError, PublishError, SubscribeError
-from ._native import topic_segment
 from ._streams import Presence, Subscription
-from ._tokens import Token, sign_token
+from ._tokens import Token, sign_token, topic_segment
 from ._values import (
     Event,
     Gap,

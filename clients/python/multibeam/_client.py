@@ -1,5 +1,7 @@
 """The client for asyncio."""
 
+from __future__ import annotations
+
 import asyncio
 import os
 import weakref
@@ -9,7 +11,7 @@ from pathlib import Path
 from typing import Literal, Self
 
 from . import _native
-from ._dispatcher import Dispatcher
+from ._dispatcher import Dispatcher, check_process
 from ._streams import Presence, Subscription
 from ._tokens import Token, as_list
 from ._values import HistoryPage, Receipt, Start, Status, page_of, receipt_of, status_of
@@ -18,7 +20,8 @@ from ._values import HistoryPage, Receipt, Start, Status, page_of, receipt_of, s
 class Client:
     """A client of a Multibeam cluster. It connects in the background, and reconnects until it is closed.
 
-    Use it with `async with`, which waits for the connection and closes the client at the end.
+    Use it with `async with`, which waits for the connection and closes the client at the end. It needs the extra
+    `multibeam[client]`. After a fork, its methods raise RuntimeError in the child.
 
     `servers` is one address or several, each as `host:port` or as a URL with `ws://` or `wss://`. `tls` turns on TLS
     with the system's trusted certificates. `ca_file` turns on TLS with the CA certificates in that PEM file.
@@ -46,9 +49,14 @@ class Client:
             text = "no event loop is running; create the client in a coroutine, or use multibeam.blocking"
             raise RuntimeError(text) from None
         ca_pem = None if ca_file is None else Path(ca_file).read_bytes()
-        self._native = _native.Client(as_list(servers), token, tls, ca_pem, window_bytes, token_timeout)
-        self._dispatcher = Dispatcher(loop, self._native, token_timeout)
+        self._compiled = _native.Client(as_list(servers), token, tls, ca_pem, window_bytes, token_timeout)
+        self._dispatcher = Dispatcher(loop, self._compiled, token_timeout)
         self._members: weakref.WeakSet[Subscription] = weakref.WeakSet()
+
+    @property
+    def _inner(self) -> _native.Client:
+        check_process(self._dispatcher.pid)
+        return self._compiled
 
     async def publish(
         self,
@@ -69,7 +77,7 @@ class Client:
         wait for the receipt, in seconds, including any reconnects. If the call is cancelled, the message may still be
         stored.
         """
-        publishing = self._native.publish(topic, None, _bytes(body), _pairs(headers), last_value, ttl, timeout)
+        publishing = self._inner.publish(topic, None, _bytes(body), _pairs(headers), last_value, ttl, timeout)
         return receipt_of(topic, (await self._dispatcher.run(publishing))[0])
 
     async def publish_each(
@@ -89,7 +97,7 @@ class Client:
         arguments are those of `publish`.
         """
         names = as_list(keys)
-        publishing = self._native.publish(template, names, _bytes(body), _pairs(headers), last_value, ttl, timeout)
+        publishing = self._inner.publish(template, names, _bytes(body), _pairs(headers), last_value, ttl, timeout)
         receipts = await self._dispatcher.run(publishing)
         return [receipt_of(template.replace("*", key), raw) for key, raw in zip(names, receipts)]
 
@@ -115,7 +123,7 @@ class Client:
 
         Raises SubscribeError if the topic is invalid. If the node refuses the subscription, reading it raises instead.
         """
-        stream = self._native.subscribe(topic, _place(start, after), manual_acks, progress, token)
+        stream = self._inner.subscribe(topic, _place(start, after), manual_acks, progress, token)
         return Subscription(self._dispatcher, stream, topic)
 
     def subscribe_group(
@@ -128,7 +136,7 @@ class Client:
 
         The cluster stores the progress of the group. `manual_acks`, `token` and the errors are those of `subscribe`.
         """
-        stream = self._native.subscribe_group(topic, group, unordered, manual_acks, token)
+        stream = self._inner.subscribe_group(topic, group, unordered, manual_acks, token)
         member = Subscription(self._dispatcher, stream, topic)
         self._members.add(member)
         return member
@@ -139,7 +147,7 @@ class Client:
         The topic must match the nodes' setting `presence`. The client, or `token` if it is given, needs the right to
         subscribe to `$presence.TOPIC`.
         """
-        return Presence(self._dispatcher, self._native.presence(topic, token))
+        return Presence(self._dispatcher, self._inner.presence(topic, token))
 
     async def history(
         self,
@@ -159,36 +167,36 @@ class Client:
         Raises HistoryError. The call has no time limit of its own; use `asyncio.timeout`.
         """
         place = None if start is None and after is None else _place(start or "first", after)
-        page = await self._dispatcher.run(self._native.history(topic, place, before, limit, token))
+        page = await self._dispatcher.run(self._inner.history(topic, place, before, limit, token))
         return page_of(topic, page)
 
     async def refresh_token(self) -> None:
         """Calls the token function now, so that later requests have the new rights. Raises ConnectError if it fails."""
-        await self._dispatcher.run(self._native.refresh_token())
+        await self._dispatcher.run(self._inner.refresh_token())
 
     async def wait_connected(self) -> None:
         """Waits until the client is connected.
 
         Raises ConnectError after one attempt for each server has failed. The client keeps trying in the background.
         """
-        await self._dispatcher.run(self._native.wait_connected())
+        await self._dispatcher.run(self._inner.wait_connected())
 
     @property
     def status(self) -> Status:
         """The current state of the connection."""
-        return status_of(self._native.status())
+        return status_of(self._inner.status())
 
     async def status_changes(self) -> AsyncIterator[Status]:
         """Yields the current status and then each change, until the client is closed. Brief states may be skipped."""
-        raw = self._native.status()
+        raw = self._inner.status()
         yield status_of(raw)
         while raw["state"] != "closed":
-            raw = await self._dispatcher.run(self._native.status_after(raw["version"]))
+            raw = await self._dispatcher.run(self._inner.status_after(raw["version"]))
             yield status_of(raw)
 
     async def close(self) -> None:
         """Closes the connection. Unfinished publishes fail, and subscriptions end after their queued events."""
-        await self._dispatcher.run(self._native.close())
+        await self._dispatcher.run(self._inner.close())
         await self._dispatcher.ended.wait()
 
     async def __aenter__(self) -> Self:

@@ -1,7 +1,10 @@
 """Dispatcher: reads the mailbox of a native client in the event loop, wakes coroutines and calls token functions."""
 
+from __future__ import annotations
+
 import asyncio
 import logging
+import os
 from collections.abc import Callable
 from typing import Any, TypeVar
 
@@ -14,8 +17,15 @@ T = TypeVar("T")
 log = logging.getLogger("multibeam")
 
 
+def check_process(pid: int) -> None:
+    """A child process has none of the threads of its parent, so a call there would wait for ever."""
+    if os.getpid() != pid:
+        raise RuntimeError("this object was created before a fork; create another one in this process")
+
+
 class Dispatcher:
     def __init__(self, loop: asyncio.AbstractEventLoop, client: _native.Client, token_timeout: float) -> None:
+        self.pid = os.getpid()
         self._loop = loop
         self._client = client
         self._token_timeout = token_timeout
@@ -32,6 +42,7 @@ class Dispatcher:
 
     async def wait(self, key: int, poll: Callable[[int], T | None]) -> T:
         """Polls until there is a result. Nothing is awaited after the last poll, so a cancellation loses none."""
+        check_process(self.pid)
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("the client belongs to another event loop; create one for each loop")
         while (result := poll(key)) is None:

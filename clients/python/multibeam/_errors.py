@@ -1,4 +1,4 @@
-"""Exceptions of the SDK. `src/errors.rs` passes their arguments by position."""
+"""Exceptions of the SDK. `native/src/errors.rs` passes their arguments by position."""
 
 from collections.abc import Sequence
 from typing import Literal
@@ -53,6 +53,8 @@ class PublishError(MultibeamError):
 
 class ApiError(MultibeamError):
     """A request to the HTTP API failed. `status` is the HTTP status, or None if there was no response."""
+
+    _outcome: Literal["not_stored", "unknown"] = "unknown"
 
     def __init__(
         self, text: str, code: str | None = None, retryable: bool = False, status: int | None = None

@@ -1,5 +1,7 @@
 """Streams: subscriptions and presence lists, which are asynchronous iterators."""
 
+from __future__ import annotations
+
 import asyncio
 from abc import ABC, abstractmethod
 from typing import Any, Generic, Self, TypeVar

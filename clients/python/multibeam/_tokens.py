@@ -4,6 +4,7 @@ import base64
 import hmac
 import inspect
 import json
+import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
@@ -12,6 +13,9 @@ Token = str | Callable[[], str | Awaitable[str]]
 
 # A node refuses shorter secrets.
 SECRET_BYTES_MIN = 32
+
+# What has a meaning in a topic name, white space, and control characters.
+_ESCAPED = re.compile(r"\A\$|[.*>~\s\x00-\x1f\x7f-\x9f]")
 
 
 def sign_token(
@@ -55,6 +59,11 @@ def sign_token(
     header = _encode_json({"alg": "HS256", "typ": "JWT", "kid": kid})
     signed = header + "." + _encode_json({**claims, **lists, "limits": dict(limits) if limits else None})
     return signed + "." + _encode(hmac.digest(key, signed.encode(), "sha256"))
+
+
+def topic_segment(text: str | int) -> str:
+    """Turns any text, such as an e-mail address, into the segment of a topic name that `${sub}` stands for."""
+    return _ESCAPED.sub(lambda found: "".join(f"~{byte:02X}" for byte in found[0].encode()), str(text))
 
 
 def as_list(values: Iterable[str]) -> list[str]:

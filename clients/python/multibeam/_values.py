@@ -1,5 +1,7 @@
 """Events and results, and their conversion from the dictionaries of `src/values.rs`."""
 
+from __future__ import annotations
+
 import base64
 import json
 from dataclasses import dataclass, field

@@ -8,8 +8,10 @@ from concurrent.futures import Future
 from datetime import datetime
 from typing import Any, Generic, Literal, Self, TypeVar
 
-from . import _api, _client, _streams
+from . import _api, _streams
 from ._api import Removal
+from ._client import Client as AsyncClient
+from ._dispatcher import check_process
 from ._values import Event, Member, HistoryPage, PresenceEvent, Receipt, Start, Status
 
 __all__ = ["Client", "HttpApi", "Presence", "Subscription", "Token"]
@@ -26,6 +28,7 @@ class _LoopThread:
     """
 
     def __init__(self) -> None:
+        self.pid = os.getpid()
         self._loop = loop = asyncio.new_event_loop()
 
         def run() -> None:
@@ -35,6 +38,11 @@ class _LoopThread:
         threading.Thread(target=run, name="multibeam-loop", daemon=True).start()
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        try:
+            check_process(self.pid)
+        except RuntimeError:
+            coroutine.close()
+            raise
         future: Future[T] = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             return future.result()
@@ -43,7 +51,8 @@ class _LoopThread:
             future.cancel()
 
     def __del__(self) -> None:
-        self._loop.call_soon_threadsafe(self._loop.stop)
+        if os.getpid() == self.pid:
+            self._loop.call_soon_threadsafe(self._loop.stop)
 
 
 def _in_thread(token: Token | None) -> str | Callable[[], Coroutine[Any, Any, str]] | None:
@@ -107,7 +116,11 @@ class Presence(_Stream[PresenceEvent]):
 
 
 class Client:
-    """The blocking version of `multibeam.Client`. Use it with `with`, which waits for the connection."""
+    """The blocking version of `multibeam.Client`. Use it with `with`, which waits for the connection.
+
+    After a fork, the child gets a connection of its own when it first uses the client. It can't use the subscriptions of
+    its parent.
+    """
 
     def __init__(
         self,
@@ -119,8 +132,8 @@ class Client:
         window_bytes: int = 256 * 1024,
         token_timeout: float = 10,
     ) -> None:
-        async def create() -> _client.Client:
-            return _client.Client(
+        async def create() -> AsyncClient:
+            return AsyncClient(
                 servers,
                 token=_in_thread(token),
                 tls=tls,
@@ -129,8 +142,27 @@ class Client:
                 token_timeout=token_timeout,
             )
 
-        self._thread = _LoopThread()
-        self._client = self._thread.run(create())
+        self._create = create
+        # Those of parent processes are kept, because their locks may have been held during the fork.
+        self._connections: dict[int, tuple[_LoopThread, AsyncClient]] = {}
+        self._locks: dict[int, threading.Lock] = {}
+        self._connection()
+
+    def _connection(self) -> tuple[_LoopThread, AsyncClient]:
+        pid = os.getpid()
+        with self._locks.setdefault(pid, threading.Lock()):
+            if pid not in self._connections:
+                thread = _LoopThread()
+                self._connections[pid] = thread, thread.run(self._create())
+            return self._connections[pid]
+
+    @property
+    def _thread(self) -> _LoopThread:
+        return self._connection()[0]
+
+    @property
+    def _client(self) -> AsyncClient:
+        return self._connection()[1]
 
     def publish(
         self,
@@ -250,6 +282,43 @@ class HttpApi:
         timeout: float = 30,
     ) -> None:
         self._api = _api.HttpApi(url, token=token, ca_file=ca_file, timeout=timeout)
+
+    def publish(
+        self,
+        topic: str,
+        body: bytes | str,
+        *,
+        headers: Mapping[str, str] | None = None,
+        last_value: bool = False,
+        ttl: float | None = None,
+        idempotency_key: str | None = None,
+    ) -> Receipt:
+        publishing = self._api.publish(
+            topic, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
+        )
+        return asyncio.run(publishing)
+
+    def publish_each(
+        self,
+        template: str,
+        keys: Iterable[str | int],
+        body: bytes | str,
+        *,
+        headers: Mapping[str, str] | None = None,
+        last_value: bool = False,
+        ttl: float | None = None,
+        idempotency_key: str | None = None,
+    ) -> list[Receipt]:
+        publishing = self._api.publish_each(
+            template, keys, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
+        )
+        return asyncio.run(publishing)
+
+    def get(self, path: str, query: Mapping[str, str | int] | None = None) -> Any:
+        return asyncio.run(self._api.get(path, query))
+
+    def post(self, path: str, fields: Mapping[str, Any]) -> Any:
+        return asyncio.run(self._api.post(path, fields))
 
     def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
         return asyncio.run(self._api.unsubscribe(sub, topic, issued_up_to=issued_up_to))

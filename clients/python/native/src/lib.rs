@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The thread of a client never calls Python, so it cannot disturb an interpreter that exits. An event leaves a subscription only
-//! in a call of `poll`, which does not wait, so a cancelled coroutine loses none. `multibeam/_native.pyi` has the signatures.
+//! in a call of `poll`, which does not wait, so a cancelled coroutine loses none. `../multibeam/_native.pyi` has the signatures.
 
 mod client;
 mod errors;
@@ -19,9 +19,7 @@ mod values;
 mod websocket;
 
 #[pyo3::pymodule]
-mod _native {
-    use pyo3::prelude::*;
-
+mod multibeam_native {
     #[pymodule_export]
     use crate::{
         client::Client,
@@ -29,11 +27,6 @@ mod _native {
         operation::Operation,
         stream::{Ack, Stream},
     };
-
-    #[pyo3::pyfunction]
-    fn topic_segment(text: &Bound<'_, PyAny>) -> PyResult<String> {
-        Ok(multibeam_client::topic_segment(&text.str()?.to_cow()?))
-    }
 }
 
 /// Locks a mutex. A panic has already reached Python as an exception, so poisoning is ignored.

@@ -63,7 +63,7 @@ impl Mailbox {
             return TokenSource::fixed(fixed);
         }
         let mailbox = Arc::clone(self);
-let function = Arc::new(token.unbind());
+        let function = Arc::new(token.unbind());
         TokenSource::from_fn(move || {
             let (reply, answer) = oneshot::channel();
             let request = TokenRequest { function: Arc::clone(&function), reply: Mutex::new(Some(reply)) };
@@ -85,7 +85,7 @@ impl Wake for KeyWaker {
 }
 
 /// Asks Python to call a token function.
-#[pyclass(frozen, module = "multibeam._native")]
+#[pyclass(frozen, module = "multibeam_native")]
 pub(crate) struct TokenRequest {
     function: Arc<Py<PyAny>>,
     reply: Mutex<Option<oneshot::Sender<Result<String, String>>>>,

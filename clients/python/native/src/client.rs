@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 type Token<'py> = Option<Bound<'py, PyAny>>;
 
 /// Each client has a thread of its own. A shared one would be missing in a process that is forked after its first use.
-#[pyclass(frozen, module = "multibeam._native")]
+#[pyclass(frozen, module = "multibeam_native")]
 pub(crate) struct Client {
     client: sdk::Client,
     mailbox: Arc<Mailbox>,
@@ -52,7 +52,7 @@ impl Client {
         let client = runtime.block_on(async { sdk::Client::connect(config, transport) });
         let (alive, dropped) = oneshot::channel();
         let watched = client.clone();
-let outbox = Arc::clone(&mailbox);
+        let outbox = Arc::clone(&mailbox);
         std::thread::Builder::new().name("multibeam".to_owned()).spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
@@ -137,8 +137,9 @@ let outbox = Arc::clone(&mailbox);
         manual_acks: bool,
         token: Token<'_>,
     ) -> PyResult<Stream> {
-        let join = if unordered { sdk::Client::subscribe_unordered_group } else { sdk::Client::subscribe_group };
-let subscription = join(&self.with_token(token), topic, group).map_err(errors::subscribe)?;
+        let join =
+            if unordered { sdk::Client::subscribe_unordered_group } else { sdk::Client::subscribe_group };
+        let subscription = join(&self.with_token(token), topic, group).map_err(errors::subscribe)?;
         Ok(self.stream(subscription, manual_acks))
     }
 

@@ -21,7 +21,7 @@ pub(crate) enum Source {
 /// After the last returned event, and after the acknowledged ones.
 type Cursors = (Option<String>, Option<String>);
 
-#[pyclass(frozen, module = "multibeam._native")]
+#[pyclass(frozen, module = "multibeam_native")]
 pub(crate) struct Stream {
     mailbox: Arc<Mailbox>,
     source: Mutex<Source>,
@@ -103,7 +103,7 @@ impl Source {
 }
 
 /// Acknowledges a message. Dropping it unused is a negative acknowledgement.
-#[pyclass(frozen, module = "multibeam._native")]
+#[pyclass(frozen, module = "multibeam_native")]
 pub(crate) struct Ack(Mutex<Option<Box<sdk::Message>>>);
 
 impl From<sdk::Message> for Ack {

@@ -20,7 +20,7 @@ pub(crate) enum Output {
 
 type BoxedFuture = Pin<Box<dyn Future<Output = PyResult<Output>> + Send>>;
 
-#[pyclass(frozen, module = "multibeam._native")]
+#[pyclass(frozen, module = "multibeam_native")]
 pub(crate) struct Operation {
     mailbox: Arc<Mailbox>,
     future: Mutex<Option<BoxedFuture>>,

@@ -1,0 +1,65 @@
+"""What a back end needs: the HTTP API without compiled code, and clients that survive a fork."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from multibeam import HttpApi, PublishError, blocking, topic_segment
+from nodes import Node
+
+
+async def test_publish_with_the_same_key_is_stored_once(node: Node) -> None:
+    api = HttpApi(node.api)
+    receipts = [await api.publish("open.http.ü", "a", headers={"x": "1:2"}, idempotency_key="k") for _ in range(2)]
+    assert receipts[0] == receipts[1]
+    (event,) = (await api.get("/v1/history", {"topic": "open.http.ü"}))["events"]
+    assert (event["text"], event["headers"], event["position"]) == ("a", {"x": "1:2"}, str(receipts[0].position))
+
+
+def test_publish_errors_tell_what_is_stored(node: Node) -> None:
+    api = blocking.HttpApi(node.api)
+    receipts = api.publish_each("open.each.*", [1, "b"], b"\xff", ttl=60)
+    assert [receipt.topic for receipt in receipts] == ["open.each.1", "open.each.b"]
+    with pytest.raises(PublishError) as error:
+        api.publish("closed.a", "x")
+    assert (error.value.code, error.value.outcome) == ("FORBIDDEN", "not_stored")
+    with pytest.raises(PublishError) as error:
+        api.publish_each("*.a", ["open", "closed"], "x")
+    assert 1 in error.value.failed_indexes and not error.value.retryable
+
+
+def test_topic_segment_escapes_what_a_node_escapes() -> None:
+    assert topic_segment("$a.b$ *>~\x7f\u2003é") == "~24a~2Eb$~20~2A~3E~7E~7F~E2~80~83é"
+
+
+def test_only_the_client_needs_compiled_code(node: Node) -> None:
+    program = f"""
+import sys
+sys.modules["multibeam_native"] = None
+from multibeam import blocking, sign_token
+sign_token("x" * 32, 42)
+blocking.HttpApi({node.api!r}).publish("open.pure", "x")
+print("published")
+blocking.Client({node.address!r})
+"""
+    result = subprocess.run([sys.executable, "-I", "-c", program], capture_output=True, text=True)
+    assert result.stdout == "published\n" and "pip install 'multibeam[client]'" in result.stderr
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_blocking_client_connects_again_after_a_fork(node: Node) -> None:
+    with blocking.Client(node.address) as client:
+        subscription = client.subscribe("open.fork", start="first")
+        if (child := os.fork()) == 0:
+            status = 1
+            try:
+                client.publish("open.fork", "child")
+                with pytest.raises(RuntimeError, match="fork"):
+                    subscription.next()
+                status = 0
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+        client.publish("open.fork", "parent")
+        assert [message.text() for message in client.history("open.fork").messages] == ["child", "parent"]
