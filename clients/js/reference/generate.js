@@ -22,8 +22,8 @@ const out = mkdtempSync(join(tmpdir(), "multibeam-reference-"));
 
 const application = await Application.bootstrapWithPlugins(
   {
-    entryPoints: [path("../src/node.ts")],
-    tsconfig: path("../tsconfig.json"),
+    entryPoints: [path("exports.ts")],
+    tsconfig: path("tsconfig.json"),
     plugin: [path("node_modules/typedoc-plugin-markdown/dist/index.js")],
     out,
     router: "module",
@@ -63,7 +63,10 @@ for (const constructor of project.getReflectionsByKind(ReflectionKind.Constructo
 }
 for (const group of project.groups) group.children.sort((a, b) => a.name.localeCompare(b.name, "en"));
 await application.generateOutputs(project);
-const expected = INTRODUCTION + readFileSync(join(out, "README.md"), "utf8");
+// A cell of a table can't hold a list, so the items of one get a line each.
+const withListsInCells = (row) => row.replaceAll(" - `", "<br>`");
+const expected =
+  INTRODUCTION + readFileSync(join(out, "README.md"), "utf8").replace(/^\|.*/gm, withListsInCells);
 rmSync(out, { recursive: true });
 
 if (process.env.UPDATE_DOCUMENTS) {

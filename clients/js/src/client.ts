@@ -18,6 +18,7 @@ import type { Stream } from "./session/stream.js";
 import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
 import type { Transport } from "./transport.js";
 import type { WebSocketClass } from "./transport/websocket.js";
+import { UnreadWatch } from "./unread.js";
 import { utf8 } from "./wire/bytes.js";
 import { isTokenRefusal } from "./wire/codes.js";
 
@@ -154,6 +155,7 @@ export class Client extends EventTarget {
     this.#owner = {
       session: this.#session,
       driver: this.#driver,
+      unread: new UnreadWatch(this.#session.context),
       readable: ({ id }) => new Promise((resolve) => this.#replaceReader(id, resolve)),
     };
   }
@@ -234,8 +236,8 @@ export class Client extends EventTarget {
    * `presence`, and the client needs the right to subscribe to `$presence.TOPIC`. Throws a `SubscribeError` if the
    * topic is invalid.
    */
-  presence(topic: string, { token, signal }: PresenceOptions = {}): Presence {
-    return new Presence(this.#owner, new Members(this.#session, topic, token), signal);
+  presence(topic: string, options: PresenceOptions = {}): Presence {
+    return new Presence(this.#owner, new Members(this.#session, topic, options.token), options.signal);
   }
 
   /**
@@ -303,11 +305,11 @@ export class Client extends EventTarget {
    * background, unless it was closed because its token was refused. If a node tells the client to retry later, that
    * does not count as a failure.
    */
-  async waitConnected({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
+  async waitConnected(options: { signal?: AbortSignal } = {}): Promise<void> {
     const isConnected = ({ state }: Status) => state === "connected" || state === "stale";
     const status = await this.#until(
       (it) => isConnected(it) || it.failuresInRow >= this.#serverCount,
-      signal,
+      options.signal,
     );
     if (status.state === "closed" && !isTokenRefusal(status.lastError?.number))
       throw new ConnectionError("closed", "client is closed");
@@ -318,8 +320,8 @@ export class Client extends EventTarget {
    * Resolves when the publish queue has capacity for one more message of any size. Await it before each publish if
    * you publish many messages without awaiting their receipts.
    */
-  async waitForCapacity({ signal }: { signal?: AbortSignal } = {}): Promise<void> {
-    await this.#until(() => this.#session.hasCapacity, signal);
+  async waitForCapacity(options: { signal?: AbortSignal } = {}): Promise<void> {
+    await this.#until(() => this.#session.hasCapacity, options.signal);
   }
 
   /**
@@ -394,8 +396,12 @@ export class Client extends EventTarget {
   }
 
   #handleNotice(notice: Notice): void {
-    if (notice.kind === OutputKind.READABLE) return this.#replaceReader(notice.subscription);
+    if (notice.kind === OutputKind.READABLE) {
+      this.#owner.unread.handleReadable();
+      return this.#replaceReader(notice.subscription);
+    }
     if (notice.kind === OutputKind.STATUS) {
+      if (this.#session.isClosed) this.#owner.unread.close();
       this.dispatchEvent(new StatusEvent(notice.status));
     } else if (notice.kind === OutputKind.PUBLISHED) {
       this.#publishes.get(notice.publish)?.(notice.result);

@@ -8,6 +8,7 @@ import type { Position } from "./wire/position.js";
 /**
  * An event of a subscription. The field `type` tells which kind it is. The events of one topic arrive in the order of
  * their positions. `JSON.stringify` gives the same JSON for an event as the HTTP API and `multibeam sub --json`.
+ * `postMessage` and `structuredClone` copy its fields without its methods.
  */
 export type SubscriptionEvent = Message | GapEvent | SubscribedEvent | UnreachableEvent;
 

@@ -1,6 +1,7 @@
 // The presence handle.
 
 import type { Member, PresenceEvent } from "./events.js";
+import { Reader } from "./reader.js";
 import type { Members } from "./session/members.js";
 import type { Owner } from "./subscription.js";
 
@@ -12,7 +13,7 @@ export class Presence implements AsyncIterable<PresenceEvent> {
   readonly #owner: Owner;
   readonly #members: Members;
   readonly #signal: AbortSignal | undefined;
-  readonly #events = this.#read();
+  readonly #reader = new Reader(this.#read());
 
   /** Applications call `Client.presence`. */
   constructor(owner: Owner, members: Members, signal: AbortSignal | undefined) {
@@ -29,8 +30,9 @@ export class Presence implements AsyncIterable<PresenceEvent> {
     return [...(this.#members.listed?.values() ?? [])];
   }
 
-  [Symbol.asyncIterator](): AsyncGenerator<PresenceEvent, undefined> {
-    return this.#events;
+  /** Throws a `TypeError` if another loop is reading the events. */
+  [Symbol.asyncIterator](): AsyncIterableIterator<PresenceEvent, undefined> {
+    return this.#reader.iterator();
   }
 
   /** Unsubscribes and ends the iteration. The members stay readable. */

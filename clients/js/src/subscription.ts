@@ -2,9 +2,12 @@
 
 import type { Driver } from "./driver.js";
 import type { SubscriptionEvent } from "./events.js";
+import { withMethods } from "./methods.js";
+import { Reader } from "./reader.js";
 import type { Session } from "./session.js";
 import type { Entry, Inbox } from "./session/inbox.js";
 import type { Stream } from "./session/stream.js";
+import type { UnreadWatch } from "./unread.js";
 
 /** The options for reading a subscription. */
 export interface ReadOptions {
@@ -21,6 +24,7 @@ export interface ReadOptions {
 export interface Owner {
   session: Session;
   driver: Driver;
+  unread: UnreadWatch;
   /** Resolves when the stream has an event, or has ended. */
   readable(stream: Stream): Promise<void>;
 }
@@ -30,14 +34,14 @@ export interface Owner {
  * loop closes the subscription. The loop throws a `SubscribeError` if the node refuses or ends the subscription.
  *
  * Read every subscription that you open. All subscriptions of a client share one receive window, so unread messages
- * in one of them eventually stop the others.
+ * in one of them eventually stop the others. The client then writes a warning to the console.
  */
 export class Subscription implements AsyncIterable<SubscriptionEvent> {
   readonly #owner: Owner;
   readonly #stream: Stream;
   readonly #inbox: Inbox;
   readonly #signal: AbortSignal | undefined;
-  readonly #events = this.#read();
+  readonly #reader = new Reader(this.#read());
 
   /** Applications call `Client.subscribe`. */
   constructor(owner: Owner, stream: Stream, { manualAcks = false, signal }: ReadOptions) {
@@ -46,6 +50,7 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     this.#inbox = stream.inbox!;
     this.#inbox.manualAcks = manualAcks;
     this.#signal = signal;
+    owner.unread.add(stream);
     signal?.addEventListener("abort", this.#leave);
     if (signal?.aborted) this.#leave();
     owner.driver.wake();
@@ -69,8 +74,9 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     return this.#inbox.acked?.toString();
   }
 
-  [Symbol.asyncIterator](): AsyncGenerator<SubscriptionEvent, undefined> {
-    return this.#events;
+  /** Throws a `TypeError` if another loop is reading the events. */
+  [Symbol.asyncIterator](): AsyncIterableIterator<SubscriptionEvent, undefined> {
+    return this.#reader.iterator();
   }
 
   /**
@@ -86,6 +92,7 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
 
   readonly #leave = (): void => {
     this.#signal?.removeEventListener("abort", this.#leave);
+    this.#owner.unread.remove(this.#stream);
     if (this.#isOpen) this.#owner.session.unsubscribe(this.#stream);
     this.#owner.driver.wake();
   };
@@ -96,11 +103,12 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
   }
 
   async *#read(): AsyncGenerator<SubscriptionEvent, undefined> {
-    const { session, driver, readable } = this.#owner;
+    const { session, driver, unread, readable } = this.#owner;
     try {
       for (;;) {
         this.#signal?.throwIfAborted();
         const entry = this.#inbox.next();
+        unread.handleRead(this.#stream);
         driver.wake();
         if (entry) yield this.#eventOf(entry);
         else if (this.#stream.error) throw this.#stream.error;
@@ -122,8 +130,11 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     const { event } = entry;
     if (event.type !== "message") return event;
     const { driver } = this.#owner;
-    return {
-      ...event,
+    const { text, json, toJSON } = event;
+    const methods = {
+      text,
+      json,
+      toJSON,
       ack: () => {
         this.#inbox.ack(entry);
         driver.wake();
@@ -134,5 +145,6 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
         driver.wake();
       },
     };
+    return withMethods({ ...event }, methods);
   }
 }

@@ -52,6 +52,11 @@ export class Inbox {
     return this.#queued.length + this.#unacked.length;
   }
 
+  /** Whether a message waits for the application. */
+  get hasUnread(): boolean {
+    return this.#queued.toArray().some(({ event }) => event.type === "message");
+  }
+
   push(entry: Entry): void {
     this.#queued.push(entry);
   }

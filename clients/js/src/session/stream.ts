@@ -5,6 +5,7 @@
 import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
 import { messageToJSON } from "../json.js";
+import { withMethods } from "../methods.js";
 import type { PartCursor, Replay, Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
@@ -139,7 +140,9 @@ export class Stream {
     // A generation is the time at which it began.
     const historySince = new Date(Math.max(0, ...added.map(({ head }) => Number(head.generation))));
     const toJSON = () => ({ type: "subscribed", topic, history_since: historySince.toISOString() }) as const;
-    const event = { type: "subscribed", topic, parts: reported, historySince, toJSON } as const;
+    const event = withMethods({ type: "subscribed", topic, parts: reported, historySince } as const, {
+      toJSON,
+    });
     this.#push({ event, update: this.received?.clone() });
   }
 
@@ -153,7 +156,7 @@ export class Stream {
     }
     this.#context.stats[this.inbox ? "messages" : "systemDropped"]++;
     this.received?.advance(partition, position);
-    const event = {
+    const fields = {
       type: "message",
       topic,
       partition: nameWithoutLane(partition),
@@ -164,10 +167,12 @@ export class Stream {
       lastValue,
       body,
       attempt: 1,
+    } as const;
+    const event = withMethods(fields, {
       text: () => decoder.decode(body),
       json: () => JSON.parse(decoder.decode(body)),
       toJSON: messageToJSON,
-    } as const;
+    });
     this.#push({ event, update: [partition, position], release });
   }
 

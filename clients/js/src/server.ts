@@ -1,0 +1,60 @@
+// Entry point `multibeam/server`: what only a back end may do.
+
+import { createHmac } from "node:crypto";
+
+export { topicSegment } from "./wire/topic.js";
+
+/** A node refuses shorter secrets. */
+const SECRET_BYTES_MIN = 32;
+
+/** The claims of a token, and how it is signed. */
+export interface SignOptions {
+  /** The time until the token expires, in seconds. Default 3,600. */
+  lifetimeSeconds?: number;
+  /** The topics and filters that the user may publish to. */
+  publish?: readonly string[];
+  /** The topics and filters that the user may subscribe to. */
+  subscribe?: readonly string[];
+  /** The topics and filters that `Client.tokenSubscriptions` yields. */
+  topics?: readonly string[];
+  /** The management rights. */
+  manage?: readonly ("monitor" | "revoke" | "backend" | "admin")[];
+  /** Makes a token for one subscription to this topic or filter, instead of one for a connection. */
+  subscription?: string;
+  /** JSON data that other users see in presence lists. */
+  info?: unknown;
+  /** Limits for this user, in place of those of the node. */
+  limits?: { publishes_per_second?: number; bytes?: number; connections?: number };
+  /** When the token was issued. The default is now. */
+  issuedAt?: Date;
+  /** The claim `iss`. */
+  issuer?: string;
+  /** The claim `aud`. */
+  audience?: string;
+  /** The id of the key. */
+  kid?: string;
+}
+
+/**
+ * Returns a token for the user `sub`, signed with HS256. `secret` is the content of a key file that the nodes use, so
+ * never call this in a browser. Throws a `RangeError` if the secret is too short or is a PEM key. Import it from
+ * `multibeam/server`.
+ */
+export function signToken(secret: string, sub: string | number, options: SignOptions = {}): string {
+  const key = secret.trim();
+  if (Buffer.byteLength(key) < SECRET_BYTES_MIN || key.includes("-----BEGIN")) {
+    throw new RangeError(
+      `the secret must be one line of at least ${SECRET_BYTES_MIN} characters, and not a PEM key`,
+    );
+  }
+  const { lifetimeSeconds = 3600, issuedAt = new Date(), issuer, audience, kid, ...rest } = options;
+  const iat = Math.floor(issuedAt.getTime() / 1000);
+  const exp = iat + Math.floor(lifetimeSeconds);
+  const claims = { ...rest, sub: String(sub), iat, exp, iss: issuer, aud: audience };
+  const signed = `${encode({ alg: "HS256", typ: "JWT", kid })}.${encode(claims)}`;
+  return `${signed}.${createHmac("sha256", key).update(signed).digest("base64url")}`;
+}
+
+function encode(fields: object): string {
+  return Buffer.from(JSON.stringify(fields)).toString("base64url");
+}
