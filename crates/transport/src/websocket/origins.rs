@@ -16,7 +16,7 @@ pub struct Origins(Vec<String>);
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OriginError {
     #[error(
-        "{0:?} is not an origin; expected \"*\", or scheme and host without a path, such as https://app.example.org"
+        "{0:?} is not an origin; expected \"*\", or scheme and host without a path, such as https://app.example.org or https://*.example.org"
     )]
     Malformed(String),
     #[error("{0} origins are listed; the limit is {ORIGINS_MAX}")]
@@ -24,7 +24,7 @@ pub enum OriginError {
 }
 
 impl Origins {
-    /// `origins`: as browsers write them, or `*` for all.
+    /// `origins`: as browsers write them, with `*.` before the host for all its subdomains, or `*` for all.
     ///
     /// # Errors
     /// See [`OriginError`].
@@ -32,7 +32,8 @@ impl Origins {
         if origins.len() > ORIGINS_MAX {
             return Err(OriginError::TooMany(origins.len()));
         }
-        match origins.iter().find(|origin| *origin != "*" && host(origin).is_none()) {
+        let is_valid = |origin: &str| origin == "*" || host(&origin.replacen("://*.", "://", 1)).is_some();
+        match origins.iter().find(|origin| !is_valid(origin)) {
             Some(origin) => Err(OriginError::Malformed(origin.clone())),
             None => Ok(Self(origins)),
         }
@@ -60,16 +61,40 @@ impl Origins {
     /// may, and no other page on the user's machine.
     #[must_use]
     pub fn allow_cookies(&self, origin: &[u8]) -> bool {
-        self.0.iter().any(|allowed| allowed != "*" && allowed.as_bytes().eq_ignore_ascii_case(origin))
+        self.0.iter().any(|allowed| matches(allowed, origin))
     }
 
     #[must_use]
     pub fn allow(&self, origin: &[u8]) -> bool {
         let is_loopback =
             |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        self.0.iter().any(|allowed| allowed == "*" || allowed.as_bytes().eq_ignore_ascii_case(origin))
+        self.0.iter().any(|allowed| allowed == "*" || matches(allowed, origin))
             || str::from_utf8(origin).ok().and_then(host).is_some_and(is_loopback)
     }
+}
+
+/// Whether an origin is the listed one, or a subdomain that the listed pattern stands for.
+fn matches(listed: &str, origin: &[u8]) -> bool {
+    let origin = str::from_utf8(origin).ok().filter(|origin| host(origin).is_some());
+    let Some(((listed_scheme, listed), (scheme, authority))) = parts(listed).zip(origin.and_then(parts))
+    else {
+        return false;
+    };
+    let has_suffix = |suffix: &str| {
+        let start = authority.len().checked_sub(suffix.len()).filter(|start| *start > 0);
+        start.and_then(|start| authority.get(start..)).is_some_and(|end| end.eq_ignore_ascii_case(suffix))
+    };
+    scheme.eq_ignore_ascii_case(listed_scheme)
+        && listed.strip_prefix('*').map_or_else(|| authority.eq_ignore_ascii_case(listed), has_suffix)
+}
+
+/// The scheme and the authority. Browsers leave out the default port of the scheme, so this does too.
+fn parts(origin: &str) -> Option<(&str, &str)> {
+    let (scheme, authority) = origin.split_once("://")?;
+    let default = [("http", ":80"), ("https", ":443")]
+        .into_iter()
+        .find(|(known, _)| known.eq_ignore_ascii_case(scheme));
+    Some((scheme, default.and_then(|(_, port)| authority.strip_suffix(port)).unwrap_or(authority)))
 }
 
 /// The host of `scheme://host[:port]`, an IPv6 address without its brackets.
@@ -116,8 +141,29 @@ mod tests {
     }
 
     #[test]
+    fn pattern_allows_subdomains_and_the_default_port_is_optional() {
+        let origins =
+            Origins::new(["https://*.example.org", "http://app.test:80"].map(str::to_owned).into()).unwrap();
+        for origin in ["https://pr-7.example.org", "https://a.b.EXAMPLE.org", "http://app.test"] {
+            assert!(origins.allow(origin.as_bytes()), "{origin}");
+        }
+        for origin in [
+            "https://example.org",
+            "https://evilexample.org",
+            "http://a.example.org",
+            "https://a.example.org:8443",
+            "https://evil.test/.example.org",
+            "https://app.test",
+        ] {
+            assert!(!origins.allow(origin.as_bytes()), "{origin}");
+        }
+    }
+
+    #[test]
     fn origin_that_no_browser_sends_is_an_error() {
-        for origin in ["app.example.org", "https://app.example.org/", "https://*.example.org", "://a"] {
+        for origin in
+            ["app.example.org", "https://app.example.org/", "https://a*.example.org", "https://*", "://a"]
+        {
             assert_eq!(Origins::new(vec![origin.to_owned()]), Err(OriginError::Malformed(origin.to_owned())));
         }
     }
