@@ -27,16 +27,16 @@ pub struct Claims {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aud: Option<Audience>,
     /// Filters, in which `${sub}` stands for the subject.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Vec::is_empty")]
     pub subscribe: Vec<String>,
     /// Topics and filters that the client is subscribed to when it connects.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Vec::is_empty")]
     pub topics: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Vec::is_empty")]
     pub manage: Vec<Manage>,
-    #[serde(default, skip_serializing_if = "Limits::is_empty")]
+    #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
     /// Makes this the token of one subscription, to this topic or filter. A client cannot connect with such a token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -115,5 +115,28 @@ fn seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> 
 }
 
 fn some_seconds<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    seconds(deserializer).map(Some)
+    Ok(Option::<f64>::deserialize(deserializer)?.map(|seconds| seconds as u64))
+}
+
+/// Go and Jackson write `null` for a list or a map that is not set.
+fn or_empty<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_and_an_empty_array_count_as_absent() {
+        let parse = |more: &str| {
+            serde_json::from_str::<Claims>(&format!(r#"{{"sub": "a", "exp": 1{more}}}"#)).unwrap()
+        };
+        for more in [r#", "publish": null, "manage": null, "limits": null, "nbf": null"#, r#", "limits": []"#]
+        {
+            assert_eq!(parse(more), parse(""));
+        }
+    }
 }

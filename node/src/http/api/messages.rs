@@ -42,12 +42,11 @@ struct Message {
     ttl_ms: Option<NonZeroU64>,
     #[serde(default, deserialize_with = "pairs")]
     headers: Vec<(String, String)>,
-    #[serde(default)]
-    last_value: bool,
+    last_value: Option<bool>,
 }
 
 #[derive(Deserialize)]
-struct Keys(#[serde(deserialize_with = "list")] Vec<String>);
+struct Keys(#[serde(deserialize_with = "keys")] Vec<String>);
 
 /// What a publish has besides its topic and body.
 #[derive(Default)]
@@ -82,8 +81,11 @@ pub(super) fn batch(body: &[u8]) -> Result<Vec<Checked>, Problem> {
                 ));
             }
         };
-        let options =
-            Options { ttl_ms: message.ttl_ms, headers: message.headers, is_last_value: message.last_value };
+        let options = Options {
+            ttl_ms: message.ttl_ms,
+            headers: message.headers,
+            is_last_value: message.last_value.unwrap_or_default(),
+        };
         Ok(options.check(message.topic, message.keys.map(|keys| keys.0), body))
     };
     messages.into_iter().map(check).collect()
@@ -208,6 +210,37 @@ fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Resu
     deserializer.deserialize_seq(List(PhantomData))
 }
 
+/// A key is often the id of a user, which many back ends have as a number.
+fn keys<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    struct Key;
+    impl Visitor<'_> for Key {
+        type Value = String;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            f.write_str("a string or a whole number")
+        }
+
+        fn visit_str<E>(self, text: &str) -> Result<String, E> {
+            Ok(text.to_owned())
+        }
+
+        fn visit_u64<E>(self, number: u64) -> Result<String, E> {
+            Ok(number.to_string())
+        }
+
+        fn visit_i64<E>(self, number: i64) -> Result<String, E> {
+            Ok(number.to_string())
+        }
+    }
+    struct Text(String);
+    impl<'de> Deserialize<'de> for Text {
+        fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            deserializer.deserialize_any(Key).map(Self)
+        }
+    }
+    Ok(list(deserializer)?.into_iter().map(|Text(text)| text).collect())
+}
+
 /// Sorts by name, so that the order in the object does not make a repeated request differ.
 fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, String)>, D::Error> {
     struct Pairs;
@@ -221,8 +254,21 @@ fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, Stri
         fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self::Value, A::Error> {
             collect(|| entries.next_entry())
         }
+
+        /// Go writes `null` for a map that is not set.
+        fn visit_unit<E>(self) -> Result<Self::Value, E> {
+            Ok(Vec::new())
+        }
+
+        /// PHP writes `[]` for an empty map.
+        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+            match items.next_element::<serde::de::IgnoredAny>()? {
+                None => Ok(Vec::new()),
+                Some(_) => Err(serde::de::Error::invalid_type(serde::de::Unexpected::Seq, &self)),
+            }
+        }
     }
-    let mut pairs = deserializer.deserialize_map(Pairs)?;
+    let mut pairs = deserializer.deserialize_any(Pairs)?;
     pairs.sort_unstable();
     Ok(pairs)
 }
@@ -231,6 +277,16 @@ fn pairs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<(String, Stri
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn json_of_other_languages_is_accepted() {
+        for headers in [json!(null), json!([])] {
+            let message = json!({"topic": "user.*.msg", "text": "", "keys": [42, "a"], "headers": headers, "last_value": null});
+            let Checked { topics, message } =
+                batch(json!({ "messages": [message] }).to_string().as_bytes()).unwrap().remove(0);
+            assert!(message.is_ok() && topics == ["user.42.msg", "user.a.msg"]);
+        }
+    }
 
     #[test]
     fn long_topic_is_not_repeated_for_each_key() {
