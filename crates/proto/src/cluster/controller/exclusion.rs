@@ -179,13 +179,13 @@ impl Exclusion {
         listening_since: Time,
         now: Time,
     ) -> Vec<NodeId> {
-        let mut links = self.broken_links(input, is_leaving, now);
-        // If this node has stood still or was cut off, its peers need time to open their links again and to withdraw their reports.
-        if now.since(listening_since) < report_lifetime(input) {
-            links.retain(|(_, to)| *to != input.own.node);
-        }
+        // If this node has just started, has stood still or was cut off, a fault has just ended. Its peers need time to open their links
+        // again and to withdraw their reports.
+        let is_settled = now.since(listening_since) >= report_lifetime(input);
+        let links = self.broken_links(input, is_leaving, now);
         // A controller that is cut off would take all others for the faulty ones, and fence them once it is back.
         if links.is_empty()
+            || !is_settled
             || !input.raft.voters.majority(|voter| input.is_alive(voter, now))
             || resignation.is_under_way(input, now)
         {
