@@ -29,6 +29,7 @@ mod services;
 pub(crate) mod socket;
 mod sweeps;
 
+pub(crate) use crate::broker::clients::ledger::KeptCharge;
 pub(crate) use class_change::ClassChange;
 pub(crate) use publish::Author;
 pub(crate) use publish_order::{Ordered, PublishOrder, Retry};

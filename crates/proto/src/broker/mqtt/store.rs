@@ -19,7 +19,7 @@ use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
-use crate::broker::clients::ledger::KeptCharge;
+use crate::broker::interface::KeptCharge;
 use crate::broker::services::ServiceContext;
 use crate::broker::services::records::{self, ClaimId, Holder, Payer, Records, Urgency};
 use crate::broker::services::topics::ServiceTopics;
