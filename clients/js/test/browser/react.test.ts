@@ -49,10 +49,12 @@ runScenarios("react", 1, {
     await Promise.all([shows("first", "Hello world"), shows("second", "Hello world")]);
     const received = () => page.evaluate(() => globalThis.client!.stats.messages);
     const before = await received();
+    await Promise.all(Array.from({ length: 10 }, () => backend.publish("answer.1", " ")));
     await backend.publish("answer.1", "again");
     await backend.publish("bell", "ring");
     await Promise.all([shows("second", "Hello world again"), shows("rings", "1 rings")]);
-    assert.equal(await received(), before + 2);
+    // With a subscription for each component, the 11 pieces would arrive twice.
+    assert.ok((await received()) - before < 22);
 
     await page.reload();
     await Promise.all([shows("first", "Hello world again"), shows("members", "1 here")]);
