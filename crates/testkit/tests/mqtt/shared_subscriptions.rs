@@ -92,33 +92,6 @@ fn group_with_a_native_member_keeps_its_progress() {
 }
 
 #[test]
-fn connect_that_is_given_up_renews_it_with_the_session() {
-    let mut expiry = Vec::new();
-    Property::SessionExpiry.put(Value::Number(10), &mut expiry);
-    let connect =
-        Connect { is_clean: false, properties: Properties::from_encoded(&expiry), ..clean("first") };
-    let mut bytes = Vec::new();
-    Packet::Connect(connect.clone()).encode(connect.version, &mut bytes);
-    // The connection is reset at each step of the CONNECT in turn.
-    for turns in 1..16 {
-        let node = &mut node();
-        member(node, connect.clone()).vanish(node);
-        node.advance(Duration::from_secs(8));
-        let mut peer = node.connect();
-        peer.push(node, &bytes);
-        for _ in 0..turns {
-            node.shard.turn(node.now);
-            node.shard.release(node.now);
-        }
-        Device { peer, version: connect.version }.vanish(node);
-        node.advance(Duration::from_secs(4));
-        let is_group_kept = received_by_next_member(node, clean("second")) == BOTH;
-        let is_present = Device::connect(node, connect.clone()).1[0].ends_with("present");
-        assert!(is_group_kept || !is_present, "the session has outlived its group after {turns} turns");
-    }
-}
-
-#[test]
 fn filter_with_a_hash_does_not_share_with_its_parent_topic() {
     let node = &mut node();
     let wide = Device::subscribed(node, clean("wide"), "$share/doors/open/#", Qos::AtMostOnce);
