@@ -19,7 +19,7 @@ use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
-use multibeam_proto::store::{self, LogExtents, Read, ReadResult, StoreStatus, Write};
+use multibeam_proto::store::{self, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
 use multibeam_proto::{ClassId, Time};
 use multibeam_wire::link::StoreId;
 use redb::Database;
@@ -195,6 +195,10 @@ impl MessageStore {
         state.set_usage(usage, &self.settings);
         state.next_space_check = now + SPACE_INTERVAL;
         state.checked_bytes = state.metrics.written_bytes;
+        // While publishes are refused there is no write, so only the maintenance can notice that the volume has space again.
+        if state.status.space > Space::Enough {
+            state.next_maintenance = state.next_maintenance.min(state.next_space_check);
+        }
         Ok(())
     }
 }

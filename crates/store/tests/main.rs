@@ -417,6 +417,22 @@ fn full_volume_is_reported_while_reads_go_on() {
 }
 
 #[test]
+fn volume_that_a_write_finds_full_is_checked_again_within_a_second() {
+    let mut node = Node::new(KEEP_ALL);
+    node.settings.flush_interval = Duration::from_secs(60);
+    node.start().unwrap();
+    node.run(1, 1).unwrap();
+    node.store().maintain(node.now).unwrap();
+    node.files[1].set_volume(Some((0, 1 << 30)));
+    node.now = node.now + Duration::from_secs(2);
+    node.store()
+        .write(vec![Write { context: node.context(), changes: Vec::new(), repairs: Vec::new() }])
+        .unwrap();
+    assert_eq!(node.store().status().space, Space::Full);
+    assert!(node.store().next_maintenance() <= Some(node.now + Duration::from_secs(1)));
+}
+
+#[test]
 fn journal_is_flushed_early_on_a_small_volume() {
     let mut node = Node::new(KEEP_ALL);
     node.settings.journal_bytes = 16 << 20;
