@@ -170,3 +170,17 @@ fn client_uses_another_node_if_its_own_answers_no_request() {
     rig.input(&ack);
     assert_eq!(rig.outcome(publish_id), Some(stored()));
 }
+
+#[test]
+fn closed_client_does_not_switch_to_a_replacement_whose_welcome_was_on_its_way() {
+    let mut rig = isolated(two_servers(), &["b:9"]);
+    next_attempt(&mut rig);
+    rig.open_replacement();
+    let welcome = rig.replacement.as_mut().unwrap().welcome();
+    // The driver may read before it notices that the application has closed the client.
+    rig.session.close();
+    rig.session.handle_replacement_bytes(&welcome, rig.now_ms);
+    rig.pump();
+    assert!(rig.closing);
+    assert_eq!(rig.session.stats().redirects, 0);
+}

@@ -87,6 +87,10 @@ impl Session {
         let Some(Redirect { attempt: Attempt::Handshake(connection), .. }) = &mut self.redirect else {
             return;
         };
+        // The next call of `handle_timeout` closes the replacement. After a switch, nothing would.
+        if self.closed {
+            return;
+        }
         connection.handle_bytes(bytes, now_ms, &mut self.state);
         let misses_system = connection.misses_system(&self.state.subscriptions);
         match connection.established() {
