@@ -61,7 +61,8 @@ impl Default for StoreSettings {
             reserve_bytes: 1 << 30,
             topics_max: 4_000_000,
             topics_bytes_max: 1 << 30,
-            cache_bytes: 32 << 20,
+            // A page that is missing here costs a read from the kernel's cache. A larger one mostly keeps copies of written blocks.
+            cache_bytes: 4 << 20,
             journal_bytes: 16 << 20,
             flush_interval: Duration::from_secs(10),
             summary_bytes_min: 256 << 10,
