@@ -398,7 +398,7 @@ impl SocketProtocol for Mqtt<'_> {
         if is_unread && phase == Phase::Open {
             connection.postpone_silence(now);
         }
-        let overdue = connection.deadlines(client).find(|(at, _)| *at <= now);
+        let overdue = connection.deadlines(client).into_iter().flatten().find(|(at, _)| *at <= now);
         match (phase, overdue) {
             (Phase::Ending, _) => return overdue.is_some(),
             (_, Some((_, CloseCode::RequestFailed))) => {

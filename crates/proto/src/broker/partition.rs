@@ -47,7 +47,10 @@ use requests::PendingRequests;
 use snapshot::CatchUp;
 use state::Partition;
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 use table::PartitionTable;
+
+const LOSING_COUNT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The state that [`Partitions`] works on.
 #[derive(Debug)]
@@ -73,6 +76,8 @@ pub(crate) struct PartitionsState {
     catch_up: CatchUp,
     storage: storage::Storage,
     repairs: repair::Repairs,
+    /// See [`PartitionsState::losing_replicas`].
+    next_losing_count: Time,
 }
 
 /// The partitions of a shard, with the owners that they use.
@@ -101,6 +106,7 @@ impl PartitionsState {
             catch_up: CatchUp::default(),
             storage: storage::Storage::default(),
             repairs: repair::Repairs::default(),
+            next_losing_count: Time::default(),
         }
     }
 
@@ -256,8 +262,18 @@ impl PartitionsState {
     }
 
     /// The number of replicas that cannot catch up with the partitions that this shard leads.
-    pub(crate) fn losing_replicas(&self) -> usize {
-        self.replicas().map(|(_, replication)| replication.losing_replicas()).sum()
+    ///
+    /// Counting them visits every partition, which would be the largest cost of a short turn. So while there are none, the result may
+    /// be up to [`LOSING_COUNT_INTERVAL`] old. A replica falls behind only under load, which brings further turns.
+    pub(crate) fn losing_replicas(&mut self, now: Time) -> usize {
+        if now < self.next_losing_count {
+            return 0;
+        }
+        let count = self.replicas().map(|(_, replication)| replication.losing_replicas()).sum();
+        if count == 0 {
+            self.next_losing_count = now + LOSING_COUNT_INTERVAL;
+        }
+        count
     }
 
     pub(crate) const fn publish_bytes(&self) -> usize {

@@ -430,7 +430,7 @@ impl Shard {
 
     /// Updates the statistics of the topic logs. Doing so for each message would cost as much as finding its topic.
     pub fn refresh_stats(&mut self) -> &mut Stats {
-        let Turn { config, setup, stats, .. } = &mut self.turn;
+        let Turn { config, setup, stats, now, .. } = &mut self.turn;
         let evictions = self.logs.evictions();
         let current = [
             (
@@ -447,7 +447,7 @@ impl Shard {
             (Stat::TopicsEvicted, evictions.topics),
             (Stat::EvictedWithTopics, evictions.with_topics),
             (Stat::ValuesMoving, self.services.values_moving() as u64),
-            (Stat::ReplicasFallingBehind, self.partitions.losing_replicas() as u64),
+            (Stat::ReplicasFallingBehind, self.partitions.losing_replicas(*now) as u64),
             (Stat::Messages, self.logs.messages() as u64),
             (Stat::MessageBytes, self.logs.message_bytes() as u64),
             (Stat::Values, self.logs.values.len() as u64),

@@ -63,6 +63,9 @@ impl DiskWindows {
 
     /// Returns the clients that have waited for too long. They have to be resumed, so that their publishes are refused.
     pub(super) fn take_overdue(&mut self, now: Time) -> Vec<ConnectionId> {
+        if self.waiting.is_empty() {
+            return Vec::new();
+        }
         let overdue = self.waiting.extract_if(.., |_, waiting| waiting.until <= now);
         overdue
             .inspect(|(user, _)| _ = self.stuck.insert(*user))

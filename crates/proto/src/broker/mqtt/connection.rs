@@ -269,12 +269,9 @@ impl Connection {
     }
 
     /// The times at which the connection is closed unless something happens, each with its close code.
-    pub(super) fn deadlines(
-        &self,
-        client: ClientView<'_>,
-    ) -> impl Iterator<Item = (Time, CloseCode)> + use<> {
+    pub(super) fn deadlines(&self, client: ClientView<'_>) -> [Option<(Time, CloseCode)>; 4] {
         let only = |(timeout, code)| [Some((self.received_at + timeout, code)), None, None, None];
-        let deadlines = match client.phase() {
+        match client.phase() {
             Phase::Connecting => only(client.handshake_timeout()),
             Phase::Ending => only((client.config().ack_timeout, CloseCode::AckTimeout)),
             // The event loop has a linger deadline.
@@ -294,8 +291,7 @@ impl Connection {
                         .map(|at| (at, CloseCode::AckTimeout)),
                 ]
             }
-        };
-        deadlines.into_iter().flatten()
+        }
     }
 
     pub(super) fn may_deliver(&self, client: ClientView<'_>) -> bool {
@@ -402,7 +398,12 @@ impl SocketState for Connection {
     }
 
     fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
-        let own = self.deadlines(client).map(|(at, _)| at).min();
+        // This runs several times for each message, and `flatten` with `min` compiles to much more code.
+        let own = self
+            .deadlines(client)
+            .map(|deadline| deadline.map(|(at, _)| at))
+            .into_iter()
+            .fold(None, Time::earliest);
         let others = [
             client.token_deadline(),
             client.request_deadline(),
@@ -411,7 +412,7 @@ impl SocketState for Connection {
             // The end of a setup is followed by a check anyway.
             self.extras.as_ref().and_then(|extras| extras.replay_at).filter(|_| self.setup.is_none()),
         ];
-        let others = others.into_iter().flatten().min().filter(|_| client.phase() == Phase::Open);
+        let others = others.into_iter().fold(None, Time::earliest).filter(|_| client.phase() == Phase::Open);
         Time::earliest(own, others)
     }
 
