@@ -9,11 +9,13 @@
 //! - A device gets every acknowledged message, unless it is told of a gap or of the loss of its session.
 //! - At QoS 2 it gets none twice.
 //! - One of the workers gets each acknowledged message, unless one is told of a gap or of the loss of its session.
+//! - After the faults, a shared subscription ends with its last session, so that a later member gets no old command.
 //! - Each idle device gets back in, and the wills of their former connections arrive.
 //! - The will of each sensor arrives once. A device's will never arrives after the device has announced a later connection.
 
 mod idle;
 mod pairs;
+mod shifts;
 mod workers;
 
 use super::Stage;
@@ -95,6 +97,8 @@ struct Ledger {
     missing: usize,
     /// The client id that two connections have at present.
     shared_id: Option<String>,
+    /// What went wrong in the last change of shifts. `None` once one has succeeded after the faults.
+    failed_shift: Option<String>,
 }
 
 /// The part of a session that the client keeps.
@@ -129,9 +133,12 @@ impl Plan {
         let retained = if self.seed.is_multiple_of(5) { 4 } else { 4096 };
         let last = node.classes.len() - 1;
         // With one partition for the sessions, the devices notice when those of the sensors are lost.
-        node.classes.splice(last..last, [class(OWN_PATTERN, 1, 1), class("plant.{device}.*", 2, retained)]);
+        node.classes.splice(
+            last..last,
+            [class(OWN_PATTERN, 1, 1), class("plant.{device}.*", 2, retained), class("commands.*", 1, 64)],
+        );
         // Its clients come in addition to those that the limits were drawn for. Exactly once only holds while producers are remembered.
-        let connections = 4 * (DEVICES.len() + WORKERS.len() + SENSORS + 1) + 2 * self.idle_devices;
+        let connections = 4 * (DEVICES.len() + WORKERS.len() + SENSORS + 2) + 2 * self.idle_devices;
         node.connections_max += connections;
         node.users_bytes_max = 1 << 30;
         node.topics_max = node.topics_max.max(1024);
@@ -154,6 +161,7 @@ pub(super) async fn run(stage: Rc<Stage>) {
     (0..DEVICES.len()).for_each(|index| drop(spawn_local(run.clone().device(index))));
     (0..SENSORS).for_each(|index| drop(spawn_local(run.clone().sensors(index))));
     drop(spawn_local(run.clone().pairs()));
+    drop(spawn_local(run.clone().shifts()));
     for index in 0..WORKERS.len() {
         spawn_local(run.clone().worker(index));
     }
@@ -189,6 +197,8 @@ impl Ledger {
     fn awaited(&self) -> Option<String> {
         if let Some(id) = &self.shared_id {
             return Some(format!("two MQTT connections have the client id {id}"));
+        } else if let Some(failure) = &self.failed_shift {
+            return Some(failure.clone());
         } else if self.missing > 0 {
             return Some(format!("{} idle MQTT devices have not got back in", self.missing));
         } else if self.open > 0 || self.views.iter().any(|view| !view.is_subscribed) {

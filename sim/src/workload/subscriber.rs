@@ -34,6 +34,7 @@ const FOREIGN: &[&str] = &[
     "ledger.",
     "room.",
     "plant.",
+    "commands.",
 ];
 
 /// Deliveries of a message after which it is always acknowledged.
