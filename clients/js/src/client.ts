@@ -39,6 +39,14 @@ export interface PublishOptions {
   lastValue?: boolean;
   /** The time to live in milliseconds, counted from the call. After it, the message is neither sent nor delivered. */
   ttlMs?: number;
+  /**
+   * A text of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated with the same key
+   * and content, by any client of that user or over HTTP, the message is stored only once and has the same receipt.
+   *
+   * The client needs no key for its own retries. Use one if the application repeats a publish, for example after a
+   * reload. Await each such publish before the next one if their order matters.
+   */
+  idempotencyKey?: string;
   /** How long to wait for the receipt, in milliseconds. It overrides the client's option `publishDeadlineMs`. */
   deadlineMs?: number;
   /** Stops waiting and rejects the call. If the message was already sent, it may still be stored. */
@@ -232,6 +240,27 @@ export class Client extends EventTarget {
   }
 
   /**
+   * Returns the cursor after the newest message of a topic or filter. A subscription that begins there gets every
+   * message that is published after this call. Rejects with a `SubscribeError`, as `history` does.
+   *
+   * To give a page a snapshot of some data and then its changes, get the cursor first and read the snapshot afterwards.
+   * The page may then get a change that the snapshot has already, but it misses none.
+   */
+  async currentCursor(
+    topic: string,
+    options: Pick<HistoryOptions, "token" | "signal"> = {},
+  ): Promise<string> {
+    const subscription = this.subscribe(topic, options);
+    for await (const { type } of subscription) {
+      if (type === "subscribed") return subscription.cursor!;
+      throw new SubscribeError("unreachable", `a partition of "${topic}" is unreachable`, {
+        retryable: true,
+      });
+    }
+    throw new SubscribeError("closed", "client is closed");
+  }
+
+  /**
    * Follows the list of users who are subscribed to a topic, on all nodes. The topic must match the nodes' setting
    * `presence`, and the client needs the right to subscribe to `$presence.TOPIC`. Throws a `SubscribeError` if the
    * topic is invalid.
@@ -277,6 +306,9 @@ export class Client extends EventTarget {
   /**
    * Calls the token function now, for example after a login or a change of the user's rights. Later requests have the
    * rights of the new token. The tokens of single subscriptions are renewed too, but this call does not wait for them.
+   *
+   * Later publishes wait for the new token. If it is for another user, the client reconnects, and the unfinished
+   * publishes of the former user fail: with the kind `user_changed` if they were not sent, and else with `unconfirmed`.
    *
    * Rejects with a `ConnectionError` if the function fails. The client then keeps its token, and tries again later.
    */
@@ -343,7 +375,7 @@ export class Client extends EventTarget {
     body: Body,
     options: PublishOptions,
   ): Promise<Receipt[]> {
-    const { headers = {}, lastValue, ttlMs, deadlineMs, signal } = options;
+    const { headers = {}, lastValue, ttlMs, deadlineMs, idempotencyKey, signal } = options;
     // `new Uint8Array` would turn a number into zeros, and an object into an empty message.
     if (typeof body !== "string" && !ArrayBuffer.isView(body)) {
       throw new PublishError(
@@ -354,7 +386,16 @@ export class Client extends EventTarget {
     const bytes = typeof body === "string" ? utf8(body) : copyOf(body);
     const entries = Symbol.iterator in headers ? headers : Object.entries(headers);
     const pairs = Array.from(entries, ([name, value]) => [name, value] as const);
-    const request = { topic, keys, headers: pairs, lastValue, body: bytes, ttlMs, deadlineMs };
+    const request = {
+      topic,
+      keys,
+      headers: pairs,
+      lastValue,
+      body: bytes,
+      ttlMs,
+      deadlineMs,
+      idempotencyKey,
+    };
     const id = this.#session.publish(request, nowMs());
     const abort = () => {
       this.#session.abortPublish(id, signal?.reason);

@@ -43,9 +43,10 @@ export class MultibeamError<Kind extends string = string> extends Error {
  * - `queue_full`: too many publishes are unfinished; await `waitForCapacity` first.
  * - `refused`: the node refused the message, and `code` says why.
  * - `keys`: `publishEach` failed for some keys, and `results` says for which.
- * - `unconfirmed`: the message was sent, but no answer arrived in time.
+ * - `unconfirmed`: the message was sent, but no answer arrived in time, or the user changed before it arrived.
  * - `timed_out`, `expired`, `aborted`, `closed`: the message was not sent before its deadline, the end of its time to
  *   live, its abort signal, or a call of `close`.
+ * - `user_changed`: the message was not sent before another user logged in, or its user logged out.
  */
 export class PublishError extends MultibeamError<
   | "invalid"
@@ -56,6 +57,7 @@ export class PublishError extends MultibeamError<
   | "timed_out"
   | "expired"
   | "aborted"
+  | "user_changed"
   | "closed"
 > {
   override readonly name = "PublishError";

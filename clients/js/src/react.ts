@@ -128,12 +128,13 @@ export function useSubscription(
 ): void {
   const client = useClient();
   const token = useStableToken(options.token);
+  const { noEcho } = options;
   const callbacks = useLatest({ onEvent, onError: options.onError ?? console.error });
   useEffect(() => {
     if (!client || !topic) return;
     const onError = (error: Error) => callbacks.current.onError(error);
-    return listen(client, topic, (event) => callbacks.current.onEvent(event), { token, onError });
-  }, [client, topic, token]);
+    return listen(client, topic, (event) => callbacks.current.onEvent(event), { token, noEcho, onError });
+  }, [client, topic, token, noEcho]);
 }
 
 function useStore<Value>(store: Store<Value> | undefined, initial: Value): Value {

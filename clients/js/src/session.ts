@@ -10,6 +10,7 @@ import { Backoff } from "./session/backoff.js";
 import { Connection, type Ending } from "./session/connection.js";
 import { Context, type Output, OutputKind } from "./session/context.js";
 import { Credentials } from "./session/credentials.js";
+import { Echo } from "./session/echo.js";
 import { History } from "./session/history.js";
 import { Publishes, type PublishRequest } from "./session/publishes.js";
 import { Redirect, type RedirectRequest } from "./session/redirect.js";
@@ -18,6 +19,7 @@ import { Rights } from "./session/rights.js";
 import type { Stream } from "./session/stream.js";
 import { Subscriptions } from "./session/subscriptions.js";
 import { TokenTopics } from "./session/token-topics.js";
+import { User } from "./session/user.js";
 import { CloseCode, GoAwayReason, isTokenRefusal, GOAWAY_REASONS } from "./wire/codes.js";
 
 const CLOSED = "client is closed; create a new one";
@@ -26,6 +28,8 @@ export class Session {
   status: Status = { state: "connecting", failuresInRow: 0 };
   /** The token of the connection. */
   readonly credentials: Credentials;
+  readonly user: User;
+  readonly echo: Echo;
   readonly rights: Rights;
   readonly tokenTopics: TokenTopics;
   readonly context: Context;
@@ -49,6 +53,8 @@ export class Session {
     this.credentials = new Credentials(this.context, config.token, (error) =>
       this.#reportTokenFailure(error),
     );
+    this.user = new User(this.credentials, this.publishes);
+    this.echo = new Echo(random);
     this.rights = new Rights(this.context, this.subscriptions, this.credentials);
     this.tokenTopics = new TokenTopics(this.context, this.subscriptions);
     this.#backoff = new Backoff(this.context);
@@ -83,7 +89,8 @@ export class Session {
   /** Queues a message and returns the id that its `published` output has. Throws a {@link PublishError}. */
   publish(request: PublishRequest, nowMs: number): number {
     if (this.isClosed) throw new PublishError("closed", CLOSED);
-    return this.publishes.add(request, nowMs);
+    this.user.poll();
+    return this.publishes.add(this.echo.mark(request), this.credentials.lastRefresh, nowMs);
   }
 
   /** Ends a publish as its deadline would. */
@@ -114,6 +121,7 @@ export class Session {
 
   unsubscribe(stream: Stream): void {
     this.subscriptions.remove(stream);
+    this.echo.skipping.delete(stream);
   }
 
   /** Asks for a new token for the connection, and for each subscription that has its own. */
@@ -161,6 +169,7 @@ export class Session {
   }
 
   handleConnected(id: number, nowMs: number): void {
+    this.user.poll();
     const connection = this.#find(id);
     if (connection === this.#current) connection?.activate();
     connection?.handleConnected(nowMs);
@@ -184,6 +193,7 @@ export class Session {
 
   /** Handles the deadlines that have passed, and returns what the driver has to do. */
   poll(nowMs: number): Output[] {
+    this.user.poll();
     this.publishes.expire(nowMs);
     this.credentials.poll(nowMs);
     this.rights.poll(nowMs);
@@ -206,8 +216,11 @@ export class Session {
 
   #pollCurrent(current: Connection, nowMs: number): void {
     current.handleTimeout(nowMs);
-    if (current.isAnonymous && this.credentials.token) {
-      current.end(current.error("replaced", "was disconnected to reconnect with a token"), CloseCode.NORMAL);
+    if (current.isOpen && current.login !== this.user.login) {
+      current.end(
+        current.error("replaced", "was disconnected because the user has changed"),
+        CloseCode.NORMAL,
+      );
     }
     if (current.welcome) this.#checkNode(current, nowMs);
     const redirect = this.#redirect;

@@ -53,6 +53,8 @@ export interface MessagesOptions extends StoreOptions {
 export interface ListenOptions extends StoreOptions {
   /** Gets the error if the node refuses or ends the subscription. By default, the error is written to the console. */
   onError?: (error: Error) => void;
+  /** Leaves out the messages of this client; see `ReadOptions.noEcho`. */
+  noEcho?: boolean;
 }
 
 /**
@@ -66,14 +68,18 @@ export function listen(
   onEvent: (event: SubscriptionEvent) => void,
   options: ListenOptions = {},
 ): () => void {
-  const { token, onError = console.error } = options;
-  const source = openSource<SubscriptionEvent | Error>(client, `events ${topic}`, async (emit, signal) => {
-    try {
-      for await (const event of client.subscribe(topic, { token, signal })) emit(event);
-    } catch (error) {
-      if (!signal.aborted) emit(error as Error);
-    }
-  });
+  const { token, noEcho = false, onError = console.error } = options;
+  const source = openSource<SubscriptionEvent | Error>(
+    client,
+    `events ${topic} ${noEcho}`,
+    async (emit, signal) => {
+      try {
+        for await (const event of client.subscribe(topic, { token, noEcho, signal })) emit(event);
+      } catch (error) {
+        if (!signal.aborted) emit(error as Error);
+      }
+    },
+  );
   if (source.latest instanceof Error) onError(source.latest);
   return source.add((value) => (value instanceof Error ? onError(value) : onEvent(value)));
 }

@@ -16,6 +16,14 @@ export interface ReadOptions {
    * asks for the next event.
    */
   manualAcks?: boolean;
+  /**
+   * If true, the subscription leaves out the messages that this client publishes from now on. Those of other clients
+   * still arrive, also if they have the same user.
+   *
+   * To recognize its messages, the client gives them the header `multibeam-origin` with a random id, for as long as it
+   * has such a subscription. A publish with an `idempotencyKey` gets no such header, and is not left out.
+   */
+  noEcho?: boolean;
   /** Closes the subscription. The `for await` loop then throws the reason of the signal. */
   signal?: AbortSignal;
 }
@@ -44,12 +52,13 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
   readonly #reader = new Reader(this.#read());
 
   /** Applications call `Client.subscribe`. */
-  constructor(owner: Owner, stream: Stream, { manualAcks = false, signal }: ReadOptions) {
+  constructor(owner: Owner, stream: Stream, { manualAcks = false, noEcho, signal }: ReadOptions) {
     this.#owner = owner;
     this.#stream = stream;
     this.#inbox = stream.inbox!;
     this.#inbox.manualAcks = manualAcks;
     this.#signal = signal;
+    if (noEcho) owner.session.echo.skipping.add(stream);
     owner.unread.add(stream);
     signal?.addEventListener("abort", this.#leave);
     if (signal?.aborted) this.#leave();
@@ -110,7 +119,8 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
         const entry = this.#inbox.next();
         unread.handleRead(this.#stream);
         driver.wake();
-        if (entry) yield this.#eventOf(entry);
+        if (entry && session.echo.skips(this.#stream, entry.event)) this.#inbox.ack(entry);
+        else if (entry) yield this.#eventOf(entry);
         else if (this.#stream.error) throw this.#stream.error;
         else if (!this.#isOpen || this.#stream.isEnded || session.isClosed) return;
         else await readable(this.#stream);

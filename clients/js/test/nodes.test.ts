@@ -417,3 +417,34 @@ test("node with keys", OPTIONS, async (t) => {
     assert.deepEqual([(await nextMessage(own)).text(), (await nextMessage(added)).text()], ["own", "added"]);
   });
 });
+
+test("publishes of one user with the same idempotency key are stored once", OPTIONS, async (t) => {
+  const node = await serve(t);
+  const [first, second] = [open(t, node.clients), open(t, node.clients)];
+  await first.publish("order.1", "before");
+  const after = await second.currentCursor("order.*");
+  const receipt = await first.publish("order.1", "paid", { idempotencyKey: "k" });
+  assert.deepEqual(await second.publish("order.1", "paid", { idempotencyKey: "k" }), receipt);
+  const request = { method: "POST", body: "paid", headers: { "idempotency-key": "k" } };
+  assert.ok((await fetch(`http://${node.admin}/v1/publish/order.1`, request)).ok);
+  await assert.rejects(first.publish("order.1", "other", { idempotencyKey: "k" }), { code: "NUMBER_REUSED" });
+  const { events } = await first.history("order.*", { after });
+  assert.deepEqual(
+    events.map((event) => event.type === "message" && event.text()),
+    ["paid"],
+  );
+});
+
+test("subscription with noEcho leaves out only the messages of its own client", OPTIONS, async (t) => {
+  const node = await serve(t);
+  const [client, other] = [open(t, node.clients), open(t, node.clients)];
+  const quiet = await subscribed(client, "room", { noEcho: true, manualAcks: true });
+  const all = await subscribed(client, "room");
+  await subscribed(other, "room", { noEcho: true });
+  await client.publish("room", "own");
+  await other.publish("room", "foreign");
+  const message = await nextMessage(quiet);
+  message.ack();
+  assert.deepEqual([message.text(), quiet.ackedCursor], ["foreign", String(message.position)]);
+  assert.equal((await nextMessage(all)).text(), "own");
+});

@@ -112,6 +112,15 @@ class HttpApi:
         is_not_stored = all(result.get("outcome") == "not_stored" for result in results)
         raise PublishError(text, first.get("code"), retryable, "not_stored" if is_not_stored else "unknown", failed)
 
+    async def current_cursor(self, topic: str) -> str:
+        """Returns the cursor after the newest message of a topic or filter.
+
+        A subscription that begins there gets every message that is published after this call. To give a page a snapshot
+        of some data and then its changes, get the cursor first and read the snapshot afterwards.
+        The token needs the right to subscribe to the topic.
+        """
+        return str((await self.get("/v1/cursor", {"topic": topic}))["cursor"])
+
     async def get(self, path: str, query: Mapping[str, str | int] | None = None) -> Any:
         """Sends any GET request, such as `get("/v1/history", {"topic": "a", "last": 50})`, and returns its JSON."""
         return await self._request(f"{path}?{urlencode(query or {})}", None)

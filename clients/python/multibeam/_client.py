@@ -66,6 +66,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         last_value: bool = False,
         ttl: float | None = None,
+        idempotency_key: str | None = None,
         timeout: float = 30,
     ) -> Receipt:
         """Publishes a message, and returns when the cluster has stored it. Raises PublishError.
@@ -76,8 +77,14 @@ class Client:
         `ttl` is the time to live in seconds, after which the message is no longer delivered. `timeout` is how long to
         wait for the receipt, in seconds, including any reconnects. If the call is cancelled, the message may still be
         stored.
+
+        `idempotency_key` is a text of 1 to 255 bytes that identifies this publish among those of the user. If it is
+        repeated with the same key and content, by any client of that user or over HTTP, the message is stored only once.
+        The client needs no key for its own retries.
         """
-        publishing = self._inner.publish(topic, None, _bytes(body), _pairs(headers), last_value, ttl, timeout)
+        publishing = self._inner.publish(
+            topic, None, _bytes(body), _pairs(headers), last_value, ttl, idempotency_key, timeout
+        )
         return receipt_of(topic, (await self._dispatcher.run(publishing))[0])
 
     async def publish_each(
@@ -89,6 +96,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         last_value: bool = False,
         ttl: float | None = None,
+        idempotency_key: str | None = None,
         timeout: float = 30,
     ) -> list[Receipt]:
         """Publishes the same message to 1 to 64 topics. Each key replaces the `*` in a template such as `user.*.msg`.
@@ -97,7 +105,9 @@ class Client:
         arguments are those of `publish`.
         """
         names = as_list(keys)
-        publishing = self._inner.publish(template, names, _bytes(body), _pairs(headers), last_value, ttl, timeout)
+        publishing = self._inner.publish(
+            template, names, _bytes(body), _pairs(headers), last_value, ttl, idempotency_key, timeout
+        )
         receipts = await self._dispatcher.run(publishing)
         return [receipt_of(template.replace("*", key), raw) for key, raw in zip(names, receipts)]
 
@@ -109,6 +119,7 @@ class Client:
         after: str | None = None,
         manual_acks: bool = False,
         progress: bool = False,
+        no_echo: bool = False,
         token: Token | None = None,
     ) -> Subscription:
         """Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`.
@@ -121,9 +132,12 @@ class Client:
         `ack` or `nack` on each message. With `progress`, the subscription also delivers `Progress` events. `token` is a
         token for this subscription alone, which may grant rights that the token of the connection lacks.
 
+        With `no_echo`, the subscription leaves out the messages that this client publishes from now on, except those
+        with an idempotency key. To recognize them, the client gives its messages the header "multibeam-origin".
+
         Raises SubscribeError if the topic is invalid. If the node refuses the subscription, reading it raises instead.
         """
-        stream = self._inner.subscribe(topic, _place(start, after), manual_acks, progress, token)
+        stream = self._inner.subscribe(topic, _place(start, after), manual_acks, progress, no_echo, token)
         return Subscription(self._dispatcher, stream, topic)
 
     def subscribe_group(
@@ -170,8 +184,22 @@ class Client:
         page = await self._dispatcher.run(self._inner.history(topic, place, before, limit, token))
         return page_of(topic, page)
 
+    async def current_cursor(self, topic: str, *, token: Token | None = None) -> str:
+        """Returns the cursor after the newest message of a topic or filter.
+
+        A subscription that begins there gets every message that is published after this call. To give a page a snapshot
+        of some data and then its changes, get the cursor first and read the snapshot afterwards.
+
+        Raises HistoryError. The call has no time limit of its own; use `asyncio.timeout`.
+        """
+        return str(await self._dispatcher.run(self._inner.current_cursor(topic, token)))
+
     async def refresh_token(self) -> None:
-        """Calls the token function now, so that later requests have the new rights. Raises ConnectError if it fails."""
+        """Calls the token function now, so that later requests have the new rights. Raises ConnectError if it fails.
+
+        Later publishes wait for the new token. If it is for another user, the unfinished publishes of the former user
+        fail. Those that were not sent have the code "USER_CHANGED".
+        """
         await self._dispatcher.run(self._inner.refresh_token())
 
     async def wait_connected(self) -> None:

@@ -18,6 +18,7 @@ class Stream(ABC, Generic[T]):
     def __init__(self, dispatcher: Dispatcher, native: _native.Stream) -> None:
         self._dispatcher = dispatcher
         self._native = native
+        self._is_reading = False
 
     async def next(self, timeout: float | None = None) -> T:
         """Waits for the next event, and returns it.
@@ -39,9 +40,15 @@ class Stream(ABC, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
-        # Otherwise a subscription that always has an event would keep all other tasks from running.
-        await asyncio.sleep(0)
-        raw = await self._dispatcher.wait(id(self), self._native.poll)
+        if self._is_reading:
+            raise RuntimeError("another task is reading this subscription; subscribe once for each reader")
+        self._is_reading = True
+        try:
+            # Otherwise a subscription that always has an event would keep all other tasks from running.
+            await asyncio.sleep(0)
+            raw = await self._dispatcher.wait(id(self), self._native.poll)
+        finally:
+            self._is_reading = False
         if raw["kind"] == "end":
             raise StopAsyncIteration
         return self._convert(raw)

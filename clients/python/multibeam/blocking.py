@@ -172,11 +172,19 @@ class Client:
         headers: Mapping[str, str] | None = None,
         last_value: bool = False,
         ttl: float | None = None,
+        idempotency_key: str | None = None,
         timeout: float = 30,
     ) -> Receipt:
-        return self._thread.run(
-            self._client.publish(topic, body, headers=headers, last_value=last_value, ttl=ttl, timeout=timeout)
+        publishing = self._client.publish(
+            topic,
+            body,
+            headers=headers,
+            last_value=last_value,
+            ttl=ttl,
+            idempotency_key=idempotency_key,
+            timeout=timeout,
         )
+        return self._thread.run(publishing)
 
     def publish_each(
         self,
@@ -187,10 +195,18 @@ class Client:
         headers: Mapping[str, str] | None = None,
         last_value: bool = False,
         ttl: float | None = None,
+        idempotency_key: str | None = None,
         timeout: float = 30,
     ) -> list[Receipt]:
         publishing = self._client.publish_each(
-            template, keys, body, headers=headers, last_value=last_value, ttl=ttl, timeout=timeout
+            template,
+            keys,
+            body,
+            headers=headers,
+            last_value=last_value,
+            ttl=ttl,
+            idempotency_key=idempotency_key,
+            timeout=timeout,
         )
         return self._thread.run(publishing)
 
@@ -202,10 +218,17 @@ class Client:
         after: str | None = None,
         manual_acks: bool = False,
         progress: bool = False,
+        no_echo: bool = False,
         token: Token | None = None,
     ) -> Subscription:
         subscription = self._client.subscribe(
-            topic, start=start, after=after, manual_acks=manual_acks, progress=progress, token=_in_thread(token)
+            topic,
+            start=start,
+            after=after,
+            manual_acks=manual_acks,
+            progress=progress,
+            no_echo=no_echo,
+            token=_in_thread(token),
         )
         return Subscription(self._thread, subscription)
 
@@ -239,6 +262,10 @@ class Client:
             topic, limit=limit, before=before, start=start, after=after, token=_in_thread(token)
         )
         return self._thread.run(asyncio.wait_for(page, timeout))
+
+    def current_cursor(self, topic: str, *, token: Token | None = None, timeout: float | None = 30) -> str:
+        """Works like `multibeam.Client.current_cursor`. Raises TimeoutError after `timeout` seconds."""
+        return self._thread.run(asyncio.wait_for(self._client.current_cursor(topic, token=_in_thread(token)), timeout))
 
     def refresh_token(self) -> None:
         self._thread.run(self._client.refresh_token())
@@ -313,6 +340,9 @@ class HttpApi:
             template, keys, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
         )
         return asyncio.run(publishing)
+
+    def current_cursor(self, topic: str) -> str:
+        return asyncio.run(self._api.current_cursor(topic))
 
     def get(self, path: str, query: Mapping[str, str | int] | None = None) -> Any:
         return asyncio.run(self._api.get(path, query))

@@ -70,7 +70,7 @@ def single_node(folder: Path) -> Iterator[Node]:
 def cluster(folder: Path) -> Iterator[dict[str, int]]:
     """Yields the process id of each of three nodes, by its address."""
     with running(folder, "Ctrl-C", "dev", "--base-port", str(free_base_port())) as output:
-        rows = re.findall(r"^node-\d +(\S+) +\S+ +\S+ +(\d+)$", output, re.MULTILINE)
+        rows = re.findall(r"^\S+ +(\S+) +\S+ +(\d+) +node-\d$", output, re.MULTILINE)
         yield {address: int(pid) for address, pid in rows}
 
 

@@ -1,11 +1,12 @@
 """What a back end needs: the HTTP API without compiled code, and clients that survive a fork."""
 
+import asyncio
 import os
 import subprocess
 import sys
 
 import pytest
-from multibeam import HttpApi, PublishError, blocking, topic_segment
+from multibeam import Client, HttpApi, Message, PublishError, blocking, topic_segment
 from nodes import Node
 
 
@@ -63,3 +64,32 @@ def test_blocking_client_connects_again_after_a_fork(node: Node) -> None:
         assert os.waitpid(child, 0)[1] == 0
         client.publish("open.fork", "parent")
         assert [message.text() for message in client.history("open.fork").messages] == ["child", "parent"]
+
+
+async def test_client_and_http_share_idempotency_keys_and_cursors(node: Node) -> None:
+    api = HttpApi(node.api)
+    async with Client(node.address) as client:
+        await client.publish("open.keys", "before")
+        cursors = [await api.current_cursor("open.keys"), await client.current_cursor("open.keys")]
+        receipt = await client.publish("open.keys", "a", idempotency_key="shared")
+        assert await api.publish("open.keys", "a", idempotency_key="shared") == receipt
+        for cursor in cursors:
+            page = await client.history("open.keys", after=cursor)
+            assert [event.body for event in page.events if isinstance(event, Message)] == [b"a"]
+
+
+async def test_subscription_without_echo_gets_only_the_messages_of_others(node: Node) -> None:
+    async with Client(node.address) as client:
+        subscription = client.subscribe("open.echo", no_echo=True)
+        await subscription.next(60)
+        await client.publish("open.echo", "own")
+        await HttpApi(node.api).publish("open.echo", "foreign")
+        event = await subscription.next(60)
+        assert isinstance(event, Message) and event.body == b"foreign"
+
+
+async def test_second_reader_of_a_subscription_gets_an_error(node: Node) -> None:
+    async with Client(node.address) as client:
+        subscription = client.subscribe("open.readers")
+        first, second = await asyncio.gather(subscription.next(60), subscription.next(1), return_exceptions=True)
+        assert not isinstance(first, Exception) and isinstance(second, RuntimeError)

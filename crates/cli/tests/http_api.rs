@@ -342,6 +342,23 @@ fn corrected_batch_with_the_same_key_repeats_no_message() {
 }
 
 #[test]
+fn history_after_the_current_cursor_has_exactly_the_later_messages() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let publish = |topic: &str, text: &str| ask(&node, &format!("/v1/publish/{topic}"), "", &["-d", text]).0;
+    assert_eq!(publish("door.1", "before"), 200);
+    // The second topic has no message yet, and the filter covers several partitions.
+    let cursors = ["door.1", "door.2", "*.1"].map(|topic| {
+        let (_, answer) = ask(&node, &format!("/v1/cursor?topic={topic}"), "", &[]);
+        format!("topic={topic}&after={}", answer["cursor"].as_str().unwrap())
+    });
+    assert_eq!([publish("door.1", "one"), publish("door.2", "two")], [200, 200]);
+    for (query, text) in cursors.iter().zip(["one", "two", "one"]) {
+        assert_eq!(texts(&history(&node, query, "")), [text], "{query}");
+    }
+    assert_eq!(ask(&node, "/v1/cursor?topic=a..b", "", &[]).0, 400);
+}
+
+#[test]
 fn batch_beyond_the_publish_rate_is_refused_as_a_whole() {
     let node = NodeProcess::start(Command::new(PROGRAM), "[limits]\npublishes_per_second = 1\n");
     let body = json!({ "messages": vec![json!({ "topic": "a", "text": "" }); 200] }).to_string();

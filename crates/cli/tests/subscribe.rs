@@ -193,6 +193,7 @@ fn member_waits_for_its_retry_time_and_acknowledges_only_what_it_printed() {
         requests_in_flight_max: 256,
         has_lease: true,
         addresses,
+        user: "",
     });
     let channel = wire::ChannelId(5);
     let from = wire::Position::new(1, 0);

@@ -81,6 +81,10 @@ impl Client {
     /// Gets a new token from the function in [`Config::token`] now, for example after a login or a change of the user's rights. Later
     /// requests have the rights of that token. The tokens of subscriptions are replaced too, but this call does not wait for those.
     ///
+    /// Later publishes wait for the new token. If it is for another user, the client reconnects, and the unfinished publishes of the
+    /// former user end: with [`UserChanged`](crate::PublishError::UserChanged) if they were not sent, and otherwise with
+    /// [`Unknown`](crate::PublishError::Unknown).
+    ///
     /// # Errors
     /// The function has failed. The client keeps the previous token, and calls the function again later.
     pub async fn refresh_token(&self) -> Result<(), ConnectionError> {
@@ -251,6 +255,18 @@ impl Client {
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
         history::read(&self.subscriber(), topic, range, limit).await
+    }
+
+    /// Returns the cursor after the newest message of a topic or filter. A subscription that begins there gets every message that is
+    /// published after this call.
+    ///
+    /// To give a client a snapshot of some data and then its changes, get the cursor first and read the snapshot afterwards. The client
+    /// may then get a change that the snapshot has already, but it misses none.
+    ///
+    /// # Errors
+    /// As for [`Self::history`].
+    pub async fn current_cursor(&self, topic: &str) -> Result<Cursor, HistoryError> {
+        history::current_cursor(&self.subscriber(), topic).await
     }
 
     /// Subscribes to the system messages of the connected node (topics `$notice.>`), from now on. Some nodes send

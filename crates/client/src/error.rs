@@ -12,7 +12,7 @@ pub use keys::KeysError;
 pub use store::CursorStoreError;
 
 use multibeam_wire::limits::GROUP_BYTES_MAX;
-use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX, RECENT_MAX};
+use multibeam_wire::limits::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, RECENT_MAX};
 use multibeam_wire::{ErrorCode, FilterError, HeadersError, Outcome, Refusal, TemplateError, TopicError};
 
 /// Error response of a node to a request.
@@ -125,6 +125,12 @@ pub enum PublishError {
         /// Length of the key in bytes.
         len: usize,
     },
+    /// The idempotency key is empty or too long; nothing was sent.
+    #[error("an idempotency key needs 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes, but this one has {len}")]
+    IdempotencyKey {
+        /// Length of the key in bytes.
+        len: usize,
+    },
     /// Invalid headers; nothing was sent.
     #[error(transparent)]
     Headers(#[from] HeadersError),
@@ -142,8 +148,9 @@ pub enum PublishError {
     /// The message is not stored for every key.
     #[error(transparent)]
     Keys(#[from] KeysError),
-    /// The message was sent, but the answer did not arrive in time. It may or may not be stored.
-    #[error("the publish was sent but not confirmed in time; it may or may not be stored")]
+    /// The message was sent, but the answer did not arrive before the deadline, a change of the user, or the end of the client. It may or
+    /// may not be stored.
+    #[error("the publish was sent but not confirmed; it may or may not be stored")]
     Unknown,
     /// The message could not be sent before the deadline. It is not stored.
     #[error("the publish could not be sent in time; it is not stored")]
@@ -151,6 +158,9 @@ pub enum PublishError {
     /// The time to live was over before the message could be sent. It is not stored.
     #[error("the message expired before it could be sent; it is not stored")]
     Expired,
+    /// The client's user changed before the message was sent. It is not stored.
+    #[error("the user changed before the message could be sent; it is not stored")]
+    UserChanged,
     /// The client was closed before the message was sent. It is not stored.
     #[error("the client is closed; the message was not sent")]
     Closed,
@@ -171,7 +181,7 @@ impl PublishError {
             Self::Refused(refusal) => refusal.code,
             Self::Keys(keys) => keys.results.iter().find_map(|result| result.as_ref().err()?.code),
             Self::Unknown | Self::TimedOut | Self::Expired => Some(ErrorCode::Deadline),
-            Self::Closed => None,
+            Self::IdempotencyKey { .. } | Self::UserChanged | Self::Closed => None,
         }
     }
 
@@ -187,6 +197,8 @@ impl PublishError {
             | Self::BodyTooLong { .. }
             | Self::TimedOut
             | Self::Expired
+            | Self::IdempotencyKey { .. }
+            | Self::UserChanged
             | Self::Closed => true,
             Self::Refused(refusal) => refusal.is_not_stored(),
             Self::Keys(error) => error.is_not_stored(),
@@ -206,6 +218,8 @@ impl PublishError {
             | Self::Headers(_)
             | Self::BodyTooLong { .. }
             | Self::Expired
+            | Self::IdempotencyKey { .. }
+            | Self::UserChanged
             | Self::Closed => false,
             Self::Refused(refusal) => refusal.is_retryable(),
             Self::Keys(error) => error.is_retryable(),

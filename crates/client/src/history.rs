@@ -71,6 +71,18 @@ pub(crate) async fn read(
     Ok(page.finish())
 }
 
+pub(crate) async fn current_cursor(subscriber: &Subscriber, topic: &str) -> Result<Cursor, HistoryError> {
+    let mut subscription = subscriber.open(topic, |session| session.subscribe(topic, Start::New))?;
+    match subscription.next().await {
+        Some(Event::Subscribed { parts }) => {
+            let positions = parts.iter().map(|part| (part.partition, part.from));
+            Cursor::of_positions(!TopicFilter::has_wildcard(topic), positions)
+                .ok_or(HistoryError::Unreachable)
+        }
+        other => Err(error_of(other)),
+    }
+}
+
 /// The next event, or an error if the page waits for a partition that the filter has lost in a change of classes.
 fn poll_event(
     subscription: &Subscription,

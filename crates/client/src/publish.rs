@@ -2,7 +2,7 @@
 
 use crate::error::PublishError;
 use crate::receipt::Receipt;
-use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX, MESSAGE_BYTES_MAX};
+use multibeam_wire::limits::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, MESSAGE_BYTES_MAX};
 use multibeam_wire::{Headers, TopicName, fill_template};
 use std::time::Duration;
 
@@ -24,6 +24,7 @@ pub struct Publish {
     keys: Option<Vec<String>>,
     ttl: Option<Duration>,
     deadline: Option<Duration>,
+    idempotency_key: Option<String>,
     /// Encoded, but not yet checked.
     headers: Vec<u8>,
     is_last_value: bool,
@@ -38,6 +39,7 @@ impl Publish {
             keys: None,
             ttl: None,
             deadline: None,
+            idempotency_key: None,
             headers: Vec::new(),
             is_last_value: false,
             body: body.into(),
@@ -67,6 +69,15 @@ impl Publish {
     /// Sets the time limit for this publish, instead of [`crate::Config::publish_deadline`].
     pub fn deadline(self, deadline: Duration) -> Self {
         Self { deadline: Some(deadline), ..self }
+    }
+
+    /// Sets a key of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated with the same key and content,
+    /// by any client of that user or over HTTP, the message is stored only once and has the same receipt.
+    ///
+    /// The client needs no key for its own retries. Use one if the application repeats a publish, for example after a restart. Wait
+    /// for the result before the next publish if their order matters.
+    pub fn idempotency_key(self, key: impl Into<String>) -> Self {
+        Self { idempotency_key: Some(key.into()), ..self }
     }
 
     /// Adds a header. A message has up to 32, of 4 KiB together, which count against the size limit of the body. Names are
@@ -117,9 +128,13 @@ impl Publish {
         self.deadline
     }
 
+    pub(crate) fn idempotency_key_option(&self) -> Option<&str> {
+        self.idempotency_key.as_deref()
+    }
+
     /// Size in the publish queue.
     pub(crate) fn bytes(&self) -> usize {
-        let keys_bytes: usize = self.keys().iter().map(String::len).sum();
+        let keys_bytes: usize = self.keys().iter().chain(&self.idempotency_key).map(String::len).sum();
         self.topic.len() + keys_bytes + self.headers.len() + self.body.len()
     }
 
@@ -131,6 +146,11 @@ impl Publish {
     /// Checks topic, keys, headers and lengths.
     pub(crate) fn check(&self) -> Result<(), PublishError> {
         self.headers().check()?;
+        if let Some(key) = &self.idempotency_key
+            && !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
+        {
+            return Err(PublishError::IdempotencyKey { len: key.len() });
+        }
         match &self.keys {
             None => TopicName::check(&self.topic)?,
             Some(keys) => {

@@ -20,6 +20,7 @@ mod backoff;
 mod connection;
 mod credentials;
 mod deliveries;
+mod echo;
 mod outputs;
 mod publishes;
 mod queued_event;
@@ -36,6 +37,7 @@ mod subscriptions;
 mod token_topics;
 mod tokens;
 mod unacked;
+mod user;
 
 pub use crate::ids::{AckId, PublishId};
 pub use outputs::{Dial, Flow, NextEvent, Notice, Replacement};
@@ -46,6 +48,7 @@ use crate::status::{ClientStats, State, Status};
 use backoff::Backoff;
 use connection::{Connection, ReconnectHint};
 use credentials::Credentials;
+use echo::Echo;
 use multibeam_random::Random;
 use multibeam_wire::ProducerId;
 use publishes::Publishes;
@@ -56,6 +59,7 @@ use state::SessionState;
 use std::collections::VecDeque;
 use subscriptions::Subscriptions;
 use token_topics::TokenTopics;
+use user::User;
 
 /// Upper limit for the time after which a connection counts as stable and resets the backoff.
 const STABLE_MS_MAX: u64 = 10_000;
@@ -74,6 +78,7 @@ pub struct Session {
     config: Config,
     producer: ProducerId,
     state: SessionState,
+    echo: Echo,
     link: Link,
     backoff: Backoff,
     status: Status,
@@ -109,6 +114,7 @@ impl Session {
                 publishes: Publishes::new(&config),
                 subscriptions: Subscriptions::new(),
                 credentials: Credentials::new(config.token.as_ref(), &config),
+                user: User::default(),
                 rights: Rights::default(),
                 token_topics: TokenTopics::default(),
                 stats: ClientStats::default(),
@@ -116,6 +122,7 @@ impl Session {
                 random,
                 others: Vec::new(),
             },
+            echo: Echo::default(),
             link: Link::Waiting { retry_at_ms: 0 },
             backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
             status: Status::default(),

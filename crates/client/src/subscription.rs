@@ -67,6 +67,17 @@ impl Subscription {
         self
     }
 
+    /// Leaves out the messages that this client and its clones publish from now on. They count as processed. Messages of other clients
+    /// still arrive, also those of the same user.
+    ///
+    /// To recognize its messages, the client gives them the header `multibeam-origin` with a random id, for as long as it has such a
+    /// subscription. A publish with an [idempotency key](crate::Publish::idempotency_key) gets no such header, and is not left out.
+    #[must_use]
+    pub fn without_echo(self) -> Self {
+        self.shared.with(|locked, _| locked.session.skip_own_messages(self.id));
+        self
+    }
+
     /// Also returns [`Event::Progress`], by which an application can tell when the replay of stored messages is complete. The cursors move
     /// with that progress either way.
     #[must_use]

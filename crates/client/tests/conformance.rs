@@ -203,6 +203,9 @@ impl Runner {
         if let Some(deadline) = line.millis("deadline_ms") {
             publish = publish.deadline(deadline);
         }
+        if let Some(key) = line.field("idempotency_key") {
+            publish = publish.idempotency_key(key);
+        }
         publish = line.headers().fold(publish, |publish, (name, value)| publish.header(name, value));
         if line.flag_or("last_value", false) {
             publish = publish.last_value();

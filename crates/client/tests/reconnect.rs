@@ -131,6 +131,7 @@ fn welcome_with_feature_not_offered_ends_connection() {
             requests_in_flight_max: 1,
             has_lease: true,
             addresses: multibeam_wire::Addresses::NONE,
+            user: "",
         }));
         rig.input(&welcome);
         assert_eq!(rig.last_frame(), Some(ClientFrame::Bye(203)), "{claimed:?}");

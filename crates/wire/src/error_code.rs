@@ -75,7 +75,7 @@ error_codes! {
     /// The cursor of a topic was used for a filter, or the reverse. Use a cursor from a subscription to the same topic
     /// or filter.
     CursorMismatch = 14 "CURSOR_MISMATCH",
-    /// The producer already used this sequence number for a different message, so this message was not stored.
+    /// This idempotency key or sequence number was already used for a different message, so this message was not stored.
     NumberReused = 15 "NUMBER_REUSED",
     /// The message was not stored, because a later sequence number of its producer was stored first. Publish it again
     /// with a new sequence number.

@@ -105,7 +105,10 @@ pub const VOTERS_MAX: usize = 7;
 /// split.
 pub const LINK_PART_BYTES_MAX: usize = 65_024;
 
-/// Longest encoding of the fields before the body of a publish without keys: flags, number, topic with its
+/// Longest idempotency key of a publish.
+pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
+/// Longest encoding of the fields before the body of a publish without keys of either kind: flags, number, topic with its
 /// length, generation, time to live, length of the headers.
 const PUBLISH_OVERHEAD_MAX: usize = 1 + 10 + 2 + TOPIC_BYTES_MAX + 10 + 5 + 2;
 
@@ -145,8 +148,9 @@ const _: () = assert!(SUBSCRIBE_MAX <= PAYLOAD_BYTES_MAX);
 const HELLO_MAX: usize = 10 + 10 + 16 + 1 + AGENT_BYTES_MAX + 1 + 20 + 2 + TOKEN_BYTES_MAX;
 const _: () = assert!(HELLO_MAX <= HELLO_BYTES_MAX);
 
-/// Longest WELCOME: features, unit, interval, generation, session, requests, flags, addresses.
-const WELCOME_MAX: usize = 10 + 1 + 5 + 10 + 10 + 5 + 1 + 1 + ADDRESSES_MAX * (2 + ADDRESS_BYTES_MAX);
+/// Longest WELCOME: features, unit, interval, generation, session, requests, flags, addresses, user with its length.
+const WELCOME_MAX: usize =
+    10 + 1 + 5 + 10 + 10 + 5 + 1 + 1 + ADDRESSES_MAX * (2 + ADDRESS_BYTES_MAX) + 2 + SENDER_BYTES_MAX;
 const _: () = assert!(WELCOME_MAX <= PAYLOAD_BYTES_MAX);
 
 /// Longest GOAWAY or REJECT: reason or code, two times, addresses, detail with its length.

@@ -161,6 +161,7 @@ fn limits_match() {
         ("recent messages of a partition (count)", limits::RECENT_MAX as usize),
         ("topic name, filter or template", limits::TOPIC_BYTES_MAX),
         ("key", limits::KEY_BYTES_MAX),
+        ("idempotency key", limits::IDEMPOTENCY_KEY_BYTES_MAX),
         ("keys in a publish (count)", limits::KEYS_MAX),
         ("cursors or parts in one frame (count)", limits::PARTS_MAX),
         ("partitions of a filter (count)", limits::PARTITIONS_MAX),

@@ -220,7 +220,7 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
     let protocol = document("reference/protocol.md").replace([',', ':'], " ");
     for (what, frame_type, direction, payload) in [
         ("field number at byte 1: the payload ends within it", FrameType::Data, ToNode, &b"\x00"[..]),
-        ("field flags at byte 0: unknown value 32", FrameType::Data, ToNode, b"\x21\x01\x01a"),
+        ("field flags at byte 0: unknown value 64", FrameType::Data, ToNode, b"\x41\x01\x01a"),
         ("field topic at byte 2: not UTF-8", FrameType::Data, ToNode, b"\x00\x01\x01\xff\x00"),
         ("field topic at byte 2: the payload ends within it", FrameType::Data, ToNode, b"\x00\x01\x03ab"),
         (

@@ -117,7 +117,13 @@ impl<'a> Bytes<'a> {
                 let names_nodes = welcome.features.has(Features::NODES);
                 let addresses =
                     if names_nodes { self.list(|bytes| bytes.text(ADDRESS_BYTES_MAX)) } else { Vec::new() };
-                return each(&Payload::Welcome(Welcome { addresses: Addresses::new(&addresses), ..welcome }));
+                let user =
+                    if welcome.features.has(Features::TOKEN) { self.text(SENDER_BYTES_MAX) } else { "" };
+                return each(&Payload::Welcome(Welcome {
+                    addresses: Addresses::new(&addresses),
+                    user,
+                    ..welcome
+                }));
             }
             FrameType::Cursors if to_node => return each(&Payload::Cursors(Cursors::new(&self.cursors()))),
             FrameType::Subscribed if !to_node => {
@@ -220,6 +226,8 @@ impl<'a> Bytes<'a> {
         let number = number.min(u64::MAX - (keys.len() as u64).saturating_sub(1));
         let keys = Keys::new(&keys);
         let is_last_value = flags & 16 != 0;
+        let idempotency_key =
+            (flags & 32 != 0).then(|| self.text(multibeam_wire::limits::IDEMPOTENCY_KEY_BYTES_MAX));
         let mut buffer = Vec::new();
         let (headers, body) = self.content(flags & 8 != 0, &mut buffer);
         each(&Payload::Publish(Publish {
@@ -228,6 +236,7 @@ impl<'a> Bytes<'a> {
             keys,
             retry_of,
             ttl_ms,
+            idempotency_key,
             headers,
             is_last_value,
             body,
@@ -302,6 +311,7 @@ impl<'a> Bytes<'a> {
             requests_in_flight_max: self.number_u32(),
             has_lease: self.byte() & 1 != 0,
             addresses: Addresses::NONE,
+            user: "",
         }
     }
 

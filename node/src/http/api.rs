@@ -51,6 +51,7 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
         .route("/v1/publish", post(publish::many))
         .route("/v1/publish/{topic}", post(publish::one))
         .route("/v1/history", get(history::history))
+        .route("/v1/cursor", get(history::current_cursor))
         .route("/v1/purge", post(purge::purge.layer(audited(Manage::Backend))))
         .route("/v1/presence", get(presence::presence))
         .route("/v1/disconnect", post(revoke::disconnect.layer(audited(Manage::Revoke))))

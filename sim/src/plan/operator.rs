@@ -12,7 +12,7 @@ const OPERATOR_PATTERN: &str = "operator.*";
 const RETAINED: u32 = 4_096;
 
 /// Connections that the operator has at one node at the same time, with those that are just closing.
-const CONNECTIONS: usize = 16;
+const CONNECTIONS: usize = 22;
 
 /// One activity of the operator. Each has its own task and its own oracle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -34,6 +34,10 @@ pub enum Duty {
     Rates,
     /// Changes settings, and has the nodes reload them.
     Reloads,
+    /// Publishes with a client whose user keeps changing.
+    Users,
+    /// Publishes with idempotency keys, and reads from the cursors that it got before.
+    Snapshots,
 }
 
 impl Plan {
@@ -44,12 +48,23 @@ impl Plan {
     }
 
     pub(super) fn add_operator(&mut self, random: &mut Random) {
-        let mut duties =
-            vec![Duty::Console, Duty::Notices, Duty::Purges, Duty::Queries, Duty::Backups, Duty::Reloads];
+        let mut duties = vec![
+            Duty::Console,
+            Duty::Notices,
+            Duty::Purges,
+            Duty::Queries,
+            Duty::Backups,
+            Duty::Reloads,
+            Duty::Snapshots,
+        ];
         if self.node.tokens.is_some() {
-            duties.extend([Duty::Revocations, Duty::Logins, Duty::Rates]);
+            duties.extend([Duty::Revocations, Duty::Logins, Duty::Rates, Duty::Users]);
         }
         duties.retain(|_| random.chance(60));
+        if duties.contains(&Duty::Snapshots) {
+            // An idempotency key only has an effect while it is remembered.
+            self.node.dedup_bytes_max = self.node.dedup_bytes_max.max(4 << 20);
+        }
         self.operator = duties;
         self.add_class(LIVE_PATTERN, random.pick(&[1, 3]), 1);
         self.add_class(OWN_PATTERN, random.pick(&[1, 3]), 1);

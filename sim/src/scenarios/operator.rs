@@ -12,6 +12,8 @@ mod queries;
 mod rates;
 mod reloads;
 mod revocations;
+mod snapshots;
+mod users;
 
 pub(crate) use logins::answer_login;
 pub(crate) use reloads::add_reload_source;
@@ -61,6 +63,8 @@ pub(crate) async fn run_host(world: Rc<World>) {
                 Duty::Logins => logins::run(&operator).await,
                 Duty::Rates => rates::run(&operator).await,
                 Duty::Reloads => reloads::run(&operator).await,
+                Duty::Users => users::run(&operator).await,
+                Duty::Snapshots => snapshots::run(&operator).await,
             }
             operator.world().operator_awaits.borrow_mut().remove(&duty);
         });

@@ -37,6 +37,7 @@ import type { Rights } from "./rights.js";
 import { PROBE_MS, Silence } from "./silence.js";
 import type { Subscriptions } from "./subscriptions.js";
 import type { TokenTopics } from "./token-topics.js";
+import type { User } from "./user.js";
 
 const FEATURES = Feature.receipts | Feature.compact | Feature.nodes;
 
@@ -75,6 +76,7 @@ export interface SessionState {
   publishes: Publishes;
   subscriptions: Subscriptions;
   credentials: Credentials;
+  user: User;
   rights: Rights;
   tokenTopics: TokenTopics;
 }
@@ -87,8 +89,8 @@ export class Connection {
   goAway: GoAway | undefined;
   /** Whether the node said that it is cut off from its cluster. */
   isIsolated = false;
-  /** HELLO had no token, so the connection can't get one. */
-  isAnonymous = false;
+  /** The user for whom HELLO was sent. A node keeps one user for each connection. */
+  login: number | undefined;
   readonly silence: Silence;
   readonly #context: Context;
   readonly #session: SessionState;
@@ -198,7 +200,7 @@ export class Connection {
     const { token, tokenNumber } = this.#session.credentials;
     if (token !== undefined) this.#offered |= Feature.token;
     this.#tokenSent = tokenNumber;
-    this.isAnonymous = !token;
+    this.login = this.#session.user.login;
     const features = this.isReturning ? this.#offered | Feature.returning : this.#offered;
     this.#put(
       { type: FrameType.HELLO, features, unitLog2: WINDOW_UNIT_LOG2, producer, agent, system, token },
@@ -256,6 +258,7 @@ export class Connection {
       // An UNSUBSCRIBE may have released the discarded frames of a group.
       this.#deliveries.update(nowMs);
       if (this.welcome) {
+        this.#session.user.handleWelcome(this.welcome.user);
         this.#putSubscriptionTokens(nowMs);
         if (!this.#session.rights.expectsToken) this.#putPublishes(this.welcome.generation, nowMs);
         this.#deliveries.ackOverdue(nowMs);
@@ -474,7 +477,11 @@ export class Connection {
   }
 
   #putPublishes(generation: bigint, nowMs: number): void {
-    for (let publish; this.#requests.hasCapacity && (publish = this.#session.publishes.front());) {
+    const { tokenRefresh } = this.#session.credentials;
+    for (
+      let publish;
+      this.#requests.hasCapacity && (publish = this.#session.publishes.front(tokenRefresh));
+    ) {
       if (this.#blocked?.publish === publish && !this.#requests.fits(this.#blocked.credit)) return;
       const frame = this.#session.publishes.frameOf(publish, nowMs);
       let payload = encodePayload(frame);

@@ -1,6 +1,6 @@
 // Credentials of a connection or a subscription: the newest token, and when to ask the application for the next one.
 //
-// The token is never parsed. Its lifetime is known only from AUTHORIZED.
+// The lifetime of a token is known only from AUTHORIZED.
 
 import { isToken, type Token, TOKEN_RULE } from "../config.js";
 import { ConnectionError } from "../errors.js";
@@ -17,6 +17,10 @@ export class Credentials {
   token: string | undefined;
   /** Counts the tokens, so that a connection can tell whether it has sent the newest. */
   tokenNumber = 0;
+  /** Counts how often the application has asked for a token, including the first. The user may be another one each time. */
+  lastRefresh = 0;
+  /** The request that the present token has answered. */
+  tokenRefresh = 0;
   /** Whether the token may be presented to a node, as of the last `poll`. */
   isUsable = true;
   /** Whether the application can supply another token. */
@@ -30,8 +34,8 @@ export class Credentials {
   readonly #context: Context;
   readonly #backoff: Backoff;
   #isFetching = false;
-  /** The rights may have changed since the running call began, so another call follows it. */
-  #isCallOutdated = false;
+  /** The value of `lastRefresh` when the last call began. If it has changed since then, another call follows. */
+  #callRefresh = 0;
   /** When the last call began. */
   #calledMs = 0;
   #usableUntilMs = Infinity;
@@ -46,6 +50,7 @@ export class Credentials {
     this.#context = context;
     this.#backoff = new Backoff(context);
     this.isRenewable = typeof supplied === "function";
+    this.lastRefresh = +this.isRenewable;
     if (typeof supplied === "string") this.token = supplied;
     this.handleRefused(this.tokenNumber);
   }
@@ -58,7 +63,8 @@ export class Credentials {
   /** Asks for a new token now. The present one stays in use meanwhile. */
   refresh(): void {
     this.isRefreshing = this.isRenewable;
-    this.#isCallOutdated = this.#isFetching;
+    const isRequested = this.nextDeadlineMs === 0 && this.lastRefresh > this.tokenRefresh;
+    if (this.isRenewable && !isRequested) this.lastRefresh++;
     this.refreshBy(0);
   }
 
@@ -89,7 +95,7 @@ export class Credentials {
     }
     outputs.push({ kind: OutputKind.FETCH, credentials: this });
     this.#isFetching = true;
-    this.#isCallOutdated = false;
+    this.#callRefresh = this.lastRefresh;
     this.#calledMs = nowMs;
     this.nextDeadlineMs = nowMs + config.tokenTimeoutMs;
   }
@@ -100,12 +106,14 @@ export class Credentials {
     if (!isToken(token)) return this.handleFailure(TOKEN_RULE, nowMs);
     this.token = token;
     this.tokenNumber++;
+    this.tokenRefresh = this.#callRefresh;
+    const isOutdated = this.#callRefresh < this.lastRefresh;
     this.isUsable = true;
     this.#isFetching = false;
-    this.isRefreshing &&= this.#isCallOutdated;
+    this.isRefreshing &&= isOutdated;
     this.failure = undefined;
     this.#usableUntilMs = Infinity;
-    this.nextDeadlineMs = this.#isCallOutdated ? 0 : Infinity;
+    this.nextDeadlineMs = isOutdated ? 0 : Infinity;
     this.#backoff.reset();
     this.#context.outputs.push({ kind: OutputKind.FETCHED });
   }

@@ -13,6 +13,7 @@ import { FrameType } from "../wire/framing.js";
 import { encodeHeaders, headersFault, type Pairs } from "../wire/headers.js";
 import {
   DEDUP_WINDOW,
+  IDEMPOTENCY_KEY_BYTES_MAX,
   KEY_BYTES_MAX,
   KEYS_MAX,
   MESSAGE_BYTES_MAX,
@@ -33,11 +34,14 @@ export interface PublishRequest {
   lastValue?: boolean;
   ttlMs?: number;
   deadlineMs?: number;
+  idempotencyKey?: string;
 }
 
 export interface Publish {
   readonly id: number;
   readonly request: PublishRequest;
+  /** The newest request for a token when the publish was made. The publish belongs to the user of that token. */
+  readonly madeIn: number;
   /** Size in the queue. */
   readonly bytes: number;
   /** How many producer sequence numbers it uses. */
@@ -81,7 +85,7 @@ export class Publishes {
   }
 
   /** Queues a publish and returns its id. Throws a {@link PublishError} if it is invalid or the queue is full. */
-  add(request: PublishRequest, nowMs: number): number {
+  add(request: PublishRequest, madeIn: number, nowMs: number): number {
     const { topic, keys = [], headers, body, ttlMs = Infinity } = request;
     const fault = faultOf(request);
     if (fault) throw new PublishError("invalid", `publish to "${topic}" is invalid: ${fault}`);
@@ -93,6 +97,7 @@ export class Publishes {
     const publish = {
       id: ++this.#lastId,
       request,
+      madeIn,
       bytes,
       numbers: keys.length || 1,
       deadlineAtMs: nowMs + (request.deadlineMs ?? this.#context.config.publishDeadlineMs),
@@ -114,18 +119,19 @@ export class Publishes {
     this.#generation = 0n;
   }
 
-  /** The next publish to send on the current connection, if the deduplication window allows it. */
-  front(): Publish | undefined {
+  /** The next publish to send on the current connection, if the deduplication window allows it and its token has come. */
+  front(tokenRefresh: number): Publish | undefined {
     const [retry] = this.#toResend;
     if (retry) return retry;
     const [[publish], [oldest]] = [this.#unsent, this.#sent];
+    if (!publish || publish.madeIn > tokenRefresh) return;
     // Beyond this span the cluster could no longer recognise a retry of the oldest publish.
     const span = this.#nextNumber - (oldest?.first?.number ?? this.#nextNumber);
-    if (publish && Math.max(span, this.#inFlightNumbers) + publish.numbers <= DEDUP_WINDOW) return publish;
+    if (Math.max(span, this.#inFlightNumbers) + publish.numbers <= DEDUP_WINDOW) return publish;
   }
 
   frameOf({ request, first, expiresAtMs }: Publish, nowMs: number): PublishFrame {
-    const { topic, keys, headers, lastValue, body } = request;
+    const { topic, keys, headers, lastValue, idempotencyKey, body } = request;
     // A retry is sent even after its time to live, because only the answer tells whether it is stored.
     const leftMs = Math.min(Math.max(Math.floor(expiresAtMs - nowMs), 1), 0xffff_ffff * 1000);
     const ttlMs = expiresAtMs < Infinity ? leftMs : undefined;
@@ -137,6 +143,7 @@ export class Publishes {
       retryOf: first?.generation,
       ttlMs,
       keys,
+      idempotencyKey,
       headers,
       lastValue,
       body,
@@ -194,6 +201,14 @@ export class Publishes {
   abort(id: number, cause: unknown): void {
     const publish = this.#open.get(id);
     if (publish) this.#giveUp(publish, "aborted", "was aborted", cause);
+  }
+
+  /** Ends the publishes that were made up to this request for a token. */
+  endOfFormerUser(lastRefresh: number): void {
+    for (const publish of this.#open.values()) {
+      if (publish.madeIn <= lastRefresh)
+        this.#giveUp(publish, "user_changed", "was cancelled by a change of the user");
+    }
   }
 
   close(): void {
@@ -276,9 +291,13 @@ function faultOf({
   body,
   ttlMs = 0,
   deadlineMs = 0,
+  idempotencyKey: id,
 }: PublishRequest): string | undefined {
   if (![ttlMs, deadlineMs].every((ms) => typeof ms === "number" && ms >= 0)) {
     return "ttlMs and deadlineMs must be numbers of at least 0";
+  }
+  if (id !== undefined && (typeof id !== "string" || !id || utf8(id).length > IDEMPOTENCY_KEY_BYTES_MAX)) {
+    return `idempotencyKey must be a string of 1 to ${IDEMPOTENCY_KEY_BYTES_MAX} bytes`;
   }
   const fault = headersFault(headers);
   if (fault) return fault;

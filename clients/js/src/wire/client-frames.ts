@@ -54,6 +54,7 @@ export interface PublishFrame {
   retryOf?: bigint;
   ttlMs?: number;
   keys?: string[];
+  idempotencyKey?: string;
   headers?: Pairs;
   lastValue?: boolean;
   body: Uint8Array;
@@ -84,7 +85,7 @@ function fieldsOf(frame: ClientFrame): Field[] {
       return [frame.features, frame.unitLog2, frame.producer, frame.agent, ...start, frame.token];
     }
     case FrameType.DATA: {
-      const { retryOf, ttlMs, keys, lastValue } = frame;
+      const { retryOf, ttlMs, keys, idempotencyKey, lastValue } = frame;
       const block = encodeHeaders(frame.headers);
       const headers = block.length > 0 ? [block.length, block] : [];
       const flags =
@@ -92,7 +93,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
         (ttlMs === undefined ? 0 : 2) |
         (keys ? 4 : 0) |
         (block.length > 0 ? 8 : 0) |
-        (lastValue ? 16 : 0);
+        (lastValue ? 16 : 0) |
+        (idempotencyKey === undefined ? 0 : 32);
       return [
         flags,
         frame.number,
@@ -100,6 +102,7 @@ function fieldsOf(frame: ClientFrame): Field[] {
         retryOf,
         ttlMs,
         keys?.map((key) => [key]),
+        idempotencyKey,
         ...headers,
         frame.body,
       ];

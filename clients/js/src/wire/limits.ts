@@ -12,6 +12,7 @@ export const RECENT_MAX = 1000;
 export const TOPIC_BYTES_MAX = 255;
 export const TOPIC_SEGMENTS_MAX = 16;
 export const KEY_BYTES_MAX = 128;
+export const IDEMPOTENCY_KEY_BYTES_MAX = 255;
 export const KEYS_MAX = 64;
 export const GROUP_BYTES_MAX = 64;
 export const PARTITIONS_MAX = 16_384;

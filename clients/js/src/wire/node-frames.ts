@@ -37,6 +37,8 @@ export interface Welcome {
   requestsMax: number;
   hasLease: boolean;
   addresses: string[];
+  /** The user as whom the client publishes; empty if there is none. */
+  user: string;
 }
 
 export interface Delivery {
@@ -239,6 +241,7 @@ function readWelcome(reader: Reader): Welcome {
     requestsMax: reader.number(),
     hasLease: reader.number(1) === 1,
     addresses: features & Feature.nodes ? readAddresses(reader) : [],
+    user: features & Feature.token ? reader.string(limits.SENDER_BYTES_MAX) : "",
   };
 }
 

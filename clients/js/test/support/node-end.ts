@@ -64,6 +64,7 @@ export function parseNodeFrame(line: Line): NodeFrame {
         requestsMax: number("requests", 256),
         hasLease: line.flag("has_lease", true),
         addresses,
+        user: line.field("user") ?? "",
       };
     case FrameType.DATA: {
       const [channel, skipped, position] = [
@@ -171,8 +172,19 @@ function fieldsOf(frame: NodeFrame): Field[] {
   switch (frame.type) {
     case FrameType.WELCOME: {
       const { features, unitLog2, heartbeatMs, generation, session, requestsMax, hasLease } = frame;
+      const user = features & Feature.token ? frame.user : undefined;
       const named = features & Feature.nodes ? addresses : undefined;
-      return [features, unitLog2, heartbeatMs, generation, session, requestsMax, Number(hasLease), named];
+      return [
+        features,
+        unitLog2,
+        heartbeatMs,
+        generation,
+        session,
+        requestsMax,
+        Number(hasLease),
+        named,
+        user,
+      ];
     }
     case FrameType.DATA: {
       const { channel, skipped, position, prev, timeMs, topic, sender, lastValue, body } = frame;
@@ -254,7 +266,7 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
     case FrameType.SUBSCRIPTION_TOKEN:
       return { type, subscription: reader.number(), token: reader.string(4096) };
     case FrameType.DATA: {
-      const flags = reader.number(31);
+      const flags = reader.number(63);
       return {
         type,
         number: reader.u64(),
@@ -262,6 +274,7 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         retryOf: flags & 1 ? reader.u64() : undefined,
         ttlMs: flags & 2 ? reader.number(0xffff_ffff * 1000) : undefined,
         keys: flags & 4 ? reader.list(64, 1, string) : undefined,
+        idempotencyKey: flags & 32 ? string() : undefined,
         headers: flags & 8 ? readHeaders(reader)[0] : undefined,
         lastValue: !!(flags & 16),
         body: reader.body(0),
@@ -332,6 +345,7 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
         retry_of: retryOf,
         ttl_ms: ttlMs,
         key: keys,
+        idempotency_key: frame.idempotencyKey,
         header: describeHeaders(headers),
         last_value: lastValue,
         body: Buffer.from(body).toString(),

@@ -191,6 +191,7 @@ export class Runner {
       headers: line.headers(),
       lastValue: line.flag("last_value"),
       body: line.body(),
+      idempotencyKey: line.field("idempotency_key"),
       ttlMs: line.number("ttl_ms"),
       deadlineMs: line.number("deadline_ms"),
     };

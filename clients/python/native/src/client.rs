@@ -84,6 +84,7 @@ impl Client {
         headers: Vec<(String, String)>,
         last_value: bool,
         ttl: Option<f64>,
+        idempotency_key: Option<String>,
         timeout: f64,
     ) -> PyResult<Operation> {
         let mut publish = match keys {
@@ -99,6 +100,9 @@ impl Client {
         if let Some(ttl) = ttl {
             publish = publish.ttl(duration(ttl)?);
         }
+        if let Some(key) = idempotency_key {
+            publish = publish.idempotency_key(key);
+        }
         let publishing = self.client.publish_with(publish.deadline(duration(timeout)?));
         Ok(Operation::new(&self.mailbox, async {
             let published = publishing.await.map_err(errors::publish)?;
@@ -112,6 +116,7 @@ impl Client {
         start: Place,
         manual_acks: bool,
         progress: bool,
+        no_echo: bool,
         token: Token<'_>,
     ) -> PyResult<Stream> {
         let start = match start {
@@ -126,6 +131,7 @@ impl Client {
             Place::After { after } => Start::After(cursor(&after)?),
         };
         let subscription = self.with_token(token).subscribe(topic, start).map_err(errors::subscribe)?;
+        let subscription = if no_echo { subscription.without_echo() } else { subscription };
         Ok(self.stream(if progress { subscription.with_progress() } else { subscription }, manual_acks))
     }
 
@@ -170,6 +176,13 @@ impl Client {
         Ok(Operation::new(&self.mailbox, async move {
             Ok(Output::Page(client.history(&topic, range, limit).await.map_err(errors::history)?.into()))
         }))
+    }
+
+    fn current_cursor(&self, topic: String, token: Token<'_>) -> Operation {
+        let client = self.with_token(token);
+        Operation::new(&self.mailbox, async move {
+            Ok(Output::Cursor(client.current_cursor(&topic).await.map_err(errors::history)?.to_string()))
+        })
     }
 
     fn wait_connected(&self) -> Operation {

@@ -38,7 +38,7 @@ pub(crate) fn publish(error: sdk::PublishError) -> PyErr {
         _ => Vec::new(),
     };
     let code =
-        if error == sdk::PublishError::Closed { Some("CLOSED") } else { error.code().map(ErrorCode::label) };
+        match &error { sdk::PublishError::Closed => Some("CLOSED"), sdk::PublishError::UserChanged => Some("USER_CHANGED"), other => other.code().map(ErrorCode::label) };
     let outcome = if error.is_not_stored() { "not_stored" } else { "unknown" };
     PublishError::new_err((error.to_string(), code, error.is_retryable(), outcome, failed_keys))
 }

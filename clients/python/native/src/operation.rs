@@ -13,6 +13,7 @@ use std::task::{Context, Poll};
 #[derive(IntoPyObject)]
 pub(crate) enum Output {
     Done(bool),
+    Cursor(String),
     Receipts(Vec<Receipt>),
     Page(Page),
     Status(Status),

@@ -47,6 +47,7 @@ impl Handshake {
                         requests_in_flight_max: u32::MAX,
                         has_lease: true,
                         addresses: Addresses::NONE,
+                        user: "",
                     };
                     self.encoder.encode(&Payload::Welcome(welcome), Seq(0), Seq(0), WINDOW, answer);
                     self.encoder.agree_compact();

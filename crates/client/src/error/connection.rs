@@ -133,9 +133,9 @@ pub enum ConnectionError {
         /// Length of the token in bytes.
         len: usize,
     },
-    /// The client has got its first token, and replaces its connection that has none.
-    #[error("the client got a token, and reconnects to replace its anonymous connection")]
-    LoggedIn,
+    /// The client has got a token for another user, or has logged in or out, and replaces its connection.
+    #[error("the user has changed, so the client reconnects")]
+    UserChanged,
     /// The application closed the client.
     #[error("the client is closed")]
     Closed,
@@ -163,7 +163,7 @@ impl ConnectionError {
             | Self::Protocol { .. }
             | Self::TokenUnavailable { .. }
             | Self::TokenTooLong { .. }
-            | Self::LoggedIn
+            | Self::UserChanged
             | Self::Closed => None,
         }
     }
@@ -195,7 +195,7 @@ impl ConnectionError {
             | Self::Unanswered { .. }
             | Self::NoLease { .. }
             | Self::MissesSystem { .. }
-            | Self::LoggedIn
+            | Self::UserChanged
             | Self::TokenUnavailable { .. } => true,
         }
     }

@@ -5,6 +5,7 @@ use super::selector::Selector;
 use super::{Link, Session};
 use crate::cursor::{Cursor, Start};
 use crate::error::{ConnectionError, PublishError, SubscribeError};
+use crate::event::Event;
 use crate::group::Group;
 use crate::ids::{AckId, PublishId};
 use crate::publish::{Publish, QueueFull};
@@ -18,8 +19,14 @@ impl Session {
     /// # Errors
     /// If topic, keys, headers or length are invalid; nothing is queued.
     pub fn publish(&mut self, publish: Publish, now_ms: u64) -> Result<PublishId, PublishError> {
+        let publish = self.echo.mark(publish);
         publish.check()?;
-        let id = self.state.publishes.push(publish, now_ms, &mut self.state.notices);
+        let id = self.state.publishes.push(
+            publish,
+            self.state.credentials.last_refresh(),
+            now_ms,
+            &mut self.state.notices,
+        );
         if self.closed {
             self.state.publishes.close(&mut self.state.notices);
         }
@@ -116,9 +123,15 @@ impl Session {
         self.state.subscriptions.report_progress(id);
     }
 
+    /// Lets a subscription leave out the messages that this session publishes from now on.
+    pub fn skip_own_messages(&mut self, id: SubscriptionId) {
+        self.echo.skip_for(id, &mut self.state.random);
+    }
+
     /// Removes a subscription with its queued and unacknowledged events.
     pub fn unsubscribe(&mut self, id: SubscriptionId, now_ms: u64) {
         self.state.subscriptions.remove(id);
+        self.echo.remove(id);
         self.forward_acks(now_ms);
         self.wake = true;
     }
@@ -126,7 +139,17 @@ impl Session {
     /// Returns the next event of a subscription, and acks those returned before unless they need a manual
     /// ack.
     pub fn next_event(&mut self, id: SubscriptionId, now_ms: u64) -> NextEvent {
-        let next = self.state.subscriptions.next(id, &mut self.state.stats);
+        let next = loop {
+            let next = self.state.subscriptions.next(id, &mut self.state.stats);
+            match &next {
+                NextEvent::Event(Event::Message(message), ack_id) if self.echo.skips(id, message) => {
+                    if let Some(ack_id) = ack_id {
+                        self.state.subscriptions.ack(id, *ack_id);
+                    }
+                }
+                NextEvent::Event(..) | NextEvent::Wait | NextEvent::End => break next,
+            }
+        };
         self.forward_acks(now_ms);
         next
     }

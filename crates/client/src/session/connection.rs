@@ -50,6 +50,7 @@ impl Connection {
         state.subscriptions.handle_connected(self.exchange.number());
         state.rights.handle_connected(&mut state.subscriptions);
         self.exchange.activate(state.subscriptions.carried_bytes());
+        self.end_if_user_has_changed(state);
     }
 
     pub(super) fn server(&self) -> &str {
@@ -72,9 +73,11 @@ impl Connection {
         self.ending.get_or_insert(ending);
     }
 
-    /// Whether HELLO was sent without a token, so that the connection can't get one.
-    pub(super) const fn is_anonymous(&self) -> bool {
-        self.exchange.is_anonymous()
+    /// Ends the connection if its HELLO was for a former user. A node keeps one user for each connection.
+    pub(super) fn end_if_user_has_changed(&mut self, state: &SessionState) {
+        if self.exchange.login().is_some_and(|login| login != state.user.login()) {
+            self.end(Some(CloseCode::Normal), ConnectionError::UserChanged);
+        }
     }
 
     pub(super) const fn is_ending(&self) -> bool {

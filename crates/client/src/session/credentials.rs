@@ -4,7 +4,7 @@
 //!   Idle ──renewal, refusal or retry──► Wanted ──driver──► Running ──token, error or time limit──► Idle
 //! ```
 //!
-//! The token is never parsed. Its lifetime is known only from AUTHORIZED.
+//! The lifetime of a token is known only from AUTHORIZED.
 
 use super::backoff::Backoff;
 use super::outputs::Notice;
@@ -23,6 +23,10 @@ const RENEWAL_MS_MIN: u64 = 1000;
 /// Counts the tokens of a session, so that a connection can tell whether it has sent the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TokenNumber(u64);
+
+/// Counts how often the application has asked for a new token. The user may be another one each time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Refresh(u64);
 
 struct Secret(String);
 
@@ -50,8 +54,11 @@ pub(super) struct Credentials {
     usable_until_ms: u64,
     is_usable: bool,
     fetch: Fetch,
-    /// The rights may have changed since the running call began, so another call follows it.
-    is_call_outdated: bool,
+    refresh: Refresh,
+    /// The value of `refresh` when the last call began. If it has changed since then, another call follows.
+    call_refresh: Refresh,
+    /// The value of `call_refresh` for the present token.
+    token_refresh: Refresh,
     /// When the last call began.
     called_ms: u64,
     /// Why the last call has failed, if it has.
@@ -74,7 +81,10 @@ impl Credentials {
             usable_until_ms: u64::MAX,
             is_usable: !is_renewable,
             fetch: if is_renewable { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } },
-            is_call_outdated: false,
+            // Asking for the first token counts too.
+            refresh: Refresh(is_renewable.into()),
+            call_refresh: Refresh(0),
+            token_refresh: Refresh(0),
             called_ms: 0,
             failure: None,
             timeout_ms: millis(config.token_timeout),
@@ -100,6 +110,16 @@ impl Credentials {
         self.number
     }
 
+    /// The newest request for a token.
+    pub(super) const fn last_refresh(&self) -> Refresh {
+        self.refresh
+    }
+
+    /// The request that the present token has answered.
+    pub(super) const fn token_refresh(&self) -> Refresh {
+        self.token_refresh
+    }
+
     pub(super) const fn is_fetching(&self) -> bool {
         matches!(self.fetch, Fetch::Running { .. })
     }
@@ -116,9 +136,12 @@ impl Credentials {
 
     /// Asks for a new token now. The present one stays in use meanwhile.
     pub(super) fn refresh(&mut self, notices: &mut VecDeque<Notice>) {
-        if self.is_fetching() {
-            self.is_call_outdated = true;
-        } else if self.is_renewable {
+        let is_requested = self.fetch == Fetch::Wanted && self.refresh > self.token_refresh;
+        if !self.is_renewable || is_requested {
+            return;
+        }
+        self.refresh.0 += 1;
+        if !self.is_fetching() {
             self.fetch = Fetch::Wanted;
             notices.push_back(Notice::TokenFetch);
         }
@@ -154,6 +177,7 @@ impl Credentials {
         if is_wanted {
             self.fetch = Fetch::Running { until_ms: now_ms + self.timeout_ms };
             self.called_ms = now_ms;
+            self.call_refresh = self.refresh;
         }
         is_wanted
     }
@@ -166,12 +190,13 @@ impl Credentials {
         random: &mut Random,
     ) -> Result<(), ConnectionError> {
         let fetched = fetched.and_then(|token| check_length(&token).map(|()| token));
-        let is_outdated = std::mem::take(&mut self.is_call_outdated);
+        let is_outdated = self.call_refresh < self.refresh;
         self.failure = fetched.as_ref().err().cloned();
         match fetched {
             Ok(token) => {
                 self.token = Some(Secret(token));
                 self.number = TokenNumber(self.number.0 + 1);
+                self.token_refresh = self.call_refresh;
                 self.is_usable = true;
                 self.usable_until_ms = u64::MAX;
                 self.fetch = if is_outdated { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } };

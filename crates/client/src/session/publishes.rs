@@ -9,6 +9,7 @@
 //! A publish gets its producer sequence numbers, one for each key, when it is first sent. So numbers have no holes and
 //! grow in the order of ids. The queue is limited by messages and bytes, `sent` by numbers.
 
+use super::credentials::Refresh;
 use super::outputs::Notice;
 use crate::config::{Config, millis};
 use crate::error::{KeysError, PublishError, RefusalError};
@@ -22,6 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 #[derive(Debug)]
 struct Message {
     publish: Publish,
+    /// The newest request for a token when the publish was made. The publish belongs to the user of that token.
+    made_in: Refresh,
     /// `None` for no deadline.
     deadline_ms: Option<u64>,
     /// End of the time to live.
@@ -68,6 +71,7 @@ impl<'a> Front<'a> {
             keys: Keys::new(keys),
             retry_of: self.retry_of,
             ttl_ms: self.message.expires_ms.map(left_ms),
+            idempotency_key: self.message.publish.idempotency_key_option(),
             headers: self.message.publish.headers(),
             is_last_value: self.message.publish.is_last_value(),
             body: self.message.publish.body(),
@@ -127,6 +131,7 @@ impl Publishes {
     pub(super) fn push(
         &mut self,
         publish: Publish,
+        made_in: Refresh,
         now_ms: u64,
         notices: &mut VecDeque<Notice>,
     ) -> PublishId {
@@ -137,6 +142,7 @@ impl Publishes {
             deadline_ms: deadline_ms.map(|deadline_ms| now_ms + deadline_ms),
             expires_ms: publish.ttl_option().map(|ttl| now_ms + millis(ttl)),
             publish,
+            made_in,
         };
         self.timers.extend(message.unsent_until_ms().map(|due_ms| (due_ms, id)));
         self.waiting.insert(id, message);
@@ -171,13 +177,13 @@ impl Publishes {
         self.invariants();
     }
 
-    /// The next publish to send on the current connection, if limits allow it.
-    pub(super) fn front(&self) -> Option<Front<'_>> {
+    /// The next publish to send on the current connection, if limits allow it. It waits for a token that was requested after `token`.
+    pub(super) fn front(&self, token: Refresh) -> Option<Front<'_>> {
         if let Some(&id) = self.to_resend.first() {
             let Sent { message, number, first_sent_in, .. } = self.sent.get(&id)?;
             return Some(Front { message, number: *number, retry_of: Some(*first_sent_in) });
         }
-        let (_, message) = self.queue.first_key_value()?;
+        let (_, message) = self.queue.first_key_value().filter(|(_, message)| message.made_in <= token)?;
         let numbers = message.publish.numbers();
         let oldest = self.sent.first_key_value().map_or(self.next_number, |(_, sent)| sent.number);
         if self.next_number + numbers - oldest > DEDUP_WINDOW as u64 {
@@ -300,6 +306,28 @@ impl Publishes {
                 if expired { PublishError::Expired } else { PublishError::TimedOut }
             } else {
                 unreachable!("timer without a publish")
+            };
+            notices.push_back(Notice::PublishEnded(id, Err(error)));
+        }
+        self.admit(notices);
+    }
+
+    /// Ends the publishes of a former user. None of them may be waiting for an answer on a connection that stays.
+    pub(super) fn end_of_former_user(
+        &mut self,
+        is_former: impl Fn(Refresh) -> bool,
+        notices: &mut VecDeque<Notice>,
+    ) {
+        let sent = self.sent.iter().map(|(id, sent)| (id, &sent.message));
+        let all = sent.chain(&self.queue).chain(&self.waiting);
+        let former: Vec<PublishId> =
+            all.filter(|(_, message)| is_former(message.made_in)).map(|(id, _)| *id).collect();
+        for id in former {
+            let error = if self.remove_sent(id).is_some() {
+                PublishError::Unknown
+            } else {
+                self.remove_unsent(id);
+                PublishError::UserChanged
             };
             notices.push_back(Notice::PublishEnded(id, Err(error)));
         }

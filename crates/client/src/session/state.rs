@@ -6,6 +6,7 @@ use super::publishes::Publishes;
 use super::rights::Rights;
 use super::subscriptions::Subscriptions;
 use super::token_topics::TokenTopics;
+use super::user::User;
 use crate::status::ClientStats;
 use multibeam_random::Random;
 use std::collections::VecDeque;
@@ -16,6 +17,7 @@ pub(super) struct SessionState {
     pub(super) publishes: Publishes,
     pub(super) subscriptions: Subscriptions,
     pub(super) credentials: Credentials,
+    pub(super) user: User,
     pub(super) rights: Rights,
     pub(super) token_topics: TokenTopics,
     pub(super) stats: ClientStats,

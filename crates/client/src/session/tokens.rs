@@ -1,11 +1,12 @@
 //! Methods of a session for tokens: calls of the application's function, and the topics of the token.
 
+use super::credentials::Refresh;
 use super::{Link, Notice, Session};
 use crate::cursor::{Cursor, Start};
 use crate::error::{ConnectionError, SubscribeError};
 use crate::status::State;
 use crate::token::TokenSource;
-use multibeam_wire::{CloseCode, SubscriptionId};
+use multibeam_wire::SubscriptionId;
 
 impl Session {
     /// Returns whether to call the token function now, once for each call. Report its result with
@@ -30,19 +31,29 @@ impl Session {
             return;
         }
         let fetched = fetched.map_err(|detail| ConnectionError::TokenUnavailable { detail });
-        if let Err(error) = self.state.credentials.handle_fetched(fetched, now_ms, &mut self.state.random) {
-            self.report_token_failure(error);
-        }
-        if let Link::Open(connection) = &mut self.link
-            && connection.is_anonymous()
-            && !self.state.credentials.token().is_empty()
-        {
-            connection.end(Some(CloseCode::Normal), ConnectionError::LoggedIn);
+        let previous = self.state.credentials.token_refresh();
+        match self.state.credentials.handle_fetched(fetched, now_ms, &mut self.state.random) {
+            Ok(()) if self.state.user.handle_token(self.state.credentials.token()) => {
+                self.change_user(previous)
+            }
+            Ok(()) => {}
+            Err(error) => self.report_token_failure(error),
         }
         self.state.end_renewal();
         self.state.notices.push_back(Notice::TokenFetched);
         self.wake = true;
         self.invariants();
+    }
+
+    /// Ends the publishes and the connection of the former user, whose token had answered the request `previous`. The new user has only
+    /// the publishes that were made since the application asked for the new token.
+    fn change_user(&mut self, previous: Refresh) {
+        let current = self.state.credentials.token_refresh();
+        let is_former = |made_in| made_in <= previous || made_in < current;
+        self.state.publishes.end_of_former_user(is_former, &mut self.state.notices);
+        if let Link::Open(connection) = &mut self.link {
+            connection.end_if_user_has_changed(&self.state);
+        }
     }
 
     /// Asks for a new token for the connection, and for each subscription that has its own.

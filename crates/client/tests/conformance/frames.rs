@@ -145,7 +145,7 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
     }
 }
 
-fn welcome<'a>(line: &Line, addresses: Addresses<'a>) -> Welcome<'a> {
+fn welcome<'a>(line: &'a Line, addresses: Addresses<'a>) -> Welcome<'a> {
     Welcome {
         features: Features(line.number_or("features", 7)),
         window_unit: WindowUnit::from_log2(line.number_or("unit", 10)).unwrap(),
@@ -155,6 +155,7 @@ fn welcome<'a>(line: &Line, addresses: Addresses<'a>) -> Welcome<'a> {
         requests_in_flight_max: line.number_or("requests", 256),
         has_lease: line.flag_or("has_lease", true),
         addresses,
+        user: line.field("user").unwrap_or_default(),
     }
 }
 
@@ -243,6 +244,7 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
             .with_each("retry_of", publish.retry_of.map(|generation| generation.0))
             .with_each("ttl_ms", publish.ttl_ms)
             .with_each("key", publish.keys.iter())
+            .with_each("idempotency_key", publish.idempotency_key)
             .with_headers(publish.headers.iter())
             .with_flag("last_value", publish.is_last_value)
             .with("body", String::from_utf8_lossy(publish.body)),

@@ -129,6 +129,7 @@ impl Node {
             requests_in_flight_max: self.requests_max,
             has_lease: self.has_lease,
             addresses: Addresses::new(&others),
+            user: "",
         }));
         if features.has(Features::COMPACT) {
             self.inbound.agree_compact();

@@ -4,7 +4,7 @@ use super::disconnect::Addresses;
 use super::{position, put_position};
 use crate::codec::{Reader, Sink, Unreadable};
 use crate::ids::{Features, Generation, Position, ProducerId, WindowUnit};
-use crate::limits::{AGENT_BYTES_MAX, TOKEN_BYTES_MAX};
+use crate::limits::{AGENT_BYTES_MAX, SENDER_BYTES_MAX, TOKEN_BYTES_MAX};
 
 const SYSTEM_NONE: u64 = 0;
 const SYSTEM_NEW: u64 = 1;
@@ -93,6 +93,8 @@ pub struct Welcome<'a> {
     pub has_lease: bool,
     /// Other nodes of the cluster, which serve the client as well. Only with [`Features::NODES`].
     pub addresses: Addresses<'a>,
+    /// The user as whom the client publishes. Only with [`Features::TOKEN`], and otherwise empty.
+    pub user: &'a str,
 }
 
 impl<'a> Welcome<'a> {
@@ -106,6 +108,9 @@ impl<'a> Welcome<'a> {
         sink.varint(if self.has_lease { WELCOME_HAS_LEASE } else { 0 });
         if self.features.has(Features::NODES) {
             self.addresses.put(sink);
+        }
+        if self.features.has(Features::TOKEN) {
+            sink.str(self.user, SENDER_BYTES_MAX);
         }
     }
 
@@ -124,6 +129,7 @@ impl<'a> Welcome<'a> {
             } else {
                 Addresses::NONE
             },
+            user: if features.has(Features::TOKEN) { reader.str("user", SENDER_BYTES_MAX)? } else { "" },
         })
     }
 }

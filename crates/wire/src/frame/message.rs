@@ -4,7 +4,8 @@ use super::{Headers, position, put_position};
 use crate::codec::{Count, Reader, Sink, Unreadable};
 use crate::ids::{ChannelId, Generation, Offset, Position};
 use crate::limits::{
-    BODY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX, SENDER_BYTES_MAX, TOPIC_BYTES_MAX, TTL_MS_MAX,
+    BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEYS_MAX, PAYLOAD_BYTES_MAX, SENDER_BYTES_MAX,
+    TOPIC_BYTES_MAX, TTL_MS_MAX,
 };
 use crate::list::List;
 use crate::rejection::Fault;
@@ -12,6 +13,7 @@ use crate::rejection::Fault;
 const PUBLISH_RETRY: u64 = 1;
 const PUBLISH_TTL: u64 = 2;
 const PUBLISH_KEYS: u64 = 4;
+const PUBLISH_IDEMPOTENCY_KEY: u64 = 32;
 const DELIVERY_SKIPPED: u64 = 1;
 const DELIVERY_TOPIC: u64 = 2;
 const DELIVERY_SENDER: u64 = 4;
@@ -36,6 +38,8 @@ pub struct Publish<'a> {
     pub retry_of: Option<Generation>,
     /// Time to live in milliseconds, at most [`TTL_MS_MAX`]; afterwards the message is not delivered.
     pub ttl_ms: Option<u64>,
+    /// Takes the place of the producer and of `number` in deduplication, so that any client of the same user can repeat the publish.
+    pub idempotency_key: Option<&'a str>,
     /// Not validated.
     pub headers: Headers<'a>,
     /// The message becomes the last value of its topic. With an empty body, it deletes that value.
@@ -53,6 +57,7 @@ impl<'a> Publish<'a> {
             keys: Keys::NONE,
             retry_of: None,
             ttl_ms: None,
+            idempotency_key: None,
             headers: Headers::NONE,
             is_last_value: false,
             body,
@@ -89,6 +94,7 @@ impl<'a> Publish<'a> {
             flag(self.retry_of.is_some(), PUBLISH_RETRY)
                 | flag(self.ttl_ms.is_some(), PUBLISH_TTL)
                 | flag(!self.keys.is_empty(), PUBLISH_KEYS)
+                | flag(self.idempotency_key.is_some(), PUBLISH_IDEMPOTENCY_KEY)
                 | flag(!self.headers.is_empty(), HEADERS)
                 | flag(self.is_last_value, LAST_VALUE),
         );
@@ -103,12 +109,17 @@ impl<'a> Publish<'a> {
         if !self.keys.is_empty() {
             self.keys.0.put(sink, KEYS_MAX);
         }
+        if let Some(key) = self.idempotency_key {
+            sink.str(key, IDEMPOTENCY_KEY_BYTES_MAX);
+        }
         self.headers.put(sink);
     }
 
     #[inline]
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        let flags = reader.flags(PUBLISH_RETRY | PUBLISH_TTL | PUBLISH_KEYS | HEADERS | LAST_VALUE)?;
+        let flags = reader.flags(
+            PUBLISH_RETRY | PUBLISH_TTL | PUBLISH_KEYS | HEADERS | LAST_VALUE | PUBLISH_IDEMPOTENCY_KEY,
+        )?;
         let has = |flag| flags & flag != 0;
         let number = reader.varint("number")?;
         Ok(Self {
@@ -121,6 +132,11 @@ impl<'a> Publish<'a> {
                 None
             },
             keys: if has(PUBLISH_KEYS) { Keys::decode(reader, number)? } else { Keys::NONE },
+            idempotency_key: if has(PUBLISH_IDEMPOTENCY_KEY) {
+                Some(reader.str("idempotency key", IDEMPOTENCY_KEY_BYTES_MAX)?)
+            } else {
+                None
+            },
             headers: if has(HEADERS) { Headers::decode(reader)? } else { Headers::NONE },
             is_last_value: has(LAST_VALUE),
             // The node refuses a body that is too long, and the session continues.

@@ -310,7 +310,9 @@ fn publish() -> BoxedStrategy<Drawn> {
         .prop_map(|(number, text, retry_of, ttl_ms, texts, headers, is_last_value, mut body)| {
             let number = number.min(u64::MAX - (texts.len() as u64).saturating_sub(1));
             let retry_of = retry_of.map(Generation);
-            let publish = Publish { retry_of, ttl_ms, is_last_value, ..Publish::new(number, "", &[]) };
+            let idempotency_key = number.is_multiple_of(3).then_some("order-17");
+            let publish =
+                Publish { retry_of, ttl_ms, idempotency_key, is_last_value, ..Publish::new(number, "", &[]) };
             let drawn = Drawn { text, texts, headers, ..Payload::Publish(publish).into() };
             let head_bytes = drawn.with(|payload| payload.encode(Seq(0), Seq(0), 0, &mut Vec::new()));
             body.truncate(PAYLOAD_BYTES_MAX - head_bytes);
@@ -411,6 +413,7 @@ fn welcome() -> BoxedStrategy<Drawn> {
                     requests_in_flight_max,
                     has_lease,
                     addresses: Addresses::NONE,
+                    user: if Features(features).has(Features::TOKEN) { "ann" } else { "" },
                 });
                 Drawn { texts, ..welcome.into() }
             },

@@ -24,6 +24,9 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             for key in publish.keys.iter() {
                 line.text("key", key);
             }
+            if let Some(key) = publish.idempotency_key {
+                line.text("idempotency_key", key);
+            }
             line.content(publish.headers, publish.is_last_value, publish.body);
         }
         Payload::Delivery(delivery) => {
@@ -97,6 +100,9 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             line.flag("has_lease", welcome.has_lease);
             for address in welcome.addresses.iter() {
                 line.text("try", address);
+            }
+            if !welcome.user.is_empty() {
+                line.text("user", welcome.user);
             }
         }
         Payload::Subscribe(subscribe) => {

@@ -1,8 +1,9 @@
-//! `GET /v1/history`: one page of the retained messages of a topic or filter.
+//! `GET /v1/history` and `GET /v1/cursor`: one page of the retained messages of a topic or filter, and the cursor after the newest one.
 
 use super::super::Admin;
 use super::super::caller::Caller;
 use super::super::problem::Problem;
+use super::super::shares::Charge;
 use super::{closed, query, respond};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
@@ -39,24 +40,53 @@ pub(super) async fn history(
     options: Result<Query<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let options = query(options)?;
-    let topic = options.topic()?;
+    let topic = checked_topic(&options.topic)?;
     let limit = options.limit()?;
     let cursor_bytes = options.after.iter().chain(&options.before).map(String::len).sum();
     let mut charge = caller.charge(cursor_bytes)?;
     let _costly = charge.begin_costly().await?;
     charge.add(PAGE_BYTES + CURSOR_PART_BYTES * cursor_bytes.min(PARTITIONS_MAX))?;
     let request = HistoryRequest { topic: topic.into(), range: options.range()?, limit };
-    match admin.calls.call(&caller, CallRequest::History(request), charge).await? {
+    read(&admin, &caller, request, charge).await
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct CursorOptions {
+    topic: String,
+}
+
+pub(super) async fn current_cursor(
+    State(admin): State<Admin>,
+    caller: Caller,
+    options: Result<Query<CursorOptions>, QueryRejection>,
+) -> Result<Response, Problem> {
+    let options = query(options)?;
+    let topic = checked_topic(&options.topic)?;
+    let partitions_max = if TopicFilter::has_wildcard(topic) { PARTITIONS_MAX } else { 1 };
+    let charge = caller.charge(CURSOR_PART_BYTES * partitions_max)?;
+    read(&admin, &caller, HistoryRequest { topic: topic.into(), range: HistoryRange::End, limit: 1 }, charge)
+        .await
+}
+
+async fn read(
+    admin: &Admin,
+    caller: &Caller,
+    request: HistoryRequest,
+    charge: Charge,
+) -> Result<Response, Problem> {
+    let topic = request.topic.clone();
+    match admin.calls.call(caller, CallRequest::History(request), charge).await? {
         (CallResult::Page(page), mut charge) => {
             charge.resize(page.bytes_max())?;
             respond(StatusCode::OK, page.finish(), charge)
         }
-        (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(&admin, "subscribe", topic)),
+        (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(admin, "subscribe", &topic)),
         (CallResult::Refused(code), _) => Err(Problem::refused(code, code.sentence())),
         (CallResult::Isolated, _) => Err(Problem::unavailable(
             "this node is cut off from its cluster; send the request to another node",
         )),
-        (other, _) => Err(closed(&admin, &caller, other)),
+        (other, _) => Err(closed(admin, caller, other)),
     }
 }
 
@@ -64,18 +94,16 @@ fn cursor(text: &str) -> Result<SavedCursor, Problem> {
     text.parse().map_err(Problem::malformed)
 }
 
-impl Options {
-    fn topic(&self) -> Result<&str, Problem> {
-        if TopicFilter::has_wildcard(&self.topic) {
-            TopicFilter::check(&self.topic)
-                .map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
-        } else {
-            TopicName::check(&self.topic)
-                .map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
-        }
-        Ok(&self.topic)
+fn checked_topic(topic: &str) -> Result<&str, Problem> {
+    if TopicFilter::has_wildcard(topic) {
+        TopicFilter::check(topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
+    } else {
+        TopicName::check(topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     }
+    Ok(topic)
+}
 
+impl Options {
     fn range(&self) -> Result<HistoryRange, Problem> {
         match (&self.after, &self.since, &self.before, self.last) {
             (None, None, None, None) => Ok(HistoryRange::Oldest),

@@ -29,7 +29,7 @@ const CHUNKED_BYTES: usize = 64 * 1024;
 /// A larger batch takes so long to parse that other requests have to get a turn after it.
 const SMALL_BATCH_BYTES: usize = 16 * 1024;
 
-const KEY_BYTES_MAX: usize = 255;
+const KEY_BYTES_MAX: usize = multibeam_wire::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 
 /// The charge for the outcome of one topic, and for its part of the answer, without the topic itself.
 const OUTCOME_BYTES: usize = 768;

@@ -32,6 +32,7 @@ const REQUESTS: &[(&str, &[u16])] = &[
     ("DELETE /sessions?session=nobody", &[404]),
     ("GET /why/slowest", &[200]),
     ("GET /v1/presence?topic=operator.watched", &[200]),
+    ("GET /v1/cursor?topic=operator.*", &[200]),
     ("GET /v1/history?topic=operator.*&last=3", &[200]),
     ("GET /v1/history?topic=operator.watched&since=2023-11-14T22:13:25Z", &[200]),
     // It has a conflict at a node without metadata.

@@ -13,6 +13,7 @@ use crate::session::requests::{Request, Requests};
 use crate::session::rights::Refused;
 use crate::session::state::SessionState;
 use crate::session::subscriptions::Subscriptions;
+use crate::session::user::Login;
 use multibeam_random::Random;
 use multibeam_wire::limits::{
     EARLY_CREDIT_BYTES, MESSAGE_BYTES_MAX, PARTS_MAX, PAYLOAD_BYTES_MAX, PIECE_BYTES, REQUESTS_IN_FLIGHT_MAX,
@@ -38,11 +39,12 @@ pub(super) struct Exchange {
     encoder: Encoder,
     offered: Features,
     is_returning: bool,
-    hello_sent: bool,
+    /// The user for whom HELLO was sent; `None` until then.
+    login: Option<Login>,
+    /// The user in WELCOME, until it is compared with that of the earlier connections.
+    welcomed_user: Option<String>,
     /// The token in HELLO or in the last TOKEN.
     token_sent: TokenNumber,
-    /// HELLO had no token.
-    is_anonymous: bool,
     /// HELLO asked for new system messages only.
     begins_system: bool,
     /// Requests that were sent before WELCOME, with their headers.
@@ -76,9 +78,9 @@ impl Exchange {
             encoder: Encoder::new(),
             offered: config.features(),
             is_returning,
-            hello_sent: false,
+            login: None,
+            welcomed_user: None,
             token_sent: TokenNumber::default(),
-            is_anonymous: false,
             begins_system: false,
             early_bytes: 0,
             active: false,
@@ -96,8 +98,8 @@ impl Exchange {
         &self.server
     }
 
-    pub(super) const fn is_anonymous(&self) -> bool {
-        self.is_anonymous
+    pub(super) const fn login(&self) -> Option<Login> {
+        self.login
     }
 
     pub(super) const fn begins_system(&self) -> bool {
@@ -317,6 +319,7 @@ impl Exchange {
             let detail = "WELCOME has features that HELLO did not offer";
             return Err(self.protocol_error(CloseCode::FeatureMissing, detail));
         }
+        self.welcomed_user = Some(welcome.user.to_owned());
         self.requests.handle_welcome(welcome.window_unit, welcome.requests_in_flight_max);
         self.deliveries.handle_welcome(welcome.window_unit);
         if welcome.features.has(Features::COMPACT) {
@@ -457,7 +460,8 @@ impl Exchange {
         config: &Config,
         producer: ProducerId,
     ) {
-        if !std::mem::replace(&mut self.hello_sent, true) {
+        if self.login.is_none() {
+            self.login = Some(state.user.login());
             let hello = Hello {
                 features: self.offered.with(if self.is_returning {
                     Features::RETURNING
@@ -475,12 +479,15 @@ impl Exchange {
                 },
             };
             self.token_sent = state.credentials.number();
-            self.is_anonymous = hello.token.is_empty();
             self.begins_system = hello.system == SystemStart::New;
             self.put(&Payload::Hello(hello), now_ms, out, &mut state.random);
         }
         if !self.active {
             return;
+        }
+        if self.welcomed_user.take().is_some_and(|user| state.user.handle_welcome(&user)) {
+            let current = state.credentials.token_refresh();
+            state.publishes.end_of_former_user(|made_in| made_in <= current, &mut state.notices);
         }
         if self.has(Features::TOKEN) && self.token_sent != state.credentials.number() {
             self.token_sent = state.credentials.number();
@@ -553,7 +560,7 @@ impl Exchange {
     fn put_publishes(&mut self, now_ms: u64, out: &mut Vec<u8>, state: &mut SessionState) {
         let Some(established) = self.established else { return };
         while out.len() < OUTPUT_BYTES_MAX && self.requests.has_capacity_for_request() {
-            let Some(front) = state.publishes.front() else { return };
+            let Some(front) = state.publishes.front(state.credentials.token_refresh()) else { return };
             let keys = front.keys();
             let publish = front.frame(&keys, now_ms);
             let credit = flow::credit(publish.payload_bytes() as u32);

@@ -42,7 +42,7 @@ impl Reading {
             CallResult::Isolated
         } else {
             match self.read(broker, id, request, now) {
-                Ok(true) => CallResult::Page(self.page.take()?.finish(&request.topic)),
+                Ok(true) => CallResult::Page(self.page.take()?.finish(request)),
                 Ok(false) if is_late => CallResult::Refused(ErrorCode::Deadline),
                 Ok(false) => return None,
                 Err(code) => CallResult::Refused(code),
@@ -124,7 +124,9 @@ impl Reading {
 fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest) -> Result<(), ErrorCode> {
     let HistoryRequest { topic, range, limit } = request;
     let positions: Vec<(u32, Position)> = match range {
-        HistoryRange::Newest | HistoryRange::Oldest | HistoryRange::Since(_) => Vec::new(),
+        HistoryRange::Newest | HistoryRange::Oldest | HistoryRange::Since(_) | HistoryRange::End => {
+            Vec::new()
+        }
         HistoryRange::Before(cursor) | HistoryRange::After(cursor) => {
             match (cursor, TopicFilter::has_wildcard(topic)) {
                 (SavedCursor::Topic(position), false) => vec![(0, *position)],
@@ -150,6 +152,7 @@ fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest
             Start::Replay(Replay::Recent(RECENT_MAX.min(limit + 1)), Cursors::new(&[]))
         }
         HistoryRange::Oldest => Start::First,
+        HistoryRange::End => Start::New,
         HistoryRange::Since(time_ms) => Start::Replay(Replay::Since(*time_ms), Cursors::new(&[])),
         HistoryRange::After(SavedCursor::Topic(position)) => Start::After(*position),
         HistoryRange::After(SavedCursor::Filter(_)) => Start::AfterEach(Cursors::new(&[])),

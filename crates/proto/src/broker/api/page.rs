@@ -37,11 +37,14 @@ impl JsonPage {
                 | HistoryRange::Oldest
                 | HistoryRange::Since(_)
                 | HistoryRange::After(_) => source,
+                HistoryRange::End => Source::new(partition, started.from, started.from),
             });
         }
         let direction = match request.range {
             HistoryRange::Newest | HistoryRange::Before(_) => Direction::Backwards,
-            HistoryRange::Oldest | HistoryRange::Since(_) | HistoryRange::After(_) => Direction::Forwards,
+            HistoryRange::Oldest | HistoryRange::Since(_) | HistoryRange::After(_) | HistoryRange::End => {
+                Direction::Forwards
+            }
         };
         let limits = Limits {
             since: if let HistoryRange::Since(time_ms) = request.range { time_ms } else { 0 },
@@ -55,9 +58,19 @@ impl JsonPage {
         self.0.reading().next().is_none()
     }
 
-    /// The page as JSON. `topic` is the topic or filter that was read.
-    pub(super) fn finish(self, topic: &str) -> PageJson {
+    /// The response to `request`, as JSON.
+    pub(super) fn finish(self, request: &HistoryRequest) -> PageJson {
+        let topic = request.topic.as_str();
         let page = self.0.finish();
+        let cursor = if TopicFilter::has_wildcard(topic) {
+            SavedCursor::of_filter(page.next).ok()
+        } else {
+            page.next.into_values().next().map(SavedCursor::Topic)
+        };
+        let cursor = cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
+        if request.range == HistoryRange::End {
+            return PageJson { json: format!("{{\"cursor\":{cursor}}}\n").into_bytes(), bodies: Vec::new() };
+        }
         let mut out = PageJson { json: br#"{"events":["#.to_vec(), bodies: Vec::new() };
         out.json.reserve(page.bytes.min(HISTORY_BYTES_MAX) + page.items.len());
         for (index, (partition, item)) in page.items.into_iter().enumerate() {
@@ -72,12 +85,6 @@ impl JsonPage {
                 }
             }
         }
-        let cursor = if TopicFilter::has_wildcard(topic) {
-            SavedCursor::of_filter(page.next).ok()
-        } else {
-            page.next.into_values().next().map(SavedCursor::Topic)
-        };
-        let cursor = cursor.map_or_else(|| "null".to_owned(), |cursor| format!("\"{cursor}\""));
         put(&mut out.json, format_args!("],\"cursor\":{cursor},\"more\":{}", page.has_more));
         write_history_since(page.generation, &mut out.json);
         out.json.extend_from_slice(b"}\n");

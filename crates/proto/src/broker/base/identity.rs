@@ -101,7 +101,7 @@ pub(crate) fn producer_of_mqtt_client(client_id: &str) -> ProducerId {
     ProducerId(digest(&[client_id.as_bytes()]))
 }
 
-/// The producer for an idempotency key of the HTTP API. A key belongs to a subject, or without a token to an address. The digest has
+/// The producer for an idempotency key. A key belongs to a subject, or without a token to an address. The digest has
 /// one more part than that of [`bound_producer`], so no id that a client presents leads to this producer.
 pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
     let address = address.0.get().to_be_bytes();

@@ -190,7 +190,11 @@ impl Client {
 
     /// Makes the next publishes those of the user's producer for an idempotency key.
     pub(crate) fn use_key(&mut self, key: &[u8]) {
-        self.set_producer(producer_of_key(self.subject(), self.address, key));
+        self.set_producer(self.producer_of_key(key));
+    }
+
+    pub(crate) fn producer_of_key(&self, key: &[u8]) -> ProducerId {
+        producer_of_key(self.subject(), self.address, key)
     }
 
     pub(crate) fn subject(&self) -> Option<&str> {

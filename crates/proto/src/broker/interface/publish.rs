@@ -74,7 +74,27 @@ impl Broker<'_> {
     ) -> Result<RequestNumber, Halted> {
         let rate = self.0.clients().publish_rate(id);
         let terms = Terms { author: Author::CLIENT, credit, rate, order: None };
-        self.take_or_refuse(id, publish, are_headers_valid(publish), terms, now)
+        match publish.idempotency_key {
+            None => self.take_or_refuse(id, publish, are_headers_valid(publish), terms, now),
+            Some(key) => self.publish_with_key(id, publish, key, terms, now),
+        }
+    }
+
+    /// Gives the message the producer and the sequence number that it would have in an HTTP request with the same idempotency key.
+    #[cold]
+    fn publish_with_key(
+        &mut self,
+        id: ConnectionId,
+        publish: &Publish<'_>,
+        key: &str,
+        terms: Terms<'_>,
+        now: Time,
+    ) -> Result<RequestNumber, Halted> {
+        self.0.turn.work += work::FRAME + work::of_parsed(key.len());
+        let author =
+            Author { producer: Some(self.0.clients[id.slot].producer_of_key(key.as_bytes())), user: None };
+        let publish = Publish { number: 1, ..*publish };
+        self.take_or_refuse(id, &publish, are_headers_valid(&publish), Terms { author, ..terms }, now)
     }
 
     /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved names. The message may have

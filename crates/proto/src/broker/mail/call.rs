@@ -118,6 +118,8 @@ pub enum HistoryRange {
     Since(u64),
     /// Forwards: the oldest messages after the cursor.
     After(SavedCursor),
+    /// No messages, and only the cursor after the newest one.
+    End,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -42,6 +42,7 @@ impl Client {
             retry_of: (number < self.next_number).then(|| Generation(script.of(&[1, 2]))),
             ttl_ms: script.of(&[None, None, Some(10), Some(1000)]),
             headers: Headers::from_encoded(script.of(&[&b""[..], b"", b"\x01a\x01b", b"\x01$\x00"])),
+            idempotency_key: None,
             is_last_value: script.pick(3) == 0,
             body: script.of(&[&b"erratic"[..], b"erratic", b""]),
         };

@@ -120,6 +120,7 @@ impl Sender<'_> {
             requests_in_flight_max: turn.config.requests_in_flight_max as u32,
             has_lease: turn.has_lease,
             addresses: Addresses::new(&addresses),
+            user: client.authorization().map_or("", |authorization| &authorization.subject),
         };
         output.frame(&Payload::Welcome(welcome), Effect::Answer);
     }
