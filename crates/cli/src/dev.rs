@@ -11,12 +11,13 @@ use super::{Failure, run_client, values};
 use clap::Args;
 use multibeam_node::config::ADMIN_DEFAULT;
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const EXAMPLES: &str = "Examples:
   multibeam dev
   multibeam dev --nodes 5 --base-port 17400
+  multibeam dev --config multibeam.toml --token-key secret.key
   multibeam dev --data-dir cluster --restart";
 
 #[derive(Debug, Args)]
@@ -34,6 +35,14 @@ pub(super) struct DevArgs {
     /// Directory for configurations, data and logs. Use it again to restart the same cluster [default: a temporary one].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// File with further settings for all nodes, such as topic classes.
+    ///
+    /// It must not set addresses, directories, or anything in the sections `[cluster]` and `[auth]`.
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// File with a key that verifies tokens. Clients then need a token, but the console and the admin commands do not.
+    #[arg(long, value_name = "FILE")]
+    token_key: Option<PathBuf>,
     /// Restart a node 3 s after it has exited.
     #[arg(long)]
     restart: bool,
@@ -47,10 +56,28 @@ fn nodes_value(text: &str) -> Result<u16, String> {
 }
 
 pub(super) fn dev(args: &DevArgs) -> Result<(), Failure> {
-    let layout = Layout::prepare(args.nodes, FEW_SHARDS, args.base_port, args.data_dir.as_deref())?;
+    let settings = own_settings(args)?;
+    let layout = Layout::prepare(args.nodes, FEW_SHARDS, args.base_port, args.data_dir.as_deref())?
+        .with_own_settings(settings)?;
     let result = run_client(run(args, &layout));
     layout.tidy();
     result
+}
+
+/// The settings that the options `--config` and `--token-key` add to each configuration.
+fn own_settings(args: &DevArgs) -> Result<String, String> {
+    let unreadable = |path: &Path, error| format!("can't read {}: {error}", path.display());
+    let mut text = match &args.config {
+        Some(path) => std::fs::read_to_string(path).map_err(|error| unreadable(path, error))?,
+        None => String::new(),
+    };
+    if let Some(path) = &args.token_key {
+        let absolute = path.canonicalize().map_err(|error| unreadable(path, error))?;
+        // A JSON string is also a valid TOML string.
+        let key = serde_json::Value::from(absolute.to_string_lossy());
+        text += &format!("\n[auth]\nkeys = [{key}]\nanonymous = \"manage admin\"\n");
+    }
+    Ok(text)
 }
 
 async fn run(args: &DevArgs, layout: &Layout) -> Result<(), Failure> {
@@ -99,12 +126,12 @@ fn print(text: &str) {
 }
 
 fn announcement(layout: &Layout, nodes: &Nodes<'_>, cluster: &str) -> String {
-    let mut rows = vec![["node", "clients", "links", "admin", "process"].map(str::to_owned)];
+    let mut rows = vec![["node", "clients", "admin", "process", "files"].map(str::to_owned)];
     rows.extend(nodes.processes().map(|(place, process)| {
         let process = process.map_or("-".to_owned(), |process| process.to_string());
         let addresses = [place.clients, place.links, place.admin].map(|address| address.to_string());
         let [clients, links, admin] = addresses;
-        [place.name.clone(), clients, links, admin, process]
+        [links, clients, admin, process, place.name.clone()]
     }));
     let count = layout.places.len();
     let folder = layout.folder.display();

@@ -68,7 +68,7 @@ async fn attempt(layout: &Layout) -> Result<String, String> {
         let answer = layout.ask(place, &Question::Look("/readyz")).await?;
         if !answer.is_good() {
             let why = answer.word("why").unwrap_or_default();
-            return Err(format!("{} is not ready: {why}", place.name));
+            return Err(format!("node {} is not ready: {why}", place.links));
         }
     }
     let status = layout.ask(place, &Question::Look("/cluster")).await?;

@@ -182,8 +182,8 @@ fn dev_runs_a_cluster_reports_exits_and_stops_its_nodes() {
     let folder = shown.iter().find_map(|line| line.strip_prefix("configurations, data and logs: "));
     let folder: PathBuf = folder.unwrap_or_else(|| panic!("{shown:?}")).into();
     let process = |name: &str| {
-        let row = shown.iter().find(|line| line.starts_with(name)).unwrap();
-        row.split_whitespace().last().unwrap().parse::<i32>().unwrap()
+        let row = shown.iter().find(|line| line.ends_with(name)).unwrap();
+        row.split_whitespace().nth_back(1).unwrap().parse::<i32>().unwrap()
     };
     let processes = ["node-1", "node-2", "node-3"].map(process);
     let admin = format!("127.0.0.1:{}", base + 80);
@@ -194,7 +194,9 @@ fn dev_runs_a_cluster_reports_exits_and_stops_its_nodes() {
     assert_eq!(members(), 3);
     kill_process(Pid::from_raw(processes[2]).unwrap(), Signal::KILL).unwrap();
     let printed = lines.next().unwrap();
-    for part in [&format!("node-3 (process {}) ended, signal: 9", processes[2]), "node-3.toml"] {
+    for part in
+        [&format!("node 127.0.0.1:{} (process {}) ended, signal: 9", base + 21, processes[2]), "node-3.toml"]
+    {
         assert!(printed.contains(part), "{printed}");
     }
     wait_until("the others go on without it", || members() == 2);
@@ -222,6 +224,9 @@ fn failed_dev_names_only_existing_folders() {
     let failed = output(multibeam(&["dev", "--base-port", &base.to_string()]));
     assert_eq!(failed.code, Some(1), "{failed:?}");
     let stderr = &failed.stderr;
-    assert!(stderr.contains("node-2 (process ") && stderr.contains("the address is in use"), "{stderr}");
+    assert!(
+        stderr.contains(&format!(":{} (process ", base + 11)) && stderr.contains("the address is in use"),
+        "{stderr}"
+    );
     assert!(!stderr.contains("multibeam-dev-"), "{stderr}");
 }

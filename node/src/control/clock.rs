@@ -1,7 +1,6 @@
 //! [`WallClock`]: tells the agent the wall clock, and reports clocks in the cluster that are wrong.
 
 use crate::control::base::Base;
-use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
 use std::cell::Cell;
@@ -55,14 +54,13 @@ impl<P: Platform> WallClock<P> {
         let clocks = agent.clocks();
         let metadata = agent.metadata();
         let mut warnings = Vec::new();
-        for (node, member) in metadata.members() {
+        for member in metadata.members().values() {
             let is_read = member.disk == agent.node_identity().disk || clocks.voters().contains(member.disk);
             let error_ms = clocks.error_ms(member.disk, now).filter(|_| is_read).unwrap_or(0);
             if error_ms.unsigned_abs() > CLOCK_DIFFERENCE_MAX_MS {
                 warnings.push(format!(
-                    "The clock of node {} ({}) is {} s {} the clocks of the voters, so it may get the \
+                    "The clock of node {} is {} s {} the clocks of the voters, so it may get the \
                      expiry of tokens and certificates wrong. Synchronize the clock of its machine.",
-                    hex(node.0),
                     member.address,
                     error_ms.unsigned_abs() / 1000,
                     if error_ms > 0 { "ahead of" } else { "behind" },

@@ -9,7 +9,7 @@ import type { Client, Subscription } from "multibeam";
 import type { Browser, BrowserContextOptions, Page } from "playwright-core";
 import { read } from "../support/files.js";
 import { newPage, open, runScenarios } from "../support/pages.js";
-import { cluster, configuredCluster, type Node, serve } from "../support/processes.js";
+import { cluster, type Node, serve } from "../support/processes.js";
 import { Issuer, serveWithKeys } from "../support/tokens.js";
 
 const TOPIC = "user.42.msg";
@@ -45,21 +45,24 @@ runScenarios("console", 2, {
     await page.getByRole("img", { name: /^Memory per node: between .* MiB/ }).waitFor();
   },
 
-  async "failed node and the alerts that follow come first, with a remedy"(t, browser) {
-    const [node, other, failing] = await configuredCluster(t);
-    const page = await openConsole(t, browser, node!);
+  async "failed node is one entry with its consequences and a remedy, and has the name that dev has shown"(
+    t,
+    browser,
+  ) {
+    const [node, other, failing] = await cluster(t);
+    const page = await openConsole(t, browser, node!, "", { viewport: { width: 1440, height: 900 } });
     await page.getByText("All 3 nodes are healthy").waitFor();
     assert.ok(await page.locator("#try-it").isHidden());
+    await page.locator("#nodes").getByText("Disk free").waitFor();
+    assert.ok(await page.locator("#nodes .scrolling").evaluate((it) => it.scrollWidth <= it.clientWidth));
     process.kill(failing!.pid, "SIGKILL");
     await page.getByText("1 of 3 nodes is down").waitFor();
     const problems = page.locator("#problems li");
-    await problems.first().getByText(`Node ${failing!.clients} stopped responding`).waitFor();
-    await problems.first().getByText("multibeam cluster remove").waitFor();
-    await problems
-      .filter({ hasText: "MultibeamNoFaultTolerance" })
-      .getByText("Start the missing nodes")
-      .waitFor();
-    await page.locator("#nodes tr", { hasText: failing!.clients }).getByText("failed").waitFor();
+    await problems.first().getByText(`Node ${failing!.name} stopped responding`).waitFor();
+    await problems.first().getByText(`multibeam cluster remove ${failing!.name}`).waitFor();
+    await problems.first().getByText("One more failure will stop the cluster").waitFor();
+    assert.equal(await problems.getByText("MultibeamVoterBehind").count(), 0);
+    await page.locator("#nodes tr", { hasText: failing!.name }).getByText("failed").waitFor();
 
     process.kill(other!.pid, "SIGKILL");
     await problems.first().getByText("cannot reach a majority").waitFor();
@@ -76,7 +79,7 @@ runScenarios("console", 2, {
     t.after(() => clearInterval(load));
     await page.locator("#picture .flow").first().waitFor({ state: "attached" });
     await fetch(`http://${other!.clients}/`);
-    await page.locator("#warnings tr", { hasText: other!.clients }).getByText("client refused").waitFor();
+    await page.locator("#warnings tr", { hasText: other!.name }).getByText("client refused").waitFor();
 
     await page.getByRole("link", { name: "Topics" }).click();
     await page.locator("#topic-list").getByText(TOPIC).waitFor();
@@ -84,6 +87,19 @@ runScenarios("console", 2, {
     await page.keyboard.press("Enter");
     await page.locator("#topic-list").getByText(TOPIC).waitFor({ state: "detached" });
     assert.deepEqual((await cells(page, "#topic-list")).slice(0, 4), ["quiet.topic", "default", "1", "0"]);
+  },
+
+  async "topic is a link to its latest messages"(t, browser) {
+    const node = await serve(t);
+    const client = open(t, node);
+    for (const text of ["older", "<b>newer</b>"]) await client.publish("door.7", text);
+    const page = await openConsole(t, browser, node, "#topics");
+    await page.locator("#topic-list").getByRole("link", { name: "door.7" }).click();
+    await page.locator("#topic-messages").getByText("older").waitFor();
+    assert.deepEqual(await page.locator("#topic-messages td.wide").allTextContents(), [
+      "<b>newer</b>",
+      "older",
+    ]);
   },
 
   async "delayed acknowledgements are explained, and are not shown as latency"(t, browser) {

@@ -49,14 +49,19 @@ export async function serveWithoutBursts(t: TestContext): Promise<SingleNode> {
 }
 
 /** Starts a cluster of three nodes, until the end of the test. */
-export async function cluster(t: TestContext): Promise<(Node & { pid: number })[]> {
+export async function cluster(t: TestContext): Promise<(Node & { name: string; pid: number })[]> {
   const { output } = await start(
     t,
     ["dev", "--nodes", "3", "--base-port", String(await freeBasePort())],
     /^Ctrl-C/,
   );
-  const rows = [...output.matchAll(/^node-\d +(\S+) +\S+ +(\S+) +(\d+)$/gm)];
-  return rows.map(([, clients, admin, pid]) => ({ clients: clients!, admin: admin!, pid: Number(pid) }));
+  const rows = [...output.matchAll(/^(\S+) +(\S+) +(\S+) +(\d+) +node-\d$/gm)];
+  return rows.map(([, name, clients, admin, pid]) => ({
+    name: name!,
+    clients: clients!,
+    admin: admin!,
+    pid: Number(pid),
+  }));
 }
 
 /**

@@ -107,10 +107,10 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     for member in &status.members {
         let MemberStatus { node, address, contact, .. } = member;
         if member.state != "up" {
-            problems.push(format!("node {node} ({address}) is {}", member.state));
+            problems.push(format!("node {address} is {}", member.state));
         }
         if *node != status.node && contact != "alive" {
-            problems.push(format!("node {node} ({address}) is {contact}"));
+            problems.push(format!("node {address} is {contact}"));
         }
     }
     problems.extend(status.link_errors.iter().map(|(address, error)| format!("{address}: {error}")));
@@ -119,6 +119,13 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
             .push(format!("the last change to the cluster metadata was refused: {}", status.proposal_error));
     }
     problems
+}
+
+/// A node is known by the address of its links, which is also what `cluster drain` and `cluster remove` take. A node that has not joined
+/// yet has only its id.
+fn name_of<'a>(status: &'a ClusterStatus, id: &'a str) -> &'a str {
+    let member = status.members.iter().find(|member| member.node == id && !member.address.is_empty());
+    member.map_or(id, |member| &member.address)
 }
 
 fn or_none(word: &str) -> &str {
@@ -154,10 +161,16 @@ fn summary(status: &ClusterStatus) -> String {
     let rows = [
         ["cluster".to_owned(), cluster],
         ["metadata".to_owned(), format!("epoch {epoch}, digest {metadata}, feature level {feature_level}")],
-        ["this node".to_owned(), format!("{node}, incarnation {incarnation}, lease {lease}")],
+        [
+            "this node".to_owned(),
+            format!("{}, incarnation {incarnation}, lease {lease}", name_of(status, node)),
+        ],
         [
             "consensus".to_owned(),
-            format!("leader {}, term {term}; this node: role {role}, lag {lag} entries", or_none(leader)),
+            format!(
+                "leader {}, term {term}; this node: role {role}, lag {lag} entries",
+                or_none(name_of(status, leader))
+            ),
         ],
         [
             "can lose".to_owned(),
@@ -188,18 +201,8 @@ fn summary(status: &ClusterStatus) -> String {
 }
 
 fn members(status: &ClusterStatus) -> String {
-    let head = [
-        "member",
-        "links",
-        "clients",
-        "zone",
-        "weight",
-        "state",
-        "contact",
-        "leads",
-        "in sync",
-        "incarnation",
-    ];
+    let head =
+        ["node", "clients", "zone", "weight", "state", "contact", "leads", "in sync", "id", "incarnation"];
     let mut rows = vec![head.map(str::to_owned)];
     rows.extend(status.members.iter().map(|member| {
         let MemberStatus {
@@ -217,7 +220,6 @@ fn members(status: &ClusterStatus) -> String {
         } = member;
         let itself = *node == status.node;
         [
-            node.clone(),
             address.clone(),
             or_none(clients).to_owned(),
             or_none(zone).to_owned(),
@@ -226,6 +228,7 @@ fn members(status: &ClusterStatus) -> String {
             if itself { "this node".to_owned() } else { contact.clone() },
             leader_of.to_string(),
             in_sync.to_string(),
+            node.clone(),
             incarnation.to_string(),
         ]
     }));
@@ -233,17 +236,17 @@ fn members(status: &ClusterStatus) -> String {
 }
 
 fn absent(absent: &[AbsentStatus]) -> String {
-    let mut rows = vec![["absent", "links", "zone", "state", "last heard"].map(str::to_owned)];
+    let mut rows = vec![["absent node", "zone", "state", "last heard", "id"].map(str::to_owned)];
     rows.extend(absent.iter().map(|AbsentStatus { node, address, zone, state, silence_ms }| {
         let heard = silence_ms.map_or("-".to_owned(), |ms| format!("{} s ago", ms / 1000));
-        [node.clone(), address.clone(), or_none(zone).to_owned(), state.clone(), heard]
+        [address.clone(), or_none(zone).to_owned(), state.clone(), heard, node.clone()]
     }));
     table(&rows)
 }
 
 fn voters(voters: &[VoterStatus]) -> String {
-    let mut rows = vec![["voter (disk)", "links", "member", "lag", ""].map(str::to_owned)];
-    rows.extend(voters.iter().map(|VoterStatus { disk, node, address, missing, leaving, lag }| {
+    let mut rows = vec![["voter", "disk", "lag", ""].map(str::to_owned)];
+    rows.extend(voters.iter().map(|VoterStatus { disk, address, missing, leaving, lag, .. }| {
         let lag = lag.map_or("-".to_owned(), |lag| lag.to_string());
         let remark = if *missing {
             "missing"
@@ -252,13 +255,13 @@ fn voters(voters: &[VoterStatus]) -> String {
         } else {
             ""
         };
-        [disk.clone(), or_none(address).to_owned(), or_none(node).to_owned(), lag, remark.to_owned()]
+        [or_none(address).to_owned(), disk.clone(), lag, remark.to_owned()]
     }));
     table(&rows)
 }
 
 fn links(links: &[&LinkStatus]) -> String {
-    let head = ["peer", "links", "contact", "dialled", "accepted", "round trip", "heard", "epoch"];
+    let head = ["peer", "contact", "dialled", "accepted", "round trip", "heard", "epoch"];
     let mut rows = vec![head.map(str::to_owned)];
     let yes = |word: bool| if word { "yes" } else { "no" }.to_owned();
     rows.extend(links.iter().map(|link| {
@@ -266,8 +269,7 @@ fn links(links: &[&LinkStatus]) -> String {
             node, address, dialled, accepted, contact, silence_ms, round_trip_us, epoch, ..
         } = link;
         [
-            node.clone(),
-            or_none(address).to_owned(),
+            if address.is_empty() { node.clone() } else { address.clone() },
             contact.clone(),
             yes(*dialled),
             yes(*accepted),
@@ -378,24 +380,24 @@ mod tests {
              \n\
              cluster     c1\n\
              metadata    epoch 4, digest d1, feature level 1\n\
-             this node   n1, incarnation 9, lease 380 ms left\n\
-             consensus   leader n1, term 2; this node: role leader, lag 0 entries\n\
+             this node   127.0.0.1:7401, incarnation 9, lease 380 ms left\n\
+             consensus   leader 127.0.0.1:7401, term 2; this node: role leader, lag 0 entries\n\
              can lose    no voter; the next failure stops the cluster\n\
              partitions  210 in total, 209 with a leader, 1 offline, 0 moving\n\
              links       0 of 1 working\n\
              \n\
-             member  links           clients         zone  weight  state  contact    leads  in sync  incarnation\n\
-             n1      127.0.0.1:7401  127.0.0.1:7400  a     1       up     this node  105    210      9\n\
-             n2      127.0.0.1:7411  127.0.0.1:7410  a     1       up     alive      105    210      9\n\
+             node            clients         zone  weight  state  contact    leads  in sync  id  incarnation\n\
+             127.0.0.1:7401  127.0.0.1:7400  a     1       up     this node  105    210      n1  9\n\
+             127.0.0.1:7411  127.0.0.1:7410  a     1       up     alive      105    210      n2  9\n\
              \n\
-             absent  links           zone  state   last heard\n\
-             n4      127.0.0.1:7431  -     failed  12 s ago\n\
+             absent node     zone  state   last heard  id\n\
+             127.0.0.1:7431  -     failed  12 s ago    n4\n\
              \n\
-             voter (disk)  links           member  lag\n\
-             s3            127.0.0.1:7421  -       3    missing\n\
+             voter           disk  lag\n\
+             127.0.0.1:7421  s3    3    missing\n\
              \n\
-             peer  links           contact   dialled  accepted  round trip  heard       epoch\n\
-             n2    127.0.0.1:7411  degraded  yes      no        95 us       210 ms ago  3\n"
+             peer            contact   dialled  accepted  round trip  heard       epoch\n\
+             127.0.0.1:7411  degraded  yes      no        95 us       210 ms ago  3\n"
         );
         let alone =
             ClusterStatus { cluster: String::new(), isolated: true, leader: String::new(), ..status() };

@@ -98,6 +98,8 @@ pub struct Layout {
     shards: usize,
     /// Further lines of each configuration, for the section `[cluster]` and later ones.
     more: String,
+    /// The user's own settings, which come before the section `[cluster]`.
+    own: String,
     /// Whether the built-in classes that are on disk by default are in memory.
     is_in_memory: bool,
     /// Whether clients are told the addresses of the nodes.
@@ -127,6 +129,7 @@ impl Layout {
             initial: None,
             shards,
             more: String::new(),
+            own: String::new(),
             is_in_memory: false,
             announces_nodes: true,
             network: None,
@@ -185,6 +188,16 @@ impl Layout {
     /// The files can't be written.
     pub fn with_settings(mut self, more: &str) -> Result<Self, String> {
         more.clone_into(&mut self.more);
+        self.write_all()?;
+        Ok(self)
+    }
+
+    /// Adds the text of a configuration file that sets no addresses, no directory and nothing in the section `[cluster]`.
+    ///
+    /// # Errors
+    /// The files can't be written.
+    pub fn with_own_settings(mut self, text: String) -> Result<Self, String> {
+        self.own = text;
         self.write_all()?;
         Ok(self)
     }
@@ -269,7 +282,7 @@ impl Layout {
              admin = \"{admin}\"\n\
              shards = {}\n\
              data_dir = {path}\n\
-             \n\
+             {}\n\
              [cluster]\n\
              listen = \"{links}\"\n\
              name = \"{name}\"\n\
@@ -278,6 +291,7 @@ impl Layout {
              announce_nodes = {}\n\
              {}{}{}",
             self.shards,
+            self.own,
             voters.join(", "),
             self.announces_nodes,
             self.more,

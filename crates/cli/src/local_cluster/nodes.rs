@@ -172,14 +172,13 @@ impl Node<'_> {
         let status = child.try_wait().ok()??;
         self.child = None;
         self.polls_down = 0;
-        Some(format!("{} (process {process}) ended, {}", self.place.name, why(self.place, status)))
+        Some(format!("node {} (process {process}) ended, {}", self.place.links, why(self.place, status)))
     }
 
     fn again(&mut self, layout: &Layout) -> String {
-        let name = &self.place.name;
         match start(layout, self.place, &self.program) {
             Ok(child) => {
-                let text = format!("{name} was restarted as process {}", child.id());
+                let text = format!("node {} was restarted as process {}", self.place.links, child.id());
                 self.child = Some(child);
                 text
             }

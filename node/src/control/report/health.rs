@@ -79,18 +79,17 @@ fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<
     let address = &gone.address;
     (count > 0).then(|| {
         format!(
-            "{count} partitions accept no publishes, and wait for their replicas on node {} ({address}). \
+            "{count} partitions accept no publishes, and wait for their replicas on node {address}. \
              Start it again. If it is permanently gone, 'multibeam cluster remove {address}' ends the wait, and gives up any \
-             messages that only this node has.",
-            hex(node.0)
+             messages that only this node has."
         )
     })
 }
 
-fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {
+fn absence(AbsentStatus { address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {
     if state == Departure::Excluded.label() {
         return Some(format!(
-            "Node {node} ({address}) is excluded, because it could not exchange data with all members. If \
+            "Node {address} is excluded, because it could not exchange data with all members. If \
              it is running, its own status shows which nodes it cannot reach, and it rejoins when the \
              network is repaired. Otherwise, start it again or remove it."
         ));
@@ -98,7 +97,7 @@ fn absence(AbsentStatus { node, address, state, silence_ms, .. }: &AbsentStatus)
     let ago = silence_ms.map_or_else(String::new, |ms| format!(" {} s ago", ms / 1000));
     (state == Departure::Failed.label()).then(|| {
         format!(
-            "Node {node} ({address}) stopped responding{ago}. Start it again, or run 'multibeam cluster \
+            "Node {address} stopped responding{ago}. Start it again, or run 'multibeam cluster \
              remove {address}' if it is permanently gone."
         )
     })

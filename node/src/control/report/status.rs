@@ -279,9 +279,8 @@ impl<P: Platform> Reporter<P> {
         let metadata = self.base.metadata();
         let member = metadata.members().get(&replica.node).filter(|_| metadata.is_current(replica))?;
         Some(format!(
-            "Node {} ({}) keeps delaying publishes, so partitions that have enough other in-sync replicas \
+            "Node {} keeps delaying publishes, so partitions that have enough other in-sync replicas \
              no longer wait for it. Check its CPU and its network, or drain it.",
-            hex(replica.node.0),
             member.address
         ))
     }

@@ -7,6 +7,17 @@ import { allNodes, nameOf, stateOf } from "./nodes.js";
 /** These alerts only count nodes. The page lists each of those nodes instead, as soon as the status has it. */
 const NODE_ALERTS = { failed: "MultibeamNodeFailed", excluded: "MultibeamNodeExcluded" };
 
+/** While a node is down, these alerts are explained by it, and have its remedy. Its entry mentions them. */
+const CONSEQUENCES = [
+  "MultibeamNoFaultTolerance",
+  "MultibeamPartitionsOffline",
+  "MultibeamTooFewReplicas",
+  "MultibeamZoneIsCritical",
+];
+
+/** While a node is down, these alerts only say that in other words. */
+const SYMPTOMS = ["MultibeamVoterBehind", "MultibeamSlowReplica"];
+
 /** The list has at most this many failed nodes, and an alert names at most this many. The table of nodes has all. */
 const NAMED_MAX = 4;
 
@@ -30,12 +41,18 @@ export function showHealth(cluster, readiness, { alerts, silent_nodes: silent, e
   const down = nodes.filter((node) => node.contact !== "alive");
   const hasNoMajority = nodes.length > 1 && cluster.failures_tolerated === null;
   // Without a majority, it is too late for the warning that one more failure will stop the cluster.
-  const covered = [...Object.values(NODE_ALERTS), hasNoMajority && "MultibeamNoFaultTolerance"];
+  const hidden = [
+    ...Object.values(NODE_ALERTS),
+    ...(down.length ? SYMPTOMS : []),
+    ...(hasNoMajority ? ["MultibeamNoFaultTolerance", "MultibeamNodeIsolated"] : []),
+  ];
+  const shown = alerts.filter(({ name }) => !hidden.includes(name));
+  const consequences = shown.filter(({ name }) => down.length && CONSEQUENCES.includes(name));
   const problems = [
     ...(hasNoMajority ? [NO_MAJORITY] : []),
-    ...down.slice(0, NAMED_MAX).map(ofNode),
+    ...down.slice(0, NAMED_MAX).map((node, at) => withConsequences(ofNode(node), at ? [] : consequences)),
     ...(hasNoMajority ? [] : ofThisNode(cluster, readiness)),
-    ...alerts.filter(({ name }) => !covered.includes(name)).map(ofAlert),
+    ...shown.filter((alert) => !consequences.includes(alert)).map(ofAlert),
     ...ofMissingAlerts(
       silent.filter((id) => !down.some(({ node }) => node === id)),
       error,
@@ -101,6 +118,14 @@ function ofNode(node) {
     "Check that it is running, and check the network between the nodes.",
   ];
   return { tone, title, remedy, name: NODE_ALERTS[state] };
+}
+
+function withConsequences(problem, alerts) {
+  return {
+    ...problem,
+    tone: alerts.some(({ severity }) => severity === "critical") ? "bad" : problem.tone,
+    title: [problem.title, ...alerts.map(({ summary }) => summary)].join(" "),
+  };
 }
 
 function ofThisNode(cluster, { ready, why }) {

@@ -1,10 +1,13 @@
 // The forms to publish and to subscribe, and the list of messages and gaps.
 
-import { byId, element, onSubmit, show } from "./dom.js";
+import { byId, code, element, empty, note, onSubmit, show, table } from "./dom.js";
 import { clockTime, counted } from "./format.js";
 
 /** Rows of the list. Older ones are removed. */
 const ROWS_MAX = 200;
+
+/** Messages in the view of one topic, and the time to load them. */
+const [LATEST_MAX, LATEST_TIMEOUT_MS] = [50, 10_000];
 
 /** Bytes of a message that its row shows. */
 const BODY_BYTES_MAX = 1000;
@@ -57,6 +60,24 @@ export function useClient(next) {
     read(entry);
   }
   showNotices();
+}
+
+/** Returns the elements that show the newest retained messages of a topic or filter. */
+export async function latestMessages(topic) {
+  const options = { limit: LATEST_MAX, signal: AbortSignal.timeout(LATEST_TIMEOUT_MS) };
+  const { events, more } = await client.history(topic, options).catch((error) => {
+    const isDenied = error.kind === "closed" || error.code === "FORBIDDEN";
+    throw isDenied ? new Error(`The console needs a token with the right to subscribe to ${topic}.`) : error;
+  });
+  if (!events.length) return empty("No retained messages", "The topic has had none, or they have expired.");
+  const columns = [
+    ["Time", (event) => event.time?.toLocaleString()],
+    ...(/[*>]/.test(topic) ? [["Topic", (event) => event.topic && code(event.topic)]] : []),
+    ["Position", (event) => code(describe(event)[0]), "optional"],
+    ["Sender", (event) => event.sender ?? "–", "optional"],
+    ["Message", (event) => describe(event)[1], "wide"],
+  ];
+  return [table(events.reverse(), columns), more && note("The topic also has older messages.")];
 }
 
 async function publish(topic, text) {

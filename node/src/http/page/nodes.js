@@ -11,11 +11,13 @@ const DISK_COLUMNS = [
   ["On disk", ({ disk }) => bytes(disk?.message_bytes), "number optional"],
   ["Disk free", ({ disk }) => bytes(disk?.free_bytes), "number optional"],
   ["Sync", ({ disk }) => microseconds(disk?.sync_us), "number optional"],
-  [
-    "Blocks damaged / repaired",
-    ({ disk }) => `${number(disk?.damaged_blocks)} / ${number(disk?.repaired_blocks)}`,
-    "number optional",
-  ],
+];
+
+/** It is shown only if a node has found damage. */
+const DAMAGE_COLUMN = [
+  "Blocks damaged / repaired",
+  ({ disk }) => `${number(disk?.damaged_blocks)} / ${number(disk?.repaired_blocks)}`,
+  "number optional",
 ];
 
 let cluster;
@@ -23,13 +25,12 @@ let cluster;
 /** By node id: connections and rates from the feed, and memory, CPU and disk from the time series. */
 let [loads, usages] = [{}, {}];
 
-/** The client address of each node that this page has seen as a member. The status has none for an absent node. */
+/** By node id: the address of its links. That is also its name in the log and in the commands. */
 const addresses = new Map();
 
 export function showMembers(status) {
   cluster = status;
-  for (const { node, clients } of cluster.members) addresses.set(node, clients);
-  for (const { node, address } of cluster.absent) if (!addresses.has(node)) addresses.set(node, address);
+  for (const { node, address } of allNodes(cluster)) addresses.set(node, address);
   showNodes();
 }
 
@@ -73,24 +74,25 @@ function showNodes() {
     const live = isAlive && { ...loads[node.node], ...usages[node.node] };
     return { ...node, ...live, number: at + 1, name: nameOf(node.node), tone: stateOf(node)[0] };
   });
-  const describe = ({ node, name, zone }) => {
+  const describe = ({ node, name, zone, clients }) => {
     const roles =
       nodes.length > 1 ? [node === cluster.node && "this node", node === cluster.leader && "controller"] : [];
     return [
-      Object.assign(code(name), { title: `Node ${node}` }),
+      Object.assign(code(name), { title: `Id ${node}${clients ? `, clients connect to ${clients}` : ""}` }),
       ...[...roles, zone].filter(Boolean).map(tag),
     ];
   };
   const list = table(nodes, [
     ["#", (node) => node.number, "index"],
-    ["Node", describe],
-    ["State", (node) => state(...stateOf(node))],
+    ["Node", describe, "wrapping"],
+    ["State", (node) => state(...stateOf(node)), "wrapping"],
     ["Connections", (node) => number(node.connections), "number"],
     ["Delivered/s", (node) => number(node.delivered), "number optional"],
     ["Partitions led", (node) => number(node.leader_of), "number optional"],
     ["Memory", (node) => bytes(node.memory_bytes), "number optional"],
     ["CPU", (node) => percent(node.cpu_percent), "number optional"],
     ...(nodes.some((node) => node.disk) ? DISK_COLUMNS : []),
+    ...(nodes.some(({ disk }) => disk?.damaged_blocks || disk?.repaired_blocks) ? [DAMAGE_COLUMN] : []),
   ]);
   show("nodes", list);
   byId("picture").parentElement.hidden = nodes.length < 2;

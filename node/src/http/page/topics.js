@@ -1,13 +1,15 @@
-// The view of the largest topics. It does not refresh by itself, because each request searches all topics of all nodes.
+// The view of the largest topics, and that of the latest messages of one. The list does not refresh by itself, because each request
+// searches all topics of all nodes.
 
 import { get, load } from "./api.js";
 import { code, empty, note, table, tag } from "./dom.js";
 import { ago, bytes, number } from "./format.js";
+import { latestMessages } from "./messages.js";
 import { silentNote } from "./nodes.js";
-import { bindForm } from "./views.js";
+import { bindForm, link } from "./views.js";
 
 const COLUMNS = [
-  ["Topic", (row) => [code(row.topic), row.filter && tag("filter")]],
+  ["Topic", (row) => [link("topic", { topic: row.topic }, code(row.topic)), row.filter && tag("filter")]],
   [
     "Class",
     (row) => (row.class === ">" ? "default" : row.class === null ? "–" : code(row.class)),
@@ -30,6 +32,7 @@ export const noticesNote = (names) =>
 
 export function startTopics() {
   bindForm("topics", (query) => load("topic-list", async () => describe(await get("/topics", query), query)));
+  bindForm("topic", ({ topic }) => topic && load("topic-messages", () => latestMessages(topic)));
 }
 
 function describe(answer, { prefix }) {
