@@ -167,7 +167,7 @@ pub struct Controller {
 impl Controller {
     /// Compares the metadata with the state of the cluster, and returns what to do now.
     pub fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> Vec<Action> {
-        let stood_still = self.observed.update(input, now);
+        let stood_still = self.observed.update(input, self.exclusion.has_broken_links(input.metadata), now);
         self.exclusion.observe(input, now);
         if !input.raft.is_controller {
             self.leadership = None;
@@ -337,13 +337,13 @@ impl Controller {
 
 impl Observed {
     /// Updates the observations. Returns whether this process stood still.
-    fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> bool {
+    fn update(&mut self, input: &ControllerInput<'_>, has_broken_links: bool, now: Time) -> bool {
         let ControllerInput { own, raft, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
         // After a standstill, frames of the peers are still unread. If this node was cut off, the others may not be back
         // yet. And without a vote, it does not hear all members.
         let hears_majority = raft.voters.majority(|voter| input.is_alive(voter, now));
-        self.dropouts.observe(stood_still, hears_majority, now);
+        self.dropouts.observe(stood_still, hears_majority && !has_broken_links, now);
         let hears_all = !stood_still && raft.voters.contains(own.disk) && hears_majority;
         if !hears_all {
             self.listening_since = now;

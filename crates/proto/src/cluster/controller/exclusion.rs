@@ -169,6 +169,11 @@ impl Exclusion {
         })
     }
 
+    /// Whether any member reports a broken link to another one.
+    pub(super) fn has_broken_links(&self, metadata: &ClusterMetadata) -> bool {
+        self.reports.keys().any(|from| self.has_broken_link(metadata, from.node, |_| false))
+    }
+
     /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway. `listening_since`: since when this node
     /// has been running and hearing a majority.
     pub(super) fn choose(

@@ -38,7 +38,8 @@ impl Resignation {
     }
 }
 
-/// Counts how often this process has stood still for so long that a majority of the voters closed their links to it.
+/// Counts how often this process has stood still for so long that a majority of the voters closed their links to it, or while a link
+/// between members was broken.
 ///
 /// A controller that keeps doing so is back each time before another voter is elected, but it is never connected for long enough to
 /// remove or exclude a member.
@@ -51,11 +52,12 @@ pub(super) struct Dropouts {
 }
 
 impl Dropouts {
-    pub(super) fn observe(&mut self, stood_still: bool, hears_majority: bool, now: Time) {
+    /// `is_harmless` says that this process hears a majority, and knows of no broken link.
+    pub(super) fn observe(&mut self, stood_still: bool, is_harmless: bool, now: Time) {
         if stood_still {
             self.stood_still_at = Some(now);
         }
-        if hears_majority {
+        if is_harmless {
             return;
         }
         if self.stood_still_at.take().is_some_and(|at| now.since(at) < DROPOUT_INTERVAL_MAX) {
@@ -79,18 +81,18 @@ mod tests {
     }
 
     /// Whether dropouts count as repeated after three standstills at this interval.
-    fn is_repeated(interval_ms: u64, hears_majority: bool) -> bool {
+    fn is_repeated(interval_ms: u64, is_harmless: bool) -> bool {
         let mut dropouts = Dropouts::default();
         for round in 1..=3 {
             dropouts.observe(true, true, at(round * interval_ms));
-            dropouts.observe(false, hears_majority, at(round * interval_ms + 100));
-            dropouts.observe(false, hears_majority, at(round * interval_ms + 200));
+            dropouts.observe(false, is_harmless, at(round * interval_ms + 100));
+            dropouts.observe(false, is_harmless, at(round * interval_ms + 200));
         }
         dropouts.is_repeated(at(3 * interval_ms + 200))
     }
 
     #[test]
-    fn only_frequent_standstills_that_cost_the_majority_count() {
+    fn only_frequent_standstills_that_do_harm_count() {
         assert!(is_repeated(1000, false));
         assert!(!is_repeated(1000, true));
         assert!(!is_repeated(5000, false));
