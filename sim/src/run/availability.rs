@@ -134,7 +134,8 @@ impl Availability {
         false
     }
 
-    /// A drain may wait for a node whose disk hangs. It has to end once the operator has repaired that disk.
+    /// A drain may wait for a node whose disk hangs, or for a dead node if only one other would be left to hold the messages (R11). It
+    /// has to end once the operator has repaired that disk, or removed that node.
     fn handle_late_command(&mut self, now_ms: u64) {
         let is_drain = self.world.plan.lasting[self.next - 1].kind == LastingKind::Drain;
         match self.stalled.pop().filter(|_| is_drain) {
@@ -143,8 +144,25 @@ impl Availability {
                 self.world.nodes[node].repair_disks();
                 self.step_ms = now_ms;
             }
+            None if is_drain && self.remove_awaited_node(now_ms).is_some() => self.step_ms = now_ms,
             None => self.world.fail("P12", format!("the command of {} ms has not ended", self.step_ms)),
         }
+    }
+
+    /// Returns `None` unless a single node stays, and another one is away that the cluster still expects back.
+    fn remove_awaited_node(&self, now_ms: u64) -> Option<()> {
+        let staying = *self.core.first().filter(|_| self.core.len() == 1)?;
+        let metadata = self.world.nodes[staying].cluster.borrow().as_ref()?.metadata();
+        let address = metadata.departed().values().find(|gone| gone.reason.may_return())?.address.to_string();
+        self.world.log(now_ms, &format!("operator: removes {address}, for which the drain waits"));
+        self.world.note_removal(1);
+        let world = Rc::clone(&self.world);
+        self.world.nodes[staying].command(async move |cluster| {
+            if let Err(error) = cluster.operator().remove(&address).await {
+                world.fail("P12", format!("Remove {address}: {error}"));
+            }
+        });
+        Some(())
     }
 
     fn is_joining(&self, node: usize) -> bool {
