@@ -6,7 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "multibeam";
 import { signToken, topicSegment } from "multibeam/server";
 
-const SECRET = readFileSync("secret.key", "utf8");
+const SECRET = readFileSync("../secret.key", "utf8");
 
 const rights = { publish: ["answer.>"], subscribe: ["stop.>"], manage: ["backend"] };
 const push = connect(["127.0.0.1:7400", "127.0.0.1:7410"], { token: () => signToken(SECRET, "back-end", rights) });

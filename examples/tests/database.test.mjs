@@ -56,5 +56,7 @@ follow("docs/guide/database.md", { examples: "database" }, async (reader) => {
   const rows = await query("select title || case when done then ' ✓' else '' end from tasks order by id");
   assert.equal(rows.length, 402);
   for (const each of [page, second]) await expectTexts(each, "li", rows);
+  await query("truncate tasks");
+  await expectTexts(page, "li", []);
   await postgres.stop();
 });

@@ -42,6 +42,7 @@ export interface PublishOptions {
   /**
    * A text of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated with the same key
    * and content, by any client of that user or over HTTP, the message is stored only once and has the same receipt.
+   * Without a token, the user is the client's IP address. A node evicts old keys when its memory for them is full.
    *
    * The client needs no key for its own retries. Use one if the application repeats a publish, for example after a
    * reload. Await each such publish before the next one if their order matters.
@@ -308,7 +309,9 @@ export class Client extends EventTarget {
    * rights of the new token. The tokens of single subscriptions are renewed too, but this call does not wait for them.
    *
    * Later publishes wait for the new token. If it is for another user, the client reconnects, and the unfinished
-   * publishes of the former user fail: with the kind `user_changed` if they were not sent, and else with `unconfirmed`.
+   * publishes of the former user fail with the kind `user_changed`.
+   *
+   * The client dispatches the event `refresh` when the call succeeds, and `user` whenever a token is for another user.
    *
    * Rejects with a `ConnectionError` if the function fails. The client then keeps its token, and tries again later.
    */
@@ -319,6 +322,7 @@ export class Client extends EventTarget {
     await this.#until(() => !credentials.isRefreshing, undefined);
     if (this.#session.isClosed) throw new ConnectionError("closed", "client is closed");
     if (credentials.failure) throw credentials.failure;
+    this.dispatchEvent(new Event("refresh"));
   }
 
   /**
@@ -444,6 +448,8 @@ export class Client extends EventTarget {
     if (notice.kind === OutputKind.STATUS) {
       if (this.#session.isClosed) this.#owner.unread.close();
       this.dispatchEvent(new StatusEvent(notice.status));
+    } else if (notice.kind === OutputKind.USER) {
+      this.dispatchEvent(new Event("user"));
     } else if (notice.kind === OutputKind.PUBLISHED) {
       this.#publishes.get(notice.publish)?.(notice.result);
       this.#publishes.delete(notice.publish);

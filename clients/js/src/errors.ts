@@ -43,10 +43,10 @@ export class MultibeamError<Kind extends string = string> extends Error {
  * - `queue_full`: too many publishes are unfinished; await `waitForCapacity` first.
  * - `refused`: the node refused the message, and `code` says why.
  * - `keys`: `publishEach` failed for some keys, and `results` says for which.
- * - `unconfirmed`: the message was sent, but no answer arrived in time, or the user changed before it arrived.
+ * - `unconfirmed`: the message was sent, but no answer arrived in time.
  * - `timed_out`, `expired`, `aborted`, `closed`: the message was not sent before its deadline, the end of its time to
  *   live, its abort signal, or a call of `close`.
- * - `user_changed`: the message was not sent before another user logged in, or its user logged out.
+ * - `user_changed`: another user logged in, or the user logged out, before the publish had ended.
  */
 export class PublishError extends MultibeamError<
   | "invalid"
@@ -141,7 +141,6 @@ const RETRYABLE: number[] = [
   ErrorCode.TOPICS_MAX,
   ErrorCode.SUBSCRIPTIONS_MAX,
   ErrorCode.DEADLINE,
-  ErrorCode.NUMBER_REUSED,
   ErrorCode.NUMBER_PASSED,
   ErrorCode.OFFLINE,
   ErrorCode.GROUPS_MAX,

@@ -53,8 +53,8 @@ const ClientContext = createContext<Client | undefined | null>(null);
 
 /**
  * Gives the hooks in its children a client, which is connected while the provider is mounted. Another `url`, or another
- * string as `token`, creates a new client. If `token` is a function, give the provider the id of the user as its `key`,
- * so that the next user starts afresh. Import it from `multibeam/react`.
+ * string as `token`, creates a new client. If `token` is a function, call `refreshToken` after a login or a logout.
+ * The hooks then start afresh. Import it from `multibeam/react`.
  */
 export function MultibeamProvider(props: ProviderProps): ReactElement {
   const { url, children, ...options } = props;
@@ -94,7 +94,7 @@ export function useStatus(): Status {
  */
 export function useMessages(topic: string | null | undefined, options: MessagesOptions = {}): Messages {
   const client = useClient();
-  const token = useStableToken(options.token);
+  const token = useStableToken(options.token, topic);
   const { start, after, limit } = options;
   const create = () =>
     client && topic ? messagesStore(client, topic, { start, after, limit, token }) : undefined;
@@ -104,7 +104,7 @@ export function useMessages(topic: string | null | undefined, options: MessagesO
 /** Returns the last values of a topic or filter. Without a topic, the hook waits. Import it from `multibeam/react`. */
 export function useValues(topic: string | null | undefined, options: StoreOptions = {}): Values {
   const client = useClient();
-  const token = useStableToken(options.token);
+  const token = useStableToken(options.token, topic);
   const create = () => (client && topic ? valuesStore(client, topic, { token }) : undefined);
   return useStore(useMemo(create, [client, topic, token]), NO_VALUES);
 }
@@ -112,7 +112,7 @@ export function useValues(topic: string | null | undefined, options: StoreOption
 /** Returns the users who are subscribed to a topic. Without a topic, the hook waits. Import it from `multibeam/react`. */
 export function usePresence(topic: string | null | undefined, options: StoreOptions = {}): Members {
   const client = useClient();
-  const token = useStableToken(options.token);
+  const token = useStableToken(options.token, topic);
   const create = () => (client && topic ? presenceStore(client, topic, { token }) : undefined);
   return useStore(useMemo(create, [client, topic, token]), NO_MEMBERS);
 }
@@ -127,7 +127,7 @@ export function useSubscription(
   options: ListenOptions = {},
 ): void {
   const client = useClient();
-  const token = useStableToken(options.token);
+  const token = useStableToken(options.token, topic);
   const { noEcho } = options;
   const callbacks = useLatest({ onEvent, onError: options.onError ?? console.error });
   useEffect(() => {
@@ -155,12 +155,17 @@ function useLatest<Value>(value: Value): { current: Value } {
   return latest;
 }
 
-/** Replaces a token function, which may be another one in each render, by one that stays the same. */
-function useStableToken(token: Token | undefined): Token | undefined {
-  const latest = useLatest(token);
-  const [call] = useState(() => (signal: AbortSignal) => {
-    const { current } = latest;
-    return typeof current === "function" ? current(signal) : (current ?? "");
-  });
-  return typeof token === "function" ? call : token;
+/**
+ * Replaces a token function, which may be another one in each render, by one that stays the same for a topic. Other
+ * components may still use the subscription to the previous topic, which keeps the last function that it had.
+ */
+function useStableToken(token: Token | undefined, topic?: string | null): Token | undefined {
+  const stable = useMemo(() => {
+    const call = (signal: AbortSignal): string | Promise<string> =>
+      typeof stable.latest === "function" ? stable.latest(signal) : (stable.latest ?? "");
+    const stable = { latest: token, call };
+    return stable;
+  }, [topic]);
+  useEffect(() => void (stable.latest = token));
+  return typeof token === "function" ? stable.call : token;
 }

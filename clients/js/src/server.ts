@@ -47,6 +47,9 @@ export function signToken(secret: string, sub: string | number, options: SignOpt
       `the secret must be one line of at least ${SECRET_BYTES_MIN} characters, and not a PEM key`,
     );
   }
+  // Otherwise all visitors who are not logged in could become the user "undefined".
+  if (!Number.isInteger(sub) && !(typeof sub === "string" && sub))
+    throw new TypeError(`the user is ${sub}; pass a non-empty string or an integer`);
   const { lifetimeSeconds = 3600, issuedAt = new Date(), issuer, audience, kid, ...rest } = options;
   const iat = Math.floor(issuedAt.getTime() / 1000);
   const exp = iat + Math.floor(lifetimeSeconds);

@@ -53,8 +53,8 @@ export class Session {
     this.credentials = new Credentials(this.context, config.token, (error) =>
       this.#reportTokenFailure(error),
     );
-    this.user = new User(this.credentials, this.publishes);
-    this.echo = new Echo(random);
+    this.user = new User(this.context, this.credentials, this.publishes);
+    this.echo = new Echo(this.user, random);
     this.rights = new Rights(this.context, this.subscriptions, this.credentials);
     this.tokenTopics = new TokenTopics(this.context, this.subscriptions);
     this.#backoff = new Backoff(this.context);
@@ -89,7 +89,6 @@ export class Session {
   /** Queues a message and returns the id that its `published` output has. Throws a {@link PublishError}. */
   publish(request: PublishRequest, nowMs: number): number {
     if (this.isClosed) throw new PublishError("closed", CLOSED);
-    this.user.poll();
     return this.publishes.add(this.echo.mark(request), this.credentials.lastRefresh, nowMs);
   }
 
@@ -126,7 +125,9 @@ export class Session {
 
   /** Asks for a new token for the connection, and for each subscription that has its own. */
   refreshToken(): void {
-    if (!this.isClosed) for (const credentials of this.#allCredentials) credentials.refresh();
+    if (this.isClosed) return;
+    if (this.credentials.isRenewable) this.credentials.lastRefresh++;
+    for (const credentials of this.#allCredentials) credentials.refresh();
   }
 
   /**
@@ -169,7 +170,6 @@ export class Session {
   }
 
   handleConnected(id: number, nowMs: number): void {
-    this.user.poll();
     const connection = this.#find(id);
     if (connection === this.#current) connection?.activate();
     connection?.handleConnected(nowMs);
@@ -193,7 +193,6 @@ export class Session {
 
   /** Handles the deadlines that have passed, and returns what the driver has to do. */
   poll(nowMs: number): Output[] {
-    this.user.poll();
     this.publishes.expire(nowMs);
     this.credentials.poll(nowMs);
     this.rights.poll(nowMs);

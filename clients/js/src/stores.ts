@@ -35,7 +35,7 @@ export interface Store<Value> {
 
 /** The options of all stores and hooks. */
 export interface StoreOptions {
-  /** A token for this subscription alone. A shared subscription uses that of its first listener. */
+  /** A token for this subscription alone. A shared subscription uses the function of its first listener. */
   token?: Token;
 }
 
@@ -71,7 +71,7 @@ export function listen(
   const { token, noEcho = false, onError = console.error } = options;
   const source = openSource<SubscriptionEvent | Error>(
     client,
-    `events ${topic} ${noEcho}`,
+    keyOf(["events", topic, noEcho], token),
     async (emit, signal) => {
       try {
         for await (const event of client.subscribe(topic, { token, noEcho, signal })) emit(event);
@@ -80,25 +80,34 @@ export function listen(
       }
     },
   );
-  if (source.latest instanceof Error) onError(source.latest);
-  return source.add((value) => (value instanceof Error ? onError(value) : onEvent(value)));
+  return source.add((value) => (value instanceof Error ? onError(value) : value && onEvent(value)));
 }
 
 /** The messages of a topic or filter, from the oldest retained one on. Import it from `multibeam/stores`. */
 export function messagesStore(client: Client, topic: string, options: MessagesOptions = {}): Store<Messages> {
   const { start = "first", after, limit = MESSAGES_KEPT, token } = options;
-  const key = JSON.stringify(["messages", topic, after ?? start, limit]);
+  const key = keyOf(["messages", topic, after ?? start, limit], token);
   return sharedStore(client, key, NO_MESSAGES, followMessages(client, topic, { start, after, token }, limit));
 }
 
 /** The last values of a topic or filter. They are read again after a gap. Import it from `multibeam/stores`. */
 export function valuesStore(client: Client, topic: string, options: StoreOptions = {}): Store<Values> {
-  return sharedStore(client, `values ${topic}`, NO_VALUES, followValues(client, topic, options.token));
+  return sharedStore(
+    client,
+    keyOf(["values", topic], options.token),
+    NO_VALUES,
+    followValues(client, topic, options.token),
+  );
 }
 
 /** The users who are subscribed to a topic; see `Client.presence`. Import it from `multibeam/stores`. */
 export function presenceStore(client: Client, topic: string, options: StoreOptions = {}): Store<Members> {
-  return sharedStore(client, `members ${topic}`, NO_MEMBERS, followMembers(client, topic, options.token));
+  return sharedStore(
+    client,
+    keyOf(["members", topic], options.token),
+    NO_MEMBERS,
+    followMembers(client, topic, options.token),
+  );
 }
 
 /** The state of the client's connection. Import it from `multibeam/stores`. */
@@ -114,12 +123,17 @@ export function statusStore(client: Client): Store<Status> {
   };
 }
 
+/** Stores with the same key share a subscription. Token functions can't be compared, and all count as equal. */
+function keyOf(parts: unknown[], token: Token | undefined): string {
+  return JSON.stringify([...parts, typeof token === "string" ? token : !!token]);
+}
+
 function sharedStore<Value>(client: Client, key: string, initial: Value, run: Run<Value>): Store<Value> {
   const get = () => findSource<Value>(client, key)?.latest ?? initial;
   return {
     get,
     subscribe(listener) {
-      const remove = openSource(client, key, run).add(listener);
+      const remove = openSource(client, key, run).add((value) => listener(value ?? initial));
       listener(get());
       return remove;
     },

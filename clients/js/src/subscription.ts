@@ -18,7 +18,7 @@ export interface ReadOptions {
   manualAcks?: boolean;
   /**
    * If true, the subscription leaves out the messages that this client publishes from now on. Those of other clients
-   * still arrive, also if they have the same user.
+   * still arrive, also if they have the same user. This has no effect on a member of a consumer group.
    *
    * To recognize its messages, the client gives them the header `multibeam-origin` with a random id, for as long as it
    * has such a subscription. A publish with an `idempotencyKey` gets no such header, and is not left out.
@@ -58,7 +58,8 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     this.#inbox = stream.inbox!;
     this.#inbox.manualAcks = manualAcks;
     this.#signal = signal;
-    if (noEcho) owner.session.echo.skipping.add(stream);
+    // No other member of a group would get a message that this one skips.
+    if (noEcho && !stream.group) owner.session.echo.skipping.add(stream);
     owner.unread.add(stream);
     signal?.addEventListener("abort", this.#leave);
     if (signal?.aborted) this.#leave();

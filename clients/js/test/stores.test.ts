@@ -65,6 +65,27 @@ test("signed token has its rights, and stores report a refusal", OPTIONS, async 
   const refusal = new Promise<Error>((onError) => t.after(listen(client, "theirs", () => {}, { onError })));
   assert.match((await refusal).message, /FORBIDDEN/);
   assert.throws(() => signToken("short", 42), RangeError);
+  assert.throws(() => signToken("x".repeat(32), undefined as never), TypeError);
+});
+
+test("stores try again with new rights, and forget the messages of a former user", OPTIONS, async (t) => {
+  const { keyFile } = new Issuer("HS256");
+  const node = await serveWithKeys(t, { "secret.key": keyFile });
+  let [user, subscribe] = ["ann", [] as string[]];
+  const client = open(t, node.clients, {
+    token: () => signToken(keyFile, user, { publish: ["room"], subscribe }),
+  });
+  await client.publish("room", "secret");
+  const store = messagesStore(client, "room");
+  await until(t, store, ({ state }) => state === "failed");
+  const granted = until(t, store, ({ messages }) => messages.length === 1);
+  subscribe = ["room"];
+  await client.refreshToken();
+  await granted;
+  const refused = until(t, store, ({ state }) => state === "failed");
+  [user, subscribe] = ["bob", []];
+  await client.refreshToken();
+  assert.deepEqual((await refused).messages, []);
 });
 
 test("hooks render on a server without connecting", () => {

@@ -78,7 +78,7 @@ class HttpApi:
             query.append(("last_value", "true"))
         if ttl is not None:
             query.append(("ttl_ms", str(math.ceil(ttl * 1000))))
-        path = f"/v1/publish/{quote(topic, safe='')}?{urlencode(query)}"
+        path = f"/v1/publish/{quote(topic, safe='')}?{urlencode(query)}".removesuffix("?")
         return _receipt_of(await self._publish(path, _bytes(body), idempotency_key))
 
     async def publish_each(
@@ -168,7 +168,11 @@ class HttpApi:
         try:
             return await asyncio.to_thread(self._send, request)
         except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-            raise ApiError(f"the request to {request.full_url} failed: {error}", retryable=True) from error
+            failure = ApiError(f"the request to {request.full_url} failed: {error}", retryable=True)
+            # With an idempotency key, an earlier attempt may have stored the message.
+            if isinstance(getattr(error, "reason", None), ConnectionRefusedError) and idempotency_key is None:
+                failure._outcome = "not_stored"
+            raise failure from error
 
     def _send(self, request: urllib.request.Request) -> Any:
         try:

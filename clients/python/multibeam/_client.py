@@ -80,6 +80,7 @@ class Client:
 
         `idempotency_key` is a text of 1 to 255 bytes that identifies this publish among those of the user. If it is
         repeated with the same key and content, by any client of that user or over HTTP, the message is stored only once.
+        Without a token, the user is the client's IP address. A node evicts old keys when its memory for them is full.
         The client needs no key for its own retries.
         """
         publishing = self._inner.publish(
@@ -197,8 +198,8 @@ class Client:
     async def refresh_token(self) -> None:
         """Calls the token function now, so that later requests have the new rights. Raises ConnectError if it fails.
 
-        Later publishes wait for the new token. If it is for another user, the unfinished publishes of the former user
-        fail. Those that were not sent have the code "USER_CHANGED".
+        Await it before you publish as a new user. The unfinished publishes of the former user then fail with the code
+        "USER_CHANGED".
         """
         await self._dispatcher.run(self._inner.refresh_token())
 

@@ -9,7 +9,7 @@ class MultibeamError(Exception):
 
     `code` is the name of the protocol's error code or close code, such as "FORBIDDEN", as in the HTTP API. It is
     "CLOSED" if the client or subscription is closed, "USER_CHANGED" if the user of a publish has logged out before it
-    was sent, and None if no code applies. `retryable` tells whether the same call may succeed later.
+    had ended, and None if no code applies. `retryable` tells whether the same call may succeed later.
     """
 
     def __init__(self, text: str, code: str | None = None, retryable: bool = False) -> None:

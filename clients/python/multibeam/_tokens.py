@@ -51,6 +51,9 @@ def sign_token(
     key = (secret.encode() if isinstance(secret, str) else secret).strip()
     if len(key) < SECRET_BYTES_MIN or b"-----BEGIN" in key:
         raise ValueError(f"the secret must be one line of at least {SECRET_BYTES_MIN} characters, and not a PEM key")
+    # Otherwise all visitors who are not logged in could become the user "None".
+    if sub is None or sub == "":
+        raise ValueError(f"the user is {sub!r}; pass a non-empty string or an integer")
     iat = int(time.time() if issued_at is None else issued_at)
     claims = {"sub": str(sub), "iat": iat, "exp": iat + int(lifetime), "iss": issuer, "aud": audience}
     claims |= {"subscription": subscription, "info": info}

@@ -4,7 +4,7 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import datetime
 from typing import Any, Generic, Literal, Self, TypeVar
 
@@ -297,6 +297,18 @@ class Client:
         self._thread.run(self._client.__aexit__(error_type))
 
 
+def _run(call: Coroutine[Any, Any, T]) -> T:
+    """Runs a call on an event loop of its own. That needs another thread if this one has a loop, as in a notebook."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        with ThreadPoolExecutor(1) as executor:
+            return executor.submit(asyncio.run, call).result()
+    return asyncio.run(call)
+
+
 class HttpApi:
     """The blocking version of `multibeam.HttpApi`."""
 
@@ -323,7 +335,7 @@ class HttpApi:
         publishing = self._api.publish(
             topic, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
         )
-        return asyncio.run(publishing)
+        return _run(publishing)
 
     def publish_each(
         self,
@@ -339,19 +351,19 @@ class HttpApi:
         publishing = self._api.publish_each(
             template, keys, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
         )
-        return asyncio.run(publishing)
+        return _run(publishing)
 
     def current_cursor(self, topic: str) -> str:
-        return asyncio.run(self._api.current_cursor(topic))
+        return _run(self._api.current_cursor(topic))
 
     def get(self, path: str, query: Mapping[str, str | int] | None = None) -> Any:
-        return asyncio.run(self._api.get(path, query))
+        return _run(self._api.get(path, query))
 
     def post(self, path: str, fields: Mapping[str, Any]) -> Any:
-        return asyncio.run(self._api.post(path, fields))
+        return _run(self._api.post(path, fields))
 
     def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
-        return asyncio.run(self._api.unsubscribe(sub, topic, issued_up_to=issued_up_to))
+        return _run(self._api.unsubscribe(sub, topic, issued_up_to=issued_up_to))
 
     def disconnect(self, sub: str | int, *, issued_up_to: float | None = None) -> int:
-        return asyncio.run(self._api.disconnect(sub, issued_up_to=issued_up_to))
+        return _run(self._api.disconnect(sub, issued_up_to=issued_up_to))

@@ -93,3 +93,13 @@ async def test_second_reader_of_a_subscription_gets_an_error(node: Node) -> None
         subscription = client.subscribe("open.readers")
         first, second = await asyncio.gather(subscription.next(60), subscription.next(1), return_exceptions=True)
         assert not isinstance(first, Exception) and isinstance(second, RuntimeError)
+
+
+async def test_blocking_api_works_in_a_thread_with_an_event_loop(node: Node) -> None:
+    assert blocking.HttpApi(node.api).publish("open.notebook", "a").topic == "open.notebook"
+
+
+def test_publish_to_a_closed_port_is_not_stored() -> None:
+    with pytest.raises(PublishError) as error:
+        blocking.HttpApi("http://127.0.0.1:1").publish("a", "x")
+    assert (error.value.outcome, error.value.retryable) == ("not_stored", True)

@@ -40,7 +40,7 @@ pub(super) struct DevArgs {
     /// It must not set addresses, directories, or anything in the sections `[cluster]` and `[auth]`.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// File with a key that verifies tokens. Clients then need a token, but the console and the admin commands do not.
+    /// File with a key that verifies tokens. Clients then need a token to publish or subscribe, but the admin commands do not.
     #[arg(long, value_name = "FILE")]
     token_key: Option<PathBuf>,
     /// Restart a node 3 s after it has exited.

@@ -81,22 +81,23 @@ impl Client {
     /// Gets a new token from the function in [`Config::token`] now, for example after a login or a change of the user's rights. Later
     /// requests have the rights of that token. The tokens of subscriptions are replaced too, but this call does not wait for those.
     ///
-    /// Later publishes wait for the new token. If it is for another user, the client reconnects, and the unfinished publishes of the
-    /// former user end: with [`UserChanged`](crate::PublishError::UserChanged) if they were not sent, and otherwise with
-    /// [`Unknown`](crate::PublishError::Unknown).
+    /// The call takes effect at once, and later publishes wait for the new token. If that is for another user, the client reconnects, and
+    /// the unfinished publishes of the former user end with [`UserChanged`](crate::PublishError::UserChanged).
     ///
     /// # Errors
     /// The function has failed. The client keeps the previous token, and calls the function again later.
-    pub async fn refresh_token(&self) -> Result<(), ConnectionError> {
-        let shared = &self.handle.shared;
+    pub fn refresh_token(&self) -> impl Future<Output = Result<(), ConnectionError>> + Send + use<> {
+        let shared = Arc::clone(&self.handle.shared);
         shared.with(|locked, _| locked.session.refresh_token());
-        loop {
-            let mut changed = std::pin::pin!(shared.status.notified());
-            changed.as_mut().enable();
-            if let Some(result) = shared.with(|locked, _| locked.session.token_result()) {
-                return result;
+        async move {
+            loop {
+                let mut changed = std::pin::pin!(shared.status.notified());
+                changed.as_mut().enable();
+                if let Some(result) = shared.with(|locked, _| locked.session.token_result()) {
+                    return result;
+                }
+                changed.await;
             }
-            changed.await;
         }
     }
 

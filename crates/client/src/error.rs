@@ -57,7 +57,6 @@ impl RefusalError {
                 | ErrorCode::PredecessorFailed
                 | ErrorCode::PublishRate
                 | ErrorCode::Deadline
-                | ErrorCode::NumberReused
                 | ErrorCode::NumberPassed
                 | ErrorCode::Offline,
             ) => true,
@@ -72,6 +71,7 @@ impl RefusalError {
                 | ErrorCode::KeysInvalid
                 | ErrorCode::GroupInvalid
                 | ErrorCode::CursorMismatch
+                | ErrorCode::NumberReused
                 | ErrorCode::TopicReserved
                 | ErrorCode::TokenInvalid
                 | ErrorCode::TokenExpired
@@ -148,8 +148,7 @@ pub enum PublishError {
     /// The message is not stored for every key.
     #[error(transparent)]
     Keys(#[from] KeysError),
-    /// The message was sent, but the answer did not arrive before the deadline, a change of the user, or the end of the client. It may or
-    /// may not be stored.
+    /// The message was sent, but the answer did not arrive before the deadline or the end of the client. It may or may not be stored.
     #[error("the publish was sent but not confirmed; it may or may not be stored")]
     Unknown,
     /// The message could not be sent before the deadline. It is not stored.
@@ -158,9 +157,12 @@ pub enum PublishError {
     /// The time to live was over before the message could be sent. It is not stored.
     #[error("the message expired before it could be sent; it is not stored")]
     Expired,
-    /// The client's user changed before the message was sent. It is not stored.
-    #[error("the user changed before the message could be sent; it is not stored")]
-    UserChanged,
+    /// The client's user changed before the publish had ended. Do not repeat it, because it would get the new user as its sender.
+    #[error("the user changed before the publish had ended; the message {}", if *.was_sent { "may or may not be stored" } else { "is not stored" })]
+    UserChanged {
+        /// Whether the message was sent, so that it may be stored.
+        was_sent: bool,
+    },
     /// The client was closed before the message was sent. It is not stored.
     #[error("the client is closed; the message was not sent")]
     Closed,
@@ -181,7 +183,7 @@ impl PublishError {
             Self::Refused(refusal) => refusal.code,
             Self::Keys(keys) => keys.results.iter().find_map(|result| result.as_ref().err()?.code),
             Self::Unknown | Self::TimedOut | Self::Expired => Some(ErrorCode::Deadline),
-            Self::IdempotencyKey { .. } | Self::UserChanged | Self::Closed => None,
+            Self::IdempotencyKey { .. } | Self::UserChanged { .. } | Self::Closed => None,
         }
     }
 
@@ -198,10 +200,10 @@ impl PublishError {
             | Self::TimedOut
             | Self::Expired
             | Self::IdempotencyKey { .. }
-            | Self::UserChanged
             | Self::Closed => true,
             Self::Refused(refusal) => refusal.is_not_stored(),
             Self::Keys(error) => error.is_not_stored(),
+            Self::UserChanged { was_sent } => !was_sent,
             Self::Unknown => false,
         }
     }
@@ -219,7 +221,7 @@ impl PublishError {
             | Self::BodyTooLong { .. }
             | Self::Expired
             | Self::IdempotencyKey { .. }
-            | Self::UserChanged
+            | Self::UserChanged { .. }
             | Self::Closed => false,
             Self::Refused(refusal) => refusal.is_retryable(),
             Self::Keys(error) => error.is_retryable(),

@@ -72,7 +72,8 @@ impl Publish {
     }
 
     /// Sets a key of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated with the same key and content,
-    /// by any client of that user or over HTTP, the message is stored only once and has the same receipt.
+    /// by any client of that user or over HTTP, the message is stored only once and has the same receipt. Without a token, the user is
+    /// the client's IP address. A node evicts old keys when its memory for them is full.
     ///
     /// The client needs no key for its own retries. Use one if the application repeats a publish, for example after a restart. Wait
     /// for the result before the next publish if their order matters.
@@ -110,6 +111,15 @@ impl Publish {
     #[must_use]
     pub fn body(&self) -> &[u8] {
         &self.body
+    }
+
+    pub(crate) fn without_header(self, name: &str) -> Self {
+        if self.headers().iter().all(|(other, _)| other != name) {
+            return self;
+        }
+        let mut headers = Vec::new();
+        Headers::encode(self.headers().iter().filter(|(other, _)| *other != name), &mut headers);
+        Self { headers, ..self }
     }
 
     pub(crate) fn headers(&self) -> Headers<'_> {

@@ -370,7 +370,8 @@ export class Connection {
   }
 
   #handleWelcome(welcome: Welcome, nowMs: number): void {
-    if (welcome.features & ~this.#offered) {
+    // A cookie or a certificate may have taken the place of a token.
+    if (welcome.features & ~(this.#offered | Feature.token)) {
       throw new Violation(CloseCode.FEATURE_MISSING, "WELCOME has features that HELLO did not offer");
     }
     this.welcome = welcome;

@@ -13,6 +13,7 @@ export enum OutputKind {
   FETCH,
   CANCEL,
   FETCHED,
+  USER,
   SUBSCRIPTION,
   PUBLISHED,
   READABLE,
@@ -30,6 +31,8 @@ export type Output =
   | { kind: OutputKind.CANCEL; credentials: Credentials }
   /** A token function has returned a token. A failure changes the status instead. */
   | { kind: OutputKind.FETCHED }
+  /** A token is for another user than the one before. */
+  | { kind: OutputKind.USER }
   /** There is a new subscription to a topic of the token. */
   | { kind: OutputKind.SUBSCRIPTION }
   | { kind: OutputKind.PUBLISHED; publish: number; result: Receipt[] | PublishError }

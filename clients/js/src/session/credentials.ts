@@ -19,7 +19,7 @@ export class Credentials {
   tokenNumber = 0;
   /** Counts how often the application has asked for a token, including the first. The user may be another one each time. */
   lastRefresh = 0;
-  /** The request that the present token has answered. */
+  /** The refresh that produced the present token. */
   tokenRefresh = 0;
   /** Whether the token may be presented to a node, as of the last `poll`. */
   isUsable = true;
@@ -31,11 +31,15 @@ export class Credentials {
   failure: ConnectionError | undefined;
   /** Whether the call that `refresh` has asked for has not ended yet. The retries after a failure do not count. */
   isRefreshing = false;
+  /** Gets each new token, the refreshes that produced the previous one and this one, and whether a call has failed in between. */
+  onToken?: (token: string, previous: number, current: number, hadFailed: boolean) => void;
   readonly #context: Context;
   readonly #backoff: Backoff;
   #isFetching = false;
-  /** The value of `lastRefresh` when the last call began. If it has changed since then, another call follows. */
+  /** The value of `lastRefresh` when the last call began. */
   #callRefresh = 0;
+  /** The rights may have changed since the running call began, so another call follows it. */
+  #isCallOutdated = false;
   /** When the last call began. */
   #calledMs = 0;
   #usableUntilMs = Infinity;
@@ -63,8 +67,7 @@ export class Credentials {
   /** Asks for a new token now. The present one stays in use meanwhile. */
   refresh(): void {
     this.isRefreshing = this.isRenewable;
-    const isRequested = this.nextDeadlineMs === 0 && this.lastRefresh > this.tokenRefresh;
-    if (this.isRenewable && !isRequested) this.lastRefresh++;
+    this.#isCallOutdated = this.#isFetching;
     this.refreshBy(0);
   }
 
@@ -96,6 +99,7 @@ export class Credentials {
     outputs.push({ kind: OutputKind.FETCH, credentials: this });
     this.#isFetching = true;
     this.#callRefresh = this.lastRefresh;
+    this.#isCallOutdated = false;
     this.#calledMs = nowMs;
     this.nextDeadlineMs = nowMs + config.tokenTimeoutMs;
   }
@@ -106,14 +110,14 @@ export class Credentials {
     if (!isToken(token)) return this.handleFailure(TOKEN_RULE, nowMs);
     this.token = token;
     this.tokenNumber++;
+    this.onToken?.(token, this.tokenRefresh, this.#callRefresh, !!this.failure);
     this.tokenRefresh = this.#callRefresh;
-    const isOutdated = this.#callRefresh < this.lastRefresh;
     this.isUsable = true;
     this.#isFetching = false;
-    this.isRefreshing &&= isOutdated;
+    this.isRefreshing &&= this.#isCallOutdated;
     this.failure = undefined;
     this.#usableUntilMs = Infinity;
-    this.nextDeadlineMs = isOutdated ? 0 : Infinity;
+    this.nextDeadlineMs = this.#isCallOutdated ? 0 : Infinity;
     this.#backoff.reset();
     this.#context.outputs.push({ kind: OutputKind.FETCHED });
   }

@@ -6,6 +6,7 @@
 import type { QueuedEvent } from "./inbox.js";
 import type { PublishRequest } from "./publishes.js";
 import type { Stream } from "./stream.js";
+import type { User } from "./user.js";
 
 const HEADER = "multibeam-origin";
 
@@ -13,23 +14,30 @@ export class Echo {
   /** The subscriptions that leave out own messages. */
   readonly skipping = new Set<Stream>();
   readonly #origin: string;
+  readonly #user: User;
 
-  constructor(random: () => number) {
+  constructor(user: User, random: () => number) {
+    this.#user = user;
     this.#origin = random().toString(36).slice(2);
   }
 
   /**
    * A publish with an idempotency key gets no mark, because a repetition by another client has to have the same
-   * headers. A message that the application passes on with its headers keeps the mark of its first publisher.
+   * headers. A mark that the application has copied from a received message is removed, because the publisher of that
+   * message would miss this one.
    */
   mark(request: PublishRequest): PublishRequest {
-    const { headers = [], idempotencyKey } = request;
-    if (this.skipping.size === 0 || idempotencyKey || headers.some(([name]) => name === HEADER))
-      return request;
-    return { ...request, headers: [...headers, [HEADER, this.#origin]] };
+    const headers = request.headers?.filter(([name]) => name !== HEADER) ?? [];
+    if (this.skipping.size > 0 && !request.idempotencyKey) headers.push([HEADER, this.#origin]);
+    return { ...request, headers };
   }
 
   skips(stream: Stream, event: QueuedEvent): boolean {
-    return this.skipping.has(stream) && event.type === "message" && event.headers[HEADER] === this.#origin;
+    return (
+      this.skipping.has(stream) &&
+      event.type === "message" &&
+      event.headers[HEADER] === this.#origin &&
+      this.#user.mayBe(event.sender)
+    );
   }
 }

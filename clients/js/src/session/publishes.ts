@@ -179,7 +179,7 @@ export class Publishes {
   }
 
   handleRefusal(publish: Publish, refusal: Refusal): void {
-    this.#answer(publish, () => new PublishError(...refused(subjectOf(publish), refusal)));
+    this.#answer(publish, () => errorOf(publish, subjectOf(publish), refusal));
   }
 
   handleResults(publish: Publish, results: (Stored | Refusal)[]): void {
@@ -203,11 +203,15 @@ export class Publishes {
     if (publish) this.#giveUp(publish, "aborted", "was aborted", cause);
   }
 
-  /** Ends the publishes that were made up to this request for a token. */
-  endOfFormerUser(lastRefresh: number): void {
+  /** They are not retryable, because a repetition would get the new user as its sender. */
+  endOfFormerUser(isFormer: (madeIn: number) => boolean): void {
     for (const publish of this.#open.values()) {
-      if (publish.madeIn <= lastRefresh)
-        this.#giveUp(publish, "user_changed", "was cancelled by a change of the user");
+      if (!isFormer(publish.madeIn)) continue;
+      const message = `${subjectOf(publish)} was cancelled by a change of the user`;
+      this.#end(
+        publish,
+        new PublishError("user_changed", message, { outcome: publish.first ? "unknown" : "not_stored" }),
+      );
     }
   }
 
@@ -254,6 +258,13 @@ function subjectOf(publish: Publish): string {
   return `publish to "${publish.request.topic}"`;
 }
 
+/** With an idempotency key, another client may have stored the message already. */
+function errorOf({ request }: Publish, subject: string, refusal: Refusal): PublishError {
+  return new PublishError(
+    ...refused(subject, request.idempotencyKey ? { ...refusal, outcome: "unknown" } : refusal),
+  );
+}
+
 function unconfirmed(publish: Publish, cause?: unknown): PublishError {
   const message = `${subjectOf(publish)} was sent but not confirmed; it may or may not be stored`;
   return new PublishError("unconfirmed", message, { outcome: "unknown", retryable: true, cause });
@@ -268,7 +279,7 @@ function resultOfKeys(publish: Publish, answers: (Stored | Refusal)[]): Receipt[
           topic.replace("*", () => keys[at]!),
           answer,
         )
-      : new PublishError(...refused(`key "${keys[at]}"`, answer)),
+      : errorOf(publish, `key "${keys[at]}"`, answer),
   );
   const errors = results.filter((result) => result instanceof PublishError);
   if (!errors[0]) return results as Receipt[];

@@ -191,8 +191,7 @@ impl Client {
     }
 
     fn refresh_token(&self) -> Operation {
-        let client = self.client.clone();
-        self.completion(async move { client.refresh_token().await })
+        self.completion(self.client.refresh_token())
     }
 
     fn status(&self) -> Status {

@@ -37,8 +37,11 @@ pub(crate) fn publish(error: sdk::PublishError) -> PyErr {
         }
         _ => Vec::new(),
     };
-    let code =
-        match &error { sdk::PublishError::Closed => Some("CLOSED"), sdk::PublishError::UserChanged => Some("USER_CHANGED"), other => other.code().map(ErrorCode::label) };
+    let code = match &error {
+        sdk::PublishError::Closed => Some("CLOSED"),
+        sdk::PublishError::UserChanged { .. } => Some("USER_CHANGED"),
+        other => other.code().map(ErrorCode::label),
+    };
     let outcome = if error.is_not_stored() { "not_stored" } else { "unknown" };
     PublishError::new_err((error.to_string(), code, error.is_retryable(), outcome, failed_keys))
 }

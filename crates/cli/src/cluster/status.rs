@@ -232,6 +232,7 @@ fn members(status: &ClusterStatus) -> String {
             incarnation.to_string(),
         ]
     }));
+    rows[1..].sort();
     table(&rows)
 }
 
@@ -245,7 +246,7 @@ fn absent(absent: &[AbsentStatus]) -> String {
 }
 
 fn voters(voters: &[VoterStatus]) -> String {
-    let mut rows = vec![["voter", "disk", "lag", ""].map(str::to_owned)];
+    let mut rows = vec![["voter", "disk", "lag", "remark"].map(str::to_owned)];
     rows.extend(voters.iter().map(|VoterStatus { disk, address, missing, leaving, lag, .. }| {
         let lag = lag.map_or("-".to_owned(), |lag| lag.to_string());
         let remark = if *missing {
@@ -393,7 +394,7 @@ mod tests {
              absent node     zone  state   last heard  id\n\
              127.0.0.1:7431  -     failed  12 s ago    n4\n\
              \n\
-             voter           disk  lag\n\
+             voter           disk  lag  remark\n\
              127.0.0.1:7421  s3    3    missing\n\
              \n\
              peer            contact   dialled  accepted  round trip  heard       epoch\n\

@@ -125,7 +125,10 @@ impl Session {
 
     /// Lets a subscription leave out the messages that this session publishes from now on.
     pub fn skip_own_messages(&mut self, id: SubscriptionId) {
-        self.echo.skip_for(id, &mut self.state.random);
+        // No other member would get a message that this one skips.
+        if !self.state.subscriptions.is_member(id) {
+            self.echo.skip_for(id, &mut self.state.random);
+        }
     }
 
     /// Removes a subscription with its queued and unacknowledged events.
@@ -142,7 +145,9 @@ impl Session {
         let next = loop {
             let next = self.state.subscriptions.next(id, &mut self.state.stats);
             match &next {
-                NextEvent::Event(Event::Message(message), ack_id) if self.echo.skips(id, message) => {
+                NextEvent::Event(Event::Message(message), ack_id)
+                    if self.echo.skips(id, message, &self.state.user) =>
+                {
                     if let Some(ack_id) = ack_id {
                         self.state.subscriptions.ack(id, *ack_id);
                     }

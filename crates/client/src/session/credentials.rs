@@ -54,8 +54,10 @@ pub(super) struct Credentials {
     usable_until_ms: u64,
     is_usable: bool,
     fetch: Fetch,
+    /// The rights may have changed since the running call began, so another call follows it.
+    is_call_outdated: bool,
     refresh: Refresh,
-    /// The value of `refresh` when the last call began. If it has changed since then, another call follows.
+    /// The value of `refresh` when the last call began.
     call_refresh: Refresh,
     /// The value of `call_refresh` for the present token.
     token_refresh: Refresh,
@@ -81,6 +83,7 @@ impl Credentials {
             usable_until_ms: u64::MAX,
             is_usable: !is_renewable,
             fetch: if is_renewable { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } },
+            is_call_outdated: false,
             // Asking for the first token counts too.
             refresh: Refresh(is_renewable.into()),
             call_refresh: Refresh(0),
@@ -110,12 +113,12 @@ impl Credentials {
         self.number
     }
 
-    /// The newest request for a token.
+    /// The newest refresh of the application.
     pub(super) const fn last_refresh(&self) -> Refresh {
         self.refresh
     }
 
-    /// The request that the present token has answered.
+    /// The refresh that produced the present token.
     pub(super) const fn token_refresh(&self) -> Refresh {
         self.token_refresh
     }
@@ -136,15 +139,23 @@ impl Credentials {
 
     /// Asks for a new token now. The present one stays in use meanwhile.
     pub(super) fn refresh(&mut self, notices: &mut VecDeque<Notice>) {
-        let is_requested = self.fetch == Fetch::Wanted && self.refresh > self.token_refresh;
-        if !self.is_renewable || is_requested {
-            return;
-        }
-        self.refresh.0 += 1;
-        if !self.is_fetching() {
+        if self.is_fetching() {
+            self.is_call_outdated = true;
+        } else if self.is_renewable {
             self.fetch = Fetch::Wanted;
             notices.push_back(Notice::TokenFetch);
         }
+    }
+
+    /// As [`Self::refresh`], for the application, whose user may have changed.
+    pub(super) fn refresh_for_application(&mut self, notices: &mut VecDeque<Notice>) {
+        self.refresh.0 += u64::from(self.is_renewable);
+        self.refresh(notices);
+    }
+
+    /// Whether the last call that has ended was a failure.
+    pub(super) const fn has_failed(&self) -> bool {
+        self.failure.is_some()
     }
 
     /// Asks for a new token as soon as the last call is a second old.
@@ -190,7 +201,7 @@ impl Credentials {
         random: &mut Random,
     ) -> Result<(), ConnectionError> {
         let fetched = fetched.and_then(|token| check_length(&token).map(|()| token));
-        let is_outdated = self.call_refresh < self.refresh;
+        let is_outdated = std::mem::take(&mut self.is_call_outdated);
         self.failure = fetched.as_ref().err().cloned();
         match fetched {
             Ok(token) => {

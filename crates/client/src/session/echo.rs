@@ -3,6 +3,7 @@
 //! A delivery may arrive before the receipt of its publish, so the position can't tell whose message it is. While there is such a
 //! subscription, the client therefore marks its messages with a header.
 
+use super::user::User;
 use crate::event::Message;
 use crate::publish::Publish;
 use multibeam_random::Random;
@@ -28,20 +29,20 @@ impl Echo {
         self.skipping.remove(&id);
     }
 
-    /// A publish with an idempotency key gets no mark, because a repetition by another client has to have the same headers. A message
-    /// that the application passes on with its headers keeps the mark of its first publisher.
+    /// A publish with an idempotency key gets no mark, because a repetition by another client has to have the same headers. A mark that
+    /// the application has copied from a received message is removed, because the publisher of that message would miss this one.
     pub(super) fn mark(&self, publish: Publish) -> Publish {
-        let needs_mark = || {
-            publish.idempotency_key_option().is_none()
-                && publish.headers().iter().all(|(name, _)| name != HEADER)
-        };
+        let publish = publish.without_header(HEADER);
+        let has_key = publish.idempotency_key_option().is_some();
         match &self.origin {
-            Some(origin) if !self.skipping.is_empty() && needs_mark() => publish.header(HEADER, origin),
+            Some(origin) if !self.skipping.is_empty() && !has_key => publish.header(HEADER, origin),
             Some(_) | None => publish,
         }
     }
 
-    pub(super) fn skips(&self, id: SubscriptionId, message: &Message) -> bool {
-        self.skipping.contains(&id) && message.headers.get(HEADER) == self.origin.as_deref()
+    pub(super) fn skips(&self, id: SubscriptionId, message: &Message, user: &User) -> bool {
+        self.skipping.contains(&id)
+            && message.headers.get(HEADER) == self.origin.as_deref()
+            && user.may_be(message.sender.as_deref())
     }
 }

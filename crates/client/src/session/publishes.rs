@@ -17,7 +17,7 @@ use crate::ids::PublishId;
 use crate::publish::{Publish, Published};
 use crate::receipt::Receipt;
 use multibeam_wire::limits::DEDUP_WINDOW;
-use multibeam_wire::{self as wire, Generation, Keys};
+use multibeam_wire::{self as wire, Generation, Keys, Outcome};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Debug)]
@@ -32,6 +32,15 @@ struct Message {
 }
 
 impl Message {
+    /// With an idempotency key, another client may have stored the message already.
+    fn allow_for_earlier_attempts(&self, error: RefusalError) -> RefusalError {
+        if self.publish.idempotency_key_option().is_some() {
+            RefusalError { outcome: Outcome::Unknown, ..error }
+        } else {
+            error
+        }
+    }
+
     /// When the publish ends if it is not sent before.
     fn unsent_until_ms(&self) -> Option<u64> {
         self.deadline_ms.into_iter().chain(self.expires_ms).min()
@@ -177,7 +186,8 @@ impl Publishes {
         self.invariants();
     }
 
-    /// The next publish to send on the current connection, if limits allow it. It waits for a token that was requested after `token`.
+    /// The next publish to send on the current connection, if limits allow it. A publish is held back until the token that it needs has
+    /// arrived. `token` is the refresh that produced the present one.
     pub(super) fn front(&self, token: Refresh) -> Option<Front<'_>> {
         if let Some(&id) = self.to_resend.first() {
             let Sent { message, number, first_sent_in, .. } = self.sent.get(&id)?;
@@ -239,7 +249,9 @@ impl Publishes {
         } else if results.iter().all(Result::is_ok) {
             Ok(Published { receipts: results.into_iter().flatten().collect() })
         } else {
-            Err(KeysError { results }.into())
+            let allow = |error| sent.message.allow_for_earlier_attempts(error);
+            Err(KeysError { results: results.into_iter().map(|result| result.map_err(allow)).collect() }
+                .into())
         };
         let stored = result.is_ok();
         self.end_sent(id, result, notices);
@@ -276,10 +288,11 @@ impl Publishes {
     pub(super) fn handle_refusal(
         &mut self,
         id: PublishId,
-        error: PublishError,
+        error: RefusalError,
         notices: &mut VecDeque<Notice>,
     ) {
-        if self.sent.contains_key(&id) {
+        if let Some(sent) = self.sent.get(&id) {
+            let error = PublishError::Refused(sent.message.allow_for_earlier_attempts(error));
             self.end_sent(id, Err(error), notices);
         } else {
             self.forget_abandoned(id);
@@ -323,13 +336,9 @@ impl Publishes {
         let former: Vec<PublishId> =
             all.filter(|(_, message)| is_former(message.made_in)).map(|(id, _)| *id).collect();
         for id in former {
-            let error = if self.remove_sent(id).is_some() {
-                PublishError::Unknown
-            } else {
-                self.remove_unsent(id);
-                PublishError::UserChanged
-            };
-            notices.push_back(Notice::PublishEnded(id, Err(error)));
+            let was_sent = self.remove_sent(id).is_some();
+            self.remove_unsent(id);
+            notices.push_back(Notice::PublishEnded(id, Err(PublishError::UserChanged { was_sent })));
         }
         self.admit(notices);
     }

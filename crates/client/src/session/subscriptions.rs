@@ -458,6 +458,10 @@ impl Subscriptions {
         }
     }
 
+    pub(super) fn is_member(&self, id: SubscriptionId) -> bool {
+        self.subscriptions.get(&id).is_some_and(|subscription| subscription.group.is_some())
+    }
+
     pub(super) fn set_manual_acks(&mut self, id: SubscriptionId) {
         if let Some(subscription) = self.subscriptions.get_mut(&id) {
             subscription.unacked.set_manual_acks(true);

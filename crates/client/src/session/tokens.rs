@@ -32,11 +32,9 @@ impl Session {
         }
         let fetched = fetched.map_err(|detail| ConnectionError::TokenUnavailable { detail });
         let previous = self.state.credentials.token_refresh();
+        let had_failed = self.state.credentials.has_failed();
         match self.state.credentials.handle_fetched(fetched, now_ms, &mut self.state.random) {
-            Ok(()) if self.state.user.handle_token(self.state.credentials.token()) => {
-                self.change_user(previous)
-            }
-            Ok(()) => {}
+            Ok(()) => self.check_user(previous, had_failed),
             Err(error) => self.report_token_failure(error),
         }
         self.state.end_renewal();
@@ -45,20 +43,26 @@ impl Session {
         self.invariants();
     }
 
-    /// Ends the publishes and the connection of the former user, whose token had answered the request `previous`. The new user has only
-    /// the publishes that were made since the application asked for the new token.
-    fn change_user(&mut self, previous: Refresh) {
-        let current = self.state.credentials.token_refresh();
-        let is_former = |made_in| made_in <= previous || made_in < current;
-        self.state.publishes.end_of_former_user(is_former, &mut self.state.notices);
+    /// Ends the publishes and the connection that do not belong to the user of a new token. The refresh `previous` has produced the token
+    /// before it, and `had_failed` says whether the token function has failed in between.
+    fn check_user(&mut self, previous: Refresh, had_failed: bool) {
+        let state = &mut self.state;
+        let has_changed = state.user.handle_token(state.credentials.token());
+        let current = state.credentials.token_refresh();
+        // No token tells who the user was between two refreshes. If they were within one call, it is taken to be the user before and
+        // after them, so that an application may refresh several times in a row.
+        let is_former = |made_in| {
+            if made_in <= previous { has_changed } else { made_in < current && (has_changed || had_failed) }
+        };
+        state.publishes.end_of_former_user(is_former, &mut state.notices);
         if let Link::Open(connection) = &mut self.link {
-            connection.end_if_user_has_changed(&self.state);
+            connection.end_if_user_has_changed(state);
         }
     }
 
     /// Asks for a new token for the connection, and for each subscription that has its own.
     pub fn refresh_token(&mut self) {
-        self.state.credentials.refresh(&mut self.state.notices);
+        self.state.credentials.refresh_for_application(&mut self.state.notices);
         self.state.rights.refresh(&mut self.state.notices);
     }
 

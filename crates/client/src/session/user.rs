@@ -34,6 +34,11 @@ impl User {
         self.login
     }
 
+    /// Whether a message with this sender may be one of the user's. A class may hide the sender.
+    pub(super) fn may_be(&self, sender: Option<&str>) -> bool {
+        sender.is_none() || sender == self.confirmed.as_deref()
+    }
+
     /// Returns whether the token is for another user than the previous one. That is also true of the first token.
     pub(super) fn handle_token(&mut self, token: &str) -> bool {
         let claim = if token.is_empty() { Claim::Anonymous } else { Claim::Subject(subject_of(token)) };
@@ -52,5 +57,8 @@ impl User {
 
 fn subject_of(token: &str) -> Option<String> {
     let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    Some(serde_json::from_slice::<Value>(&claims).ok()?.get("sub")?.to_string())
+    let claims: Value = serde_json::from_slice(&claims).ok()?;
+    let subject = claims.get("sub")?;
+    // A node takes the number 42 for the user "42".
+    Some(subject.as_str().map_or_else(|| subject.to_string(), str::to_owned))
 }

@@ -58,7 +58,7 @@ pub(super) fn result(name: &str, result: &Result<Published, PublishError>) -> Li
         PublishError::Unknown => ("unconfirmed", None),
         PublishError::TimedOut => ("timed_out", None),
         PublishError::Expired => ("expired", None),
-        PublishError::UserChanged => ("user_changed", None),
+        PublishError::UserChanged { .. } => ("user_changed", None),
         PublishError::Closed => ("closed", None),
         _ => ("invalid", None),
     };

@@ -15,8 +15,8 @@ const CONSEQUENCES = [
   "MultibeamZoneIsCritical",
 ];
 
-/** While a node is down, these alerts only say that in other words. */
-const SYMPTOMS = ["MultibeamVoterBehind", "MultibeamSlowReplica"];
+/** While a node is down, this alert says that in other words. */
+const MISSING_VOTER = "MultibeamVoterBehind";
 
 /** The list has at most this many failed nodes, and an alert names at most this many. The table of nodes has all. */
 const NAMED_MAX = 4;
@@ -43,7 +43,7 @@ export function showHealth(cluster, readiness, { alerts, silent_nodes: silent, e
   // Without a majority, it is too late for the warning that one more failure will stop the cluster.
   const hidden = [
     ...Object.values(NODE_ALERTS),
-    ...(down.length ? SYMPTOMS : []),
+    cluster.voters.some(({ missing }) => missing) && down.length && MISSING_VOTER,
     ...(hasNoMajority ? ["MultibeamNoFaultTolerance", "MultibeamNodeIsolated"] : []),
   ];
   const shown = alerts.filter(({ name }) => !hidden.includes(name));

@@ -71,7 +71,8 @@ export async function latestMessages(topic) {
   });
   if (!events.length) return empty("No retained messages", "The topic has had none, or they have expired.");
   const columns = [
-    ["Time", (event) => event.time?.toLocaleString()],
+    ["Date", (event) => event.time?.toLocaleDateString(), "optional"],
+    ["Time", (event) => event.time && clockTime(event.time)],
     ...(/[*>]/.test(topic) ? [["Topic", (event) => event.topic && code(event.topic)]] : []),
     ["Position", (event) => code(describe(event)[0]), "optional"],
     ["Sender", (event) => event.sender ?? "–", "optional"],

@@ -85,7 +85,7 @@ function showNodes() {
   const list = table(nodes, [
     ["#", (node) => node.number, "index"],
     ["Node", describe, "wrapping"],
-    ["State", (node) => state(...stateOf(node)), "wrapping"],
+    ["State", (node) => state(...stateOf(node))],
     ["Connections", (node) => number(node.connections), "number"],
     ["Delivered/s", (node) => number(node.delivered), "number optional"],
     ["Partitions led", (node) => number(node.leader_of), "number optional"],

@@ -38,8 +38,9 @@ export function startViews() {
 
 export function openView() {
   const { name, parameters } = currentView();
+  const current = name === "topic" ? "#topics" : `#${name}`;
   for (const tab of document.querySelectorAll("nav a"))
-    tab.ariaCurrent = tab.hash === `#${name}` ? "page" : null;
+    tab.ariaCurrent = tab.hash === current ? "page" : null;
   document.body.dataset.shows = name;
   showSections();
   openers.get(name)?.(parameters);

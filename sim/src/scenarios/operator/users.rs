@@ -10,13 +10,12 @@ use multibeam_token::Claims;
 use multibeam_wire::Position;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::task::spawn_local;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 const TOPIC: &str = "operator.users";
 
@@ -51,13 +50,13 @@ pub(super) async fn run(operator: &Operator) {
         spawn_local(application.publish());
         if operator.stage.draw(0..=3) == 0 {
             operator.stage.pause(0..=10).await;
-            application.log_in(operator.stage.draw(0..=2) as usize).await;
+            application.log_in(operator.stage.draw(0..=2) as usize);
             spawn_local(application.publish());
         }
         operator.stage.pause(50..=300).await;
     }
     for user in 0..USERS.len() {
-        application.log_in(user).await;
+        application.log_in(user);
         operator.insist(async || application.publish().await).await;
     }
     application.client.close().await;
@@ -68,11 +67,13 @@ impl Application {
     fn new(operator: &Operator) -> Self {
         let user = Arc::new(AtomicUsize::new(0));
         let current = Arc::clone(&user);
+        let calls = AtomicUsize::new(0);
         let source = TokenSource::from_fn(move || {
             let name = USERS[current.load(Ordering::Relaxed)];
+            let fails = calls.fetch_add(1, Ordering::Relaxed) % 4 == 2;
             async move {
                 sleep(TOKEN_DELAY).await;
-                Ok::<_, Infallible>(name.map_or_else(String::new, token_of))
+                if fails { Err("the back end is down") } else { Ok(name.map_or_else(String::new, token_of)) }
             }
         });
         let client = operator.stage.client_with(operator.any_node(), Some(source)).0;
@@ -80,9 +81,9 @@ impl Application {
     }
 
     /// Returns before the client has the new token.
-    async fn log_in(&self, user: usize) {
+    fn log_in(&self, user: usize) {
         self.user.store(user, Ordering::Relaxed);
-        _ = timeout(Duration::ZERO, self.client.refresh_token()).await;
+        drop(self.client.refresh_token());
     }
 
     /// Publishes at once. The future only waits for the result.

@@ -3,7 +3,7 @@
 use super::events::{Ending, Established, ReconnectHint, RedirectSignal};
 use super::timers::{Expired, Timers};
 use crate::config::Config;
-use crate::error::{ConnectionError, PublishError, RefusalError};
+use crate::error::{ConnectionError, RefusalError};
 use crate::ids::PartitionId;
 use crate::receipt::Receipt;
 use crate::session::credentials::TokenNumber;
@@ -314,7 +314,8 @@ impl Exchange {
         now_ms: u64,
         random: &mut Random,
     ) -> Result<(), Ending> {
-        if !self.offered.has(welcome.features) {
+        // A cookie or a certificate may have taken the place of a token.
+        if !self.offered.with(Features::TOKEN).has(welcome.features) {
             // The node would use a frame format that this client does not expect.
             let detail = "WELCOME has features that HELLO did not offer";
             return Err(self.protocol_error(CloseCode::FeatureMissing, detail));
@@ -372,7 +373,7 @@ impl Exchange {
                 if matches!(error.code, Some(ErrorCode::Forbidden | ErrorCode::TokenRevoked)) {
                     state.credentials.refresh_soon(now_ms);
                 }
-                state.publishes.handle_refusal(id, PublishError::Refused(error), &mut state.notices);
+                state.publishes.handle_refusal(id, error, &mut state.notices);
             }
             Some(Request::Subscribe(id)) => {
                 state.handle_subscription_refusal(id, Refused::Subscribe, error, now_ms)
