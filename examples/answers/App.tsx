@@ -15,11 +15,12 @@ function Answer({ id }: { id: string }) {
   const { messages, isIncomplete, error } = useMessages(`answer.${id}`);
   const pieces: { text?: string; end?: string }[] = messages.map((message) => message.json());
   const end = pieces.find((piece) => piece.end)?.end;
-  const problem = error ?? (failuresInRow > 2 ? lastError : undefined);
+  const stop = () => client?.publish(`stop.${id}`, "").catch((error) => alert(error.message));
+  if (error) return <p role="alert">{error.message}</p>;
   return (
     <article>
-      {end ? <small>{end}</small> : <button onClick={() => client?.publish(`stop.${id}`, "")}>Stop</button>}
-      {problem && <p role="alert">{problem.message}</p>}
+      {end ? <small>{end}</small> : <button onClick={stop}>Stop</button>}
+      {failuresInRow > 2 && <p role="alert">{lastError?.message}</p>}
       {isIncomplete && <p role="alert">A part of this answer is missing.</p>}
       <p id="text">{pieces.map((piece) => piece.text).join("") || "Waiting for the answer…"}</p>
     </article>

@@ -2,6 +2,7 @@
 
 import { byId, code, element, empty, note, onSubmit, show, table } from "./dom.js";
 import { clockTime, counted } from "./format.js";
+import { askForToken } from "./token.js";
 
 /** Rows of the list. Older ones are removed. */
 const ROWS_MAX = 200;
@@ -67,7 +68,10 @@ export async function latestMessages(topic) {
   const options = { limit: LATEST_MAX, signal: AbortSignal.timeout(LATEST_TIMEOUT_MS) };
   const { events, more } = await client.history(topic, options).catch((error) => {
     const isDenied = error.kind === "closed" || error.code === "FORBIDDEN";
-    throw isDenied ? new Error(`The console needs a token with the right to subscribe to ${topic}.`) : error;
+    if (!isDenied) throw error;
+    const text = `The console needs a token with the right to subscribe to ${topic}.`;
+    askForToken("connection", text);
+    throw new Error(text);
   });
   if (!events.length) return empty("No retained messages", "The topic has had none, or they have expired.");
   const columns = [
