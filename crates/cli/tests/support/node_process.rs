@@ -99,7 +99,10 @@ impl NodeProcess {
 
     /// Generation of its partitions. In a cluster of one, they all began with the start of the node.
     pub(crate) fn generation(&self) -> u64 {
-        self.metric("multibeam_cluster_epoch", "")
+        let answer = self.get("/v1/cursor?topic=a.b");
+        let generation =
+            answer.split_once(r#""cursor":""#).and_then(|(_, cursor)| cursor.split_once(':')?.0.parse().ok());
+        generation.unwrap_or_else(|| panic!("no cursor in {answer}"))
     }
 
     /// Open descriptors of sockets. The monitor opens others some time after the start.
