@@ -335,9 +335,10 @@ export class Connection {
       if (this.#piecesBytes > MESSAGE_BYTES_MAX)
         throw new Violation(CloseCode.FRAME_TOO_LONG, "message is too long");
       this.#requests.restartWait(nowMs);
-    } else if (frame.type === FrameType.HEARTBEAT && this.#requests.isFirstLarge) {
+    } else if (frame.type === FrameType.HEARTBEAT) {
+      this.#deliveries.awaited = this.#deliveries.last;
       // The node answers each piece of a body in this way.
-      this.#requests.restartWait(nowMs);
+      if (this.#requests.isFirstLarge) this.#requests.restartWait(nowMs);
     } else if (frame.type === FrameType.PARTS) {
       this.#session.subscriptions.handleParts(frame.parts);
     } else if (frame.type === FrameType.SUBSCRIBED) {

@@ -48,6 +48,8 @@ export class Deliveries {
   acked = 0;
   /** When to send an acknowledgement if no other frame has carried it. */
   ackDueMs = Infinity;
+  /** The last frame before a HEARTBEAT, until it is acknowledged. A large message may wait for that at the node. */
+  awaited: number | undefined;
   readonly #context: Context;
   /** Frames after `acked`. */
   readonly #unacked = new Queue<Frame>();
@@ -137,6 +139,10 @@ export class Deliveries {
     }
     if (this.#done.bytes >= this.#context.config.windowBytes >> 2) this.ackDueMs = nowMs;
     if (this.#doneOfGroups >= GROUP_ACK_FRAMES_MAX) this.ackDueMs = nowMs;
+    if (this.awaited !== undefined && ((this.acked - this.awaited) | 0) >= 0) {
+      this.awaited = undefined;
+      if (this.ackDueMs < Infinity) this.ackDueMs = nowMs;
+    }
     this.#carriedBytes = Math.min(this.#carriedBytes, this.#context.heldBytes - this.#heldBytes);
   }
 

@@ -62,6 +62,8 @@ pub(super) struct Deliveries {
     acked_gaps: usize,
     acked_of_groups: usize,
     ack_due_ms: Option<u64>,
+    /// The last frame before a HEARTBEAT, until it is acked.
+    awaited: Option<Seq>,
     unit: WindowUnit,
     window_bytes_max: u32,
     /// Unacknowledged bytes from earlier connections; they reduce the window.
@@ -89,6 +91,7 @@ impl Deliveries {
             acked_gaps: 0,
             acked_of_groups: 0,
             ack_due_ms: None,
+            awaited: None,
             unit,
             window_bytes_max,
             carried_bytes,
@@ -178,7 +181,20 @@ impl Deliveries {
         if is_quarter || self.acked_of_groups >= GROUP_ACK_FRAMES_MAX {
             self.ack_due_ms = Some(now_ms);
         }
+        self.hasten_awaited_ack(now_ms);
         self.invariants();
+    }
+
+    /// The node may have a large message that waits for the acknowledgement of the frames so far, so that one is not delayed.
+    pub(super) fn handle_heartbeat(&mut self, now_ms: u64) {
+        self.awaited = Some(self.last);
+        self.hasten_awaited_ack(now_ms);
+    }
+
+    fn hasten_awaited_ack(&mut self, now_ms: u64) {
+        if self.awaited.take_if(|awaited| awaited.distance(self.acked) >= 0).is_some() {
+            self.ack_due_ms = self.ack_due_ms.map(|_| now_ms);
+        }
     }
 
     /// When the oldest frame that the application has not handled is overdue.

@@ -74,6 +74,23 @@ fn answers_wait_for_the_end_of_a_native_delivery() {
 }
 
 #[test]
+fn node_asks_once_for_the_acknowledgement_that_a_large_message_waits_for() {
+    let node = &mut node();
+    let mut native = node.client();
+    native.raw.window = 64;
+    native.send(node, &subscribe(1, "a", Start::New));
+    native.receive(node);
+    let mut writer = node.client();
+    writer.send(node, &publish(1, "a", b"small"));
+    assert_eq!(native.receive(node).len(), 1);
+    upload(node, &mut writer, 2, "a", &text(MIB));
+    assert_eq!(native.receive(node), ["Heartbeat"]);
+    native.raw.ack = None;
+    native.send(node, &Payload::Ack);
+    assert!(native.receive(node).last().unwrap().starts_with("Delivery"));
+}
+
+#[test]
 fn larger_message_is_refused() {
     let node = &mut node();
     let mut reader = Device::subscribed(node, clean("reader"), "a", Qos::AtMostOnce);

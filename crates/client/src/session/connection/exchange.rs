@@ -231,9 +231,12 @@ impl Exchange {
                 (seq, false)
             }
             Payload::Body(piece) => return self.handle_piece(piece, now_ms),
-            Payload::Heartbeat if self.requests.is_first_large() => {
-                // The node answers each piece of a body in this way.
-                self.requests.restart_wait(now_ms);
+            Payload::Heartbeat => {
+                self.deliveries.handle_heartbeat(now_ms);
+                if self.requests.is_first_large() {
+                    // The node answers each piece of a body in this way.
+                    self.requests.restart_wait(now_ms);
+                }
                 return Ok(());
             }
             Payload::Parts(parts) => {
@@ -271,7 +274,6 @@ impl Exchange {
             Payload::Welcome(_)
             | Payload::Error(_)
             | Payload::Bye(_)
-            | Payload::Heartbeat
             | Payload::Ack
             | Payload::WindowUpdate
             | Payload::Results(_)

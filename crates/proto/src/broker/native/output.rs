@@ -194,6 +194,7 @@ impl Sender<'_> {
                 Stop::OutOfCredit => {
                     self.out.count(Stat::WindowFull, 1);
                     self.session.is_blocked_after_send = true;
+                    self.ask_for_ack(output);
                     break;
                 }
                 Stop::TooSlow => return None,
@@ -203,6 +204,14 @@ impl Sender<'_> {
             self.out.set_blocked(self.session.is_blocked_after_send);
         }
         Some(())
+    }
+
+    /// A client delays its acknowledgement while less than a quarter of its window is used, unless it gets a HEARTBEAT. The next message
+    /// is then so large that it has to wait for that acknowledgement.
+    fn ask_for_ack(&self, output: &mut OutputBuilder<'_>) {
+        if (1..self.out.client().window_bytes() / 4).contains(&output.in_flight) && output.range.is_none() {
+            output.frame(&Payload::Heartbeat, Effect::Header);
+        }
     }
 
     fn stage_subscription(&mut self, sub: SubIndex, output: &mut OutputBuilder<'_>, direct: bool) -> Stop {
