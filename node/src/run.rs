@@ -372,8 +372,10 @@ fn spawn_store<P: Platform>(
     let (stop, stopped) = oneshot::channel();
     let (end, ended) = oneshot::channel();
     let shards = config.shards;
+    let reply_slots = config.shard.ring_replies;
     let serve = async move |thread, mailbox| {
-        drop(end.send(storage::serve(thread, mailbox, storage, shards, own.incarnation, stopped).await))
+        let served = storage::serve(thread, mailbox, storage, shards, reply_slots, own.incarnation, stopped);
+        drop(end.send(served.await));
     };
     platform.spawn_thread("store", mailbox, serve).map_err(|error| RunError::Storage(error.to_string()))?;
     Ok((stop, ended))

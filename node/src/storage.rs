@@ -21,6 +21,7 @@ use multibeam_proto::store::{
 use multibeam_proto::{ShardCommand, StoreCommand, Time};
 use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
 use multibeam_wire::link::{Incarnation, StoreId};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{mpsc, oneshot};
 
@@ -127,6 +128,10 @@ struct StoreTask<M> {
     writes: Vec<(usize, Write)>,
     /// When the first of them arrived.
     waiting_since: Option<Time>,
+    /// The number of requests that a shard may have here at a time.
+    reply_slots: usize,
+    /// By shard: since when a read has held its only reply slot. The shard's writes wait behind such a read, unseen by this task.
+    blocked_since: BTreeMap<usize, Time>,
     health: WriteHealth,
     /// When the batch that is being written began.
     writing_since: Option<Time>,
@@ -144,6 +149,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     mailbox: M,
     storage: Storage,
     shards: usize,
+    reply_slots: usize,
     process: Incarnation,
     mut stop: oneshot::Receiver<()>,
 ) -> Result<(), StorageError> {
@@ -156,6 +162,8 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         done,
         writes: Vec::new(),
         waiting_since: None,
+        reply_slots,
+        blocked_since: BTreeMap::new(),
         health: WriteHealth::default(),
         writing_since: None,
         is_maintaining: false,
@@ -194,6 +202,9 @@ impl<M: RuntimeMailbox> StoreTask<M> {
                     self.writes.push((shard, write));
                 }
                 StoreRequest::Read(number, read) => {
+                    if self.reply_slots == 1 {
+                        self.blocked_since.insert(shard, now);
+                    }
                     let job = self.job(move |store| {
                         store.read(&read).map(|result| Done::Read { shard, number, result })
                     });
@@ -224,8 +235,9 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     }
 
     fn update_fault(&mut self, status: &StoreStatus, now: Time) -> Option<WriteFault> {
-        let fault =
-            self.health.update(status.space, Time::earliest(self.writing_since, self.waiting_since), now);
+        let blocked_since = self.blocked_since.values().min().copied();
+        let oldest = [self.writing_since, self.waiting_since, blocked_since].into_iter().flatten().min();
+        let fault = self.health.update(status.space, oldest, now);
         let is_stalled = fault == Some(WriteFault::Stalled);
         let mut was_stalled = self.storage.is_stalled.lock().unwrap_or_else(PoisonError::into_inner);
         match (std::mem::replace(&mut *was_stalled, is_stalled), is_stalled) {
@@ -289,7 +301,10 @@ impl<M: RuntimeMailbox> StoreTask<M> {
                     .unwrap_or_else(PoisonError::into_inner)
                     .record(now.0 - began.0);
             }
-            Done::Read { shard, number, result } => reply(shard, StoreReply::Read(number, result)),
+            Done::Read { shard, number, result } => {
+                self.blocked_since.remove(&shard);
+                reply(shard, StoreReply::Read(number, result));
+            }
             Done::Maintained | Done::Closed => self.is_maintaining = false,
         }
     }
