@@ -16,6 +16,11 @@ searches:
 test-release:
     cargo test --release -p multibeam-rings -p multibeam-proto -p multibeam-node
 
+# Record the fixtures of a new version for the tests of compatibility; needs faketime
+record-fixtures:
+    RECORD_FIXTURES=1 cargo test --workspace --test all -- --ignored record_fixtures
+    RECORD_FIXTURES=1 cargo test --workspace --lib fixtures_of_
+
 # Check and test the JavaScript SDK, also against real nodes; needs Node.js 18 or later
 test-js:
     cargo build

@@ -39,6 +39,7 @@ mod tickets;
 
 pub(crate) use commands::CHANGE_MAX;
 pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
+pub(crate) use identity::stored_feature_level;
 pub use identity::{IdentityError, StoredIdentity};
 pub use monitoring::{Overview, Overviews, Recordings};
 pub use operator::{

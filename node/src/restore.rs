@@ -11,7 +11,7 @@ use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{Change, Clock, Context, Space, Write};
 use multibeam_proto::{ClassSet, PartitionId, move_progress};
 use multibeam_store::MessageStore;
-use multibeam_store::backup::{Counts, MAGIC, Manifest, Page, read_frame};
+use multibeam_store::backup::{Counts, Manifest, Page, read_frame, read_manifest};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset, Position};
 
@@ -32,16 +32,9 @@ impl<R: Read> BackupFile<R> {
     /// `name` is used in errors.
     ///
     /// # Errors
-    /// The input can't be read, or is not a backup of this version.
+    /// The input can't be read, is not a backup, or is from a newer version.
     pub fn open(name: String, mut input: R) -> io::Result<Self> {
-        let mut magic = Vec::new();
-        input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
-        if magic != MAGIC {
-            return Err(io::Error::other(
-                "it is not a file of 'multibeam backup', or its format is that of another version",
-            ));
-        }
-        Ok(Self { name, manifest: read_frame(&mut input)?, pages: input })
+        Ok(Self { name, manifest: read_manifest(&mut input)?, pages: input })
     }
 }
 

@@ -137,6 +137,7 @@ fn shipped_packages_contain_no_test_tools() {
             "libfuzzer-sys",
             "loom",
             "multibeam-bench",
+            "multibeam-fixtures",
             "multibeam-sim",
             "multibeam-testkit",
             "proptest",
@@ -290,8 +291,11 @@ fn openraft_is_only_used_in_consensus_and_redb_also_in_the_store() {
     for folder in crates.chain(others).filter(|folder| !folder.ends_with("consensus")) {
         // Folders without a manifest are left over from crates that were moved.
         let Ok(manifest) = std::fs::read_to_string(folder.join("Cargo.toml")) else { continue };
+        let shipped = manifest.split("[dev-dependencies]").next().unwrap();
         for package in ["openraft", "redb"] {
-            let used = manifest.lines().any(|line| line.starts_with(package));
+            // The tests of the binary edit databases, to make the files of a newer version.
+            let checked = if package == "redb" && folder.ends_with("cli") { shipped } else { &manifest };
+            let used = checked.lines().any(|line| line.starts_with(package));
             let is_allowed = package == "redb" && folder.ends_with("store");
             assert!(!used || is_allowed, "{} depends on {package}", folder.display());
         }

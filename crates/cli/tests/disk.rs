@@ -7,6 +7,7 @@ use crate::http_api::ask;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{all_ready, begin, config, start};
+use serde_json::json;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +24,7 @@ fn kill_and_restart(node: NodeProcess) -> NodeProcess {
 
 /// Subscribes until `count` messages have arrived, and checks that there was no gap.
 #[track_caller]
-fn receive(node: &NodeProcess, count: usize, args: &[&str]) -> Ended {
+pub(crate) fn receive(node: &NodeProcess, count: usize, args: &[&str]) -> Ended {
     let count = count.to_string();
     let ended =
         output(client("sub", node.clients(), &[args, &["--count", &count, "--json"]].concat())).good();
@@ -32,7 +33,7 @@ fn receive(node: &NodeProcess, count: usize, args: &[&str]) -> Ended {
 }
 
 #[track_caller]
-fn history(node: &NodeProcess, topic: &str) -> Vec<String> {
+pub(crate) fn history(node: &NodeProcess, topic: &str) -> Vec<String> {
     output(client("history", node.clients(), &[topic, "--json"])).good().bodies()
 }
 
@@ -76,6 +77,35 @@ fn last_values_survive_a_kill() {
     publish(&node, &["order.1", "note", "--count", "101"]);
     let node = kill_and_restart(node);
     assert_eq!(receive(&node, 1, &["order.1", "--start", "values"]).bodies(), ["shipped"]);
+}
+
+#[test]
+fn last_values_survive_a_stop_while_a_change_of_the_classes_moves_them() {
+    const BATCHES: u64 = 20;
+    const BATCH_VALUES: u64 = 250;
+    let node = single_node();
+    for batch in 0..BATCHES {
+        let value =
+            |index| json!({ "topic": format!("order.{batch}-{index}"), "text": "paid", "last_value": true });
+        let body = json!({ "messages": (0..BATCH_VALUES).map(value).collect::<Vec<_>>() }).to_string();
+        let (status, answer) = ask(&node, "/v1/publish", "", &["--json", &body]);
+        assert_eq!(status, 200, "{answer}");
+    }
+    let changed = ORDERS.replace("partitions = 4", "partitions = 3");
+    let file = node.data_dir().join("changed.toml");
+    fs::write(&file, &changed).unwrap();
+    let mut apply =
+        multibeam(&["classes", "apply", "--yes", "--discard", "--admin", &node.admin().to_string()]);
+    apply.arg(file);
+    let applying = std::thread::spawn(|| output(apply));
+    while node.metric("multibeam_values_moving", "") == 0 && !applying.is_finished() {
+        std::thread::yield_now();
+    }
+    let (_, data_dir) = node.stop();
+    applying.join().unwrap();
+
+    let node = NodeProcess::start_in(Command::new(PROGRAM), &changed, data_dir);
+    receive(&node, (BATCHES * BATCH_VALUES) as usize, &["order.*", "--start", "values"]);
 }
 
 #[test]
@@ -247,7 +277,7 @@ fn node_without_configuration_keeps_inboxes_and_the_progress_of_groups() {
 }
 
 /// Waits until the progress of the only group is stored.
-fn await_no_lag(node: &NodeProcess) {
+pub(crate) fn await_no_lag(node: &NodeProcess) {
     wait_until("the group has no members and no lag", || {
         let group = ask(node, "/groups", "", &[]).1["groups"][0].take();
         group["lag"] == 0 && group["members"][0].is_null()
@@ -255,7 +285,7 @@ fn await_no_lag(node: &NodeProcess) {
 }
 
 /// Runs a command at the admin server of a node.
-fn command(node: &NodeProcess, args: &[&str]) -> Ended {
+pub(crate) fn command(node: &NodeProcess, args: &[&str]) -> Ended {
     output(multibeam(&[args, &["--admin", &node.admin().to_string()]].concat()))
 }
 

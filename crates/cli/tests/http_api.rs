@@ -62,13 +62,21 @@ fn texts(page: &Value) -> Vec<&str> {
 pub(crate) struct Events {
     child: Child,
     lines: BufReader<ChildStdout>,
-    last_id: String,
+    pub(crate) last_id: String,
 }
 
 impl Events {
     pub(crate) fn open(node: &NodeProcess, query: &str, token: &str, args: &[&str]) -> Self {
         let mut child = curl(node, &format!("/v1/subscribe?{query}"), token, args).spawn().unwrap();
         Self { lines: BufReader::new(child.stdout.take().unwrap()), child, last_id: String::new() }
+    }
+
+    /// The data of the next event that does not confirm a subscription.
+    pub(crate) fn next_message(&mut self) -> Value {
+        let lines = (&mut self.lines).lines().map(Result::unwrap);
+        let mut events =
+            lines.filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+        events.find(|event| event["type"] != "subscribed").unwrap()
     }
 
     /// The data of the next event, which has this name.

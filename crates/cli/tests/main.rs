@@ -13,7 +13,10 @@ mod cluster_recovery;
 mod cluster_stopped;
 #[path = "support/command_line.rs"]
 mod command_line;
+mod compatibility;
 mod console;
+#[path = "support/custom_build.rs"]
+mod custom_build;
 mod defaults;
 mod disk;
 mod doctor;

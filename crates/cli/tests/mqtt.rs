@@ -18,11 +18,11 @@ use std::time::Duration;
 const PASSWORDS: &str = "ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
 
 /// A client of MQTT 3.1.1.
-struct Device(TcpStream);
+pub(crate) struct Device(TcpStream);
 
 impl Device {
     /// Returns the device, the return code of CONNACK, and whether the session was present.
-    fn connect(server: SocketAddr, connect: Connect<'_>) -> (Self, u8, bool) {
+    pub(crate) fn connect(server: SocketAddr, connect: Connect<'_>) -> (Self, u8, bool) {
         let mut device = Self(TcpStream::connect(server).unwrap());
         device.0.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         device.send(&Packet::Connect(connect));
@@ -30,7 +30,7 @@ impl Device {
         (device, code, is_present == 1)
     }
 
-    fn persistent(server: SocketAddr, client_id: &str) -> Self {
+    pub(crate) fn persistent(server: SocketAddr, client_id: &str) -> Self {
         Self::connect(server, Connect { client_id, ..Connect::default() }).0
     }
 
@@ -41,7 +41,7 @@ impl Device {
     }
 
     /// The bytes of the next packet, or none if the connection has ended.
-    fn receive(&mut self) -> Vec<u8> {
+    pub(crate) fn receive(&mut self) -> Vec<u8> {
         let mut bytes = Vec::new();
         while let Step::Partial(needed) =
             decode(&bytes, Version::V3, Direction::ToClient, usize::MAX).unwrap()
@@ -55,14 +55,14 @@ impl Device {
     }
 
     /// Returns the return code of SUBACK.
-    fn subscribe(&mut self, filter: &str) -> u8 {
+    pub(crate) fn subscribe(&mut self, filter: &str) -> u8 {
         let mut buffer = Vec::new();
         let filters = Filters::encode(&[(filter, Some(Options(1)))], &mut buffer);
         self.send(&Packet::Subscribe { id: 1, properties: Properties::NONE, filters });
         self.receive()[4]
     }
 
-    fn publish(&mut self, topic: &str, payload: &[u8]) {
+    pub(crate) fn publish(&mut self, topic: &str, payload: &[u8]) {
         self.send(&Packet::Publish(Publish {
             topic,
             payload,

@@ -1,5 +1,7 @@
 //! Network adapter of openraft: turns its requests into [`Rpc`]s, which the links carry.
 
+#[cfg(test)]
+mod fixtures;
 mod message;
 
 pub use message::NODES_MAX;

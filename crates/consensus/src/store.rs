@@ -41,7 +41,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// Format of keys and values. Increase it with any change.
+/// Format of keys and values. Increase it with any change, and keep reading the earlier ones.
 const FORMAT: u8 = 2;
 
 /// Cache of redb. It holds the whole of a usual file; a larger one is read from the disk, which happens only
@@ -156,6 +156,9 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Store {
+    /// The format that this build writes.
+    pub const FORMAT: u8 = FORMAT;
+
     /// Opens the store on `disk`, or creates it on an empty one. Reads the whole file and verifies its
     /// checksums.
     ///

@@ -4,7 +4,7 @@
 //! a length of four bytes, followed by the encoded value with its checksum. The admin server returns one frame for each request.
 
 use crate::tables::{self, Key};
-use multibeam_proto::cluster::metadata::Backup;
+use multibeam_proto::cluster::metadata::{Backup, BadBackup};
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::{ClassSet, PartitionId};
 use multibeam_wire::{Offset, Position};
@@ -94,6 +94,26 @@ pub fn frame(value: &impl Serialize) -> Vec<u8> {
     [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat()
 }
 
+/// Reads the beginning of a backup file, up to its first page.
+///
+/// # Errors
+/// Those of [`read_frame`], and one that says so if the input is no backup or is from a newer version.
+pub fn read_manifest(input: &mut impl Read) -> io::Result<Manifest> {
+    let mut magic = Vec::new();
+    input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
+    if magic != MAGIC {
+        let line = String::from_utf8_lossy(&magic);
+        let format = line.strip_prefix("multibeam backup ").and_then(|it| it.trim().parse().ok());
+        return Err(match format.filter(|_| !MAGIC.starts_with(&magic)) {
+            Some(format) => io::Error::other(BadBackup::Newer(format)),
+            None => io::Error::other("it is not a file of 'multibeam backup'"),
+        });
+    }
+    let manifest: Manifest = read_frame(input)?;
+    manifest.metadata.verify().map_err(io::Error::other)?;
+    Ok(manifest)
+}
+
 /// Reads and decodes the next frame.
 ///
 /// # Errors
@@ -109,4 +129,15 @@ pub fn read_frame<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
     let length = read(4)?.iter().rev().fold(0, |length, byte| length << 8 | u32::from(*byte));
     tables::decode(KEY, &read(length)?)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the backup is damaged"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixtures_of_backups_keep_their_meaning() {
+        multibeam_fixtures::check_samples::<Manifest>("backup-manifest");
+        multibeam_fixtures::check_samples::<Page>("backup-page");
+    }
 }

@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Format of both files. Increase it with any change.
-const FORMAT: u8 = 4;
+/// Format of both files. Increase it with any change, and keep reading the earlier ones.
+pub(crate) const FORMAT: u8 = 4;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
-const FORMAT_KEY: Key = (0, 0);
+pub(crate) const FORMAT_KEY: Key = (0, 0);
 pub(crate) const CATALOG_KEY: Key = (0, 1);
 
 /// A start reads at most this many summaries of a replica.
@@ -163,5 +163,18 @@ impl Listed {
         tables::remove_documents(transaction, (number, 0), (number, end))?;
         *self = Self { partition: self.partition, summaries: end..end, ..Self::default() };
         self.add_summary(transaction, number, merged)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixtures_of_the_store_keep_their_meaning() {
+        multibeam_fixtures::check_samples::<Catalog>("store-catalog");
+        multibeam_fixtures::check_samples::<Summary>("store-summary");
+        multibeam_fixtures::check_samples::<multibeam_proto::store::Block>("store-block");
+        multibeam_fixtures::check_samples::<crate::journal::Batch>("store-journal-batch");
     }
 }

@@ -21,9 +21,11 @@ mod message_store;
 mod read_only_disk;
 mod settings;
 mod tables;
+mod version;
 
 pub use disk::{Backend, Disk, DiskJob, Usage};
 pub use error::{StorageError, is_panic_caught};
 pub use memory_disk::{MemoryDisk, OpenMemoryDisk, stored_blocks};
 pub use message_store::{Entropy, ExportError, LostRange, MessageStore, Salvage, StoreMetrics, salvage};
 pub use settings::StoreSettings;
+pub use version::{newer_database_format, newer_store_format};

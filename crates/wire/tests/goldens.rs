@@ -23,7 +23,11 @@ struct Golden<'a> {
 }
 
 fn goldens() -> Vec<Golden<'static>> {
-    let lines = GOLDENS.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
+    parse(GOLDENS)
+}
+
+fn parse(text: &str) -> Vec<Golden<'_>> {
+    let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     lines
         .map(|line| {
             let cells: Vec<_> = line.splitn(4, '|').map(str::trim).collect();
@@ -91,6 +95,18 @@ fn golden_frames_decode_and_encode_as_listed() {
         }
     }
     assert!(wrong.is_empty(), "these lines differ, the present result is:\n{}\n", wrong.join("\n"));
+}
+
+/// A later version may accept what an earlier one has rejected, so this checks only the valid frames.
+#[test]
+fn fixtures_of_frames_keep_their_meaning() {
+    for version in multibeam_fixtures::versions() {
+        let text = multibeam_fixtures::read(&version.join("frames.txt"));
+        for golden in parse(&text).iter().filter(|golden| !golden.expected.starts_with('!')) {
+            let recorded = (golden.expected.to_owned(), golden.bytes.clone());
+            assert_eq!(read(golden), recorded, "{} of {}", golden.name, version.display());
+        }
+    }
 }
 
 #[test]

@@ -24,6 +24,8 @@ const FIRST_METADATA: &str = "first-metadata";
 pub(super) const FENCES: &str = "fences";
 /// The numbers of durable writes that other nodes have reported.
 pub(super) const WITNESS: &str = "witness";
+/// The highest feature level that this node has used, if that is above 1. Only voters store the metadata, which also has it.
+pub(super) const USED_LEVEL: &str = "feature-level";
 /// The id of the cluster that was recovered without this node.
 const SUPERSEDED: &str = "superseded";
 /// Set while a backup is loaded into the data directory.
@@ -91,7 +93,7 @@ pub(super) fn open<P: Platform>(
         return Err(IdentityError::RestoreUnfinished);
     }
     if store.property(GIVEN_UP)?.is_some() {
-        store.clear(&[NODE, NAME_HASH, INCARNATION, CLUSTER])?;
+        store.clear(&[NODE, NAME_HASH, INCARNATION, CLUSTER, USED_LEVEL])?;
     }
     let identity = identify(platform, settings, &store)?;
     Ok((store, identity))
@@ -222,6 +224,13 @@ pub(super) fn first_voters(store: &Store) -> Result<Option<Vec<DiskId>>, Identit
         return Err(damaged(FIRST_VOTERS));
     }
     Ok(Some(ids.iter().map(|id| DiskId(u64::from_be_bytes(*id))).collect()))
+}
+
+/// The feature level that a build must support to use this data directory.
+pub(crate) fn stored_feature_level(store: &Store) -> Result<u16, StoreError> {
+    let Some(bytes) = store.property(USED_LEVEL)? else { return Ok(1) };
+    let bytes = bytes.try_into().map_err(|_| StoreError::Damaged(format!("{USED_LEVEL} is not readable")))?;
+    Ok(u16::from_be_bytes(bytes))
 }
 
 fn read_u64(store: &Store, name: &'static str) -> Result<Option<u64>, IdentityError> {

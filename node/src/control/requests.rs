@@ -70,3 +70,41 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::Overview;
+    use multibeam_fixtures::check_samples;
+    use multibeam_proto::cluster::metadata::Op;
+    use multibeam_proto::cluster::{FenceRequest, LinkReport, Witness};
+    use multibeam_proto::monitoring::Recording;
+    use multibeam_proto::store::LogExtents;
+    use multibeam_proto::{Query, QueryResult};
+    use std::fmt::Debug;
+    use std::time::Duration;
+
+    /// The name of the file has the kind, so that changing the number fails too.
+    fn check<T: Debug + Serialize + DeserializeOwned>(what: &str, kind: u16) {
+        check_samples::<T>(&format!("{what}-{kind}"));
+    }
+
+    #[test]
+    fn fixtures_of_requests_keep_their_meaning() {
+        check::<Vec<FenceRequest>>("request", FENCES);
+        check::<FenceVotes>("response", FENCES);
+        check::<SignOff>("request", SIGN_OFF);
+        check::<Vec<Op>>("request", CHANGES);
+        check::<(u64, u32)>("request", LOAD);
+        check::<LoadAnswer>("response", LOAD);
+        check::<Query>("request", QUERY);
+        check::<QueryResult>("response", QUERY);
+        check::<Overview>("response", OVERVIEW);
+        check::<Duration>("request", RECORDING);
+        check::<Recording>("response", RECORDING);
+        check::<LinkReport>("request", LINK_REPORT);
+        check::<Option<usize>>("response", ABANDON);
+        check::<LogExtents>("response", LOGS);
+        check_samples::<Witness>("stored-witness");
+    }
+}

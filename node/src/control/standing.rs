@@ -38,6 +38,8 @@ pub(super) struct OwnStanding<P: Platform> {
     lease: Rc<Lease<P>>,
     witness: RefCell<Witness>,
     withdrawal: Cell<Option<Withdrawal>>,
+    /// The highest feature level that this node has seen in the metadata.
+    feature_level: Cell<u16>,
 }
 
 impl<P: Platform> OwnStanding<P> {
@@ -55,6 +57,7 @@ impl<P: Platform> OwnStanding<P> {
             lease: Rc::clone(lease),
             witness: RefCell::new(witness),
             withdrawal: Cell::new(successor.map(Withdrawal::Superseded)),
+            feature_level: Cell::new(identity::stored_feature_level(&base.store)?),
         })
     }
 
@@ -156,12 +159,38 @@ impl<P: Platform> OwnStanding<P> {
 
     /// Acts on new metadata as [`OwnStanding::handle_welcome`] does on a LINK_WELCOME.
     pub(super) fn handle_metadata(&self, process_outputs: impl FnOnce()) {
+        self.handle_feature_level(self.base.metadata().feature_level());
         let own = self.base.agent.borrow().handshake_identity();
         let highest = Standing::blocking_incarnation(&own, &self.base.metadata());
         if let Some(highest) = highest.filter(|_| !self.is_withdrawn()) {
             // An error has stopped the node already.
             _ = self.restart_above(highest, process_outputs);
         }
+    }
+
+    /// Notes a higher feature level in the store, so that older versions refuse the data directory.
+    fn handle_feature_level(&self, level: u16) {
+        if level <= self.feature_level.get() {
+            return;
+        }
+        self.feature_level.set(level);
+        let node = self.base.id();
+        if level > self.base.settings.times.feature_level {
+            return tracing::error!(
+                %node,
+                feature_level = level,
+                "the cluster uses a higher feature level than this version supports, so this node can't join; \
+                 upgrade it"
+            );
+        }
+        tracing::info!(%node, feature_level = level, "the feature level has risen");
+        let base = Rc::clone(&self.base);
+        self.base.platform.spawn(async move {
+            let put = move |store: &Store| store.put_hint(identity::USED_LEVEL, &level.to_be_bytes());
+            if let Err(error) = base.store.in_background(put).await {
+                base.fail(error.to_string());
+            }
+        });
     }
 
     fn restart_above(&self, highest: Incarnation, process_outputs: impl FnOnce()) -> Result<(), StoreError> {

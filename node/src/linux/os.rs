@@ -13,6 +13,7 @@ pub mod salvage;
 mod shards;
 mod signals;
 mod systemd;
+mod version;
 
 pub use backend::BackendClient;
 pub use data_dir::{DataDir, DiskFile};
@@ -31,6 +32,7 @@ use crate::run::{Ready, RunError, run};
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
 use multibeam_proto::Time;
+use multibeam_proto::cluster::metadata::FEATURE_LEVEL;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -110,7 +112,8 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
     let tasks = LocalSet::new();
     // As a task it is polled for its own events only, and not after each of the other tasks.
     let node = tasks.spawn_local(async move {
-        let platform = OsPlatform::open_with(&config.data_dir, own).map_err(|error| error.to_string())?;
+        let platform = OsPlatform::open_with(&config.data_dir, config.cluster.times.feature_level, own)
+            .map_err(|error| error.to_string())?;
         platform.inner.sockets_max.set(sockets_max);
         platform.handle_signals().map_err(|error| format!("can't catch signals: {error}"))?;
         if let Some(reload) = &config.reload {
@@ -153,13 +156,13 @@ impl OsPlatform {
     /// until the last clone of the platform is dropped.
     ///
     /// # Errors
-    /// Names the directory, if it can't be written or another node uses it.
+    /// Names the directory, if it can't be written, another node uses it, or a newer version has written it.
     pub fn open(data_dir: &Path) -> io::Result<Self> {
-        Self::open_with(data_dir, Arc::default())
+        Self::open_with(data_dir, FEATURE_LEVEL, Arc::default())
     }
 
-    fn open_with(data_dir: &Path, pause: Arc<InputPause>) -> io::Result<Self> {
-        let data_dir = DataDir::open(data_dir)?;
+    fn open_with(data_dir: &Path, feature_level: u16, pause: Arc<InputPause>) -> io::Result<Self> {
+        let data_dir = version::open_compatible(data_dir, feature_level)?;
         let clock = Clock::start();
         let inner = Inner {
             clock,

@@ -34,6 +34,10 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let text =
         if file == STANDARD { io::read_to_string(io::stdin()) } else { std::fs::read_to_string(&args.file) };
     let text = text.map_err(|error| format!("can't read {file}: {error}"))?;
+    let fields: Value = serde_json::from_str(&text).unwrap_or_default();
+    if let Some(format) = fields["format"].as_u64().and_then(|format| format.try_into().ok()) {
+        Backup::check_format(format).map_err(|error| format!("can't restore {file}: {error}"))?;
+    }
     let backup: Backup = serde_json::from_str(&text).map_err(|error| {
         format!("{file} is not a backup ({error}); 'multibeam backup --metadata-only' writes one")
     })?;

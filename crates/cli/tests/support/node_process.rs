@@ -39,7 +39,13 @@ impl NodeProcess {
         Self::start_with(command, listen, config, new_data_dir())
     }
 
-    fn start_with(mut command: Command, listen: SocketAddr, config: &str, data_dir: PathBuf) -> Self {
+    /// As [`NodeProcess::start_in`], with a port and network for clients.
+    pub(crate) fn start_with(
+        mut command: Command,
+        listen: SocketAddr,
+        config: &str,
+        data_dir: PathBuf,
+    ) -> Self {
         std::fs::create_dir_all(&data_dir).expect("the temporary directory can be written");
         let file = data_dir.join("node.toml");
         std::fs::write(&file, config).expect("the temporary directory can be written");

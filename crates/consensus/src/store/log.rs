@@ -2,6 +2,7 @@
 
 use super::{ENTRIES, STATE, Store, StoreError, encode, lock, synced};
 use crate::types::{Entry, LogId, StorageError, Types, Vote};
+use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata};
 use multibeam_wire::link::{DiskId, EntryId};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{
@@ -182,6 +183,21 @@ impl RaftLogStorage<Types> for Log {
 }
 
 impl Store {
+    /// Checks that neither the snapshot nor any entry is from a newer version.
+    ///
+    /// # Errors
+    /// [`StoreError::Later`] if one is, and others if the log can't be read.
+    pub fn check_metadata_version(&self) -> Result<(), StoreError> {
+        let entries = Log(self.clone()).entries((Bound::Unbounded, Bound::Unbounded))?;
+        let in_snapshot = self.snapshot().and_then(|stored| ClusterMetadata::decode(&stored.metadata).err());
+        let in_entries = entries.iter().filter_map(|entry| match &entry.payload {
+            EntryPayload::Normal(proposal) => Batch::decode(&proposal.batch).err(),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        });
+        let newer = in_entries.chain(in_snapshot).find(|error| error.is_newer());
+        newer.map_or(Ok(()), |error| Err(StoreError::Later(error)))
+    }
+
     pub(crate) fn last_entry(&self) -> EntryId {
         lock(&self.inner.last_entry).map_or_else(EntryId::default, |id| EntryId {
             term: id.leader_id.term,

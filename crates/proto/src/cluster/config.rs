@@ -40,7 +40,7 @@ pub struct ClusterConfig {
     pub consensus_timeout: Duration,
     /// The topic classes of a cluster that has none yet.
     pub classes: Vec<Class>,
-    /// Highest feature level that this node supports. Only the simulator changes it, to play a later build.
+    /// Highest feature level that this node supports. Only tests change it, to play a later build.
     pub feature_level: u16,
 }
 

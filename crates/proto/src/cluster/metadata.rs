@@ -131,7 +131,7 @@ impl Member {
 }
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
-/// does. After the first release, a change needs the next level, and is only used once the cluster has that level.
+/// does. A change needs the next level, and is only used once the cluster has that level.
 pub const FEATURE_LEVEL: u16 = 1;
 
 /// The agreed state of one partition.

@@ -1,9 +1,9 @@
 //! Salvage: repairs the message store of a stopped node, or turns it into a backup. It needs no file but those of the store.
 
-use crate::linux::os::DataDir;
+use crate::linux::os::{DataDir, version};
 use crate::storage::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::Backup;
+use multibeam_proto::cluster::metadata::{Backup, FEATURE_LEVEL};
 use multibeam_proto::store::Clock;
 use multibeam_store::backup::{Cursor, MAGIC, Manifest, frame};
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, Salvage, StoreSettings};
@@ -123,7 +123,7 @@ impl<F: Fn(u64)> Job<'_, F> {
             )
             .into());
         }
-        Ok(DataDir::open(self.data_dir)?)
+        Ok(version::open_compatible(self.data_dir, FEATURE_LEVEL)?)
     }
 
     /// Also returns the old file of messages, which stays locked while it is open.

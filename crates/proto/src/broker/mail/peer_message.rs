@@ -193,6 +193,9 @@ pub(crate) fn split_first(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
 mod tests {
     use super::*;
     use crate::class::ClassId;
+    use multibeam_fixtures::{Conversation, Side, check_samples_with, versions};
+    use multibeam_wire::Step;
+    use multibeam_wire::link::{LinkDecoder, LinkDirection};
 
     #[test]
     fn message_survives_encoding_with_its_age() {
@@ -223,5 +226,50 @@ mod tests {
             split_first(&bytes[..20]).is_none()
                 && PeerMessage::decode(&message[..9], Time(0), &mut pool).is_none()
         );
+    }
+
+    #[test]
+    fn fixtures_of_peer_messages_keep_their_meaning() {
+        let encode = |message: &PeerMessage| {
+            let mut bytes = Vec::new();
+            message.encode(PartitionId { class: ClassId(1), index: 2 }, Time(1000), &mut bytes);
+            bytes
+        };
+        check_samples_with("peer-message", encode, |bytes| {
+            PeerMessage::decode(split_first(bytes)?.1, Time(1000), &mut EntryPool::default())
+        });
+    }
+
+    /// The messages of one direction of a data connection, without the handshake and the keep-alives.
+    fn messages_in(bytes: &[u8], direction: LinkDirection) -> Vec<PeerMessage> {
+        let Ok(Step::Frame(_, used)) = LinkDecoder::new(direction).step(bytes) else {
+            panic!("no handshake")
+        };
+        let parts = std::iter::successors(split_first(&bytes[used..]), |(_, _, rest)| split_first(rest));
+        let decode = |bytes| PeerMessage::decode(bytes, Time(0), &mut EntryPool::default()).unwrap();
+        parts.map(|(_, bytes, _)| bytes).filter(|bytes| !bytes.is_empty()).map(decode).collect()
+    }
+
+    #[test]
+    fn fixtures_of_data_connections_forward_and_replicate_their_messages() {
+        let is_published = |entry: &Entry| entry.topic == "user.1.msg" && entry.body[..] == *b"replicated";
+        for version in versions() {
+            let mut messages = Vec::new();
+            for link in Conversation::read_all(&version.join("nodes"), "data") {
+                messages.extend(messages_in(&link.sent_by(Side::Dialler), LinkDirection::ToAcceptor));
+                messages.extend(messages_in(&link.sent_by(Side::Acceptor), LinkDirection::ToDialler));
+            }
+            let mut forwarded = 0;
+            let mut replicated = 0;
+            for message in &messages {
+                if let PeerMessage::Publish(publish) = message {
+                    forwarded += usize::from(is_published(&publish.entry));
+                } else if let PeerMessage::Replica(ReplicaMessage::Entries { entries, .. }) = message {
+                    replicated += entries.iter().filter(|entry| is_published(entry)).count();
+                }
+            }
+            // Each of three nodes had one publish, and the leader sent each of those to two replicas.
+            assert_eq!((forwarded, replicated), (2, 6));
+        }
     }
 }

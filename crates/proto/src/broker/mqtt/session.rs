@@ -257,3 +257,15 @@ impl Session {
         self.in_flight.invariants();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixtures_of_sessions_keep_their_meaning() {
+        multibeam_fixtures::check_samples_with("mqtt-session", Session::encode, |bytes| {
+            postcard::from_bytes(bytes).ok()
+        });
+    }
+}

@@ -613,3 +613,13 @@ impl Services<'_> {
         self.turn.stats.add(Stat::GroupAssignments, 1);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixtures_of_rosters_keep_their_meaning() {
+        multibeam_fixtures::check_samples::<Roster>("group-roster");
+    }
+}

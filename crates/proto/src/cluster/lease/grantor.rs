@@ -374,4 +374,9 @@ mod tests {
         assert_eq!(grantor.fence(target(NodeId(FENCES_MAX as u64), INCARNATION, 1)), None);
         assert!(grantor.fence(target(NodeId(0), Incarnation(6), 2)).is_some());
     }
+
+    #[test]
+    fn fixtures_of_fencing_votes_keep_their_meaning() {
+        multibeam_fixtures::check_samples::<Durable<BTreeMap<NodeId, (Incarnation, u64)>>>("stored-fences");
+    }
 }

@@ -1,7 +1,7 @@
 //! Encoding of batches and metadata in the Raft log, in snapshots and between nodes.
 //!
-//! A version byte, then the fields as `postcard` writes them: in order, integers as varints. After the first
-//! release, a new field needs the next version, and new operations go to the end of [`super::Op`].
+//! A version byte, then the fields as `postcard` writes them: in order, integers as varints. A new
+//! field needs the next version, and new operations go to the end of [`super::Op`].
 
 use super::tickets::KEYS_MAX;
 use super::{Batch, ClusterMetadata};
@@ -26,6 +26,14 @@ pub enum Undecodable {
     Version(u8),
     #[error("cluster metadata is damaged")]
     Damaged,
+}
+
+impl Undecodable {
+    /// Whether a newer version has written the bytes.
+    #[must_use]
+    pub const fn is_newer(self) -> bool {
+        matches!(self, Self::Version(version) if version > VERSION)
+    }
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
@@ -164,5 +172,16 @@ mod tests {
             }
             let _ = ClusterMetadata::decode(&whole);
         }
+    }
+
+    #[test]
+    fn fixtures_of_the_metadata_keep_their_meaning() {
+        multibeam_fixtures::check_samples_with("metadata-batch", Batch::encode, |bytes| {
+            Batch::decode(bytes).ok()
+        });
+        // The made-up epochs of the samples would not pass the checks of `ClusterMetadata::decode`.
+        multibeam_fixtures::check_samples_with("metadata", ClusterMetadata::encode, |bytes| {
+            decode(bytes).ok()
+        });
     }
 }

@@ -84,14 +84,24 @@ impl Backup {
         format!("{:016x}", stable_hash(&bytes.expect("all sequences have a known length")))
     }
 
+    /// Checks the field `format` alone, because a backup of another format may have other fields.
+    ///
+    /// # Errors
+    /// [`BadBackup::Newer`] or [`BadBackup::Format`].
+    pub const fn check_format(format: u32) -> Result<(), BadBackup> {
+        match format {
+            BACKUP_FORMAT => Ok(()),
+            ..BACKUP_FORMAT => Err(BadBackup::Format(format)),
+            _ => Err(BadBackup::Newer(format)),
+        }
+    }
+
     /// Checks that this build can read the backup, and that it is as it was written.
     ///
     /// # Errors
-    /// [`BadBackup::Format`] or [`BadBackup::Damaged`].
+    /// Those of [`Backup::check_format`], or [`BadBackup::Damaged`].
     pub fn verify(&self) -> Result<(), BadBackup> {
-        if self.format != BACKUP_FORMAT {
-            return Err(BadBackup::Format(self.format));
-        }
+        Self::check_format(self.format)?;
         let is_in_range = self.epoch < EPOCH_MAX / 2 && self.revocations.is_within_limits();
         if is_in_range && self.checksum == self.expected_checksum() {
             Ok(())
@@ -108,6 +118,8 @@ pub enum BadBackup {
         "the backup has format {0}, and this build reads format {BACKUP_FORMAT}; use the build that wrote it"
     )]
     Format(u32),
+    #[error("the backup has format {0} and was written by a newer version of Multibeam; use that version")]
+    Newer(u32),
     #[error("the topic classes of the backup are invalid: {0}")]
     Classes(#[from] ClassError),
     #[error("the backup is damaged, or was edited; use another one")]

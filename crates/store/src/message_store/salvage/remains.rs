@@ -39,6 +39,10 @@ impl Remains {
         if let Some(catalog) = self.in_tree(Catalog::read)? {
             return Ok((catalog, true));
         }
+        let formats: Vec<u8> = self.loose()?.documents(catalog::FORMAT_KEY)?;
+        if let Some(newer) = formats.into_iter().find(|format| *format > catalog::FORMAT) {
+            return Err(StorageError::Format(newer));
+        }
         let versions: Vec<Catalog> = self.loose()?.documents(catalog::CATALOG_KEY)?;
         let latest = versions.into_iter().max_by_key(|catalog| catalog.flushes);
         latest

@@ -239,3 +239,8 @@ fn late_announcement_of_an_abandoned_attempt_closes_nothing() {
     model.settle();
     assert_eq!((model.log.len(), model.open), (3, [2].into()));
 }
+
+#[test]
+fn fixtures_of_announcements_keep_their_meaning() {
+    multibeam_fixtures::check_samples::<Vec<Announcement>>("mqtt-announcements");
+}

@@ -258,3 +258,8 @@ fn owner_whose_record_has_changed_does_not_report_a_takeover() {
 fn node_that_joins_anew_during_the_first_write_stores_its_new_membership() {
     check_membership_is_renewed(Sessions::new(SCENARIOS[0]).holder(0), Ok(Generation(1)));
 }
+
+#[test]
+fn fixtures_of_session_records_keep_their_meaning() {
+    multibeam_fixtures::check_samples::<super::record::SessionRecord>("mqtt-session-record");
+}

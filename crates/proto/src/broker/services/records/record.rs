@@ -62,7 +62,7 @@ pub(crate) struct Owner {
 }
 
 /// The encoded prefix. Its numbers are arrays, because postcard would give an integer a variable length.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Prefix {
     tag: [u8; 8],
     state: State,
@@ -72,7 +72,7 @@ struct Prefix {
     claim: [u8; 8],
 }
 
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum State {
     #[default]
     Released,
@@ -161,5 +161,15 @@ impl<C: Content> Write<C> {
         };
         let body = self.record.as_ref().map(Record::encode).unwrap_or_default();
         Message { topic, properties, body, producer: None }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fixtures_of_record_prefixes_keep_their_meaning() {
+        multibeam_fixtures::check_samples::<Prefix>("record-prefix");
     }
 }

@@ -1,0 +1,79 @@
+//! Replay: sends the bytes of recorded clients to a node, and compares its answers with the recorded ones.
+
+use super::{start, unpack};
+use crate::disk::{history, receive};
+use crate::node_process::NodeProcess;
+use multibeam_fixtures::{Conversation, Side, versions};
+use multibeam_testkit::raw_client::RawClient;
+use multibeam_wire::{Payload, SubscriptionId};
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+#[test]
+fn clients_of_each_version_get_the_same_answers() {
+    for version in versions() {
+        let node = start(&version, unpack(&version, "replay"));
+        for conversation in Conversation::read_all(&version.join("clients"), "mqtt") {
+            replay(&node, &conversation, |bytes| bytes.iter().copied().enumerate().collect());
+        }
+        for conversation in Conversation::read_all(&version.join("clients"), "native") {
+            replay(&node, &conversation, native_answers);
+        }
+        assert_eq!(history(&node, "order.8"), ["from a device"]);
+        let value = receive(&node, 1, &["order.9", "--start", "values"]).messages().remove(0);
+        assert!(value["text"] == "from a client" && value["headers"]["a"] == "b", "{value}");
+    }
+}
+
+/// Sends each chunk of the client once the node has given the answers that came before it. `answers` decodes the node's bytes.
+fn replay<T: Debug + Ord>(
+    node: &NodeProcess,
+    conversation: &Conversation,
+    answers: fn(&[u8]) -> BTreeSet<T>,
+) {
+    let mut stream = TcpStream::connect(node.clients()).unwrap();
+    stream.set_read_timeout(Some(Duration::from_secs(15))).unwrap();
+    let mut recorded = Vec::new();
+    let mut received = Vec::new();
+    for (side, bytes) in &conversation.chunks {
+        if *side == Side::Dialler {
+            stream.write_all(bytes).unwrap();
+            continue;
+        }
+        recorded.extend_from_slice(bytes);
+        let expected = answers(&recorded);
+        let mut buffer = [0; 4096];
+        while !answers(&received).is_superset(&expected)
+            && let Ok(count @ 1..) = stream.read(&mut buffer)
+        {
+            received.extend_from_slice(&buffer[..count]);
+        }
+        let found = answers(&received);
+        assert!(found.is_superset(&expected), "recorded: {expected:#?}\nnow: {found:#?}");
+    }
+}
+
+/// Describes the frames of a node. It leaves out what differs between runs: the order of frames from different partitions, the
+/// numbers of channels, and the position of the system topics, which are in memory.
+fn native_answers(bytes: &[u8]) -> BTreeSet<String> {
+    let mut client = RawClient::new(0);
+    client.push(bytes);
+    let mut answers = BTreeSet::new();
+    while let Some(frame) = client.next_frame().unwrap() {
+        let payload = frame.payload;
+        if let Payload::Welcome(welcome) = payload {
+            answers.insert(format!("{:?}", welcome.features));
+        } else if matches!(payload, Payload::Subscribed(it) if it.subscription == SubscriptionId::SYSTEM) {
+            answers.insert("subscribed to the system topics".to_owned());
+        } else if !matches!(payload, Payload::Ack | Payload::Heartbeat | Payload::WindowUpdate) {
+            let text = format!("{payload:?}");
+            answers.insert(
+                text.split("ChannelId(").map(|rest| rest.trim_start_matches(char::is_numeric)).collect(),
+            );
+        }
+    }
+    answers
+}
