@@ -22,7 +22,7 @@ use crate::shard::metrics::ShardMetrics;
 use crate::storage::{self, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use axum::serve::Listener;
 use multibeam_proto::store::Restored;
-use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup};
+use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup, Stat};
 use multibeam_store::StorageError;
 use std::collections::BTreeMap;
 use std::io;
@@ -40,6 +40,10 @@ pub use multibeam_proto::cluster::metadata::NO_LINKS;
 
 /// Time for which a drained node still answers, so that a command that asks this node sees the result.
 const DRAINED_LINGER: Duration = Duration::from_secs(2);
+
+/// Time without progress after which a stopping node gives up the last values that it moves. It covers a failover.
+const MOVE_STALL_MAX: Duration = Duration::from_secs(5);
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for a single-node cluster to elect itself, which takes a few disk writes.
 const SINGLE_NODE_START_MAX: Duration = Duration::from_secs(10);
@@ -168,7 +172,7 @@ pub async fn run<P: Platform>(
         control: control.clone(),
         cluster: cluster.serve_requests(),
         exposition: Arc::new(Exposition {
-            shards: metrics,
+            shards: Arc::clone(&metrics),
             started_ms: platform.wall_ms(),
             storage: storage.into_watch(),
             tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
@@ -214,7 +218,7 @@ pub async fn run<P: Platform>(
         end = &mut ended => Err(unexpected_end(end)),
         Ok(Err(error)) = &mut store_ended => Err(RunError::Storage(storage::stop_reason(&platform, &config, &error))),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
-        for_good = drained(&cluster, &mut shutdown, &node) => {
+        for_good = drained(&platform, &cluster, &metrics, &mut shutdown, &node) => {
             calls.close();
             let stopped = stop(&platform, &config, &control, ended).await;
             // A shard that still runs may act as leader; without a sign-off other nodes wait for the lease to
@@ -248,13 +252,19 @@ pub async fn run<P: Platform>(
 
 /// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other nodes. Returns
 /// whether the node was drained for good, without a signal.
-async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output = ()>, node: &str) -> bool {
+async fn drained<P: Platform>(
+    platform: &P,
+    cluster: &Cluster<P>,
+    metrics: &[Arc<ShardMetrics>],
+    shutdown: impl Future<Output = ()>,
+    node: &str,
+) -> bool {
     let for_good = async {
         cluster.drain_requested().await;
         tracing::info!(%node, "node stopping");
         cluster.drain_for_good().await;
     };
-    tokio::select! {
+    let is_for_good = tokio::select! {
         biased;
         () = shutdown => {
             tracing::info!(%node, "node stopping");
@@ -262,6 +272,30 @@ async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output
             false
         }
         () = for_good => true,
+    };
+    await_moved_values(platform, metrics, node).await;
+    is_for_good
+}
+
+/// Waits until the shards have stored the last values that a change of the classes has moved, because only this process has them.
+/// Gives up when their number has not fallen for [`MOVE_STALL_MAX`].
+async fn await_moved_values<P: Platform>(platform: &P, metrics: &[Arc<ShardMetrics>], node: &str) {
+    let moving = || metrics.iter().map(|shard| shard.load(Stat::ValuesMoving)).sum::<u64>();
+    let mut values = moving();
+    if values > 0 {
+        tracing::info!(%node, values, "waiting until the moved last values are stored");
+    }
+    let mut deadline = platform.now() + MOVE_STALL_MAX;
+    while values > 0 {
+        platform.sleep(MOVE_CHECK_INTERVAL).await;
+        let left = moving();
+        if left < values {
+            values = left;
+            deadline = platform.now() + MOVE_STALL_MAX;
+        } else if platform.now() >= deadline {
+            tracing::warn!(%node, values, "moved last values could not be stored, and are lost");
+            return;
+        }
     }
 }
 
