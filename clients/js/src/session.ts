@@ -54,7 +54,7 @@ export class Session {
       this.#reportTokenFailure(error),
     );
     this.user = new User(this.context, this.credentials, this.publishes);
-    this.echo = new Echo(this.user, random);
+    this.echo = new Echo(this.user, producer);
     this.rights = new Rights(this.context, this.subscriptions, this.credentials);
     this.tokenTopics = new TokenTopics(this.context, this.subscriptions);
     this.#backoff = new Backoff(this.context);

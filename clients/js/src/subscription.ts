@@ -20,7 +20,7 @@ export interface ReadOptions {
    * If true, the subscription leaves out the messages that this client publishes from now on. Those of other clients
    * still arrive, also if they have the same user. This has no effect on a member of a consumer group.
    *
-   * To recognize its messages, the client gives them the header `multibeam-origin` with a random id, for as long as it
+   * To recognize its messages, the client gives them the header `multibeam-origin` with random digits, for as long as it
    * has such a subscription. A publish with an `idempotencyKey` gets no such header, and is not left out.
    */
   noEcho?: boolean;

@@ -448,3 +448,12 @@ test("subscription with noEcho leaves out only the messages of its own client", 
   assert.deepEqual([message.text(), quiet.ackedCursor], ["foreign", String(message.position)]);
   assert.equal((await nextMessage(all)).text(), "own");
 });
+
+test("marks for noEcho do not show which messages come from one client", OPTIONS, async (t) => {
+  const client = open(t, (await serve(t)).clients);
+  await subscribed(client, "room", { noEcho: true });
+  const votes = await subscribed(client, "vote");
+  await client.publish("vote", "yes");
+  await client.publish("vote", "yes");
+  assert.notDeepEqual((await nextMessage(votes)).headers, (await nextMessage(votes)).headers);
+});

@@ -70,7 +70,7 @@ impl Subscription {
     /// Leaves out the messages that this client and its clones publish from now on. They count as processed. Messages of other clients
     /// still arrive, also those of the same user. This has no effect on a member of a consumer group.
     ///
-    /// To recognize its messages, the client gives them the header `multibeam-origin` with a random id, for as long as it has such a
+    /// To recognize its messages, the client gives them the header `multibeam-origin` with random digits, for as long as it has such a
     /// subscription. A publish with an [idempotency key](crate::Publish::idempotency_key) gets no such header, and is not left out.
     #[must_use]
     pub fn without_echo(self) -> Self {
