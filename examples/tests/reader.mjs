@@ -65,7 +65,7 @@ class Reader {
     symlinkSync(BINARY, join(this.#home, "bin/multibeam"));
     // In a real terminal, curl shows no progress meter either.
     writeFileSync(join(this.#home, ".curlrc"), "no-progress-meter\n");
-    const isSource = (path) => !/(secret\.key|\.db|node_modules)$/.test(path);
+    const isSource = (path) => !/(secret\.key|\.db|node_modules|\/data)$/.test(path);
     if (examples) cpSync(join(ROOT, "examples", examples), this.folder, { recursive: true, filter: isSource });
   }
 
