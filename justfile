@@ -124,6 +124,11 @@ coverage seeds="0..300":
 cases filter="":
     cargo run --profile sim -p multibeam-sim -- cases {{filter}}
 
+# Rehearse the configurations in deploy/
+rehearse:
+    cargo build --profile sim -p multibeam-sim --bin multibeam-sim
+    .ci/rehearse
+
 # Check that the simulator is deterministic
 meta seeds="0..20":
     cargo run --profile sim -p multibeam-sim -- meta --seeds {{seeds}}

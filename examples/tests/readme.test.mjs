@@ -15,6 +15,9 @@ follow("README.md", {}, async (reader) => {
   await reader.run("curl");
   await expectTexts(page, "#log", ["alarm.fire: third floor\nalarm.flood: basement\n"]);
 
+  // .ci/rehearse runs this configuration.
+  reader.take("text", "multibeam-sim rehearse");
+
   // This is the first step of .ci/run.
   reader.take("sh", "cargo test --workspace\n");
 

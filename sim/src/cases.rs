@@ -4,6 +4,7 @@
 //! function that fails by a panic.
 
 mod proxies;
+mod rehearsals;
 mod scenarios;
 mod slow_nodes;
 
@@ -27,7 +28,7 @@ macro_rules! cases {
 use cases;
 
 pub(crate) fn handwritten() -> Vec<Case> {
-    [proxies::CASES, scenarios::CASES, slow_nodes::CASES].concat()
+    [proxies::CASES, rehearsals::CASES, scenarios::CASES, slow_nodes::CASES].concat()
 }
 
 /// Files with plans that once found a bug in a node, a client or an oracle, ordered by name.

@@ -4,6 +4,7 @@ mod cases;
 mod draw;
 mod meta;
 mod mutations;
+mod rehearse;
 mod shrink;
 mod sweep;
 
@@ -28,6 +29,8 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Show what happens to your own cluster when a node, a disk or a zone fails
+    Rehearse(rehearse::RehearseArgs),
     /// Run one seed and print its log
     Run {
         /// Seed to run
@@ -138,6 +141,7 @@ fn jobs(wanted: Option<usize>) -> usize {
 #[must_use]
 pub fn main() -> ExitCode {
     let result = match Cli::parse().command {
+        Command::Rehearse(args) => rehearse::rehearse(&args),
         Command::Run { plan, seed, print_plan: true, .. } => load(seed, plan).and_then(|plan| print(&plan)),
         Command::Run { seed, plan, trace, mutation, json, log_level, svg, .. } => {
             let log_level = (!trace && !json).then_some(log_level);

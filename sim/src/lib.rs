@@ -30,6 +30,7 @@ pub mod oracles;
 pub mod plan;
 pub mod platform;
 pub mod random;
+pub mod rehearsal;
 pub mod report;
 pub mod run;
 pub mod scenarios;

@@ -3,12 +3,12 @@
 use crate::cluster::disasters;
 use crate::cluster::plan::ClusterPlan;
 use crate::log;
-use crate::plan::{CLIENT_PORT, Duty, HostKnobs, NodeFault, Plan, at_port};
+use crate::plan::{CLIENT_PORT, Duty, HostKnobs, Plan, at_port};
 use crate::platform::{Incarnation, Resolver, SimDisk, SimPlatform};
 use crate::random::{self, Random};
 use crate::world::World;
 use multibeam_consensus::Settings;
-use multibeam_node::config::{Backend, LinkTlsFiles, LinkTlsText, NodeConfig};
+use multibeam_node::config::{Backend, ClusterSettings, LinkTlsFiles, LinkTlsText, NodeConfig};
 use multibeam_node::control::Cluster;
 use multibeam_node::restore;
 use multibeam_node::run::RunError;
@@ -27,11 +27,16 @@ use tokio::sync::{Notify, mpsc};
 
 const LINK_PORT: u16 = 7500;
 
-/// Host names; the last one is the stranger's.
-const NAMES: [&str; 8] = ["node-a", "node-b", "node-c", "node-d", "node-e", "node-f", "node-g", "stranger"];
+pub(crate) const NODES_MAX: usize = 15;
 
-/// One certificate for all of [`NAMES`]. Its key is Ed25519, whose signatures always have the same length. It expires 20 days after
-/// the start of a run, so that the nodes warn of that.
+/// Host names; the last one is the stranger's.
+pub(crate) const NAMES: [&str; NODES_MAX + 1] = [
+    "node-a", "node-b", "node-c", "node-d", "node-e", "node-f", "node-g", "node-h", "node-i", "node-j",
+    "node-k", "node-l", "node-m", "node-n", "node-o", "stranger",
+];
+
+/// One certificate for the stranger and the seven nodes that a seed can have. Its key is Ed25519, whose signatures always have the
+/// same length. It expires 20 days after the start of a run, so that the nodes warn of that.
 const LINK_TLS: LinkTlsText = LinkTlsText {
     ca: include_str!("nodes/ca.pem"),
     certificate: include_str!("nodes/node.pem"),
@@ -181,6 +186,14 @@ impl Node {
         self.seen.set((DiskId::default(), self.seen.get().1));
     }
 
+    /// Sets the duration of a sync of all its files.
+    pub(crate) fn set_sync_time(&self, ms: u64) {
+        self.consensus_disk().set_sync_time(Duration::from_millis(ms));
+        self.disk(MESSAGES_FILE).set_sync_time(Duration::from_millis(ms));
+        // Each job of the journal is one write, whose time has to pass before it is acknowledged.
+        self.disk(JOURNAL_FILE).set_delay(ms..=ms);
+    }
+
     pub(crate) fn repair_disks(&self) {
         for disk in self.disks() {
             disk.fail(0);
@@ -299,6 +312,13 @@ impl World {
     }
 
     fn config(&self, node: usize) -> NodeConfig {
+        if let Some(rehearsal) = &self.plan.rehearsal {
+            let mut config = rehearsal.config();
+            if self.plan.cluster.nodes > 1 {
+                self.set_addresses(node, &mut config.cluster);
+            }
+            return config;
+        }
         let mut config = self.initial_config(node);
         if self.plan.operator.contains(&Duty::Reloads) {
             crate::scenarios::operator::add_reload_source(&mut config);
@@ -327,33 +347,14 @@ impl World {
             return config;
         }
         let cluster = &mut config.cluster;
-        cluster.listen = Some(at_port(LINK_PORT));
-        cluster.advertise = Some(self.link_address(node));
+        self.set_addresses(node, cluster);
         cluster.announce_nodes = true;
         if plan.has_tls {
             let unused = PathBuf::new;
             cluster.tls = Some(LinkTlsFiles { ca: unused(), certificate: unused(), key: unused() });
             cluster.tls_text = Some(LINK_TLS);
         }
-        cluster.advertise_clients = Some(format!("{}:{CLIENT_PORT}", self.name(node)));
-        let voters = |count: usize| (0..count).map(|voter| self.link_address(voter)).collect();
-        if let Some(original) = self.nodes[node].copy_of.get() {
-            // A node without a name has the id that its address would give as a name.
-            cluster.name = Some(self.link_address(original));
-            cluster.initial_voters = voters(plan.first_voters);
-        } else if self.is_stranger(node) {
-            cluster.initial_voters = vec![self.link_address(node)];
-            // Only after its own bootstrap: before, it could join this cluster legitimately.
-            let bootstrapped = self.nodes[node].incarnations.borrow().len() > 1;
-            cluster.join = if bootstrapped { voters(plan.first_voters) } else { Vec::new() };
-        } else {
-            cluster.initial_voters = voters(plan.first_voters);
-            cluster.join = voters(plan.nodes);
-        }
         cluster.drain_max = DRAIN_MAX + Duration::from_millis(2 * plan.slack_ms());
-        if plan.zones > 1 {
-            cluster.zone = format!("zone-{}", node % plan.zones);
-        }
         let times = &mut cluster.times;
         times.heartbeat = Duration::from_millis(plan.heartbeat_ms);
         times.lease = Duration::from_millis(plan.lease_ms);
@@ -371,6 +372,31 @@ impl World {
             scenario.configure(&mut config);
         }
         config
+    }
+
+    /// Tells a node where it runs, and where to find the other nodes.
+    fn set_addresses(&self, node: usize, cluster: &mut ClusterSettings) {
+        let plan = &self.plan.cluster;
+        cluster.listen = Some(at_port(LINK_PORT));
+        cluster.advertise = Some(self.link_address(node));
+        cluster.advertise_clients = Some(format!("{}:{CLIENT_PORT}", self.name(node)));
+        let voters = |count: usize| (0..count).map(|voter| self.link_address(voter)).collect();
+        if let Some(original) = self.nodes[node].copy_of.get() {
+            // A node without a name has the id that its address would give as a name.
+            cluster.name = Some(self.link_address(original));
+            cluster.initial_voters = voters(plan.first_voters);
+        } else if self.is_stranger(node) {
+            cluster.initial_voters = vec![self.link_address(node)];
+            // Only after its own bootstrap: before, it could join this cluster legitimately.
+            let bootstrapped = self.nodes[node].incarnations.borrow().len() > 1;
+            cluster.join = if bootstrapped { voters(plan.first_voters) } else { Vec::new() };
+        } else {
+            cluster.initial_voters = voters(plan.first_voters);
+            cluster.join = voters(plan.nodes);
+        }
+        if plan.zones > 1 {
+            cluster.zone = format!("zone-{}", node % plan.zones);
+        }
     }
 
     /// The highest feature level that the present incarnation of a node supports.
@@ -415,6 +441,9 @@ impl World {
 /// Runs one incarnation of a node on its host.
 pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
     let own = &world.nodes[node];
+    if world.plan.rehearsal.is_some() && !own.is_up() {
+        return std::future::pending().await;
+    }
     if world.is_stranger(node) && !world.plan.routine.is_empty() {
         return run_copy(&world, node).await;
     }
@@ -467,7 +496,7 @@ pub async fn run(world: Rc<World>, node: usize) -> turmoil::Result {
     *own.cluster.borrow_mut() = None;
     incarnation.ended.set(true);
     // Only a wrong clock, a disk that went back or a recovery is a reason to give up the messages in memory.
-    let has_disaster = world.plan.has_fault(|fault| matches!(fault, NodeFault::Disaster(_)));
+    let has_disaster = world.plan.has_disaster();
     if has_disaster && matches!(result, Err(RunError::Restart)) {
         world.log(world.time_us() / 1000, &format!("{} restarts itself", own.name));
         incarnation.exit_expected.set(true);

@@ -15,6 +15,7 @@ pub(crate) mod tokens;
 mod transports;
 
 use crate::cluster::plan::ClusterPlan;
+use crate::rehearsal::{Event, RehearsalPlan};
 use crate::scenarios::Scenario;
 use multibeam_testkit::core::Time;
 use multibeam_wire::Position;
@@ -71,6 +72,9 @@ pub struct Plan {
     /// What an operator does with the nodes after the other faults. A plan has either these or lasting faults.
     #[serde(default)]
     pub routine: Vec<Procedure>,
+    /// The settings of an operator, and the event that takes the place of all other faults.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rehearsal: Option<RehearsalPlan>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,6 +181,9 @@ pub struct SubscriberPlan {
     pub stored: bool,
     /// Delay of the first start.
     pub start_ms: u64,
+    /// It starts only when the publishers have stopped, and so reads what the nodes have kept.
+    #[serde(default)]
+    pub starts_at_end: bool,
     /// Longest time to handle a message.
     pub handle_ms: u64,
     pub client: ClientKnobs,
@@ -255,7 +262,12 @@ impl Plan {
 
     /// Whether a wall clock jumps, a disk goes back to an earlier state, or the quorum is lost.
     pub(crate) fn has_disaster(&self) -> bool {
-        self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::Disaster(_))))
+        self.has_fault(|fault| matches!(fault, NodeFault::Disaster(_))) || self.rehearses_lost_disk()
+    }
+
+    /// With the settings of an operator, one disk may hold the only vote or the only replica.
+    fn rehearses_lost_disk(&self) -> bool {
+        self.rehearsal.as_ref().is_some_and(|rehearsal| rehearsal.event == Event::DiskLost)
     }
 
     /// Whether the messages of a topic may appear again at the same offsets of a later generation, because its
@@ -266,6 +278,9 @@ impl Plan {
 
     /// Whether all in-sync replicas of a partition on disk may be lost or given up, so that it continues with a copy.
     pub(crate) fn gives_up_disks(&self) -> bool {
+        if self.rehearses_lost_disk() {
+            return true;
+        }
         let loses_disk =
             |step: &LastingFault| matches!(step.kind, LastingKind::Remove | LastingKind::Replace);
         // The partitions of a cluster that begins with one node have one copy until the others have caught up.

@@ -292,7 +292,11 @@ impl Platform for SimPlatform {
         let disk = self.node().disk(name);
         let fails_percent = self.world.plan.host.disk_fails_percent;
         if name != multibeam_node::storage::CONSENSUS_FILE {
-            disk.set_delay(self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max));
+            match &self.world.plan.rehearsal {
+                Some(rehearsal) => self.node().set_sync_time(rehearsal.setup.sync_ms),
+                None => disk
+                    .set_delay(0..=self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max)),
+            }
             // What a failed process has not synced may be lost, whether or not the machine has lost its power.
             disk.lose_power();
             self.incarnation.exit_expected.update(|is_expected| is_expected || disk.is_failing());

@@ -4,6 +4,7 @@ use crate::cluster::timeline::Timeline;
 use crate::history::Failure;
 use crate::plan::{FaultEvent, Plan};
 use crate::platform::Incarnation;
+use crate::rehearsal::{Effect, EventRecord};
 use crate::world::World;
 use multibeam_testkit::core::{Stat, StatKind};
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,12 @@ pub struct Outcome {
     /// Lines of the trace, if kept.
     #[serde(skip)]
     pub trace: Vec<String>,
+    /// In a rehearsal, what was done to the cluster.
+    #[serde(skip)]
+    pub record: Option<EventRecord>,
+    /// In a rehearsal, the effect on each class.
+    #[serde(skip)]
+    pub effects: BTreeMap<usize, Effect>,
 }
 
 impl Outcome {
@@ -95,6 +102,8 @@ impl Outcome {
             log: Vec::new(),
             timeline: None,
             trace: trace.take_lines(),
+            record: None,
+            effects: BTreeMap::new(),
         }
     }
 

@@ -1,12 +1,14 @@
 //! Runs a plan: builds the hosts, applies faults, waits for recovery and checks the history.
 
 mod availability;
-mod routine;
+mod rehearsed_event;
+pub(crate) mod routine;
 mod schedule;
 
 pub(crate) use schedule::Schedule;
 
 use availability::Availability;
+use rehearsed_event::RehearsedEvent;
 use routine::Routine;
 
 use crate::cluster::client_deadlines::ClientDeadlines;
@@ -18,6 +20,7 @@ use crate::log::RunLog;
 use crate::oracles::{self, p10_recovery, p11_fairness, p12_availability, r13_generations};
 use crate::plan::{GOOD_HOSTS, Plan};
 use crate::platform::Incarnation;
+use crate::rehearsal::{self, Ending};
 use crate::report::Outcome;
 use crate::world::{Phase, World};
 use crate::{hostile, nodes, scenarios, workload};
@@ -117,8 +120,13 @@ fn run(plan: Plan, options: Options) -> Outcome {
     let mut sim = build(&world);
     let mut recorder = options.keep_timeline.then(|| Recorder::new(&world));
     let mut oracles = Oracles::new(&world);
-    let stepping =
-        catch_unwind(AssertUnwindSafe(|| step_all(&mut sim, &world, &mut oracles, recorder.as_mut())));
+    let mut record = None;
+    let stepping = catch_unwind(AssertUnwindSafe(|| match &world.plan.rehearsal {
+        Some(plan) => {
+            record = Some(RehearsedEvent::new(&mut sim, &world, plan, &mut oracles, recorder.as_mut()).run());
+        }
+        None => step_all(&mut sim, &world, &mut oracles, recorder.as_mut()),
+    }));
     if stepping.is_err() {
         let detail = PANIC.with(|panic| panic.borrow_mut().take().flatten());
         world.fail("panic", detail.unwrap_or_else(|| "no message".to_owned()));
@@ -131,11 +139,16 @@ fn run(plan: Plan, options: Options) -> Outcome {
         }
         drop(sim);
     }
-    check_history(&world);
+    // The oracles need a history in which each subscriber has reached the end.
+    if record.as_ref().is_none_or(|record| record.ending == Ending::Recovered) {
+        check_history(&world);
+    }
+    let measure = |record| rehearsal::measure(&world.plan, &world.history.borrow(), record);
+    let effects = record.as_ref().map(measure).unwrap_or_default();
     let end_ms = world.outside_us.get() / 1000;
     let failures = || world.failures.borrow().clone();
     let timeline = recorder.map(|recorder| recorder.finish(world.plan.seed, end_ms, failures()));
-    Outcome { timeline, ..Outcome::of(&world, oracles.rare) }
+    Outcome { timeline, record, effects, ..Outcome::of(&world, oracles.rare) }
 }
 
 fn check_history(world: &World) {
@@ -147,7 +160,7 @@ fn check_history(world: &World) {
         let failures = oracles::check(&world.plan, &world.history.borrow());
         world.failures.borrow_mut().extend(failures);
     }
-    if world.failures.borrow().is_empty() {
+    if world.failures.borrow().is_empty() && world.plan.rehearsal.is_none() {
         let deliveries = world.deliveries.get();
         let hits = Outcome::hits_of(world);
         if deliveries < DELIVERIES_MIN || hits < HITS_MIN {
@@ -165,7 +178,7 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
     builder
         .rng_seed(world.plan.seed)
         .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(crate::cluster::disasters::START_S))
-        .simulation_duration(SIMULATED_MAX)
+        .simulation_duration(if world.plan.rehearsal.is_some() { Duration::MAX } else { SIMULATED_MAX })
         .tick_duration(Duration::from_millis(network.tick_ms))
         .min_message_latency(Duration::from_millis(network.latency_ms_min))
         .max_message_latency(Duration::from_millis(network.latency_ms_max))

@@ -48,6 +48,7 @@ impl Drop for DropStreams {
 
 /// Runs one process of a client host until it is killed.
 pub async fn run_host(world: Rc<World>, host: usize) {
+    world.wait_for_phase(Phase::Faults).await;
     let process = {
         let mut processes = world.processes.borrow_mut();
         processes[host] += 1;
@@ -77,13 +78,16 @@ pub async fn run_host(world: Rc<World>, host: usize) {
             let plan = plan.clone();
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(Duration::from_millis(late)).await;
+                if plan.starts_at_end {
+                    world.wait_for_phase(Phase::Settling).await;
+                }
                 loop {
                     run_subscriber(&world, &plan.client, index, process, &network).await;
                 }
             });
         }
     }
-    if host == 0 {
+    if host == 0 && world.plan.rehearsal.is_none() {
         tokio::task::spawn_local(ask_admin(Rc::clone(&world)));
     }
     std::future::pending().await
@@ -195,6 +199,12 @@ fn connect(
     config.publish_in_flight_max = knobs.publish_in_flight_max;
     config.publish_queue_messages_max = knobs.publish_queue_messages_max;
     config.receipts = knobs.receipts;
+    if let Some(rehearsal) = &world.plan.rehearsal {
+        // Its clients follow only their own class, and queue a whole burst.
+        config.system_messages = false;
+        config.publish_queue_messages_max += rehearsal.setup.burst as usize;
+        config.publish_queue_bytes_max += 2 * rehearsal.setup.burst as usize * rehearsal.setup.message_bytes;
+    }
     config.token = world.plan.node.tokens.clone().map(|TokenKnobs { lifetime_s }| {
         TokenSource::from_fn(move || async move {
             Ok::<_, Infallible>(token(&format!("client-{index}"), lifetime_s).0)
@@ -208,9 +218,7 @@ fn connect(
 
 /// After the last fault, waits until the admin server of each node answers health and metrics requests.
 async fn ask_admin(world: Rc<World>) {
-    while world.phase.get() < Phase::Healing {
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    world.wait_for_phase(Phase::Healing).await;
     // On a day of maintenance, the stranger's host has a process only while it runs a duplicate.
     let hosts = if world.plan.routine.is_empty() { world.nodes.len() } else { world.plan.cluster.nodes };
     for node in &world.nodes[..hosts] {

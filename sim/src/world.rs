@@ -21,6 +21,8 @@ use std::rc::Rc;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
+    /// The clients wait until the cluster is ready. Only a rehearsal has this phase.
+    Forming,
     Faults,
     /// Faults that stay; the nodes that they spare must serve meanwhile.
     Availability,
@@ -86,6 +88,8 @@ pub struct World {
     pub monitor: ClientMonitor,
     /// Until when each publisher publishes without pauses.
     pub flood_until_us: RefCell<Vec<u64>>,
+    /// The number of messages that a publisher has to send at once to a topic, by the index of the topic.
+    pub bursts: RefCell<BTreeMap<usize, u64>>,
     /// Until when nothing is published to each topic whose class disconnects slow subscribers.
     pub calm_until_us: RefCell<Vec<u64>>,
     /// By subscriber.
@@ -167,6 +171,7 @@ impl World {
             slow_until_us: RefCell::new(vec![0; plan.workload.subscribers.len()]),
             monitor: ClientMonitor::default(),
             flood_until_us: RefCell::new(vec![0; plan.workload.publishers.len()]),
+            bursts: RefCell::default(),
             calm_until_us: RefCell::new(vec![0; plan.workload.topics.len()]),
             restarts: std::iter::repeat_with(Restart::default)
                 .take(plan.workload.subscribers.len())
@@ -208,9 +213,24 @@ impl World {
         turmoil::sim_elapsed().map_or(self.outside_us.get(), |elapsed| elapsed.as_micros() as u64)
     }
 
+    /// Waits until the run has reached a phase.
+    pub(crate) async fn wait_for_phase(&self, phase: Phase) {
+        while self.phase.get() < phase {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    }
+
     /// Reports a violated guarantee, which ends the run.
     pub fn fail(&self, oracle: &str, detail: impl Into<String>) {
         self.failures.borrow_mut().push(Failure::new(oracle, detail));
+    }
+
+    /// A command of the operator has failed. The settings of a rehearsal may be the cause, and its run then does not recover.
+    pub(crate) fn fail_command(&self, oracle: &str, detail: String) {
+        match self.plan.rehearsal {
+            Some(_) => self.log(self.time_us() / 1000, &detail),
+            None => self.fail(oracle, detail),
+        }
     }
 
     /// Adds an event to the history and to the trace.
@@ -367,8 +387,10 @@ impl World {
     #[must_use]
     pub fn waits_since_us(&self, client: usize) -> Option<(u64, PublishId)> {
         let open = self.open.borrow();
-        let own = open.iter().filter(|(publish, _)| publish.publisher == client);
-        own.map(|(publish, since_us)| (*since_us, *publish)).min()
+        // The ids of a publisher grow with time.
+        let (publish, since_us) =
+            open.range(PublishId { publisher: client, process: 0, number: 0 }..).next()?;
+        (publish.publisher == client).then_some((*since_us, *publish))
     }
 
     /// A planned fault had an effect.

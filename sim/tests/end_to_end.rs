@@ -3,6 +3,7 @@
 //! ```text
 //!  cargo test --workspace --test end_to_end                       a few faults
 //!  cargo test --workspace --test end_to_end -- --seconds 600      as each night
+//!  cargo test --workspace --test end_to_end -- --rehearsals       compares rehearsals with real nodes; a server binary may follow
 //!
 //!  native clients, groups ──┐             ┌── node-1 ──┐
 //!  server-sent events ──────┤             │            │
@@ -31,6 +32,8 @@ mod mqtt;
 mod native;
 #[path = "end_to_end/proxy.rs"]
 mod proxy;
+#[path = "end_to_end/rehearsal.rs"]
+mod rehearsal;
 #[path = "end_to_end/world.rs"]
 mod world;
 
@@ -69,6 +72,9 @@ fn main() -> ExitCode {
     // Test runners ask for a list first, or pass options of their own harness.
     if args.iter().any(|arg| arg == "--list") {
         return ExitCode::SUCCESS;
+    }
+    if let Some(at) = args.iter().position(|arg| arg == "--rehearsals") {
+        return rehearsal::compare(args.get(at + 1).map(String::as_str));
     }
     let number = |option: &str, default: u64| {
         let at = args.iter().position(|arg| arg == option);

@@ -7,6 +7,7 @@ mod conformance;
 mod full_ring;
 mod log;
 mod meta;
+mod rehearse;
 mod single_node;
 mod sweep;
 mod timeline;

@@ -126,7 +126,7 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
                 }
                 return;
             }
-            Err(error) => return world.fail("recovery", error.to_string()),
+            Err(error) => return world.fail_command("recovery", error.to_string()),
         }
     };
     world.log(world.time_us() / 1000, &format!("{} has recovered the cluster", world.name(node)));

@@ -191,8 +191,11 @@ impl Oracles {
             && !self.world.is_stranger(node)
             && let Some(newest) = self.newest.replace(Arc::clone(&metadata))
         {
-            self.check_removals(&newest, &metadata, schedule, now_ms);
-            self.check_drains(&newest, &metadata, schedule, now_ms);
+            // The timeouts of a rehearsal may be too short to keep healthy nodes, or to finish a stop.
+            if self.world.plan.rehearsal.is_none() {
+                self.check_removals(&newest, &metadata, schedule, now_ms);
+                self.check_drains(&newest, &metadata, schedule, now_ms);
+            }
             self.note_hand_overs(&newest, &metadata);
             self.check_generations(&newest, &metadata, now_ms);
             self.world.check_disasters(&newest, &metadata, now_ms);

@@ -9,7 +9,9 @@ mod picture;
 mod recorder;
 mod svg;
 
+pub(crate) use picture::wrap;
 pub(crate) use recorder::Recorder;
+pub(crate) use svg::escaped;
 
 use crate::history::Failure;
 
@@ -19,6 +21,8 @@ pub struct Timeline {
     pub seed: u64,
     /// When the run ended, which is when its failures were found.
     pub end_ms: u64,
+    /// When the event of a rehearsal began.
+    pub began_ms: Option<u64>,
     /// When the last fault ended.
     pub healed_ms: Option<u64>,
     /// Nodes first, then clients.

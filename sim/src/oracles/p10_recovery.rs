@@ -99,7 +99,7 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
             let is_slowed = is_slowed_by_sockets(world, |at| world.settled(at));
             (Phase::Over, not_settled(world), if is_slowed { SLOW_SOCKETS_MAX_MS } else { SETTLE_MAX_MS })
         }
-        Phase::Faults | Phase::Availability | Phase::Over => return None,
+        Phase::Forming | Phase::Faults | Phase::Availability | Phase::Over => return None,
     };
     let most = most + world.plan.cluster.slack_ms();
     match missing {
@@ -151,13 +151,13 @@ fn not_fresh(world: &World) -> Option<String> {
     (deliveries < DELIVERIES_MIN).then(|| format!("only {deliveries} messages were delivered"))
 }
 
-fn not_ended(world: &World) -> Option<String> {
+pub(crate) fn not_ended(world: &World) -> Option<String> {
     let open = world.open.borrow();
     let first = open.first_key_value()?.0;
     Some(format!("{} publishes have no result, the first is {first:?}", open.len()))
 }
 
-fn not_settled(world: &World) -> Option<String> {
+pub(crate) fn not_settled(world: &World) -> Option<String> {
     if !world.last_messages_stored.get() {
         return Some("the last message of a topic was not stored".to_owned());
     }

@@ -40,6 +40,7 @@ impl Plan {
             has_rooms: false,
             operator: Vec::new(),
             routine: Vec::new(),
+            rehearsal: None,
             has_devices: false,
             idle_devices: 0,
         };

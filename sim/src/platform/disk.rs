@@ -3,6 +3,7 @@
 use crate::random::Random;
 use multibeam_store::{DiskJob, MemoryDisk, OpenMemoryDisk};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc::unbounded_channel;
@@ -22,8 +23,8 @@ struct Faults {
     fails_permille: u64,
     /// Duration of a sync.
     sync_time: Duration,
-    /// Each job waits for a random time up to this before it runs.
-    delay_ms_max: u64,
+    /// Each job waits for a random time in this range before it runs.
+    delay_ms: RangeInclusive<u64>,
     /// Whether jobs wait.
     stalled: watch::Sender<bool>,
 }
@@ -36,7 +37,7 @@ impl SimDisk {
             random,
             fails_permille: 0,
             sync_time: Duration::ZERO,
-            delay_ms_max: 0,
+            delay_ms: 0..=0,
             stalled,
         }));
         let file = MemoryDisk::default();
@@ -62,7 +63,7 @@ impl SimDisk {
             while let Some(job) = receiver.recv().await {
                 let delay_ms = {
                     let faults = &mut *disk.faults();
-                    (faults.delay_ms_max > 0).then(|| faults.random.range(0..=faults.delay_ms_max))
+                    (*faults.delay_ms.end() > 0).then(|| faults.random.range(faults.delay_ms.clone()))
                 };
                 if let Some(delay_ms) = delay_ms {
                     tokio::time::sleep(Duration::from_millis(delay_ms)).await;
@@ -88,8 +89,8 @@ impl SimDisk {
         self.faults().sync_time = sync_time;
     }
 
-    pub fn set_delay(&self, ms_max: u64) {
-        self.faults().delay_ms_max = ms_max;
+    pub fn set_delay(&self, delay_ms: RangeInclusive<u64>) {
+        self.faults().delay_ms = delay_ms;
     }
 
     /// Flips a bit in about every third block of a file of messages. Returns whether it has found one.

@@ -35,6 +35,8 @@ impl Driver {
         let mut busy_turns = 0;
         let mut bytes = 0;
         let account = self.platform.incarnation.memory.account;
+        // These checks cost more than the turns themselves, and say nothing about the settings of a rehearsal.
+        let checks_turns = self.platform.world.plan.rehearsal.is_none();
         loop {
             // A process may also be suspended between turn and release.
             if self.random.chance(50) {
@@ -43,10 +45,12 @@ impl Driver {
             account.count(|| shard.turn(self.platform.now()));
             self.platform.incarnation.pause.resumed().await;
             let next = account.count(|| shard.release(self.platform.now()));
-            self.record(&mut shard, next);
-            let SimPlatform { world, incarnation, .. } = &self.platform;
-            p7_memory::check(world, self.platform.node().name, incarnation, self.index, shard.shard());
-            self.platform.world.observe_replicas(self.platform.node, shard.shard());
+            if checks_turns {
+                self.record(&mut shard, next);
+                let SimPlatform { world, incarnation, .. } = &self.platform;
+                p7_memory::check(world, self.platform.node().name, incarnation, self.index, shard.shard());
+                self.platform.world.observe_replicas(self.platform.node, shard.shard());
+            }
             match next {
                 Next::Done => return,
                 Next::Again => {
@@ -65,7 +69,9 @@ impl Driver {
                 }
                 Next::Sleep(until) => {
                     busy_turns = 0;
-                    if let Err(violation) = invariants::check_sleep(&mut shard, self.index, until) {
+                    if checks_turns
+                        && let Err(violation) = invariants::check_sleep(&mut shard, self.index, until)
+                    {
                         let detail = format!("{}: {violation}", self.name());
                         self.platform.world.fail("sleep", detail);
                         return;

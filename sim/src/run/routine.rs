@@ -1,11 +1,12 @@
 //! The operator of a day of maintenance: carries out the [procedures](Procedure) of the plan while the clients go on.
 //!
-//! Each procedure is a list of [steps](Step). A step that waits fails the run if it takes too long.
+//! Each procedure is a list of [steps](Step). A step that waits fails the run if it takes too long. The events of a
+//! rehearsal consist of the same steps.
 
 use super::Schedule;
 use crate::history::What;
 use crate::oracles::p14_ordinary_day::ORACLE;
-use crate::plan::{NodeFault, Procedure};
+use crate::plan::{ClientFault, FaultEvent, NodeFault, Procedure};
 use crate::platform::SimPlatform;
 use crate::world::World;
 use multibeam_node::control::Cluster;
@@ -16,7 +17,7 @@ use std::rc::Rc;
 use turmoil::Sim;
 
 /// Longer than any run: the operator ends the fault.
-const FOR_GOOD_MS: u64 = 1_000_000;
+pub(crate) const FOR_GOOD_MS: u64 = 1_000_000;
 
 /// Time for a node to stop, to become ready, or to get its replicas back.
 const STEP_MAX_MS: u64 = 20_000;
@@ -28,8 +29,17 @@ const TAKEN_OVER_MAX_MS: u64 = 5_000;
 const SLOW_COPY_MS: u64 = 7_000;
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+pub(crate) enum Step {
     Fault(NodeFault),
+    ClientFault(ClientFault),
+    /// Publishes this many messages at once to each topic that is the first of a publisher.
+    Burst {
+        messages: u64,
+    },
+    SetSyncTime {
+        node: usize,
+        ms: u64,
+    },
     StallMessages(usize),
     RepairDisk(usize),
     Start(usize),
@@ -159,20 +169,36 @@ pub(super) struct Routine {
 impl Routine {
     pub(super) fn new(world: &Rc<World>, now_ms: u64) -> Self {
         let steps = world.plan.routine.iter().copied().flat_map(steps_of);
-        let steps = std::iter::once(Step::AwaitReplicas).chain(steps).collect();
-        Self { world: Rc::clone(world), steps, began_ms: now_ms }
+        Self::with_steps(world, std::iter::once(Step::AwaitReplicas).chain(steps).collect(), now_ms)
     }
 
-    /// Returns whether all procedures are done.
+    pub(super) fn with_steps(world: &Rc<World>, steps: Vec<Step>, now_ms: u64) -> Self {
+        Self { world: Rc::clone(world), steps: steps.into(), began_ms: now_ms }
+    }
+
+    /// Returns whether all procedures are done. Fails the run if a step takes too long.
     pub(super) fn advance(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> bool {
+        let is_done = self.take_steps(sim, schedule, now_ms);
+        if let Some(&step) = self.steps.front() {
+            let within_ms =
+                if let Step::AwaitTakeover { within_ms, .. } = step { within_ms } else { STEP_MAX_MS };
+            if self.waited_ms(now_ms) > within_ms {
+                self.world
+                    .fail(ORACLE, format!("at {now_ms} ms, {step:?} has taken more than {within_ms} ms"));
+            }
+        }
+        is_done
+    }
+
+    /// How long the present step has taken.
+    pub(super) const fn waited_ms(&self, now_ms: u64) -> u64 {
+        now_ms - self.began_ms
+    }
+
+    /// Takes the steps that are possible now. Returns whether all are done.
+    pub(super) fn take_steps(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> bool {
         while let Some(step) = self.steps.front().copied() {
             if !self.try_step(sim, schedule, step, now_ms) {
-                let within_ms =
-                    if let Step::AwaitTakeover { within_ms, .. } = step { within_ms } else { STEP_MAX_MS };
-                if now_ms - self.began_ms > within_ms {
-                    self.world
-                        .fail(ORACLE, format!("at {now_ms} ms, {step:?} has taken more than {within_ms} ms"));
-                }
                 return false;
             }
             self.world.log(now_ms, &format!("operator: {step:?}"));
@@ -191,6 +217,12 @@ impl Routine {
         let world = &self.world;
         match step {
             Step::Fault(fault) => schedule.inject(sim, fault, now_ms),
+            Step::ClientFault(fault) => schedule.begin_event(sim, FaultEvent::Client(fault), now_ms),
+            Step::Burst { messages } => {
+                let publishers = world.plan.workload.publishers.iter();
+                world.bursts.replace(publishers.map(|publisher| (publisher.topics[0], messages)).collect());
+            }
+            Step::SetSyncTime { node, ms } => world.nodes[node].set_sync_time(ms),
             Step::StallMessages(node) => world.nodes[node].disk(MESSAGES_FILE).stall(true),
             Step::RepairDisk(node) => world.nodes[node].repair_disks(),
             Step::Start(node) => schedule.start(node, now_ms),
@@ -221,6 +253,10 @@ impl Routine {
         true
     }
 
+    fn node_before(&self, node: usize) -> usize {
+        node.checked_sub(1).unwrap_or(self.world.plan.cluster.nodes - 1)
+    }
+
     fn cluster(&self, node: usize) -> Option<Cluster<SimPlatform>> {
         self.world.nodes[node].cluster.borrow().clone()
     }
@@ -238,16 +274,16 @@ impl Routine {
     fn drain(&self, schedule: &mut Schedule, node: usize, now_ms: u64) {
         schedule.expect_drain(node, FOR_GOOD_MS, now_ms);
         let world = Rc::clone(&self.world);
-        self.world.nodes[(node + 2) % 3].command(async move |cluster| {
+        self.world.nodes[self.node_before(node)].command(async move |cluster| {
             if let Err(error) = cluster.operator().drain_member(&world.link_address(node)).await {
-                world.fail(ORACLE, format!("the drain of {} has failed: {error}", world.name(node)));
+                world.fail_command(ORACLE, format!("the drain of {} has failed: {error}", world.name(node)));
             }
         });
     }
 
     /// Fails the run if the node counts as drained although a partition still needs its disk.
     fn is_drained(&self, node: usize) -> bool {
-        let Some(metadata) = self.cluster((node + 2) % 3).map(|cluster| cluster.metadata()) else {
+        let Some(metadata) = self.cluster(self.node_before(node)).map(|cluster| cluster.metadata()) else {
             return false;
         };
         let address = self.world.link_address(node);

@@ -184,7 +184,7 @@ impl Schedule {
         self.kill(sim, self.world.plan.cluster.nodes, false, now_ms);
     }
 
-    fn begin_event(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
+    pub(super) fn begin_event(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
         self.changed_ms = now_ms;
         self.changes += 1;
         self.world.log(now_ms, &format!("fault: {fault:?}"));

@@ -94,7 +94,13 @@ pub(super) async fn run(world: Rc<World>, mut sender: Sender, index: usize, proc
     loop {
         match publisher.world.phase.get() {
             Phase::Faults | Phase::Availability | Phase::Healing => {
-                publisher.publish_burst(&plan, &mut sender).await;
+                let ordered = publisher.world.bursts.borrow_mut().remove_entry(&plan.topics[0]);
+                if let Some((topic, messages)) = ordered {
+                    let plan = PublisherPlan { topics: vec![topic], ..plan.clone() };
+                    publisher.publish_burst(&plan, messages, &mut sender).await;
+                }
+                let messages = publisher.random.range(1..=plan.burst);
+                publisher.publish_burst(&plan, messages, &mut sender).await;
                 let pause_ms = publisher.random.range(1..=2 * plan.pause_ms);
                 let pause_ms = if publisher.floods() { FLOOD_PAUSE_MS } else { pause_ms };
                 sender.pause(Duration::from_millis(pause_ms)).await;
@@ -107,7 +113,9 @@ pub(super) async fn run(world: Rc<World>, mut sender: Sender, index: usize, proc
                 publisher.publish_last_messages(client).await;
                 last_said = true;
             }
-            Phase::Draining | Phase::Settling | Phase::Over => sender.pause(POLL_INTERVAL).await,
+            Phase::Forming | Phase::Draining | Phase::Settling | Phase::Over => {
+                sender.pause(POLL_INTERVAL).await
+            }
         }
     }
 }
@@ -127,9 +135,9 @@ impl Publisher {
         self.world.open.borrow().keys().filter(|publish| publish.publisher == self.index).count()
     }
 
-    async fn publish_burst(&mut self, plan: &PublisherPlan, sender: &mut Sender) {
+    async fn publish_burst(&mut self, plan: &PublisherPlan, messages: u64, sender: &mut Sender) {
         let mut batch = Vec::new();
-        for _ in 0..self.random.range(1..=plan.burst) {
+        for _ in 0..messages {
             let may_publish = plan.client.publish_deadline_ms.is_some() || self.open() < OPEN_MAX;
             let Some(draft) = may_publish.then(|| self.draw(plan)).flatten() else { continue };
             let Sender::Sdk(client) = sender else {

@@ -42,7 +42,7 @@ pub(crate) fn connect() -> Client {
 pub(crate) fn start_publishers(world: &Rc<World>, seed: u64) {
     for index in 0..PUBLISHERS {
         world.add_publisher(index);
-        let publisher = Publisher { world: Rc::clone(world), client: connect(), index, number: 0 };
+        let publisher = Publisher::new(world, connect(), index);
         spawn_local(publisher.run(Random::new(seed ^ (index as u64 + 1) << 32)));
     }
 }
@@ -61,7 +61,7 @@ pub(crate) fn start_subscribers(world: &Rc<World>, seed: u64) {
     }
 }
 
-struct Publisher {
+pub(crate) struct Publisher {
     world: Rc<World>,
     client: Client,
     index: usize,
@@ -70,6 +70,10 @@ struct Publisher {
 }
 
 impl Publisher {
+    pub(crate) fn new(world: &Rc<World>, client: Client, index: usize) -> Self {
+        Self { world: Rc::clone(world), client, index, number: 0 }
+    }
+
     async fn run(mut self, mut random: Random) {
         let topics = self.world.plan.workload.topics.len();
         let mut open = JoinSet::new();
@@ -88,7 +92,7 @@ impl Publisher {
     }
 
     /// Queues a message at once, and returns a future that records its result.
-    fn publish(&mut self, topic: usize) -> impl Future<Output = End> + use<> {
+    pub(crate) fn publish(&mut self, topic: usize) -> impl Future<Output = End> + use<> {
         self.number += 1;
         let publish = PublishId { publisher: self.index, process: 1, number: self.number };
         let body = body(publish, 16);
@@ -176,7 +180,7 @@ async fn read_session(
 }
 
 /// Adds an event to the history, and moves the cursor past it.
-fn record(world: &World, subscription: usize, event: &Event, places: &mut Places) {
+pub(crate) fn record(world: &World, subscription: usize, event: &Event, places: &mut Places) {
     if let Event::Subscribed { parts } = event {
         let from: Places = parts.iter().map(|part| (part.partition.0, part.from)).collect();
         for (partition, position) in &from {

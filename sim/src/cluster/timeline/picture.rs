@@ -14,6 +14,8 @@ mod axis;
 mod header;
 mod style;
 
+pub(crate) use header::wrap;
+
 use super::svg::Svg;
 use super::{FAULTS_MAX, Lane, NetworkFault, SPANS_MAX, Span, Timeline, Track};
 use axis::{Axis, Tenths};
@@ -47,7 +49,11 @@ impl Timeline {
     /// The picture as SVG. Equal time-lines give equal bytes.
     #[must_use]
     pub fn svg(&self) -> String {
-        Picture::new(self).draw()
+        self.svg_with_headline(&self.headline())
+    }
+
+    pub(crate) fn svg_with_headline(&self, headline: &str) -> String {
+        Picture::new(self).draw(headline)
     }
 
     /// Result of the run in one line.
@@ -118,8 +124,8 @@ impl<'a> Picture<'a> {
         Self { timeline, svg: Svg::default(), axes, width, top: 0 }
     }
 
-    fn draw(mut self) -> String {
-        let header = Header::new(self.timeline, self.width);
+    fn draw(mut self, headline: &str) -> String {
+        let header = Header::new(self.timeline, headline, self.width);
         // Four lines: names of the axes, the two vertical lines, and seconds.
         self.top = header.height + 4 * TEXT_LINE + GROUP_GAP;
         let height = self.bottom() + 2 * TEXT_LINE;
@@ -136,7 +142,7 @@ impl<'a> Picture<'a> {
                 ("font-size", &11),
             ],
         );
-        self.svg.words("title", &[], &self.timeline.headline());
+        self.svg.words("title", &[], headline);
         style::definitions(&mut self.svg);
         self.svg.empty("rect", &[("class", &"paper"), ("width", &self.width), ("height", &height)]);
         header.draw(&mut self.svg);
@@ -328,8 +334,13 @@ impl<'a> Picture<'a> {
     fn lines(&mut self) {
         let timeline = self.timeline;
         for axis in self.axes.clone() {
+            if let Some(began_ms) = timeline.began_ms {
+                let words = format!("event begins at {}", seconds(began_ms));
+                self.line(&axis, "failure", began_ms, self.top - TEXT_LINE - GROUP_GAP, &words, &words);
+            }
             if let Some(healed_ms) = timeline.healed_ms {
-                let words = format!("faults end at {}", seconds(healed_ms));
+                let what = if timeline.began_ms.is_some() { "event ends" } else { "faults end" };
+                let words = format!("{what} at {}", seconds(healed_ms));
                 self.line(&axis, "healed", healed_ms, self.top - 2 * TEXT_LINE - GROUP_GAP, &words, &words);
             }
             if let Some(failure) = timeline.failures.first() {

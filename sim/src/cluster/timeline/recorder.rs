@@ -152,6 +152,7 @@ impl Recorder {
         Timeline {
             seed,
             end_ms,
+            began_ms: None,
             healed_ms: self.healed_ms,
             tracks: self.nodes.into_iter().chain(self.clients).map(|node| node.finish(end_ms)).collect(),
             faults: self.faults,

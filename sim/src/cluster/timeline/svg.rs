@@ -57,7 +57,7 @@ impl Svg {
 }
 
 /// Escapes text for content and attributes. Characters that XML does not allow become U+FFFD.
-pub(super) fn escaped(text: &str) -> String {
+pub(crate) fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for character in text.chars() {
         match character {

@@ -116,6 +116,7 @@ pub(super) fn workload(random: &mut Random, slow: bool) -> Workload {
     let subscribers = (0..random.length(4..=7)).map(|index| {
         let stored = random.chance(25);
         SubscriberPlan {
+            starts_at_end: false,
             host: index % GOOD_HOSTS,
             subscriptions: follows(random, index, &topics),
             stored,

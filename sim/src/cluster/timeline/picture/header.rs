@@ -24,13 +24,13 @@ pub(super) struct Header {
 }
 
 impl Header {
-    pub(super) fn new(timeline: &Timeline, width: u64) -> Self {
+    pub(super) fn new(timeline: &Timeline, headline: &str, width: u64) -> Self {
         let mut header = Self { lines: Vec::new(), legend: Vec::new(), height: 30 };
-        header.lines.push(("headline", 26, timeline.headline()));
+        header.lines.push(("headline", 26, headline.to_owned()));
         let letters = ((width - 2 * MARGIN) * 10 / LETTER_TENTHS) as usize;
         for failure in timeline.failures.iter().take(FAILURES_SHOWN) {
             let words = format!("{}: {}", failure.oracle, failure.detail);
-            for line in wrapped(&words, letters.min(FAILURE_LETTERS)) {
+            for line in wrap_and_truncate(&words, letters.min(FAILURE_LETTERS)) {
                 header.height += TEXT_LINE;
                 header.lines.push(("failed", header.height, line));
             }
@@ -72,9 +72,8 @@ impl Header {
     }
 }
 
-/// Wraps a text into at most [`FAILURE_LINES`] lines of `letters` letters. Longer words and the rest are cut
-/// off.
-fn wrapped(text: &str, letters: usize) -> Vec<String> {
+/// Wraps a text into lines of `letters` letters. Longer words are cut off.
+pub(crate) fn wrap(text: &str, letters: usize) -> Vec<String> {
     let mut lines = vec![String::new()];
     for word in text.split_whitespace() {
         let line = lines.last().map_or(0, |line| line.chars().count());
@@ -87,10 +86,13 @@ fn wrapped(text: &str, letters: usize) -> Vec<String> {
             }
             last.extend(word.chars().take(letters));
         }
-        if lines.len() > FAILURE_LINES {
-            break;
-        }
     }
+    lines
+}
+
+/// Wraps a text into at most [`FAILURE_LINES`] lines, and cuts off the rest.
+fn wrap_and_truncate(text: &str, letters: usize) -> Vec<String> {
+    let mut lines = wrap(text, letters);
     if lines.len() > FAILURE_LINES {
         lines.truncate(FAILURE_LINES);
         if let Some(last) = lines.last_mut() {
@@ -106,9 +108,9 @@ mod tests {
 
     #[test]
     fn long_failure_is_wrapped_and_cut() {
-        assert_eq!(wrapped("a broken promise", 8), ["a broken", "promise"]);
-        assert_eq!(wrapped("abcdefghijkl", 8), ["abcdefgh"]);
-        let long = wrapped(&"word ".repeat(1_000), 10);
+        assert_eq!(wrap_and_truncate("a broken promise", 8), ["a broken", "promise"]);
+        assert_eq!(wrap_and_truncate("abcdefghijkl", 8), ["abcdefgh"]);
+        let long = wrap_and_truncate(&"word ".repeat(1_000), 10);
         assert_eq!(long.len(), FAILURE_LINES);
         assert_eq!(long.last().map(String::as_str), Some("word word …"));
     }

@@ -1,0 +1,181 @@
+//! Rehearsal: runs an operator's own settings through a fixed catalogue of [events](Event), and tells what clients notice of each.
+//!
+//! ```text
+//!   Settings, Setup, Event ──► Plan ──► run ──► history ──► Effect on each class ──► Remedy
+//!                                        └────► Timeline          └──► Report: table, JSON, HTML
+//! ```
+//!
+//! A seed judges the server, and a rehearsal judges the settings. A loss or a long pause is therefore a result here, and not a
+//! failure of the run. The oracles for order, gaps, duplicates, leaders and metadata still apply.
+
+mod effects;
+mod events;
+mod html;
+mod limits;
+mod plans;
+mod remedies;
+mod results;
+mod settings;
+mod table;
+
+pub use effects::{Action, Effect, Ending, EventRecord, Pause, measure};
+pub use events::{Event, REBOOT_MS};
+pub use limits::Limits;
+pub use plans::RehearsalPlan;
+pub use remedies::Remedy;
+pub use results::{EventRun, Report, Row};
+pub use settings::Settings;
+
+use crate::plan::Plan;
+use crate::run::{Options, run_plan};
+use multibeam_node::config::NodeConfig;
+use multibeam_testkit::core::Class;
+use serde::{Deserialize, Serialize};
+
+/// The machines and the load, which a configuration file does not describe.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[command(next_help_heading = "Machines and load")]
+pub struct Setup {
+    /// Number of nodes
+    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.nodes, value_parser = within(1..=crate::nodes::NODES_MAX as u64))]
+    pub nodes: usize,
+    /// Number of zones, over which the nodes are spread evenly
+    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.zones, value_parser = within(1..=crate::nodes::NODES_MAX as u64))]
+    pub zones: usize,
+    /// Round trip between two nodes
+    #[arg(long, value_name = "MS", default_value_t = Self::DEFAULT.round_trip_ms, value_parser = clap::value_parser!(u64).range(0..=1_000))]
+    pub round_trip_ms: u64,
+    /// Time that a disk needs to sync a write
+    #[arg(long, value_name = "MS", default_value_t = Self::DEFAULT.sync_ms, value_parser = clap::value_parser!(u64).range(0..=1_000))]
+    pub sync_ms: u64,
+    /// Messages per second that are published to each class
+    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.rate, value_parser = clap::value_parser!(u64).range(20..=2_000))]
+    pub rate: u64,
+    /// Average size of a message
+    #[arg(long, value_name = "BYTES", default_value_t = Self::DEFAULT.message_bytes, value_parser = within(1..=10_000))]
+    pub message_bytes: usize,
+    /// Messages of the event "burst", for each class
+    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.burst, value_parser = clap::value_parser!(u64).range(1..=20_000))]
+    pub burst: u64,
+    /// Time until an operator repairs a failed node, zone or disk
+    #[arg(long, value_name = "SECONDS", default_value_t = Self::DEFAULT.outage_seconds, value_parser = clap::value_parser!(u64).range(10..=900))]
+    pub outage_seconds: u64,
+    /// Seed of all random timing; the same seed gives the same result
+    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.seed)]
+    pub seed: u64,
+}
+
+impl Setup {
+    /// Three nodes in one data centre, with SSDs. The outage outlasts the 12.4 s in which an isolated node sends its clients away.
+    pub const DEFAULT: Self = Self {
+        nodes: 3,
+        zones: 1,
+        round_trip_ms: 2,
+        sync_ms: 2,
+        rate: 40,
+        message_bytes: 200,
+        burst: 2_000,
+        outage_seconds: 15,
+        seed: 1,
+    };
+}
+
+fn within(range: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU64ValueParser<usize> {
+    range.into()
+}
+
+/// A cluster that can be put through events.
+#[derive(Debug)]
+pub struct Rehearsal {
+    settings: Settings,
+    config: NodeConfig,
+    setup: Setup,
+    /// The classes that get a load, by their index in the configuration.
+    classes: Vec<usize>,
+}
+
+impl Rehearsal {
+    /// Rehearses the classes with these patterns. Without any, it rehearses all classes whose topics do not begin with `$`.
+    ///
+    /// # Errors
+    /// The settings are invalid, they do not fit the setup, or a pattern is not that of a class.
+    pub fn new(settings: Settings, setup: Setup, patterns: &[String]) -> Result<Self, String> {
+        let config = settings.load()?;
+        if setup.zones > setup.nodes {
+            return Err(format!("{} zones need at least as many nodes; raise --nodes", setup.zones));
+        }
+        let average_max = config.shard.message_bytes_max / 3;
+        if setup.message_bytes > average_max {
+            return Err(format!(
+                "some messages would exceed the setting message_bytes_max; lower --message-bytes to {average_max}"
+            ));
+        }
+        let mut rehearsal = Self { settings, config, setup, classes: Vec::new() };
+        rehearsal.classes = rehearsal.select_classes(patterns)?;
+        Ok(rehearsal)
+    }
+
+    fn select_classes(&self, patterns: &[String]) -> Result<Vec<usize>, String> {
+        let all = 0..self.config.shard.classes.iter().count();
+        let pattern_of = |class: &usize| self.class(*class).pattern.as_str();
+        let mut classes: Vec<usize> = all
+            .filter(|class| !pattern_of(class).starts_with('$') && !self.topics_of(*class).is_empty())
+            .collect();
+        let known: Vec<&str> = classes.iter().map(pattern_of).collect();
+        if let Some(unknown) = patterns.iter().find(|pattern| !known.contains(&pattern.as_str())) {
+            return Err(format!(
+                "there is no class '{unknown}' to rehearse; choose from '{}'",
+                known.join("', '")
+            ));
+        }
+        classes.retain(|class| patterns.is_empty() || patterns.iter().any(|it| it == pattern_of(class)));
+        Ok(classes)
+    }
+
+    fn class(&self, index: usize) -> &Class {
+        self.config.shard.classes.iter().nth(index).map(|(_, class)| class).expect("the index of a class")
+    }
+
+    #[must_use]
+    pub fn classes(&self) -> &[usize] {
+        &self.classes
+    }
+
+    /// Runs an event until it has hit each class.
+    ///
+    /// The failure of a node says little about a class of which that node leads no partition. Such classes get a further run, in
+    /// which another node fails.
+    #[must_use]
+    pub fn run(&self, event: Event, options: Options) -> Vec<EventRun> {
+        self.run_from(self.plan(event, &self.classes), event, options)
+    }
+
+    /// Runs a plan, and then the further ones that its result calls for.
+    fn run_from(&self, plan: Plan, event: Event, options: Options) -> Vec<EventRun> {
+        let outcome = run_plan(&plan, options);
+        // A run that has panicked has no record.
+        let record = outcome.record.clone().unwrap_or_default();
+        let mut spared = record.spared_classes;
+        // Without a majority all classes stop. The failure of a leader is worse only if it has the only copy.
+        spared.retain(|class| !record.has_hit_majority || self.class(*class).replicas == 1);
+        let mut runs = Vec::new();
+        if record.ending == Ending::NotRecovered && outcome.failures.is_empty() && outcome.effects.len() > 1 {
+            // One class may have kept the run from ending.
+            runs.extend(
+                outcome
+                    .effects
+                    .keys()
+                    .flat_map(|class| self.run_from(self.plan(event, &[*class]), event, options)),
+            );
+        }
+        if runs.iter().all(|run| run.ending == Ending::Recovered) {
+            runs = vec![EventRun::new(self, event, outcome)];
+        }
+        if !spared.is_empty() {
+            let mut plan = self.plan(event, &spared);
+            plan.rehearsal.as_mut().expect("the plan of a rehearsal").aims_at_majority = false;
+            runs.extend(self.run_from(plan, event, options));
+        }
+        runs
+    }
+}
