@@ -127,7 +127,7 @@ cases filter="":
 # Rehearse the configurations in deploy/
 rehearse:
     cargo build --profile sim -p multibeam-sim --bin multibeam-sim
-    .ci/rehearse
+    .ci/rehearse target/sim/multibeam-sim
 
 # Check that the simulator is deterministic
 meta seeds="0..20":

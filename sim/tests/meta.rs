@@ -13,7 +13,7 @@ fn fresh(seed: u64) -> Outcome {
     serde_json::from_slice(&output.stdout).expect("an outcome as JSON")
 }
 
-/// A cluster and a single node. `.ci/run` compares more seeds with the command `meta`.
+/// A cluster and a single node. `.ci/simulator` compares more seeds with the command `meta`.
 #[test]
 fn run_is_equal_in_every_process() {
     for seed in [1, 3] {

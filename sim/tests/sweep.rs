@@ -7,7 +7,7 @@ use multibeam_sim::run::{Options, run_plan, run_seed};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeSet;
 
-/// A single node and two clusters. `.ci/run` has a longer sweep.
+/// A single node and two clusters. `.ci/simulator` has a longer sweep.
 const SEEDS: u64 = 3;
 
 #[test]
