@@ -76,7 +76,7 @@ impl Catalog {
 
     pub(crate) fn write(&self, transaction: &WriteTransaction) -> Result<(), StorageError> {
         tables::put_document(transaction, FORMAT_KEY, &FORMAT)?;
-        tables::put_document(transaction, CATALOG_KEY, self).map(drop)
+        tables::put_document(transaction, CATALOG_KEY, self)
     }
 
     /// Removes former replicas, until about `bytes_max` of their blocks are gone.
@@ -124,7 +124,7 @@ impl Listed {
         number: u64,
         summary: &Summary,
     ) -> Result<(), StorageError> {
-        let bytes = tables::put_document(transaction, (number, self.summaries.end), summary)?;
+        let bytes = tables::add_document(transaction, (number, self.summaries.end), summary)?;
         self.generation = summary.generation();
         *(if self.summaries.is_empty() { &mut self.checkpoint_bytes } else { &mut self.later_bytes }) +=
             bytes;

@@ -66,14 +66,23 @@ pub(crate) fn decode<T: DeserializeOwned>(key: Key, bytes: &[u8]) -> Option<T> {
     is_intact.then(|| postcard::from_bytes(bytes).ok())?
 }
 
-/// Stores a document in place of any earlier one, and returns its size.
+/// Stores a document in place of any earlier one.
 pub(crate) fn put_document(
+    transaction: &WriteTransaction,
+    key: Key,
+    value: &impl Serialize,
+) -> Result<(), StorageError> {
+    remove_documents(transaction, key, (key.0, key.1 + 1))?;
+    add_document(transaction, key, value).map(drop)
+}
+
+/// Stores a document under a key that has none, and returns its size.
+pub(crate) fn add_document(
     transaction: &WriteTransaction,
     key: Key,
     value: &impl Serialize,
 ) -> Result<usize, StorageError> {
     let bytes = encode(key, value);
-    remove_documents(transaction, key, (key.0, key.1 + 1))?;
     for copy in DOCUMENTS {
         let mut table = transaction.open_table(copy)?;
         for (number, piece) in (0..).zip(bytes.chunks(PIECE_BYTES)) {

@@ -7,6 +7,7 @@
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
 //! | `snapshot` | reads and applies snapshots for replicas that catch up |
 //! | `storage` | exchanges writes and reads with the store thread |
+//! | `write_queue` | chooses the partitions for the next write |
 //! | `repair` | gets the messages of damaged blocks from other replicas |
 //! | `replication` | the state machine of one replica |
 //!
@@ -23,6 +24,7 @@ mod state;
 mod storage;
 mod table;
 mod times;
+mod write_queue;
 
 pub(crate) use commit::Advance;
 pub(crate) use requests::{LocalPublish, Reply, Target};

@@ -106,6 +106,12 @@ impl ShardConfig {
         (messages_bytes_max / 4).clamp(4 << 20, 64 << 20)
     }
 
+    /// The size at which a write to the store is full. The journal is sized by the memory for messages too, so that the writes of all
+    /// shards fill about a quarter of its file.
+    pub(crate) fn write_bytes_max(&self) -> usize {
+        (self.messages_bytes_max / 64).clamp(64 << 10, 4 << 20)
+    }
+
     /// Memory for the messages from other nodes that wait for the disk, on a shard with this much memory for messages. It holds the
     /// publishes that two leaders have in progress. Beyond it, each replica takes one message of its leader for each sync.
     #[must_use]

@@ -1,8 +1,9 @@
 //! [`Storage`]: the exchange of a home shard with the store thread, for its partitions on disk.
 //!
-//! One write is in flight at a time. It has the changes of all partitions since the last one, so the more publishes arrive during a
+//! One write is in flight at a time. It has the changes since the last one, up to a limit, so the more publishes arrive during a
 //! sync, the more of them share the next. No shard ever waits for the disk: results arrive as commands.
 
+use super::write_queue::WriteQueue;
 use super::{Partitions, PartitionsState};
 use crate::broker::base::Turn;
 use crate::broker::base::entry::Entry;
@@ -17,7 +18,7 @@ use crate::class::{PartitionId, is_internal};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Offset, Position};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,7 +68,7 @@ pub(super) struct Storage {
     pub(super) restored: Restored,
     pub(super) status: Arc<StoreStatus>,
     /// The partitions that have something to write.
-    changed: BTreeSet<PartitionId>,
+    changed: WriteQueue,
     deleted: Vec<PartitionId>,
     pub(super) repairs: Vec<(Damage, SnapshotChunk)>,
     /// When the next write has to begin.
@@ -241,7 +242,7 @@ impl PartitionsState {
             (false, true) => now + COMMIT_DELAY,
             (false, false) => return,
         };
-        self.storage.changed.insert(id);
+        self.storage.changed.push(id, now);
         self.storage.write_by(due_at);
     }
 
@@ -291,14 +292,17 @@ impl Partitions<'_> {
             return;
         }
         let mut changes: Vec<_> = storage.deleted.drain(..).map(|id| (id, Change::Delete)).collect();
-        let ids: Vec<PartitionId> = std::mem::take(&mut storage.changed).into_iter().collect();
+        let bytes_of = |id| table.get(id).map_or(0, |partition| partition.replication.unsynced_bytes());
+        let (ids, left_bytes) = storage.changed.take(self.turn.config.write_bytes_max(), bytes_of, now);
         for id in &ids {
             let own = table.get_mut(*id).map(|partition| partition.replication.begin_write());
             changes.extend(own.into_iter().flatten().map(|change| (*id, change)));
         }
         storage.writing = Some(ids);
-        storage.writing_bytes = std::mem::take(&mut storage.waiting_bytes);
-        storage.due_at = None;
+        // What is left counts as received from other nodes, so that their memory is never underestimated.
+        storage.writing_bytes = storage.waiting_bytes.saturating_sub(left_bytes);
+        storage.waiting_bytes -= storage.writing_bytes;
+        storage.due_at = (left_bytes > 0).then_some(AT_ONCE);
         let write = Write {
             context: context(self.turn, now),
             changes,
@@ -321,7 +325,7 @@ impl Partitions<'_> {
                     && queued.needs.offset <= it.applied()
             });
             if waits && replication.is_some_and(|it| it.has_unwritten_commit()) {
-                storage.changed.insert(queued.partition);
+                storage.changed.push(queued.partition, now);
                 storage.write_by(AT_ONCE);
             }
             if waits || storage.reading.len() >= reads_max || !self.outbox.quotas_mut().take_request(store) {
