@@ -22,6 +22,7 @@ use multibeam_proto::{ShardCommand, StoreCommand, Time};
 use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
 use multibeam_wire::link::{Incarnation, StoreId};
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{mpsc, oneshot};
 
@@ -169,17 +170,24 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         is_maintaining: false,
         told,
     };
+    let mut timer = pin!(sleep_until(&thread, Time(0)));
+    let mut timer_at = None;
     loop {
         let now = thread.now();
         let can_wait = task.settle(now);
         let wake_at = Time::earliest(task.next_maintenance(), task.health.next_update());
+        // Setting the timer costs two system calls, and each write has a deadline. So a timer that expires early enough is kept.
+        if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|set| *at < set)) {
+            timer.set(sleep_until(&thread, at));
+            timer_at = Some(at);
+        }
         tokio::select! {
             biased;
             _ = &mut stop => break,
             Some(done) = results.recv() => task.handle_done(done?, thread.now()),
             () = tokio::task::yield_now(), if !can_wait => {}
             () = task.mailbox.rung(), if can_wait => {}
-            () = thread.sleep(wake_at.unwrap_or(now).since(now)), if wake_at.is_some() => {}
+            () = &mut timer, if timer_at.is_some() => timer_at = None,
         }
     }
     task.storage.messages.run(task.job(move |store| store.close(process).map(|()| Done::Closed)));
@@ -189,6 +197,10 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         done?;
     }
     Ok(())
+}
+
+async fn sleep_until(thread: &impl LinkThread, at: Time) {
+    thread.sleep(at.since(thread.now())).await;
 }
 
 impl<M: RuntimeMailbox> StoreTask<M> {
