@@ -202,8 +202,8 @@ fn start_with_a_lower_retention_or_without_the_store_deletes_nothing() {
     assert_eq!(history(&node, "order.1"), ["paid"; 3]);
 }
 
-#[test]
-fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
+/// A data directory with three messages, and their bodies. The page of the second one is zeroed.
+fn with_zeroed_page() -> (std::path::PathBuf, [String; 3]) {
     let node = single_node();
     let bodies = ["a", "b", "c"].map(|letter| letter.repeat(3_000));
     bodies.iter().for_each(|body| drop(publish(&node, &["order.1", body])));
@@ -212,7 +212,20 @@ fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
     let has_second = |page: &&mut [u8]| page.windows(100).any(|bytes| bytes == [b'b'; 100]);
     file.chunks_mut(4096).filter(has_second).for_each(|page| page.fill(0));
     fs::write(data_dir.join("messages"), file).unwrap();
+    (data_dir, bodies)
+}
 
+#[test]
+fn backup_that_meets_a_zeroed_page_names_salvage() {
+    let (data_dir, _) = with_zeroed_page();
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir.clone());
+    let backup = command(&node, &["backup", data_dir.join("backup").to_str().unwrap()]);
+    assert!(backup.code == Some(1) && backup.stderr.contains("multibeam salvage"), "{backup:?}");
+}
+
+#[test]
+fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
+    let (data_dir, bodies) = with_zeroed_page();
     let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir.clone());
     let reader = Subscriber::start(node.clients(), &[], &["order.1", "--start", "first"]);
     wait_until("the node has noted the damage", || data_dir.join("damaged").exists());

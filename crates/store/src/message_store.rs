@@ -172,7 +172,8 @@ impl MessageStore {
     pub fn next_maintenance(&self) -> Option<Time> {
         let state = lock(&self.state);
         state.context.as_ref()?;
-        if (state.is_flush_urgent() || !state.repairs.is_empty()) && state.can_flush() {
+        let is_urgent = state.is_flush_urgent() || !state.repairs.is_empty();
+        if (is_urgent && state.can_flush()) || state.failure.is_some() {
             return Some(Time(0));
         }
         Time::earliest(Some(state.next_maintenance), state.next_topics_check())

@@ -2,6 +2,7 @@
 
 use super::*;
 use multibeam_proto::replication::Retained;
+use multibeam_store::backup::Cursor;
 use multibeam_store::{Salvage, salvage};
 
 const NEW_ID: StoreId = StoreId(99);
@@ -65,6 +66,17 @@ fn read_of_a_zeroed_page_is_an_error_and_not_a_panic() {
     node.zero_pages_of(MESSAGES, 100);
     let result = node.start().and_then(|()| node.messages());
     assert!(matches!(result, Err(StorageError::Damaged(_))), "{result:?}");
+}
+
+#[test]
+fn store_is_not_closed_in_order_after_a_backup_has_met_a_zeroed_page() {
+    let mut node = crashed_node();
+    node.zero_pages_of(MESSAGES, 100);
+    node.start().unwrap();
+    node.write(Vec::new()).unwrap();
+    let cursor = Cursor { is_in_messages: true, after: Offset(0) };
+    assert!(node.store().export(PARTITION, GENERATION, cursor).is_err());
+    assert!(matches!(node.store().close(Incarnation(1)), Err(StorageError::Damaged(_))));
 }
 
 #[test]

@@ -7,8 +7,8 @@ use crate::control::Request;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use multibeam_proto::PartitionId;
-use multibeam_store::ExportError;
 use multibeam_store::backup::{Cursor, Manifest, frame};
+use multibeam_store::{ExportError, StorageError};
 use multibeam_wire::{Generation, Offset, Position};
 use serde::Deserialize;
 use std::time::Duration;
@@ -68,7 +68,12 @@ pub(super) async fn page(
         let page = store.export(partition, generation, Cursor { is_in_messages, after: Offset(after) })?;
         if has_all() { Ok(frame(&page)) } else { Err(ExportError::Gone) }
     };
-    admin.in_background(export).await?.map_err(Problem::unavailable)
+    admin.in_background(export).await?.map_err(|error| {
+        let is_damaged = matches!(error, ExportError::Failed(StorageError::Damaged(_)));
+        let advice =
+            if is_damaged { "; the node is about to stop, and then needs 'multibeam salvage'" } else { "" };
+        Problem::unavailable(format!("{error}{advice}"))
+    })
 }
 
 fn is_stopping() -> Problem {

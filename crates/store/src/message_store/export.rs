@@ -92,7 +92,7 @@ impl MessageStore {
         }
     }
 
-    /// Reads a page of a backup.
+    /// Reads a page of a backup. After [`ExportError::Failed`], the next maintenance fails too, so that the node stops.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -102,9 +102,23 @@ impl MessageStore {
         generation: Generation,
         cursor: Cursor,
     ) -> Result<Page, ExportError> {
-        if !cursor.is_in_messages {
-            return self.export_values(partition, cursor.after);
+        let page = if cursor.is_in_messages {
+            self.export_messages(partition, generation, cursor)
+        } else {
+            self.export_values(partition, cursor.after)
+        };
+        if let Err(ExportError::Failed(error)) = &page {
+            lock(&self.state).failure.get_or_insert_with(|| error.clone());
         }
+        page
+    }
+
+    fn export_messages(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        cursor: Cursor,
+    ) -> Result<Page, ExportError> {
         let context = lock(&self.state).context.clone().ok_or(ExportError::Gone)?;
         let mut chunks = Vec::new();
         let mut after = cursor.after;

@@ -31,6 +31,7 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn maintain(&self, now: Time) -> Result<(), StorageError> {
+        self.check_failure()?;
         let mut catalog = lock(&self.catalog);
         self.check_space(now)?;
         let mut state = lock(&self.state);
@@ -117,7 +118,13 @@ impl MessageStore {
         self.flush_now(&mut catalog).map(drop)
     }
 
+    /// Returns the error that a backup has met, if there is one.
+    fn check_failure(&self) -> Result<(), StorageError> {
+        lock(&self.state).failure.clone().map_or(Ok(()), Err)
+    }
+
     fn finish(&self, catalog: &mut Catalog) -> Result<(), StorageError> {
+        self.check_failure()?;
         if lock(&self.state).can_flush() {
             catalog.is_journal_obsolete = true;
             self.flush_now(catalog)?;

@@ -3,6 +3,7 @@
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
 use crate::disk::Usage;
+use crate::error::StorageError;
 use crate::journal::{Batch, Mark};
 use crate::settings::StoreSettings;
 use multibeam_proto::replication::SnapshotChunk;
@@ -71,6 +72,8 @@ pub(super) struct State {
     /// The classes that the last flush has stored.
     pub(super) stored_classes: Option<Arc<ClassSet>>,
     pub(super) repairs: BTreeMap<Damage, SnapshotChunk>,
+    /// An error that a backup has met, of which the store thread does not know yet.
+    pub(super) failure: Option<StorageError>,
     pub(super) status: Arc<StoreStatus>,
     pub(super) metrics: StoreMetrics,
     /// The size of all summaries.
