@@ -62,7 +62,8 @@ pub struct Column<T> {
 
 #[derive(Debug)]
 struct Chunk<T> {
-    values: Box<[Option<T>]>,
+    /// It has the capacity for all slots, but ends at the highest one that was used. The pages after that take no memory.
+    values: Vec<Option<T>>,
     taken: usize,
 }
 
@@ -80,7 +81,7 @@ impl<T> Column<T> {
         let Some(chunk) = self.chunks.get(chunk) else {
             return self.extra.get(!slot as usize)?.as_ref();
         };
-        chunk.as_ref()?.values[index].as_ref()
+        chunk.as_ref()?.values.get(index)?.as_ref()
     }
 
     #[must_use]
@@ -90,14 +91,16 @@ impl<T> Column<T> {
         let Some(chunk) = self.chunks.get_mut(chunk) else {
             return self.extra.get_mut(!slot as usize)?.as_mut();
         };
-        chunk.as_mut()?.values[index].as_mut()
+        chunk.as_mut()?.values.get_mut(index)?.as_mut()
     }
 
     #[inline]
     pub(crate) fn prefetch(&self, slot: u32) {
         let (chunk, index) = split(slot);
-        if let Some(Some(chunk)) = self.chunks.get(chunk) {
-            super::prefetch::prefetch(&chunk.values[index]);
+        if let Some(Some(chunk)) = self.chunks.get(chunk)
+            && let Some(value) = chunk.values.get(index)
+        {
+            super::prefetch::prefetch(value);
         }
     }
 
@@ -120,8 +123,11 @@ impl<T> Column<T> {
         if self.chunks.len() <= chunk {
             self.chunks.resize_with(chunk + 1, || None);
         }
-        let chunk = self.chunks[chunk]
-            .get_or_insert_with(|| Chunk { values: (0..CHUNK).map(|_| None).collect(), taken: 0 });
+        let chunk =
+            self.chunks[chunk].get_or_insert_with(|| Chunk { values: Vec::with_capacity(CHUNK), taken: 0 });
+        if chunk.values.len() <= index {
+            chunk.values.resize_with(index + 1, || None);
+        }
         assert!(chunk.values[index].is_none(), "slot {slot} is taken");
         chunk.values[index] = Some(value);
         chunk.taken += 1;
@@ -139,7 +145,7 @@ impl<T> Column<T> {
         }
         let (at, index) = split(slot);
         let chunk = self.chunks.get_mut(at)?.as_mut()?;
-        let value = chunk.values[index].take()?;
+        let value = chunk.values.get_mut(index)?.take()?;
         chunk.taken -= 1;
         if chunk.taken == 0 {
             self.chunks[at] = None;

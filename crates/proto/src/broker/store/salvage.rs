@@ -90,7 +90,7 @@ impl SalvagedLog {
         self.summary.heads.insert(record.topic.into(), head);
         let entry = record.to_entry(Clock { now: Time(0), wall_ms: record.time_ms });
         if entry.properties.is_last_value {
-            self.summary.values.insert(record.topic.into(), (record.offset, Arc::unwrap_or_clone(entry)));
+            self.summary.values.insert(record.topic.into(), (record.offset, entry));
         }
     }
 

@@ -267,7 +267,7 @@ impl StoredLog {
 
     fn set_value(&mut self, offset: Offset, entry: &Entry) {
         // The copy has no unused capacity.
-        self.changes().values.insert(entry.topic.clone(), (offset, entry.clone()));
+        self.changes().values.insert(entry.topic.clone(), (offset, Arc::new(entry.clone())));
     }
 
     fn set_head(&mut self, topic: SmolStr, head: Head) {

@@ -106,7 +106,7 @@ pub struct Summary {
     pub(super) numbers: Vec<(ProducerId, u64, Offset)>,
     pub(super) has_evicted_producers: bool,
     /// The last values by topic. One with an empty body deletes that of an earlier summary.
-    pub(super) values: BTreeMap<SmolStr, (Offset, Entry)>,
+    pub(super) values: BTreeMap<SmolStr, (Offset, Arc<Entry>)>,
     /// From a snapshot: up to the first offset, only the values in this sorted list still exist.
     pub(super) kept_values: Option<(Offset, Vec<Offset>)>,
 }
@@ -171,7 +171,7 @@ impl Summary {
     pub fn take_values(&mut self) -> Vec<(Offset, Arc<Entry>)> {
         let values =
             std::mem::take(&mut self.values).into_values().filter(|(_, value)| !value.body.is_empty());
-        let mut values: Vec<_> = values.map(|(offset, value)| (offset, Arc::new(value))).collect();
+        let mut values: Vec<_> = values.collect();
         values.sort_unstable_by_key(|(offset, _)| *offset);
         values
     }
