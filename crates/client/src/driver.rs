@@ -253,7 +253,7 @@ async fn serve<C: Connector>(shared: &Shared, connector: &C, stream: C::Stream) 
         });
         if flow == Flow::Close {
             let Socket { mut reader, mut writer, output, .. } = socket;
-            let _timed_out = timeout(CLOSING_MAX, close(&mut reader, &mut writer, &output, &mut input)).await;
+            await_closing(shared, close(&mut reader, &mut writer, &output, &mut input)).await;
             return Ok(());
         }
         let wake_at = wake_at(shared, deadline);
@@ -266,8 +266,7 @@ async fn serve<C: Connector>(shared: &Shared, connector: &C, stream: C::Stream) 
             written = write_or_flush(&mut socket.writer, &socket.output), if writes => match written {
                 Ok(written) => socket.written(written),
                 Err(error) => {
-                    let remaining = read_remaining(shared, &mut socket.reader, &mut input);
-                    let _timed_out = timeout(CLOSING_MAX, remaining).await;
+                    await_closing(shared, read_remaining(shared, &mut socket.reader, &mut input)).await;
                     return Err(error);
                 }
             },
@@ -278,6 +277,20 @@ async fn serve<C: Connector>(shared: &Shared, connector: &C, stream: C::Stream) 
             step = pending.step(&mut pending_input) => pending.handle_step(step, &pending_input, shared),
             () = shared.work.notified() => {}
             () = &mut sleep => {}
+        }
+    }
+}
+
+/// Waits up to [`CLOSING_MAX`] for the last step of a connection. Publishes still end at their deadlines meanwhile.
+async fn await_closing(shared: &Shared, closing: impl Future<Output = io::Result<()>>) {
+    let mut closing = std::pin::pin!(timeout(CLOSING_MAX, closing));
+    loop {
+        let deadline = shared.with(|locked, now_ms| locked.session.expire_publishes(now_ms));
+        tokio::select! {
+            biased;
+            _ = &mut closing => return,
+            () = shared.work.notified() => {}
+            () = sleep_until(wake_at(shared, deadline)) => {}
         }
     }
 }

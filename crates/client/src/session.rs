@@ -121,6 +121,7 @@ impl Session {
                 notices: VecDeque::new(),
                 random,
                 others: Vec::new(),
+                is_stream_steady: false,
             },
             echo: Echo::default(),
             link: Link::Waiting { retry_at_ms: 0 },
@@ -297,6 +298,13 @@ impl Session {
         let token =
             self.state.credentials.next_deadline_ms().into_iter().chain(self.state.rights.next_deadline_ms());
         link.into_iter().chain(publish).chain(redirect).chain(answer).chain(token).min()
+    }
+
+    /// Ends the publishes whose deadline has passed, and returns the next such deadline. A driver calls this in place of
+    /// [`Self::handle_timeout`] while it closes a connection.
+    pub(crate) fn expire_publishes(&mut self, now_ms: u64) -> Option<u64> {
+        self.state.publishes.expire(now_ms, &mut self.state.notices);
+        self.state.publishes.next_deadline_ms()
     }
 
     /// The next notice for the application.

@@ -62,6 +62,21 @@ async fn publish_waits_for_capacity_in_queue_and_ends_at_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn publish_ends_at_its_deadline_while_the_connection_is_closing() {
+    let (client, mut accepted) = client(config());
+    let mut server = accept(&mut accepted).await;
+    let started = Instant::now();
+    let publish = client.publish("a.b", "1");
+    server.next_publish().await;
+    tokio::time::sleep(SECOND * 9 / 2).await;
+    // The client closes the connection after this protocol error, and waits in vain for the node to do the same.
+    let ack = server.node.acks(100);
+    server.send(&ack).await;
+    assert_eq!(publish.await, Err(PublishError::Unknown));
+    assert_eq!(started.elapsed(), 5 * SECOND);
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_is_acknowledged_when_next_event_is_requested() {
     let (client, mut accepted) = client(config());
     let mut subscription = client.subscribe("a.b", Start::New).unwrap();

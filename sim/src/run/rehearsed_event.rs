@@ -26,9 +26,6 @@ const STAGE_MAX_MS: u64 = 40_000;
 /// Time with a load before the event, in which clients get used to a steady stream and topics get a history.
 const BEFORE_MS: u64 = 3_000;
 
-/// That time is repeated while clients move, but they never stop moving in an unstable cluster.
-const BEFORE_REPEATS_MAX: usize = 5;
-
 /// Time with a load after the nodes are ready again.
 const AFTER_MS: u64 = 1_000;
 
@@ -85,22 +82,7 @@ impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
                 .iter()
                 .all(|it| it.delivered_at_us > 0 || starts_at_end(it.subscriber))
         })?;
-        self.wait_until_clients_stay()
-    }
-
-    /// The nodes even out their clients after the start. A client that has just moved would not be typical.
-    fn wait_until_clients_stay(&mut self) -> Result<(), Aborted> {
-        let world = self.world;
-        let moves =
-            || world.clients.borrow().iter().flatten().map(|client| client.stats().redirects).sum::<u64>();
-        for _ in 0..BEFORE_REPEATS_MAX {
-            let before = moves();
-            self.run_for(BEFORE_MS)?;
-            if moves() == before {
-                break;
-            }
-        }
-        Ok(())
+        self.run_for(BEFORE_MS)
     }
 
     fn cause_event(&mut self) -> Result<(), Aborted> {

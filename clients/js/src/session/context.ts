@@ -48,6 +48,8 @@ export class Context {
   heldBytes = 0;
   /** The UNSUBSCRIBE of a group is not yet sent. Until then the node takes an acknowledgement as progress. */
   isLeavingGroup = false;
+  /** Whether the last input was part of a steady stream, which still counts as steady on the next connection. */
+  isStreamSteady = false;
   /** Servers that the last WELCOME has named. */
   others: string[] = [];
 

@@ -46,15 +46,16 @@ export class Silence {
   #contact = Contact.HEARD;
   /** When the last burst began, and the number of bursts in a row. */
   #burstMs: number;
-  #bursts = 0;
+  #bursts: number;
   /** The pause that causes a PING if the stream is steady. */
-  #pauseMs = 0;
+  #pauseMs = PAUSE_MS_MAX;
   /** The next PING is due now, and has little time for its answer. */
   #isProbing = false;
 
   constructor(context: Context, nowMs: number) {
     this.#context = context;
     this.#burstMs = nowMs;
+    this.#bursts = context.isStreamSteady ? STEADY_BURSTS : 0;
   }
 
   get isSilent(): boolean {
@@ -67,10 +68,12 @@ export class Silence {
     this.nextDeadlineMs = Infinity;
     this.receivedMs = nowMs;
     const gapMs = nowMs - this.#burstMs;
-    if (gapMs < BURST_MS) return;
-    this.#burstMs = nowMs;
-    this.#bursts = gapMs > STEADY_GAP_MS_MAX ? 1 : this.#bursts + 1;
-    this.#pauseMs = this.#context.between(Math.max(PAUSE_MS_MIN, gapMs + BURST_MS), PAUSE_MS_MAX);
+    if (gapMs >= BURST_MS) {
+      this.#burstMs = nowMs;
+      this.#bursts = gapMs > STEADY_GAP_MS_MAX ? 1 : this.#bursts + 1;
+      this.#pauseMs = this.#context.between(Math.max(PAUSE_MS_MIN, gapMs + BURST_MS), PAUSE_MS_MAX);
+    }
+    this.#context.isStreamSteady = this.#bursts >= STEADY_BURSTS;
   }
 
   /** The connection may be broken. Asks the node now, unless it is already suspected. */

@@ -118,7 +118,7 @@ impl Connection {
             return;
         }
         if !bytes.is_empty() {
-            self.exchange.bytes_received(now_ms, &mut state.random);
+            self.exchange.bytes_received(now_ms, state);
         }
         self.inbound.push(bytes);
         loop {

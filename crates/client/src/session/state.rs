@@ -26,4 +26,6 @@ pub(super) struct SessionState {
     pub(super) random: Random,
     /// Servers that the last WELCOME has named.
     pub(super) others: Vec<String>,
+    /// Whether the last input of any connection was part of a steady stream.
+    pub(super) is_stream_steady: bool,
 }

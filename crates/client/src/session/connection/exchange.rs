@@ -142,8 +142,8 @@ impl Exchange {
         Some(ConnectionError::Silent { server: self.server.clone(), silent_ms })
     }
 
-    pub(super) fn bytes_received(&mut self, now_ms: u64, random: &mut Random) {
-        self.timers.bytes_received(now_ms, random);
+    pub(super) fn bytes_received(&mut self, now_ms: u64, state: &mut SessionState) {
+        self.timers.bytes_received(&mut state.is_stream_steady, now_ms, &mut state.random);
     }
 
     pub(super) fn handle_frame(

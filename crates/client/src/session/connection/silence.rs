@@ -40,6 +40,7 @@ enum Contact {
 pub(super) struct Silence {
     answer_timeout_ms: u64,
     contact: Contact,
+    has_received: bool,
     received_ms: u64,
     /// When the last burst began, and the number of bursts in a row.
     burst_ms: u64,
@@ -51,13 +52,33 @@ pub(super) struct Silence {
 impl Silence {
     pub(super) const fn new(answer_timeout_ms: u64, now_ms: u64) -> Self {
         let contact = Contact::Heard;
-        Self { answer_timeout_ms, contact, received_ms: now_ms, burst_ms: now_ms, bursts: 0, pause_ms: 0 }
+        Self {
+            answer_timeout_ms,
+            contact,
+            has_received: false,
+            received_ms: now_ms,
+            burst_ms: now_ms,
+            bursts: 0,
+            pause_ms: 0,
+        }
     }
 
     /// Bytes count rather than frames, because a long frame can take seconds on a slow network.
-    pub(super) fn bytes_received(&mut self, now_ms: u64, random: &mut Random) {
+    ///
+    /// `is_stream_steady` belongs to the session, so that a stream still counts as steady on the next connection.
+    pub(super) fn bytes_received(&mut self, is_stream_steady: &mut bool, now_ms: u64, random: &mut Random) {
+        if !self.has_received && *is_stream_steady {
+            self.bursts = STEADY_BURSTS;
+            self.pause_ms = PAUSE_MS_MAX;
+        }
         self.contact = Contact::Heard;
+        self.has_received = true;
         self.received_ms = now_ms;
+        self.count_burst(now_ms, random);
+        *is_stream_steady = self.bursts >= STEADY_BURSTS;
+    }
+
+    fn count_burst(&mut self, now_ms: u64, random: &mut Random) {
         let gap_ms = now_ms - self.burst_ms;
         if gap_ms < BURST_MS {
             return;

@@ -53,8 +53,8 @@ impl Timers {
         interval_ms
     }
 
-    pub(super) fn bytes_received(&mut self, now_ms: u64, random: &mut Random) {
-        self.silence.bytes_received(now_ms, random);
+    pub(super) fn bytes_received(&mut self, is_stream_steady: &mut bool, now_ms: u64, random: &mut Random) {
+        self.silence.bytes_received(is_stream_steady, now_ms, random);
     }
 
     /// Postpones the next heartbeat, with up to a quarter of the interval as jitter.
