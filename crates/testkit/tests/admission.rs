@@ -51,6 +51,18 @@ fn flood_of_one_address_takes_neither_the_places_nor_the_slots_of_others() {
 }
 
 #[test]
+fn retry_times_of_clients_that_never_return_are_given_out_again() {
+    let mut node = with_rate(4);
+    let last_retry_ms = |node: &mut Node, hosts: std::ops::Range<u8>| {
+        let mut peers: Vec<Peer> = hosts.map(|host| arrive(node, host)).collect();
+        peers.iter_mut().filter_map(|peer| Some(peer.reject(node)?.1)).max().unwrap()
+    };
+    assert!(last_retry_ms(&mut node, 1..101) > 20_000);
+    node.advance(Duration::from_secs(4));
+    assert!(last_retry_ms(&mut node, 101..111) < 3_000);
+}
+
+#[test]
 fn address_whose_clients_claim_to_return_does_not_keep_new_clients_waiting() {
     let mut node = Node::new(
         ShardConfig { admissions_per_second: 20, ..shard_config() },

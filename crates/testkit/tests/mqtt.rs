@@ -7,9 +7,10 @@ mod shared_subscriptions;
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{ShardConfig, Stat};
+use multibeam_proto::{Access, ShardConfig, Stat};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{detects, example_class_set, shard_config};
+use multibeam_token::Policy;
 use multibeam_wire::mqtt::{
     Ack, AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,
     decode, reason,
@@ -478,4 +479,19 @@ fn silent_client_is_closed_after_one_and_a_half_keep_alive_intervals() {
     assert_eq!(device.receive(node), NOTHING);
     node.advance(Duration::from_secs(2));
     assert_eq!(device.receive(node), ["DISCONNECT 0x8d"]);
+}
+
+#[test]
+fn address_that_guesses_passwords_has_one_login_at_a_time() {
+    let node = &mut node();
+    let policy = Policy { anonymous: None, asks_backend: true, ..Policy::default() };
+    node.set_access(Access { policy: policy.into(), ..Access::default() });
+    for host in [1, 1, 1, 1, 2] {
+        let mut device = Device { peer: node.connect_from([10, 0, 0, host].into()), version: Version::V5 };
+        device.ask(
+            node,
+            &Packet::Connect(Connect { username: Some("ann"), password: Some(b"guess"), ..clean("a") }),
+        );
+    }
+    assert_eq!(node.stat(Stat::Logins), 2);
 }
