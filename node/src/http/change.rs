@@ -87,26 +87,27 @@ pub(super) async fn apply_classes(
         ClassesError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
     };
     let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, discard, reply)).await;
-    let moving = if matches!(answer, Ok(Ok(Ok(())))) { await_moved_values(&admin).await } else { 0 };
+    let moving = if matches!(answer, Ok(Ok(Ok(())))) { await_moved_values(&admin).await } else { Some(0) };
     respond(answer, |()| json!({ "applied": true, "values_moving": moving }), status)
 }
 
-/// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of those that are left.
-async fn await_moved_values(admin: &Admin) -> u64 {
+/// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of those that are left,
+/// or `None` if only a node that has not answered can have any.
+async fn await_moved_values(admin: &Admin) -> Option<u64> {
     const INTERVAL: Duration = Duration::from_millis(200);
     const CHECKS_MAX: usize = 15;
     let mut moving = 0;
     for _ in 0..CHECKS_MAX {
         // The other nodes may not have applied the change before the first pause is over.
         tokio::time::sleep(INTERVAL).await;
-        let overviews = admin.cluster.ask(Request::Overviews).await.unwrap_or_default();
+        let overviews = admin.cluster.ask(Request::Overviews).await.ok()?;
         let answered = overviews.values().flatten();
         moving = answered.filter_map(|overview| overview.stats.get(Stat::ValuesMoving.metric())).sum();
         if moving == 0 {
-            break;
+            return overviews.values().all(Option::is_some).then_some(0);
         }
     }
-    moving
+    Some(moving)
 }
 
 pub(super) async fn remove(State(admin): State<Admin>, body: Body) -> Response {

@@ -60,7 +60,7 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
             ));
         }
     }
-    let mut values_moving = 0;
+    let mut values_moving = Some(0);
     if is_needed {
         if !args.yes && !is_confirmed()? {
             return Err("nothing was changed".to_owned().into());
@@ -68,7 +68,7 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
         wait_for_groups(&difference, args)?;
         let path = if args.discard { "/classes?discard=true" } else { "/classes" };
         let answer = ask(&args.admin, &Question::Change(path, json!(wanted)))?;
-        values_moving = parse(&answer)["values_moving"].as_u64().unwrap_or(0);
+        values_moving = parse(&answer)["values_moving"].as_u64();
     }
     if args.json {
         let Difference { changes, restarted, .. } = difference;
@@ -80,8 +80,12 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
             "applied": is_needed,
         });
         print(&format!("{result}\n"));
-    } else if values_moving > 0 {
-        print(&format!("applied on all nodes; {values_moving} last values are still being moved\n"));
+    } else if let Some(count @ 1..) = values_moving {
+        print(&format!("applied on all nodes; {count} last values are still being moved\n"));
+    } else if values_moving.is_none() {
+        print(
+            "applied, but a node did not answer, so last values may still be moving; check 'multibeam cluster status'\n",
+        );
     } else if is_needed {
         print("applied on all nodes\n");
     }
