@@ -1,6 +1,6 @@
 //! MQTT on real nodes: listeners, password files, the operation of sessions, and large messages on disk.
 
-use crate::command_line::{PROGRAM, multibeam, output, scratch, wait_until};
+use crate::command_line::{PROGRAM, client, multibeam, output, scratch, wait_until};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes;
@@ -147,6 +147,43 @@ fn sessions_are_listed_with_their_unread_messages_and_deleted() {
     assert!(present.receive().is_empty());
     assert_eq!(listed(&nodes[1], &[]), json!([]));
     assert!(!Device::connect(nodes[0].clients(), Connect { client_id: "away", ..Connect::default() }).2);
+}
+
+#[test]
+fn will_does_not_follow_the_birth_message_of_a_client_that_is_back_with_another_id() {
+    let announce = |node: &NodeProcess, client_id, name: &str| {
+        let payload = format!("{name} is offline");
+        let will = Publish { topic: "status", payload: payload.as_bytes(), ..Publish::default() };
+        let connect = Connect { client_id, is_clean: true, will: Some(will), ..Connect::default() };
+        let mut device = Device::connect(node.clients(), connect).0;
+        device.publish("status", format!("{name} is online").as_bytes());
+        device
+    };
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let _before = [announce(&node, "1", "lamp"), announce(&node, "2", "door")];
+
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "", node.kill());
+    let _back = announce(&node, "3", "lamp");
+    wait_until("only the new session has a record", || node.metric("multibeam_values", "") == 1);
+    let history = crate::disk::history(&node, "status");
+    assert_eq!(history.iter().rfind(|text| text.starts_with("lamp")).unwrap(), "lamp is online");
+    assert!(history.iter().any(|text| text == "door is offline"), "{history:?}");
+}
+
+#[test]
+fn listener_without_tls_serves_beside_one_that_requires_it() {
+    let folder = scratch("mqtt-listeners");
+    let [plain, secure] = free_addresses(2)[..] else { unreachable!() };
+    let tls = crate::tls::issue(&folder, 90);
+    let config = format!(
+        "{tls}[[listener]]\naddress = '{plain}'\ntls = false\n[[listener]]\naddress = '{secure}'\ntls = true"
+    );
+    let _node = NodeProcess::start(Command::new(PROGRAM), &config);
+    let is_accepted =
+        |address| Device::connect(address, Connect { is_clean: true, ..Connect::default() }).1 == 0;
+    assert_eq!([plain, secure].map(is_accepted), [true, false]);
+    output(client("pub", secure, &["a", "x", "--tls-ca", folder.join("tls.pem").to_str().unwrap()])).good();
+    std::fs::remove_dir_all(&folder).unwrap();
 }
 
 #[test]

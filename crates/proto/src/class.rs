@@ -459,6 +459,11 @@ impl ClassSet {
         PartitionId { class, index: self.class(class).index_of(key) }
     }
 
+    /// Whether the class of a topic has `hide_sender`.
+    pub(crate) fn hides_sender(&self, topic: &str) -> bool {
+        self.class(self.partition_of(topic).class).hide_sender
+    }
+
     /// Number of partitions of all classes.
     #[must_use]
     pub fn partition_count(&self) -> usize {

@@ -370,6 +370,8 @@ mutations! {
     NumbersNotRestored "numbers-not-restored",
     /// A conditional publish is stored although the value has changed, so a former owner of an MQTT session is not fenced.
     ConditionIgnored "condition-ignored",
+    /// A moved value undoes a deletion, and a delayed will follows the birth message of the next connection.
+    ObsoleteMessageStored "obsolete-message-stored",
     /// A new connection gets its CONNACK before the will that its predecessor owes is stored.
     DueWillNotAwaited "due-will-not-awaited",
     /// Each copy of a will has its own producer.

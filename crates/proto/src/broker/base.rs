@@ -17,6 +17,7 @@ pub(crate) mod shedding_queue;
 pub(crate) mod slot_index;
 pub(crate) mod stats;
 pub(crate) mod wake;
+pub(crate) mod will_mark;
 pub(crate) mod work;
 
 use crate::class::ClassId;

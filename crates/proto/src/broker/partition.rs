@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `requests` | takes publishes from clients, shards and nodes, and returns their results |
 //! | `commit` | appends them as leader, and takes what is committed |
+//! | `conditions` | refuses the node's own publishes if their topic has changed |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
 //! | `snapshot` | reads and applies snapshots for replicas that catch up |
 //! | `storage` | exchanges writes and reads with the store thread |
@@ -14,6 +15,7 @@
 //! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
 
 mod commit;
+mod conditions;
 pub(crate) mod dedup;
 mod forward;
 mod repair;

@@ -276,3 +276,23 @@ fn moved_value_is_only_delivered_to_subscriptions_that_want_values() {
         assert_eq!((history.numbers(), history.gaps), (vec![2], vec![]), "{text}");
     }
 }
+
+#[test]
+fn moved_value_does_not_undo_a_deletion() {
+    // With so many, the deletion arrives while the last value still waits.
+    const VALUES: usize = 300;
+    multibeam_testkit::detects(Mutation::ObsoleteMessageStored, || {
+        let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 64);
+        for number in 1..=VALUES {
+            world.publish_value(&format!("a.{number}.1"), false, None);
+        }
+        let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
+        let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
+        classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
+        world.node.send_classes(before.replaced_by(classes).unwrap(), 4);
+        world.node.turn();
+        world.publish_value(&format!("a.{VALUES}.1"), true, None);
+        world.node.advance(Duration::from_secs(1));
+        assert_eq!(world.read("a.>", replay(Replay::Values)).numbers().len(), VALUES - 1);
+    });
+}

@@ -181,9 +181,15 @@ impl Node {
     }
 
     pub(crate) fn set_classes(&mut self, classes: ClassSet, generation: u64) {
+        self.send_classes(classes, generation);
+        self.run();
+    }
+
+    /// As [`Node::set_classes`], without running the shard.
+    pub(crate) fn send_classes(&mut self, classes: ClassSet, generation: u64) {
         let mut routes = Routes::alone(Replica::default(), Generation(generation));
         routes.classes = Some(Arc::new(classes));
-        self.command(ShardCommand::Routes(Arc::new(routes)));
+        self.send(ShardCommand::Routes(Arc::new(routes)));
     }
 
     pub(crate) fn stat(&mut self, stat: Stat) -> u64 {

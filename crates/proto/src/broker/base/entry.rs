@@ -233,6 +233,11 @@ impl Entry {
         self.properties.is_last_value && self.properties.borrowed().is_purge()
     }
 
+    /// Whether it was published with MQTT at QoS 2.
+    pub(crate) fn is_exactly_once(&self) -> bool {
+        Headers::from_encoded(&self.properties.headers).iter().next() == Some((QOS_HEADER, "2"))
+    }
+
     /// If it is a conditional publish, the tag that it expects, or 0 if it expects no value.
     pub(crate) fn expected_tag(&self) -> Option<u64> {
         Headers::from_encoded(&self.properties.headers).iter().find_map(|header| match header {

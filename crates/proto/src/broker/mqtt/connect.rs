@@ -10,6 +10,7 @@ use super::store::{Request, SessionKey, Will};
 use super::{Mqtt, MqttState, message};
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::{bound_producer, producer_of_mqtt_client};
+use crate::broker::base::will_mark::WillMark;
 use crate::broker::base::work;
 use crate::broker::clients::{Credentials, Phase};
 use crate::broker::interface::Halted;
@@ -157,6 +158,7 @@ impl Mqtt<'_> {
         let expiry_s = request.expiry_s;
         let name_bytes = if request.name.is_heap_allocated() { request.name.len() } else { 0 };
         let heap_bytes = name_bytes + request.will.as_ref().map_or(0, |will| will.bytes());
+        let will_topic = request.will.as_ref().map(|will| will.message.topic.clone());
         let payer = self.broker.payer(id);
         let MqttState { store, client_ids, .. } = self.state;
         let claim = client_ids.has_capacity().then(|| store.claim(id, payer, request, self.broker.turn()));
@@ -169,7 +171,7 @@ impl Mqtt<'_> {
             return Err(Halted);
         };
         let connection = self.connection(id);
-        connection.ownership = Ownership::new(claim, expiry_s, heap_bytes);
+        connection.ownership = Ownership::new(claim, expiry_s, heap_bytes, will_topic.as_deref());
         connection.setup().expected_news = 1;
         Ok(())
     }
@@ -189,6 +191,9 @@ impl Mqtt<'_> {
         if headers.len() + will.payload.len() > WILL_BYTES_MAX {
             return Err(ErrorCode::BodyTooLong);
         }
+        let turn = self.broker.turn();
+        let mark = (!turn.config.classes.hides_sender(&topic))
+            .then(|| WillMark::new(will.payload, turn.wall_ms(turn.now)));
         let producer = self.random_producer();
         let client = self.client(id);
         let properties = Properties {
@@ -205,6 +210,8 @@ impl Mqtt<'_> {
             // The will is published when the session ends, at the latest.
             delay_s: will.properties.number(Property::WillDelay).unwrap_or(0).min(expiry_s),
             right,
+            mark,
+            is_client_expected: false,
         }))
     }
 

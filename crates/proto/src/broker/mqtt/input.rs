@@ -6,6 +6,7 @@ use super::replies::Content;
 use super::{Mqtt, message, reasons};
 use crate::broker::base::identity::bound_producer;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::will_mark::{BIRTH_HEADER, WillMark};
 use crate::broker::base::work;
 use crate::broker::clients::Phase;
 use crate::broker::interface::Author;
@@ -221,10 +222,14 @@ impl Mqtt<'_> {
         }
         let producer = content.map(|content| self.producer_of(id, publish.id, content));
         let origin = self.connection(id).session.has_no_local().then(|| self.origin(id));
+        let birth = self.birth_mark(id);
         let connection = &mut self.state.connections[id.slot];
         let buffers = &mut self.state.buffers;
         let client = self.broker.client(id);
         message::encode_headers(publish, origin, &mut buffers.metadata);
+        if let Some(mark) = birth {
+            mark.append(BIRTH_HEADER, &mut buffers.metadata);
+        }
         let own = (connection.producer.id(client), connection.producer.last_number + 1);
         let (producer, number) = producer.map_or(own, |producer| (producer, 1));
         let native = multibeam_wire::Publish {
@@ -307,12 +312,21 @@ impl Mqtt<'_> {
     /// The mark for a message to the topic in the buffer.
     fn origin(&mut self, id: ConnectionId) -> Origin {
         let turn = self.broker.turn();
-        let classes = &turn.config.classes;
-        if classes.class(classes.partition_of(&self.state.buffers.topic).class).hide_sender {
+        if turn.config.classes.hides_sender(&self.state.buffers.topic) {
             Origin::Hidden { salt: turn.random.next_u64(), secret: self.state[id.slot].producer.nonce }
         } else {
             Origin::Public(self.client(id).public_id())
         }
+    }
+
+    /// The mark of the client's will, if the topic in the buffer is the topic of that will.
+    fn birth_mark(&mut self, id: ConnectionId) -> Option<WillMark> {
+        let topic = self.state.buffers.topic.as_str();
+        let ownership = &self.state[id.slot].ownership;
+        let claim = ownership.claim().filter(|_| ownership.may_have_will_for(topic))?;
+        let will = self.state.store.will_of(claim).filter(|will| will.message.topic == topic)?;
+        // The class may have changed since the client connected.
+        will.mark.filter(|_| !self.broker.turn().config.classes.hides_sender(topic))
     }
 
     /// A hash of the topic in the buffer and of the payload.

@@ -13,6 +13,7 @@
 
 use crate::broker::base::entry::{MOVED_HEADER, QOS_HEADER};
 use crate::broker::base::identity::ClientId;
+use crate::broker::base::will_mark::{BIRTH_HEADER, DELAYED_WILL_HEADER};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_token::digest;
@@ -140,7 +141,7 @@ pub(super) fn encode_properties(headers: Headers<'_>, out: &mut Vec<u8>) {
                 Property::CorrelationData.put(Value::Bytes(&STANDARD.decode(value).unwrap_or_default()), out)
             }
             PAYLOAD_FORMAT => Property::PayloadFormat.put(Value::Number((value == "1").into()), out),
-            QOS_HEADER | ORIGIN | MOVED_HEADER => {}
+            QOS_HEADER | ORIGIN | MOVED_HEADER | BIRTH_HEADER | DELAYED_WILL_HEADER => {}
             _ => {
                 let escaped = name.starts_with(USER_PREFIX).then(|| value.split_once(':')).flatten();
                 let pair = escaped.and_then(|(length, both)| both.split_at_checked(length.parse().ok()?));

@@ -6,7 +6,9 @@ use super::store::{Ending, SESSION_BYTES};
 use crate::broker::services::records::{ClaimId, Urgency};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use foldhash::fast::FixedState;
 use multibeam_wire::mqtt::Packet;
+use std::hash::BuildHasher;
 use std::time::Duration;
 
 /// For this long after a CONNACK, the node may still be reading pings that the client has sent while it waited for that.
@@ -30,6 +32,8 @@ struct Owned {
     /// For how many seconds the session outlives the connection.
     expiry_s: u32,
     will_bytes: usize,
+    /// The [`topic_hash`] of the will, which saves most publishes from looking the will up.
+    will_topic: Option<u16>,
     /// Whether the will is published when the connection ends.
     has_will: bool,
     /// The session had an expiry when the client connected. Without this, nothing is saved.
@@ -50,14 +54,19 @@ struct Owned {
     for_ids: Option<u32>,
 }
 
+fn topic_hash(topic: &str) -> u16 {
+    FixedState::with_seed(0).hash_one(topic) as u16
+}
+
 impl Ownership {
-    pub(super) fn new(claim: ClaimId, expiry_s: u32, will_bytes: usize) -> Self {
+    pub(super) fn new(claim: ClaimId, expiry_s: u32, will_bytes: usize, will_topic: Option<&str>) -> Self {
         Self(Some(Box::new(Owned {
             claim: Some(claim),
             first_claim: 0,
             resumes: 0,
             expiry_s,
             will_bytes,
+            will_topic: will_topic.map(topic_hash),
             has_will: true,
             is_persistent: expiry_s > 0,
             is_used: false,
@@ -90,6 +99,11 @@ impl Ownership {
 
     pub(super) fn claim(&self) -> Option<ClaimId> {
         self.read(|owned| owned.claim)
+    }
+
+    /// False if the connection certainly has no will for this topic.
+    pub(super) fn may_have_will_for(&self, topic: &str) -> bool {
+        self.read(|owned| owned.will_topic).is_some_and(|hash| hash == topic_hash(topic))
     }
 
     pub(super) fn first_claim(&self) -> u64 {

@@ -106,6 +106,11 @@ impl SessionStore {
         self.records.holder(id).map(|session| session.key)
     }
 
+    /// The will of a session, unless it is due.
+    pub(super) fn will_of(&self, id: ClaimId) -> Option<&Will> {
+        self.records.holder(id)?.content().will.as_deref()
+    }
+
     /// The state that a claim has found, if it resumes a session.
     pub(super) fn resumed_state(&self, id: ClaimId) -> Option<Vec<u8>> {
         self.records.holder(id)?.resumed().map(|(state, _)| state)
@@ -210,6 +215,7 @@ impl SessionStore {
             records::News::Adopted => return self.delay_will(id),
             records::News::Taken if session.is_adopted() => return,
             records::News::Taken => return client_ids.announce_record(session.key, turn),
+            records::News::Cancelled => return,
             records::News::Published => return turn.stats.add(Stat::MqttWills, 1),
             records::News::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
             records::News::Done => {

@@ -22,7 +22,6 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Offset, Position};
 use smol_str::SmolStr;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
@@ -168,6 +167,8 @@ impl Partitions<'_> {
                 self.state.producers.retried(history, producer);
                 return Ok(Some(offset));
             }
+            // MQTT takes `NumberReused` as proof that the first attempt is stored, but that one is not committed yet.
+            (Verdict::Fresh, InTail::Other) if entry.is_exactly_once() => return Err(ErrorCode::Offline),
             (Verdict::Fresh, InTail::Other) | (Verdict::Reused, _) => return Err(ErrorCode::NumberReused),
             (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
@@ -177,6 +178,9 @@ impl Partitions<'_> {
             && !mutations::on(Mutation::PredecessorIgnored)
         {
             return Err(ErrorCode::PredecessorFailed);
+        }
+        if !entry.properties.headers.is_empty() {
+            self.check_obsolete(partition, &entry)?;
         }
         if entry.properties.is_last_value
             && let Some(expected) = entry.expected_tag()
@@ -238,37 +242,6 @@ impl Partitions<'_> {
             return Err(ErrorCode::ValuesFull);
         }
         Ok(())
-    }
-
-    /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the
-    /// committed value as it is.
-    #[cold]
-    fn check_condition(
-        &mut self,
-        partition: PartitionId,
-        entry: &Entry,
-        expected: u64,
-        now: Time,
-    ) -> Result<bool, ErrorCode> {
-        let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
-        let tail = self.state.known(partition).replication.tail().rev();
-        let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
-        let is_present = |value: &&Arc<Entry>| value.expires_at().is_none_or(|at| now < at);
-        let committed = self.logs.values.get(partition, &entry.topic);
-        let body = uncommitted.or(committed).filter(is_present).map_or(&[][..], |value| &value.body);
-        let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
-        match uncommitted {
-            _ if is_met || *body == *entry.body || mutations::on(Mutation::ConditionIgnored) => {
-                Ok(*body == *entry.body && uncommitted.is_none())
-            }
-            // The topic has a value whether or not that entry is lost.
-            Some(_) if expected == 0 && committed.filter(is_present).is_some() => {
-                Err(ErrorCode::ValueChanged)
-            }
-            // That entry may still be lost, so the writer has to ask again.
-            Some(_) => Err(ErrorCode::Offline),
-            None => Err(ErrorCode::ValueChanged),
-        }
     }
 
     /// Offset of the last message that was committed; `None` if the partition is not open.

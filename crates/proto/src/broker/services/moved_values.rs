@@ -1,7 +1,7 @@
 //! [`MovedValues`]: stores last values again after a change of the classes has moved their topics to other partitions.
 //!
 //! The leader of the old partition publishes each value with the header `$moved`. The new leader stores such a message only if its topic
-//! has no value yet, so it never replaces one that a client has published since.
+//! has no value yet, and retains no deletion or purge. So it does not undo what a client has done since.
 
 use super::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics, ttl_ms};
 use crate::broker::base::Turn;

@@ -187,7 +187,8 @@ impl Holds {
             | News::Outrun
             | News::Lost
             | News::Published
-            | News::Dropped => return,
+            | News::Dropped
+            | News::Cancelled => return,
         };
         let waiting = wanted.and_then(|wanted| wanted.waiting.take());
         self.results.extend(waiting.map(|connection| (connection, result)));

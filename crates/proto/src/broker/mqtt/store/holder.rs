@@ -79,8 +79,9 @@ impl StoredSession {
         }
         self.record.expiry_s = expiry_s;
         self.closed_at = now;
-        match (&self.record.will, will_after) {
+        match (&mut self.record.will, will_after) {
             (Some(will), Some(least)) => {
+                will.is_client_expected = !least.is_zero();
                 let delay = least.max(Duration::from_secs(will.delay_s.min(expiry_s).into()));
                 self.will_at = (!delay.is_zero()).then(|| now + delay);
             }
@@ -145,7 +146,10 @@ impl Holder for StoredSession {
         }
     }
 
-    fn adopt(topic: &str, record: SessionRecord, now: Time) -> Option<Self> {
+    fn adopt(topic: &str, mut record: SessionRecord, now: Time) -> Option<Self> {
+        if let Some(will) = &mut record.will {
+            will.is_client_expected = true;
+        }
         // The orphan was spared for the time of grace already.
         let delay = record.will.as_ref().map(|will| Duration::from_secs(will.delay_s.into()));
         let will_at = delay.and_then(|delay| delay.checked_sub(WILL_GRACE)).map(|rest| now + rest);
@@ -185,7 +189,7 @@ impl Holder for StoredSession {
 
     fn due_message(&self, turn: &mut Turn) -> Option<Message> {
         let will = self.record.due.as_ref().filter(|will| will.is_allowed(turn))?;
-        let mut message = will.message.clone();
+        let mut message = will.to_message();
         if mutations::on(Mutation::WillNotDeduplicated) {
             message.producer = Some(ProducerId(turn.random.next_u64().into()));
         }

@@ -1,6 +1,7 @@
 //! [`SessionRecord`]: what the cluster stores about a session.
 
 use crate::broker::base::Turn;
+use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
 use crate::broker::services::records::Content;
 use crate::broker::services::topics::Message;
 use crate::class::SESSION_SUFFIX;
@@ -43,6 +44,10 @@ pub(crate) struct Will {
     pub(crate) delay_s: u32,
     /// What the client's token allows, if it has one.
     pub(crate) right: Option<DeferredRight>,
+    /// `None` if the class of its topic hides senders, because the mark would link the messages of a client.
+    pub(crate) mark: Option<WillMark>,
+    /// Whether the node has failed or has sent the client away. A birth message of a later connection then cancels the will.
+    pub(crate) is_client_expected: bool,
 }
 
 impl SessionKey {
@@ -88,6 +93,16 @@ impl Will {
         is_open
             && !self.right.is_some_and(has_expired)
             && access.policy.allows_deferred(self.right, &properties.sender, topic, &turn.routes().revoked)
+    }
+
+    /// The message to publish, with the mark if the client is expected back. That header is not part of the record,
+    /// because a record that grows is refused when its budget is full.
+    pub(super) fn to_message(&self) -> Message {
+        let mut message = self.message.clone();
+        if let Some(mark) = self.mark.filter(|_| self.is_client_expected) {
+            mark.append(DELAYED_WILL_HEADER, &mut message.properties.headers);
+        }
+        message
     }
 
     /// Its memory.

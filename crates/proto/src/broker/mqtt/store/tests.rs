@@ -71,7 +71,7 @@ impl Application for Sessions {
     fn holder(&self, at: usize) -> StoredSession {
         let Scenario { is_second_clean, expiry_s, will_delay_s } = self.scenario;
         let message = Message { body: vec![at as u8], ..Message::default() };
-        let will = Some(Box::new(Will { message, delay_s: will_delay_s, right: None }));
+        let will = Some(Box::new(Will { message, delay_s: will_delay_s, ..Will::default() }));
         let request =
             Request { key: key(), name: "a".into(), is_clean: at == 1 && is_second_clean, expiry_s, will };
         StoredSession::new(at as u64, ConnectionId::default(), request)
@@ -97,7 +97,7 @@ impl Application for Sessions {
                 }
             }
             News::Wanted | News::Outrun | News::Lost | News::Refused(_) => close(world, at, true),
-            News::Adopted | News::Taken | News::Published | News::Dropped | News::Done => {}
+            News::Adopted | News::Taken | News::Published | News::Dropped | News::Cancelled | News::Done => {}
         }
     }
 

@@ -165,7 +165,12 @@ impl ClaimedLane {
                 records.remove(id);
                 self.ownership = Ownership::Unclaimed;
             }
-            News::Opened(_) | News::Adopted | News::Taken | News::Published | News::Dropped => return false,
+            News::Opened(_)
+            | News::Adopted
+            | News::Taken
+            | News::Published
+            | News::Dropped
+            | News::Cancelled => return false,
         }
         true
     }

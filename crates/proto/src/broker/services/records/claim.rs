@@ -71,6 +71,8 @@ pub(crate) enum News {
     Published,
     /// The message that was due has been given up.
     Dropped,
+    /// The partition has refused the message that was due, because a later message has made it obsolete.
+    Cancelled,
     /// This is the last news of a claim. The service has to remove it.
     Done,
 }
@@ -296,7 +298,9 @@ impl<H: Holder> Claim<H> {
         let is_worth_waiting = code == ErrorCode::DiskFull
             || (code != ErrorCode::BodyTooLong && pending.refusals < REFUSALS_MAX);
         let may_wait = is_closed && is_worth_waiting;
-        if pending.operation == Operation::Publish && is_full && !may_wait {
+        if pending.operation == Operation::Publish && code == ErrorCode::ValueChanged {
+            self.end_message(News::Cancelled, events);
+        } else if pending.operation == Operation::Publish && is_full && !may_wait {
             self.drop_message(events);
         } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {
             // With a doubt, the claim may have been stored and replaced already, and its successor may have published its message.

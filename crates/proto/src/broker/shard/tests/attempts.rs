@@ -213,3 +213,21 @@ fn forwarded_publish_is_refused_until_its_predecessor_is_stored() {
         assert_eq!(history(&mut nodes, A), ["1", "2"]);
     });
 }
+
+/// An MQTT client repeats a publish on its next connection, which gives it other headers. It gets PUBREC for `NumberReused`.
+#[test]
+fn repetition_at_qos_2_does_not_count_as_stored_before_the_commit() {
+    let attempt = |mark| {
+        let mut request = request(1);
+        multibeam_wire::Headers::encode([("$qos", "2"), ("$birth", mark)], &mut request.properties.headers);
+        request
+    };
+    let mut nodes = unlinked(&[A, B], 1);
+    connect(&mut nodes, 2);
+    nodes.held = Some((B, A));
+    publish(&mut nodes, A, attempt("1-1"));
+    publish(&mut nodes, A, attempt("1-2"));
+    let results = results(&nodes, A);
+    let [Err(refusal)] = results[..] else { panic!("{results:?}") };
+    assert_eq!(refusal.code, ErrorCode::Offline);
+}

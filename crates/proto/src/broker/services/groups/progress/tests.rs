@@ -56,7 +56,13 @@ impl Application for Group {
             News::Opened(_) => begin_reading(world, at),
             News::Wanted => world.claim(at).verify(),
             News::Outrun | News::Lost | News::Refused(_) => world.actors[at].is_active = false,
-            News::Adopted | News::Taken | News::Saved(_) | News::Published | News::Dropped | News::Done => {}
+            News::Adopted
+            | News::Taken
+            | News::Saved(_)
+            | News::Published
+            | News::Dropped
+            | News::Cancelled
+            | News::Done => {}
         }
     }
 

@@ -1,0 +1,100 @@
+//! Conditions: the publishes of the node itself that a leader stores only if their topic has not changed.
+//!
+//! | publish | is refused with `VALUE_CHANGED` if |
+//! | --- | --- |
+//! | the write of a record | the value has another tag than expected |
+//! | a moved last value | the topic has a value in its new partition, or that was deleted or purged there |
+//! | a delayed will | a later connection with the same will has published to its topic |
+
+use super::Partitions;
+use crate::broker::base::entry::{Entry, is_moved_value};
+use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
+use crate::class::PartitionId;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use multibeam_wire::{ErrorCode, Metadata};
+use std::sync::Arc;
+
+/// A delayed will is compared with this many of the latest messages of its topic. A whole fleet may share that topic for its wills.
+const BIRTHS_EXAMINED_MAX: usize = 64;
+
+/// A moved value is compared with this many of the latest messages of its topic. Each topic has only one such value.
+const DELETIONS_EXAMINED_MAX: usize = 4096;
+
+impl Partitions<'_> {
+    /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the
+    /// committed value as it is.
+    #[cold]
+    pub(super) fn check_condition(
+        &mut self,
+        partition: PartitionId,
+        entry: &Entry,
+        expected: u64,
+        now: Time,
+    ) -> Result<bool, ErrorCode> {
+        let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
+        let tail = self.state.known(partition).replication.tail().rev();
+        let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
+        let is_present = |value: &&Arc<Entry>| value.expires_at().is_none_or(|at| now < at);
+        let committed = self.logs.values.get(partition, &entry.topic);
+        let body = uncommitted.or(committed).filter(is_present).map_or(&[][..], |value| &value.body);
+        let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
+        match uncommitted {
+            _ if is_met || *body == *entry.body || mutations::on(Mutation::ConditionIgnored) => {
+                Ok(*body == *entry.body && uncommitted.is_none())
+            }
+            // The topic has a value whether or not that entry is lost.
+            Some(_) if expected == 0 && committed.filter(is_present).is_some() => {
+                Err(ErrorCode::ValueChanged)
+            }
+            // That entry may still be lost, so the writer has to ask again.
+            Some(_) => Err(ErrorCode::Offline),
+            None => Err(ErrorCode::ValueChanged),
+        }
+    }
+
+    /// Refuses a moved value or a delayed will that a later message of its topic has made obsolete.
+    pub(super) fn check_obsolete(&mut self, partition: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
+        let own = entry.metadata();
+        if is_moved_value(&own) {
+            let is_newer_value = |other: Metadata<'_>| other.is_last_value && !is_moved_value(&other);
+            self.check_absent(partition, &entry.topic, DELETIONS_EXAMINED_MAX, is_newer_value)
+        } else if let Some(will) = WillMark::find(DELAYED_WILL_HEADER, own.headers) {
+            let is_birth = |other: Metadata<'_>| {
+                other.sender == own.sender && will.is_cancelled_by(other.headers, entry.time_ms)
+            };
+            self.check_absent(partition, &entry.topic, BIRTHS_EXAMINED_MAX, is_birth)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Fails if the value of a topic matches, or one of its latest messages.
+    #[cold]
+    fn check_absent(
+        &mut self,
+        partition: PartitionId,
+        topic: &str,
+        examined_max: usize,
+        matches: impl Fn(Metadata<'_>) -> bool,
+    ) -> Result<(), ErrorCode> {
+        if mutations::on(Mutation::ObsoleteMessageStored) {
+            return Ok(());
+        }
+        let value = self.logs.values.get(partition, topic).map(|value| value.metadata());
+        let log = self.logs.find_topic(topic).map(|slot| &self.logs[slot]);
+        let log = log.filter(|log| log.partition == partition);
+        let latest =
+            log.into_iter().flat_map(|log| (0..log.next_index()).rev().map_while(|index| log.message(index)));
+        let latest = latest.take(examined_max).map(|(_, message)| message.metadata);
+        if value.into_iter().chain(latest).inspect(|_| self.turn.work += 1).any(&matches) {
+            return Err(ErrorCode::ValueChanged);
+        }
+        let mut tail = self.state.known(partition).replication.tail().inspect(|_| self.turn.work += 1);
+        if tail.any(|other| other.topic == topic && matches(other.metadata())) {
+            // That entry may still be lost, so the publisher has to ask again.
+            return Err(ErrorCode::Offline);
+        }
+        Ok(())
+    }
+}
