@@ -15,11 +15,9 @@ use crate::time::Time;
 use multibeam_wire::{ErrorCode, Metadata};
 use std::sync::Arc;
 
-/// A delayed will is compared with this many of the latest messages of its topic. A whole fleet may share that topic for its wills.
-const BIRTHS_EXAMINED_MAX: usize = 64;
-
-/// A moved value is compared with this many of the latest messages of its topic. Each topic has only one such value.
-const DELETIONS_EXAMINED_MAX: usize = 4096;
+/// A publish is compared with this many of the latest messages of its topic, which covers the default retention. The limit matters when a
+/// whole fleet shares one topic for its wills.
+const EXAMINED_MAX: usize = 1024;
 
 impl Partitions<'_> {
     /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the
@@ -58,12 +56,12 @@ impl Partitions<'_> {
         let own = entry.metadata();
         if is_moved_value(&own) {
             let is_newer_value = |other: Metadata<'_>| other.is_last_value && !is_moved_value(&other);
-            self.check_absent(partition, &entry.topic, DELETIONS_EXAMINED_MAX, is_newer_value)
+            self.check_absent(partition, &entry.topic, is_newer_value)
         } else if let Some(will) = WillMark::find(DELAYED_WILL_HEADER, own.headers) {
             let is_birth = |other: Metadata<'_>| {
                 other.sender == own.sender && will.is_cancelled_by(other.headers, entry.time_ms)
             };
-            self.check_absent(partition, &entry.topic, BIRTHS_EXAMINED_MAX, is_birth)
+            self.check_absent(partition, &entry.topic, is_birth)
         } else {
             Ok(())
         }
@@ -75,7 +73,6 @@ impl Partitions<'_> {
         &mut self,
         partition: PartitionId,
         topic: &str,
-        examined_max: usize,
         matches: impl Fn(Metadata<'_>) -> bool,
     ) -> Result<(), ErrorCode> {
         if mutations::on(Mutation::ObsoleteMessageStored) {
@@ -86,7 +83,7 @@ impl Partitions<'_> {
         let log = log.filter(|log| log.partition == partition);
         let latest =
             log.into_iter().flat_map(|log| (0..log.next_index()).rev().map_while(|index| log.message(index)));
-        let latest = latest.take(examined_max).map(|(_, message)| message.metadata);
+        let latest = latest.take(EXAMINED_MAX).map(|(_, message)| message.metadata);
         if value.into_iter().chain(latest).inspect(|_| self.turn.work += 1).any(&matches) {
             return Err(ErrorCode::ValueChanged);
         }
