@@ -244,6 +244,21 @@ fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
 }
 
 #[test]
+fn backup_with_a_lost_message_restores_the_earlier_ones_and_a_gap() {
+    let (old_dir, bodies) = with_zeroed_page();
+    let [file, new_dir] = ["backup", "restored"].map(|name| old_dir.join(name).to_str().unwrap().to_owned());
+    output(multibeam(&["salvage", "--data-dir", old_dir.to_str().unwrap(), "--backup", &file])).good();
+    output(multibeam(&["restore", &file, "--data-dir", &new_dir])).good();
+    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, new_dir.into());
+    let read = output(client("history", node.clients(), &["order.1", "--json"])).good();
+    let types: Vec<_> = read.json().iter().map(|line| line["type"].clone()).collect();
+    assert_eq!(types, ["message", "gap", "message"]);
+    assert_eq!(read.bodies(), [bodies[0].as_str(), &bodies[2]]);
+    drop(node);
+    fs::remove_dir_all(old_dir).unwrap();
+}
+
+#[test]
 fn salvage_makes_a_backup_without_the_file_consensus() {
     let node = single_node();
     publish(&node, &["order.1", "paid", "--last-value"]);

@@ -29,7 +29,9 @@ const READ_STEP: u32 = 4096;
 pub enum ExportError {
     #[error("a partition has left this node or has been reset during the backup; repeat the command")]
     Gone,
-    #[error("a block of messages is damaged and is being repaired; repeat the command later")]
+    #[error(
+        "a block of messages is damaged, and is being repaired or given up; repeat the command in a few seconds"
+    )]
     Damaged,
     #[error(transparent)]
     Failed(#[from] StorageError),

@@ -153,7 +153,7 @@ impl State {
         if !self.is_damaged(damage.partition) {
             let Damage { partition, from, to, .. } = damage;
             let partition = multibeam_wire::PartitionId(partition.number());
-            tracing::warn!(%partition, after = from.0, to = to.0, "a block of messages on disk is damaged, and will be repaired from another replica; check the disk");
+            tracing::warn!(%partition, after = from.0, to = to.0, "a block of messages on disk is damaged, and will be repaired if another replica has it; check the disk");
             Arc::make_mut(&mut self.status).damaged.insert(damage);
         }
     }

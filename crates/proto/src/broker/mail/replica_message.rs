@@ -79,6 +79,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub starts: Vec<TopicStart>,
     /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
+    /// Whether the chunk covers a damaged block on disk whose messages no replica had.
+    pub is_incomplete: bool,
     /// Sequence numbers of producers, including those of evicted messages, sorted by offset.
     pub numbers: Vec<(ProducerId, u64, Offset)>,
     /// Whether producers were evicted from the deduplication table, so that `numbers` is incomplete.
@@ -167,6 +169,7 @@ impl<E> SnapshotChunk<E> {
             emptied,
             starts,
             evicted_to,
+            is_incomplete,
             numbers,
             has_evicted_producers,
             values,
@@ -186,6 +189,7 @@ impl<E> SnapshotChunk<E> {
             emptied,
             starts,
             evicted_to,
+            is_incomplete,
             numbers,
             has_evicted_producers,
             values,

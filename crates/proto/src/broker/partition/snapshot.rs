@@ -178,6 +178,7 @@ impl Partitions<'_> {
             retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });
         }
         let (starts, mut emptied) = self.read_starts(&found.starts, to);
+        let is_incomplete = stored.as_ref().is_some_and(|stored| stored.is_incomplete);
         if let Some(stored) = stored {
             retained = stored.retained.into_iter().take_while(|retained| retained.offset <= to).collect();
             emptied =
@@ -195,6 +196,7 @@ impl Partitions<'_> {
             emptied,
             starts,
             evicted_to: evicted_to.min(to),
+            is_incomplete,
             numbers,
             has_evicted_producers,
             values,

@@ -160,6 +160,14 @@ impl Blocks {
         }
     }
 
+    /// Ends the open block, and marks all blocks after an offset as incomplete.
+    pub(super) fn seal_incomplete(&mut self, after: Offset) {
+        self.seal();
+        for block in self.sealed.iter_mut().rev().take_while(|block| block.from >= after) {
+            Arc::make_mut(block).is_incomplete = true;
+        }
+    }
+
     /// The offset after which the first block begins.
     pub(super) fn start(&self) -> Offset {
         self.sealed.front().map_or(self.open.from, |first| first.from)

@@ -34,7 +34,12 @@ impl<S: Source> Reader<'_, S> {
             |_| true,
             |scanned| {
                 match scanned {
-                    Scanned::Incomplete(to) => chunk.evicted_to = to,
+                    // The loss gets a chunk of its own, so that the copy reports no gap for earlier messages.
+                    Scanned::Incomplete(_) if bytes > 0 => return Break(()),
+                    Scanned::Incomplete(to) => {
+                        chunk.evicted_to = to;
+                        chunk.is_incomplete = true;
+                    }
                     Scanned::Record(..) if bytes >= bytes_max || removed.len() >= EMPTIED_MAX => {
                         return Break(());
                     }

@@ -202,6 +202,10 @@ impl StoredLog {
         if chunk.evicted_to > chunk.from {
             header.evicted_to = header.evicted_to.max(chunk.evicted_to);
         }
+        if chunk.is_incomplete {
+            header.incomplete_to = chunk.to;
+            self.unflushed.seal();
+        }
         for (topic, to) in &chunk.emptied {
             // This replica may still retain earlier messages that the leader has removed.
             if *to > chunk.from {
@@ -215,6 +219,9 @@ impl StoredLog {
         self.header.is_copying = true;
         self.header.last_entry = chunk.last_entry;
         self.unflushed.open.to = chunk.to;
+        if chunk.is_incomplete {
+            self.unflushed.seal_incomplete(chunk.from);
+        }
         self.header.time_ms = self.header.time_ms.max(chunk.time_ms);
         chunk.values.iter().for_each(|(offset, value)| self.set_value(*offset, value));
         let changes = self.changes();
@@ -235,9 +242,11 @@ impl StoredLog {
         let last = self.header.evicted_to.min(Offset(offset.0 - 1));
         let mut head =
             self.heads.get(&entry.topic).copied().unwrap_or(Head { last, start: last, ..Head::default() });
-        if prev > head.last {
+        if prev > head.last.max(self.header.incomplete_to) {
             head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
         }
+        // The record still points to a lost predecessor, so that its readers meet the incomplete block.
+        head.last = head.last.max(prev);
         if entry.is_purge() && !head.is_empty() {
             self.header.sweeps.purged_to = self.header.sweeps.purged_to.max(Some(head.last));
             head = self.remove_up_to(&entry.topic, head.last, entry.time_ms);

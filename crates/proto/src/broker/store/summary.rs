@@ -66,6 +66,8 @@ pub(super) struct ReplicaState {
     pub(super) last_entry: Option<EntryId>,
     /// Up to here, topics may have had messages of which no head tells.
     pub(super) evicted_to: Offset,
+    /// The end of the last incomplete chunk of a snapshot. Up to here, a topic may lack a message and still retain earlier ones.
+    pub(super) incomplete_to: Offset,
     /// The messages up to here were found too old. They stay so if the clock is set back or the retention is raised.
     pub(super) aged_to: Offset,
     pub(super) sweeps: Sweeps,
