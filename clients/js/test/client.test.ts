@@ -239,6 +239,11 @@ test(
   "token function that throws, hangs or returns no string is aborted and called again",
   OPTIONS,
   async (t) => {
+    // Time passes only between turns of the event loop, so that a busy machine cannot make the other calls late.
+    let nowMs = 0;
+    t.mock.method(performance, "now", () => nowMs);
+    const clock = setInterval(() => nowMs++, 1);
+    t.after(() => clearInterval(clock));
     const signals: AbortSignal[] = [];
     let finishLate!: (token: string) => void;
     const calls = [
