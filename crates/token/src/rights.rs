@@ -122,7 +122,7 @@ impl FromStr for Rights {
 }
 
 impl Rights {
-    /// Parses the form in the configuration, in which filters may have `${sub}`; see [`Filters::allow_subject`].
+    /// Parses the form in the configuration, in which filters may have `${sub}`, which stands for the subject of a token.
     ///
     /// # Errors
     /// A right is unknown, or a filter is invalid.

@@ -102,7 +102,7 @@ impl Session {
     }
 
     /// Subscribes to the topics of the token from now on, until the last listener is removed.
-    /// [`Notice::TokenTopics`](super::Notice::TokenTopics) announces each subscription.
+    /// [`Notice::TokenTopics`] announces each subscription.
     ///
     /// # Errors
     /// As [`crate::Client::token_subscriptions`].

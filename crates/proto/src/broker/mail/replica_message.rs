@@ -75,7 +75,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub retained: Vec<Retained<E>>,
     /// Topics whose messages up to an offset are not retained, each with that offset. Those without any message are always listed.
     pub emptied: Vec<(String, Offset)>,
-    /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by [`TopicStart::listed_at`].
+    /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by `TopicStart::listed_at`.
     pub starts: Vec<TopicStart>,
     /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
