@@ -14,6 +14,7 @@ use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use clap::{Parser, Subcommand};
 use multibeam_testkit::core::mutations::Mutation;
+use std::io::{ErrorKind, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -192,24 +193,30 @@ fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
     serde_json::to_string_pretty(value).map_err(|error| error.to_string())
 }
 
+/// Writes to standard output. It is not an error if the reader has stopped reading, as `head` does.
+fn print_text(text: &str) -> Result<(), String> {
+    match std::io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            Err(format!("can't print the result: {error}"))
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
 /// Prints a plan as JSON with one line for each field, which keeps the files in `sim/plans` short.
 fn print(plan: &Plan) -> Result<bool, String> {
     let value = serde_json::to_value(plan).map_err(|error| error.to_string())?;
     let fields = value.as_object().ok_or("a plan is not a JSON object")?;
     let lines: Vec<String> = fields.iter().map(|(name, value)| format!("  \"{name}\": {value}")).collect();
-    println!("{{\n{}\n}}", lines.join(",\n"));
+    print_text(&format!("{{\n{}\n}}\n", lines.join(",\n")))?;
     Ok(true)
 }
 
 fn run(plan: &Plan, options: Options, json: bool, svg: Option<&Path>) -> Result<bool, String> {
     let outcome = run_plan(plan, options);
-    for line in outcome.log.iter().chain(&outcome.trace) {
-        println!("{line}");
-    }
-    if json {
-        println!("{}", to_json(&outcome)?);
-    } else {
-        println!("{}", outcome.line());
+    let result = if json { to_json(&outcome)? } else { outcome.line() };
+    for line in outcome.log.iter().chain(&outcome.trace).chain([&result]) {
+        print_text(&format!("{line}\n"))?;
     }
     draw::write(&outcome, svg)?;
     Ok(outcome.failures.is_empty())

@@ -1,12 +1,11 @@
 //! Command `rehearse`: puts an operator's configuration through the catalogue of events.
 
-use super::{in_parallel, to_json};
+use super::{in_parallel, print_text, to_json};
 use crate::rehearsal::{Event, EventRun, Limits, Rehearsal, Report, Settings, Setup};
 use crate::run::Options;
 use clap::ValueEnum;
 use multibeam_node::config::class_settings;
 use std::fs::File;
-use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use tracing::Level;
 
@@ -61,11 +60,7 @@ pub(super) fn rehearse(args: &RehearseArgs) -> Result<bool, String> {
         args.config.as_ref().map_or("the default settings".to_owned(), |path| path.display().to_string());
     let report = Report::new(name, &rehearsal, args.limits, args.run_all(&rehearsal, &events));
     let text = if args.json { to_json(&report)? + "\n" } else { logs(&report) + &report.to_string() };
-    if let Err(error) = std::io::stdout().write_all(text.as_bytes())
-        && error.kind() != ErrorKind::BrokenPipe
-    {
-        return Err(format!("can't print the result: {error}"));
-    }
+    print_text(&text)?;
     if let Some(path) = &args.report {
         std::fs::write(path, report.html()).map_err(|error| unwritable(path, error))?;
         eprintln!("The report is in {}.", path.display());
