@@ -74,6 +74,12 @@ impl Site {
         self.acknowledged.extend(std::iter::repeat_n(body.to_owned(), KEYS));
     }
 
+    /// Publishes a message that may be lost later, and returns the generation of its position.
+    fn generation_of_publish(&self, body: &str) -> String {
+        let stored = output(client("pub", self.any_node().clients(), &["log.0", body, "--json"])).good();
+        stored.json()[0]["position"].as_str().unwrap().split_once(':').unwrap().0.to_owned()
+    }
+
     #[track_caller]
     fn assert_nothing_lost(&self) {
         let mut bodies =
@@ -177,11 +183,7 @@ fn marked_snapshots_keep_their_messages_in_a_new_generation() {
     let snapshots = [0, 1, 2].map(|at| copy_files(&data_dirs[at], &format!("snapshot-{at}")));
     data_dirs.into_iter().enumerate().for_each(|(at, data_dir)| site.start(at, data_dir));
     site.await_ready();
-    let position_of = |site: &Site, body| {
-        let stored = output(client("pub", site.any_node().clients(), &["log.0", body, "--json"])).good();
-        stored.json()[0]["position"].as_str().unwrap().to_owned()
-    };
-    let lost = position_of(&site, "after the snapshots");
+    let lost = site.generation_of_publish("after the snapshots");
     site.nodes.fill_with(|| None);
 
     for (at, snapshot) in snapshots.into_iter().enumerate() {
@@ -190,8 +192,8 @@ fn marked_snapshots_keep_their_messages_in_a_new_generation() {
     }
     site.await_ready();
     site.assert_nothing_lost();
-    let new = position_of(&site, "after the restore");
-    assert_ne!(new.split(':').next(), lost.split(':').next(), "the generation is the same");
+    let new = site.generation_of_publish("after the restore");
+    assert_ne!(new, lost);
 }
 
 #[test]
@@ -204,6 +206,20 @@ fn recovery_keeps_the_copy_of_a_survivor_that_was_not_in_sync() {
     site.await_ready();
     site.publish("after the recovery");
     site.assert_nothing_lost();
+}
+
+#[test]
+fn recovery_does_not_reuse_positions_that_the_survivor_has_missed() {
+    let mut site = Site::new(3, "");
+    // A node that is killed does not learn that it is no longer in sync.
+    let data_dir = site.nodes[0].take().unwrap().kill();
+    let lost = site.generation_of_publish("without the survivor");
+    site.nodes.fill_with(|| None);
+    site.start(0, data_dir);
+    wait_until("it is recovered", || cluster(site.node(0), &["recover", "--yes"]).code == Some(0));
+    site.await_ready();
+    site.assert_nothing_lost();
+    assert_ne!(site.generation_of_publish("after the recovery"), lost);
 }
 
 #[test]

@@ -37,6 +37,8 @@ pub struct Disasters {
     pub(crate) is_rewound: Cell<bool>,
     /// An operator has restored all volumes, and marked them.
     pub(crate) has_restored_all: Cell<bool>,
+    /// An operator has asked for a recovery from a lost quorum.
+    pub(super) is_recovery_requested: Cell<bool>,
     /// When the operator asked for each revocation.
     revoked_ms: RefCell<Vec<u64>>,
 }
@@ -112,6 +114,7 @@ impl World {
 /// Waits until the node is asked to recover the cluster, and does what the command says.
 pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
     world.nodes[node].recovery.notified().await;
+    world.disasters.is_recovery_requested.set(true);
     let before = loop {
         let before = cluster.metadata();
         match cluster.operator().recover(RecoverOptions::default()).await {
@@ -137,7 +140,14 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
     let after = cluster.metadata();
     let own = Replica { node: own.node, incarnation: own.incarnation };
     for (id, record) in before.records().iter().filter(|(_, record)| record.in_sync.contains(&own)) {
-        if after.records().get(id).is_some_and(|now| now.generation != record.generation) {
+        let Some(now) = after.records().get(id) else { continue };
+        if after.is_on_disk(*id) && now.generation == record.generation {
+            world.fail("recovery", format!("{id:?} may use offsets of the lost nodes again"));
+        }
+        // An empty log on disk is not kept as a copy.
+        let must_be_kept =
+            !after.is_on_disk(*id) || world.replicas.borrow().has_messages(*id, record.generation);
+        if must_be_kept && now.first_generation != record.first_generation {
             world.fail(
                 "recovery",
                 format!("{} had the messages of {id:?}, and they are lost", world.name(node)),

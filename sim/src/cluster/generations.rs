@@ -49,11 +49,13 @@ impl Oracles {
         }
     }
 
-    /// Whether the disk of a replica was emptied, or an operator has restored it or declared it lost.
+    /// Whether the disk of a replica was emptied, or an operator has restored it or declared it lost. A recovery gives up
+    /// all replicas on disk, and `disasters::recover` checks that their copies are kept.
     fn is_lost_on_disk(&self, replica: &Replica, metadata: &ClusterMetadata) -> bool {
         let world = &self.world;
         let departed = metadata.departed().get(&replica.node);
         if world.disasters.has_restored_all.get()
+            || (world.disasters.is_recovery_requested.get() && replica.incarnation.0 == 0)
             || departed.is_some_and(|departed| departed.reason == Departure::Lost)
         {
             return true;

@@ -77,6 +77,11 @@ impl Replicas {
         *self = Self { ended_to: self.ended_to.max(latest), ..Self::default() };
     }
 
+    /// Whether a leader has committed a message in this generation of a partition.
+    pub(super) fn has_messages(&self, id: PartitionId, generation: Generation) -> bool {
+        self.histories.get(&(id, generation)).is_some_and(|history| history.last > Offset(0))
+    }
+
     /// Reads the replicas of a shard after a turn. Returns the first violation.
     pub fn observe(&mut self, shard: &Shard) -> Result<(), String> {
         shard.replicas().try_for_each(|(id, replica)| self.observe_one(shard, id, replica))

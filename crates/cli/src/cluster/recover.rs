@@ -21,7 +21,7 @@ pub(super) struct RecoverArgs {
     /// Only print what would happen.
     #[arg(long)]
     dry_run: bool,
-    /// Begin a new generation of all partitions. Those in memory lose their messages, and those on disk keep their best copy.
+    /// Discard the messages of the classes in memory, so that their subscribers get a gap. Messages on disk are kept.
     /// Use this if the lost nodes continued to serve after this one was cut off.
     #[arg(long)]
     discard_messages: bool,
@@ -84,17 +84,20 @@ fn explanation(plan: &RecoveryReport) -> String {
     let lost = plan.lost.join(", ");
     let stale = if *partitions_kept > 0 {
         "If the lost nodes kept serving clients after this node was cut off, use --discard-messages.\n\
-         Without that option, subscribers could miss messages and receive no gap.\n"
+         Without that option, subscribers of classes in memory could miss messages and receive no gap.\n"
     } else {
         ""
     };
-    let copies = if plan.partitions_from_copies > 0 { super::abandon::COPIES } else { "" };
+    let on_disk = plan.partitions_from_copies;
+    let emptied = partitions_lost.saturating_sub(on_disk);
+    let copies = if on_disk > 0 { super::abandon::COPIES } else { "" };
     format!(
         "Node {node} can't reach a majority of the voters of cluster {cluster}.\n\
          A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
          surviving nodes     {survivors}\n  \
          lost nodes          {lost}\n  \
-         partitions          {partitions_kept} keep their messages, {partitions_lost} begin a new generation and report a gap\n  \
+         in memory           {partitions_kept} partitions keep their messages, {emptied} lose them and report a gap\n  \
+         on disk             {on_disk} partitions continue with their best copy and report a gap\n  \
          also kept           {classes} topic classes, {revocations} revocations\n\n\
          Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
          there will be two clusters. Changes that did not reach this node are lost, including token revocations.\n\

@@ -6,9 +6,9 @@
 use super::Operator;
 use crate::peer::hex;
 use crate::platform::Platform;
+use multibeam_proto::PartitionId;
 use multibeam_proto::cluster::NotRecoverable;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
-use multibeam_proto::{PartitionId, Replica};
 use multibeam_wire::link::DiskId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -22,7 +22,7 @@ const ELECTED_MAX: Duration = Duration::from_secs(8);
 pub struct RecoverOptions {
     /// Only report what would happen.
     pub dry_run: bool,
-    /// All partitions begin a new generation.
+    /// All partitions in memory begin a new, empty generation.
     pub discard_messages: bool,
     /// Recover although the clock of this node is ahead of those of the voters.
     pub trust_clock: bool,
@@ -43,7 +43,7 @@ pub struct RecoveryReport {
     pub survivors: Vec<String>,
     /// Link addresses of the members and voters that are given up.
     pub lost: Vec<String>,
-    /// Partitions that keep their messages.
+    /// Partitions in memory that keep their messages and their generation.
     pub partitions_kept: usize,
     /// Partitions that begin a new generation.
     pub partitions_lost: usize,
@@ -131,11 +131,8 @@ impl<P: Platform> Operator<P> {
             agent.peers(self.base.now()).map(|status| (status.peer.node, status.peer.incarnation)).collect();
         let is_kept = |(id, record): &(&PartitionId, &PartitionRecord)| {
             let processes = || linked.iter().copied().chain([(own.node, own.incarnation)]);
-            let is_held_by = |replica: &Replica, (node, incarnation)| {
-                node == replica.node && (incarnation == replica.incarnation || after.is_on_disk(**id))
-            };
             let mut living = record.in_sync.iter().filter(|replica| !after.is_dead(**id, replica));
-            living.any(|replica| processes().any(|process| is_held_by(replica, process)))
+            living.any(|replica| processes().any(|process| process == (replica.node, replica.incarnation)))
         };
         let partitions_kept = after.records().iter().filter(is_kept).count();
         RecoveryReport {
@@ -146,11 +143,7 @@ impl<P: Platform> Operator<P> {
             lost: addresses(&mut disks.filter(|disk| !recovery.survivors.contains(disk))),
             partitions_kept,
             partitions_lost: after.records().len() - partitions_kept,
-            partitions_from_copies: after
-                .records()
-                .iter()
-                .filter(|it| after.is_on_disk(*it.0) && !is_kept(it))
-                .count(),
+            partitions_from_copies: after.records().keys().filter(|id| after.is_on_disk(**id)).count(),
             classes: after.classes().map_or(0, |classes| classes.iter().count()),
             revocations: after.revoked().len(),
         }

@@ -36,7 +36,7 @@ pub struct Recovery {
     pub cluster: ClusterId,
     /// Disks of the nodes that go on. All others are declared lost.
     pub survivors: BTreeSet<DiskId>,
-    /// All partitions begin a new generation, also those that a survivor has in sync. Those on disk keep their best copy (D19).
+    /// Whether the partitions in memory begin a new, empty generation even if a survivor has them in sync.
     pub discards_messages: bool,
     /// Milliseconds since 1970 (R13).
     pub time_ms: u64,
@@ -129,6 +129,9 @@ pub enum BadBackup {
 impl ClusterMetadata {
     /// Gives up all nodes but the survivors. No partition has a leader afterwards: the controller elects one of the
     /// survivors that are in sync, or begins a new generation.
+    ///
+    /// A partition on disk always begins a new generation, with its best copy (D19). A survivor cannot know whether the lost
+    /// nodes went on without it, and would otherwise give their offsets to other messages.
     pub fn recover(&mut self, recovery: &Recovery) {
         let from_epoch = self.epoch;
         let is_lost = |disk: &DiskId| !recovery.survivors.contains(disk);
@@ -146,14 +149,15 @@ impl ClusterMetadata {
             .map(|(&node, gone)| (node, Op::DeclareLost { node, incarnation: gone.incarnation }))
             .unzip();
         self.apply(&Batch { if_epoch: None, ops });
-        for record in self.records.values_mut() {
+        for (partition, record) in &mut self.records {
             record.partition_epoch += PARTITION_EPOCHS_SKIPPED;
             record.leader = None;
             record.leader_epoch = record.partition_epoch;
             if record.in_sync.iter().any(|replica| !lost.contains(&replica.node)) {
                 record.in_sync.retain(|replica| !lost.contains(&replica.node));
             }
-            if recovery.discards_messages {
+            let is_on_disk = self.classes.as_ref().is_some_and(|classes| classes.is_on_disk(partition.class));
+            if is_on_disk || recovery.discards_messages {
                 // Replicas of earlier incarnations are dead.
                 record.in_sync.iter_mut().for_each(|replica| replica.incarnation = Incarnation(0));
             }
