@@ -74,13 +74,13 @@ fn output_to_many_connections_of_one_user_does_not_come_before_that_of_a_neighbo
     assert!(deliveries <= 16, "{deliveries} deliveries came first");
 }
 
-/// A node with eight reply slots for a second shard that never runs, and the topics whose home that is.
-fn node_with_idle_home() -> (Node, impl Iterator<Item = String>) {
+/// A node with a ring of eight slots to a second shard that never runs, and the topics whose home that is.
+fn node_with_idle_home(ring_replies: usize) -> (Node, impl Iterator<Item = String>) {
     // Without system topics, there are no other requests to the other shard.
     let mut classes = example_classes();
     classes.iter_mut().for_each(|class| class.on_connect = false);
     let classes = Arc::new(example_class_set(classes));
-    let config = ShardConfig { ring_replies: 8, classes: Arc::clone(&classes), ..shard_config() };
+    let config = ShardConfig { ring_replies, classes: Arc::clone(&classes), ..shard_config() };
     let topics = (0..)
         .map(|number| format!("a{number}"))
         .filter(move |topic| classes.partition_of(topic).home(2).0 == 1);
@@ -89,7 +89,7 @@ fn node_with_idle_home() -> (Node, impl Iterator<Item = String>) {
 
 #[test]
 fn subscriptions_leave_slots_of_a_ring_to_publishes() {
-    let (mut node, mut topics) = node_with_idle_home();
+    let (mut node, mut topics) = node_with_idle_home(8);
     let (mut subscriber, mut neighbour) = (node.client_from(HOSTILE), node.client());
     for (id, topic) in (1..50).zip(&mut topics) {
         subscriber.send(&mut node, &subscribe(id, &topic, Start::New));
@@ -102,8 +102,31 @@ fn subscriptions_leave_slots_of_a_ring_to_publishes() {
 }
 
 #[test]
+fn subscriptions_and_publishes_share_a_ring_that_stays_full() {
+    for freed in [1, 8] {
+        let (mut node, mut topics) = node_with_idle_home(256);
+        let (mut subscriber, mut neighbour) = (node.client_from(HOSTILE), node.client());
+        for (id, topic) in (1..50).zip(&mut topics) {
+            subscriber.send(&mut node, &subscribe(id, &topic, Start::New));
+        }
+        push_publishes(&node, &mut neighbour, &topics.next().unwrap(), 50);
+        node.run();
+
+        let (mut home, mut commands) = (node.mailbox_of(1), Vec::new());
+        while commands.len() < 24 {
+            commands.extend((0..freed).map(|_| home.receive().unwrap().1));
+            home.drained();
+            node.run();
+        }
+        // The first eight commands were in the ring before any publish.
+        let publishes = commands.iter().filter(|command| matches!(command, ShardCommand::Publish(_)));
+        assert_eq!(publishes.count(), 8, "{freed} slots were freed at a time");
+    }
+}
+
+#[test]
 fn slots_of_a_full_ring_are_shared_by_user() {
-    let (mut node, mut topics) = node_with_idle_home();
+    let (mut node, mut topics) = node_with_idle_home(8);
     let [flood, quiet] = [(); 2].map(|()| topics.next().unwrap());
     let (mut crowd, mut neighbour) = (crowd(&mut node, 60), node.client());
     crowd.iter_mut().for_each(|peer| push_publishes(&node, peer, &flood, 50));

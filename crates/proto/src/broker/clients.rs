@@ -353,6 +353,12 @@ impl ClientsState {
         ])
     }
 
+    /// Whether clients wait for a slot in the ring to `to`, or were resumed and have not taken theirs yet.
+    pub(crate) fn awaits_ring(&self, to: ShardId) -> bool {
+        let queue = &self.awaiting_ring[usize::from(to.0)];
+        !queue.is_empty() || queue.is_contended()
+    }
+
     /// Shrinks the containers. They keep their entries, because clients without a socket may still wait in them.
     pub(crate) fn release_memory(&mut self) {
         self.runs.shrink();

@@ -1,7 +1,7 @@
 //! Copies: asks home shards to send their topic logs, and applies what they send.
 //!
 //! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection. They
-//! come before publishes, but leave a quarter of the reply slots to them.
+//! come before publishes, but leave a quarter of the reply slots to them, and half of the ring while publishes wait.
 
 use super::pages::Requester;
 use super::scans::Task;
@@ -132,6 +132,10 @@ impl Feeds<'_> {
         let command = match request {
             // Its last subscriber has left meanwhile.
             Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
+            _ if self.outbox.quotas().is_kept_for_clients(to) => {
+                self.outbox.quotas_mut().postpone(to);
+                return false;
+            }
             Request::Follow(id, name) if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) => {
                 self.state.follows[usize::from(to.0)] += 1;
                 let opener = self.state.opener(id.slot);

@@ -2,7 +2,8 @@
 //!
 //! Before a command is built, a slot in the ring is reserved here, and for a request also a reply slot. If none is free, the work
 //! waits at its source: a socket is not read, or a cursor does not advance. Client requests and appends to readers compete for
-//! the same ring. While a request waits, appends leave the last slot to it, so that neither starves.
+//! the same ring. While a request waits, appends leave the last slot to it, so that neither starves. The requests of
+//! subscriptions are sent first in a turn, and leave half of the free slots to the clients that wait.
 
 use crate::ids::ShardId;
 
@@ -25,6 +26,10 @@ struct Quota {
     wanted: bool,
     /// Whether the waiting work includes a request.
     request_waits: bool,
+    /// Slots that the requests of subscriptions leave to clients in this turn.
+    kept_for_clients: usize,
+    /// Who gets the slot that remains when an odd number is divided. This alternates, because it may be the only free one.
+    clients_get_odd_slot: bool,
 }
 
 impl RingQuotas {
@@ -37,9 +42,25 @@ impl RingQuotas {
     pub(crate) fn set(&mut self, to: ShardId, commands: usize) -> bool {
         let quota = &mut self.to[usize::from(to.0)];
         quota.commands = commands;
+        quota.kept_for_clients = 0;
         let tried = quota.wanted && quota.commands > 0;
         quota.wanted &= !tried;
         tried
+    }
+
+    /// Keeps half of the free slots for clients, until the next call of [`RingQuotas::set`].
+    pub(crate) fn keep_for_clients(&mut self, to: ShardId) {
+        let usable = self.requests(to);
+        let quota = &mut self.to[usize::from(to.0)];
+        quota.clients_get_odd_slot ^= usable > 0;
+        let half = (quota.commands + usize::from(quota.clients_get_odd_slot)) / 2;
+        quota.kept_for_clients = half.min(usable);
+    }
+
+    /// Whether the ring to `to` has free slots, but only those that are kept for clients.
+    pub(crate) fn is_kept_for_clients(&self, to: ShardId) -> bool {
+        let quota = &self.to[usize::from(to.0)];
+        (1..=quota.kept_for_clients).contains(&quota.commands)
     }
 
     /// Number of requests that can be sent to `to` now.

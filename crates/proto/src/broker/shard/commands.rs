@@ -121,6 +121,9 @@ impl Shard {
     pub fn set_quota(&mut self, to: ShardId, commands: usize) {
         if self.outbox.quotas_mut().set(to, commands) {
             self.partitions().send_late_results(to);
+            if self.clients.awaits_ring(to) {
+                self.outbox.quotas_mut().keep_for_clients(to);
+            }
             self.feeds().send_requests(to);
             self.feeds().send_messages(to);
             self.resume_requests(to);
