@@ -75,9 +75,9 @@ scan-bpf:
     .ci/scan bpf
 
 # Update the cluster of deploy/compose under load; needs root and podman
-rolling-update multibeam="target/debug/multibeam":
-    cargo build --workspace --bin multibeam --bin multibeam-bench
-    .ci/rolling-update {{multibeam}} target/debug/multibeam-bench
+rolling-update multibeam="target/dist/multibeam":
+    cargo build --profile dist -p multibeam -p multibeam-bench
+    .ci/rolling-update {{multibeam}} target/dist/multibeam-bench
 
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:

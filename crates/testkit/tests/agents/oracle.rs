@@ -20,8 +20,8 @@ pub(crate) struct Oracle {
     last_epoch: (u64, u64),
     /// Voters by log index, as grants name them.
     voters: BTreeMap<u64, Voters>,
-    /// The epochs in which each node joined.
-    joins: BTreeMap<NodeId, BTreeSet<u64>>,
+    /// The epochs in which each node joined, and the process that did.
+    joins: BTreeMap<NodeId, BTreeMap<u64, Incarnation>>,
     /// Memberships (node and epoch in which it joined) that a controller has fenced without force.
     fenced: BTreeSet<(NodeId, u64)>,
 }
@@ -90,7 +90,7 @@ impl Oracle {
         reached.epochs += 1;
         for (node, member) in after.members() {
             if before.members().get(node).is_none_or(|known| known.incarnation != member.incarnation) {
-                self.joins.entry(*node).or_default().insert(after.epoch());
+                self.joins.entry(*node).or_default().insert(after.epoch(), member.incarnation);
             }
         }
         let refused = |place: usize| outcome.refused.iter().any(|(at, _)| *at == place);
@@ -144,17 +144,19 @@ impl Oracle {
     }
 
     /// R7: a fence ends with the membership that it is about. A node that is heard is fenced only if some
-    /// voter has fenced that membership before.
+    /// voter has fenced that membership before, or if the same process keeps leaving and joining (R12).
     pub(crate) fn fences_requested(&mut self, epoch: u64, requests: &[FenceRequest]) -> Result<(), String> {
         for FenceRequest { target: FenceTarget { node, joined: says, .. }, forced } in requests {
             let joins = self.joins.get(node).and_then(|joins| joins.range(..=epoch).next_back());
-            let Some(joined) = joins.copied() else {
+            let Some((&joined, process)) = joins else {
                 return Err(format!("R7: {node:?} is fenced, and is not a member in epoch {epoch}"));
             };
             if joined != *says {
                 return Err(format!("{node:?} joined in epoch {joined}, and the metadata says {says}"));
             }
-            if !forced {
+            let memberships = self.joins[node].range(..=epoch).filter(|(_, other)| *other == process);
+            let is_flapping = memberships.count() > 3;
+            if !forced || is_flapping {
                 self.fenced.insert((*node, joined));
             } else if !self.fenced.contains(&(*node, joined)) {
                 return Err(format!(

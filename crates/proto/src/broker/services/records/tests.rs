@@ -8,12 +8,12 @@ use crate::broker::base::routes::Membership;
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::topics::SendResult;
 use crate::mutations::{self, Mutation};
-use multibeam_random::Random;
+use multibeam_random::{Random, mix};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{Hash, Hasher};
 
 /// Two users, each on a node of its own, and then the node that adopts records.
 pub(crate) const USERS: usize = 2;
@@ -88,15 +88,29 @@ impl<A: Application> Hash for Actor<A> {
 }
 
 /// A hasher that numbers the tags in their order of appearance, because only their equality matters.
+///
+/// The hasher of the standard library is not optimised in a test build, and would take two thirds of the time of a search.
 #[derive(Default)]
 struct Renumbering {
     tags: Vec<u64>,
-    hasher: DefaultHasher,
+    state: u64,
+}
+
+impl Renumbering {
+    fn add(&mut self, word: u64) {
+        self.state = mix(self.state.wrapping_add(0x9e37_79b9_7f4a_7c15) ^ word);
+    }
 }
 
 impl Hasher for Renumbering {
     fn write(&mut self, bytes: &[u8]) {
-        self.hasher.write(bytes);
+        for byte in bytes {
+            self.add(u64::from(*byte));
+        }
+    }
+
+    fn write_usize(&mut self, number: usize) {
+        self.add(number as u64);
     }
 
     fn write_u64(&mut self, number: u64) {
@@ -105,11 +119,11 @@ impl Hasher for Renumbering {
             self.tags.push(number);
         }
         let index = self.tags.iter().position(|tag| *tag == number);
-        self.hasher.write_u64(index.map_or(number, |index| index as u64));
+        self.add(index.map_or(number, |index| index as u64));
     }
 
     fn finish(&self) -> u64 {
-        self.hasher.finish()
+        self.state
     }
 }
 
