@@ -111,9 +111,8 @@ impl Contender {
             }
             Pattern::PingPong | Pattern::Idle => rounds,
         };
-        let rate = self.amount.rate.take();
-        self.run(needed.min(100 * rounds))?;
-        self.amount.rate = rate;
+        // The clients must not be paused while the other servers warm up, which can take longer than the time-outs of a node.
+        self.run_as(needed.min(100 * rounds), Amount { rate: None, is_continued: false, ..self.amount })?;
         Ok(())
     }
 
@@ -132,17 +131,18 @@ impl Contender {
         Ok(())
     }
 
-    /// A round without messages is one client, which connects, subscribes and, with all others, disconnects.
+    /// Runs rounds, and pauses the clients until the next ones.
     fn run(&mut self, rounds: usize) -> Result<RunReport, String> {
+        self.run_as(rounds, Amount { is_continued: true, ..self.amount })
+    }
+
+    /// A round without messages is one client, which connects, subscribes and, with all others, disconnects.
+    fn run_as(&mut self, rounds: usize, amount: Amount) -> Result<RunReport, String> {
         if self.pattern == Pattern::Idle {
             let order = Order::ConnectAndLeave { clients: rounds, arrivals: self.arrivals };
             return self.order(order, |_| {}).map(|_| RunReport::default());
         }
-        let amount = Amount {
-            messages: (rounds * self.pattern.outstanding()) as u64,
-            is_continued: true,
-            ..self.amount
-        };
+        let amount = Amount { messages: (rounds * self.pattern.outstanding()) as u64, ..amount };
         let Reply::Ran(report) = self.order(Order::Run(amount), |_| {})? else {
             return Err(format!("{}: the load generator sent an unexpected reply", self.name));
         };
