@@ -46,8 +46,6 @@ struct World {
     crowd: Vec<SocketId>,
     neighbour: Peer,
     published: u64,
-    /// The work of the largest step, by which a turn may exceed its limit.
-    step_work_max: u64,
 }
 
 fn keys(with_crowd: bool) -> multibeam_proto::Access {
@@ -92,7 +90,7 @@ impl World {
         let token = multibeam_token::SigningKey::parse(OTHER_SECRET).unwrap().sign(Some("neighbour"), &own);
         let mut neighbour = join(&node, &token, &["alarm.own"]);
         neighbour.receive(&mut node);
-        let mut world = Self { node, crowd: Vec::new(), neighbour, published: 0, step_work_max: 16_384 };
+        let mut world = Self { node, crowd: Vec::new(), neighbour, published: 0 };
         let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("crowd") });
         for number in 0..size {
             world.crowd.push(join(&world.node, &token, &[NEWS, &format!("chat.{number}")]).socket);
@@ -121,10 +119,7 @@ impl World {
         let ended = subscriptions.saturating_sub(self.node.stat(Stat::Subscriptions));
         assert!(ended <= ENDED_MAX, "{ended} subscriptions have ended in one turn");
         let work = self.node.shard.shard().turn_work();
-        assert!(
-            work <= shard_config().turn_work_max + self.step_work_max,
-            "{work} units of work in one turn"
-        );
+        assert!(work <= shard_config().turn_work_max + 16_384, "{work} units of work in one turn");
         next
     }
 
@@ -286,10 +281,6 @@ fn change_of_leader_is_spread_over_turns() {
 #[test]
 fn new_generation_is_spread_over_turns() {
     let mut world = world();
-    // The topics of one partition begin their new generation in one step, at eight units each.
-    let classes = shard_config().classes;
-    let partitions = classes.class(classes.partition_of(NEWS).class).partitions;
-    world.step_work_max += 8 * world.crowd.len() as u64 / u64::from(partitions);
     world.set_leader(Replica::default(), Generation(4));
     world.expect_all_told();
 }
