@@ -139,7 +139,8 @@ export class Credentials {
     // A token that another node has refused is replaced as already scheduled.
     if (!this.isIdle || !this.isUsable) return;
     const renewalMs = this.#context.between(Math.floor(0.6 * validMs), 0.8 * validMs);
-    this.nextDeadlineMs = nowMs + Math.max(renewalMs, RENEWAL_MS_MIN);
+    // Publishes may be waiting for an earlier call, such as the retry of one that has failed.
+    this.refreshBy(nowMs + Math.max(renewalMs, RENEWAL_MS_MIN));
   }
 
   /** A node has refused this token. */

@@ -234,9 +234,10 @@ impl Credentials {
         }
         self.usable_until_ms = now_ms + valid_ms;
         // A token that another node has refused is replaced as already scheduled.
-        if let (Fetch::Idle { next_at_ms }, true) = (&mut self.fetch, self.is_usable) {
+        if matches!(self.fetch, Fetch::Idle { .. }) && self.is_usable {
             let renewal_ms = random.between(valid_ms * 6 / 10, valid_ms * 8 / 10);
-            *next_at_ms = Some(now_ms + renewal_ms.max(RENEWAL_MS_MIN));
+            // Publishes may be waiting for an earlier call, such as the retry of one that has failed.
+            self.refresh_by(now_ms + renewal_ms.max(RENEWAL_MS_MIN), false);
         }
     }
 
