@@ -52,8 +52,10 @@ impl Pause {
     pub fn suspended_until(&self) -> Option<Instant> {
         let mut stop = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(span) = stop.span.take() {
-            stop.until = Some(Instant::now() + span);
-            stop.until_us = (turmoil::sim_elapsed().unwrap_or_default() + span).as_micros() as u64;
+            // A second suspension can't shorten the first one, because tasks already sleep until that ends.
+            stop.until = stop.until.max(Some(Instant::now() + span));
+            let until_us = (turmoil::sim_elapsed().unwrap_or_default() + span).as_micros() as u64;
+            stop.until_us = stop.until_us.max(until_us);
         }
         stop.until.filter(|until| *until > Instant::now())
     }

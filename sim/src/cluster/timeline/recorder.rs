@@ -67,7 +67,10 @@ impl Recorder {
             NodeFault::PowerLoss { node, .. } => self.nodes[node].reason = Some(DownReason::PowerLost),
             NodeFault::Wipe { node, .. } => self.nodes[node].reason = Some(DownReason::Wiped),
             NodeFault::Stop { node, .. } => self.nodes[node].reason = Some(DownReason::Stopped),
-            NodeFault::Pause { node, for_ms } => self.nodes[node].paused_until_ms = now_ms + for_ms,
+            NodeFault::Pause { node, for_ms } => {
+                let node = &mut self.nodes[node];
+                node.paused_until_ms = node.paused_until_ms.max(now_ms + for_ms);
+            }
             NodeFault::RestartAll { power, .. } => {
                 let reason = if power { DownReason::PowerLost } else { DownReason::Killed };
                 self.nodes.iter_mut().for_each(|node| node.reason = Some(reason));
