@@ -79,7 +79,8 @@ pub(super) fn confirm(explanation: &str, action: &str) -> Result<(), String> {
 }
 
 fn explanation(plan: &RecoveryReport) -> String {
-    let RecoveryReport { cluster, node, partitions_kept, partitions_lost, classes, revocations, .. } = plan;
+    let RecoveryReport { cluster, node, partitions_kept, partitions_renewed, classes, revocations, .. } =
+        plan;
     let survivors = plan.survivors.join(", ");
     let lost = plan.lost.join(", ");
     let stale = if *partitions_kept > 0 {
@@ -89,7 +90,7 @@ fn explanation(plan: &RecoveryReport) -> String {
         ""
     };
     let on_disk = plan.partitions_from_copies;
-    let emptied = partitions_lost.saturating_sub(on_disk);
+    let emptied = partitions_renewed.saturating_sub(on_disk);
     let copies = if on_disk > 0 { super::abandon::COPIES } else { "" };
     format!(
         "Node {node} can't reach a majority of the voters of cluster {cluster}.\n\

@@ -46,7 +46,7 @@ pub struct RecoveryReport {
     /// Partitions in memory that keep their messages and their generation.
     pub partitions_kept: usize,
     /// Partitions that begin a new generation.
-    pub partitions_lost: usize,
+    pub partitions_renewed: usize,
     /// How many of those are on disk. They keep the most complete copy that a survivor has.
     pub partitions_from_copies: usize,
     pub classes: usize,
@@ -102,7 +102,7 @@ impl<P: Platform> Operator<P> {
             node = %self.base.id(),
             %cluster,
             lost = %report.lost.join(", "),
-            partitions_lost = report.partitions_lost,
+            partitions_renewed = report.partitions_renewed,
             "cluster recovered from a lost quorum; this node is the only voter until others join"
         );
         self.lease.wait(ELECTED_MAX).await;
@@ -142,7 +142,7 @@ impl<P: Platform> Operator<P> {
             survivors: addresses(&mut recovery.survivors.iter().copied()),
             lost: addresses(&mut disks.filter(|disk| !recovery.survivors.contains(disk))),
             partitions_kept,
-            partitions_lost: after.records().len() - partitions_kept,
+            partitions_renewed: after.records().len() - partitions_kept,
             partitions_from_copies: after.records().keys().filter(|id| after.is_on_disk(**id)).count(),
             classes: after.classes().map_or(0, |classes| classes.iter().count()),
             revocations: after.revoked().len(),
