@@ -11,6 +11,7 @@ pub(crate) mod idle;
 mod limits;
 pub(crate) mod losses;
 mod memory;
+mod outdated;
 pub(crate) mod pages;
 mod retention;
 pub(crate) mod seek;
@@ -36,6 +37,7 @@ use losses::LossTracker;
 use memory::{Item, Pools};
 use multibeam_random::mix;
 use multibeam_wire::{ChannelId, Generation, Offset, Position};
+use outdated::OutdatedLogs;
 use pages::TopicIndex;
 use smol_str::SmolStr;
 use std::cell::Cell;
@@ -56,6 +58,7 @@ pub(crate) struct Logs {
     table: Table<TopicLog>,
     /// The partitions whose home is this shard.
     partitions: BTreeMap<PartitionId, PartitionLogs>,
+    outdated: OutdatedLogs,
     classes: Arc<ClassSet>,
     /// The filters in partitions whose home is this shard.
     filters: FilterIndex,
@@ -91,7 +94,7 @@ pub(crate) struct Logs {
 /// The logs of one partition on its home shard.
 #[derive(Debug, Default)]
 struct PartitionLogs {
-    /// Logs of this node's replica.
+    /// Logs of this node's replica, except for the outdated ones.
     stored: BTreeSet<LogSlot>,
     /// The logs of filters among them.
     filters: BTreeSet<LogSlot>,
@@ -142,6 +145,7 @@ impl Logs {
             secret,
             table: Table::default(),
             partitions: BTreeMap::new(),
+            outdated: OutdatedLogs::default(),
             filters: FilterIndex::new(secret),
             trackers: BTreeMap::new(),
             trackers_opened: 0,
@@ -203,8 +207,9 @@ impl Logs {
         self.recent.set(slot);
     }
 
+    /// The log of a topic, unless it is outdated.
     pub(crate) fn find_topic(&self, topic: &str) -> Option<LogSlot> {
-        self.find(topic, None, false)
+        self.find(topic, None, false).filter(|slot| !self.is_outdated(*slot))
     }
 
     /// As [`Logs::find_topic`], but faster if the same log was found last.
@@ -213,9 +218,14 @@ impl Logs {
         let is_wanted =
             |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied() && !self.has_moved(log);
         let recent = self.recent.get();
-        if self.at(recent).is_some_and(is_wanted) { Some(recent) } else { self.find_topic(topic) }
+        if self.at(recent).is_some_and(is_wanted) && !self.is_outdated(recent) {
+            Some(recent)
+        } else {
+            self.find_topic(topic)
+        }
     }
 
+    /// The log with this name, even if it is outdated.
     pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<LogSlot> {
         self.find(&name.text, name.key(), false)
     }
@@ -261,7 +271,7 @@ impl Logs {
     }
 
     /// The logs of a partition of this home shard, starting at slot `from`: either the proxied ones or those of this node's
-    /// replica.
+    /// replica. Outdated logs are left out.
     pub(crate) fn of_partition(
         &self,
         id: PartitionId,
@@ -314,6 +324,7 @@ impl Logs {
     /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to the logs. The log is not
     /// evicted until it is released or gets a message.
     pub(crate) fn open_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
+        self.reset_outdated_by_name(name);
         let Some(slot) = self.find_name(name) else { return self.insert_home(name, home, end) };
         self.leave_idle(slot);
         slot
@@ -381,6 +392,7 @@ impl Logs {
         self.pools.update(slot, messages, Item { bytes: 0, ..messages });
         self.expiry.remove(&(topic_log.expires, slot));
         self.messages -= topic_log.len();
+        self.outdated.remove(topic_log.partition, slot);
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
             partition.stored.remove(&slot);
             partition.filters.remove(&slot);
@@ -404,26 +416,17 @@ impl Logs {
         self.removed.pop().map(|topic_log| topic_log.memory())
     }
 
-    /// Removed logs have to be freed, and messages evicted when they expire.
+    /// Removed logs and values have to be freed, resets announced, and messages evicted when they expire.
     pub(crate) fn wake(&self) -> Wake {
-        Wake::now_if(!self.removed.is_empty()).min(Wake::at(self.next_expiry()))
+        Wake::now_if(
+            !self.removed.is_empty() || self.values.has_cleared() || self.outdated.has_unpolled_resets(),
+        )
+        .min(Wake::at(self.next_expiry()))
     }
 
     /// Begins a new generation of a topic log, without messages.
     pub(crate) fn restart(&mut self, slot: LogSlot, generation: Generation) {
         self.clear(slot, |topic_log| topic_log.restart(generation));
-    }
-
-    /// Empties the indexes and the values of a partition that begins a new generation. All its logs have to be restarted or removed next.
-    pub(crate) fn clear_indexes(&mut self, id: PartitionId, start: Position) {
-        self.values.clear(id);
-        let partition = self.partitions.entry(id).or_default();
-        partition.topics = TopicIndex::default();
-        partition.evicted_to = start;
-        for slot in &partition.stored {
-            self.table.at_mut(*slot).expect("the slot has a topic log").is_indexed = false;
-            self.trackers.remove(slot);
-        }
     }
 
     /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing.
@@ -461,6 +464,9 @@ impl Logs {
 
     /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions can report a gap.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
+        if self.is_outdated(slot) {
+            return self.remove(slot);
+        }
         self.note_evicted(self[slot].partition, self[slot].head());
         if self[slot].is_indexed && !self.trackers.is_empty() {
             self.lose(slot, self[slot].head().offset);
@@ -472,6 +478,7 @@ impl Logs {
         self.values.invariants();
         assert_eq!(self.names.len(), self.table.len(), "names and topic logs differ");
         self.idle_invariants();
+        self.outdated_invariants();
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
         self.pools.invariants(logs().map(|(slot, topic_log)| (slot, Self::messages_of(topic_log))));
         assert!(

@@ -330,9 +330,9 @@ impl Shard {
                 self.subscriptions().add_chunk(partition, &chunk);
             }
             Some(Committed::Relabelled(start)) => {
-                let kept = self.partitions().kept_state(partition, start.offset);
+                let chunk = self.partitions().relabelled_chunk(partition, start.offset);
                 self.subscriptions().begin_generation(partition, start);
-                self.subscriptions().add_chunk(partition, &kept);
+                self.subscriptions().add_chunk(partition, &chunk);
             }
             Some(Committed::Snapshot(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
         }

@@ -149,7 +149,7 @@ impl SubscriptionsState {
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         Wake::earliest([
             Wake::now_if(self.broadcasts.has_backlog()),
-            Wake::now_if(!self.starting.is_empty() || !self.exhausted.is_empty()),
+            Wake::now_if(!self.starting.is_empty() || !self.ahead.is_empty() || !self.exhausted.is_empty()),
             self.catch_ups.wake(turn.config.page_requests_max()),
             self.lane_progress.wake(),
         ])

@@ -274,6 +274,7 @@ impl Feeds<'_> {
     /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both slots, so that the
     /// caller can move the subscribers too.
     pub(crate) fn move_readers(&mut self, name: &TopicLogName) -> Option<(LogSlot, LogSlot)> {
+        self.logs.reset_outdated_by_name(name);
         let stored = self.logs.find_name(name)?;
         let proxied = self.logs.find_proxied(name)?;
         let (from, to) =

@@ -1,7 +1,7 @@
 //! [`Scans`]: changes that concern all topic logs of a partition, such as a new leader. A shard may have a log for each of its clients, so
 //! the logs are visited over several turns.
 
-use super::Feeds;
+use super::{Feeds, FeedsState};
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Reader;
@@ -24,6 +24,8 @@ pub(super) enum Task {
     Reachable,
     /// Removes the node with this number in [`Reader::Node`] from each log, and then sends it `Unfollowed`.
     Unfollow(u16),
+    /// The partition has begun a new generation, so its outdated logs are reset.
+    Reset,
 }
 
 /// The scans that are not complete, in the order in which they are served.
@@ -44,6 +46,8 @@ pub(crate) enum Visited {
     Switched(TopicLogName),
     /// No node with this log can be reached, so its subscriptions start without it.
     OutOfReach(LogSlot),
+    /// An outdated log was reset, which has to be announced.
+    Reset,
 }
 
 impl Scans {
@@ -60,7 +64,12 @@ impl Scans {
             None if matches!(task, Task::FollowAgain | Task::Reachable) => {
                 self.0.push_front(Scan { partition, task, next: slot });
             }
-            None => self.0.push_back(Scan { partition, task, next: slot }),
+            None if task == Task::Reset => self.0.push_back(Scan { partition, task, next: slot }),
+            // Resets stay last, because no message waits for them.
+            None => {
+                let before_resets = self.0.partition_point(|scan| scan.task != Task::Reset);
+                self.0.insert(before_resets, Scan { partition, task, next: slot });
+            }
         }
     }
 
@@ -71,6 +80,13 @@ impl Scans {
 
     pub(super) fn has_backlog(&self) -> bool {
         !self.0.is_empty()
+    }
+}
+
+impl FeedsState {
+    /// Begins to reset the outdated logs of a partition.
+    pub(crate) fn begin_reset(&mut self, partition: PartitionId) {
+        self.scans.begin(partition, Task::Reset);
     }
 }
 
@@ -103,6 +119,10 @@ impl Feeds<'_> {
                     self.follow(slot, None);
                 }
                 Task::Unfollow(number) => self.remove_reader(slot, Reader::Node(number)),
+                Task::Reset => {
+                    self.logs.reset_outdated(slot);
+                    return Some(Visited::Reset);
+                }
             }
         }
         None
@@ -113,12 +133,15 @@ impl Feeds<'_> {
             Task::Switch => !self.partitions.is_proxy(partition),
             Task::FollowAgain => true,
             Task::Unfollow(_) => false,
+            Task::Reset => return self.logs.next_outdated(partition, from),
             Task::Reachable => {
                 let first = (partition, TopicLogId { slot: from, generation: 0 });
                 let (of, id) = self.state.unreachable.range(first..).next()?;
                 return (*of == partition).then_some(id.slot);
             }
         };
-        self.logs.of_partition(partition, is_proxied, from).next()
+        let current = self.logs.of_partition(partition, is_proxied, from).next();
+        let outdated = self.logs.next_outdated(partition, from).filter(|_| !is_proxied);
+        current.into_iter().chain(outdated).min()
     }
 }

@@ -176,6 +176,8 @@ impl Logs {
         {
             if !self[slot].is_idle() {
                 self.leave_idle(slot);
+            } else if self.is_outdated(slot) {
+                self.remove(slot);
             } else if self[slot].kept == Kept::IdleAndUsed && second_chances < SECOND_CHANCES_MAX {
                 second_chances += 1;
                 self.queue_idle(slot);

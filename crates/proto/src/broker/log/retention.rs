@@ -128,7 +128,7 @@ impl Logs {
         let needs_timer = topic_log.expires == 0 || (is_burst && !was_burst);
         let after = Self::messages_of(topic_log);
         self.pools.update(slot, before, after);
-        if floor.is_some_and(|floor| floor != topic_log.first_prev()) {
+        if floor.is_some_and(|floor| floor != topic_log.first_prev()) && !self.is_outdated(slot) {
             self.track_loss(slot);
         }
         if after.bytes == 0 && after.owner != Owner::NOBODY {

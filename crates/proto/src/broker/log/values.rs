@@ -26,14 +26,16 @@ const INDEX_BYTES: usize = 192;
 /// The budgets for the values of clients, for MQTT sessions and for the progress of groups, as divisors of `values_bytes_max`.
 const BUDGET_PARTS: [usize; 3] = [1, 1, 8];
 
-/// Values that expire in one turn.
-const EXPIRED_MAX: usize = 1024;
+/// Values that expire, or are freed, in one step.
+const REMOVED_MAX: usize = 1024;
 
 /// The last values of the replicas on a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Values {
     partitions: BTreeMap<PartitionId, PartitionValues>,
     expiry: BTreeSet<(Time, PartitionId, Offset)>,
+    /// The values of earlier generations. They count against the budgets until they are freed.
+    cleared: Vec<(PartitionId, PartitionValues)>,
     /// Memory of the values in each budget, see [`budget_of`].
     bytes: [Shares<UserId>; BUDGET_PARTS.len()],
 }
@@ -122,10 +124,37 @@ impl Values {
         }
     }
 
-    /// Removes the values of a partition that begins a new generation.
-    pub(super) fn clear(&mut self, partition: PartitionId) {
-        self.remove_if(partition, |_, _| true);
-        self.partitions.remove(&partition);
+    /// Removes the values of a partition that begins a new generation. Their memory is freed over several turns.
+    pub(crate) fn clear(&mut self, partition: PartitionId) {
+        if let Some(values) = self.partitions.remove(&partition) {
+            self.cleared.push((partition, values));
+            self.free_cleared();
+        }
+    }
+
+    fn free_cleared(&mut self) {
+        let Some((partition, mut values)) = self.cleared.pop() else { return };
+        for _ in 0..REMOVED_MAX {
+            let Some((offset, value)) = values.by_offset.pop_first() else { return };
+            // The index is not searched any more, so it does not matter whose entry this is.
+            values.by_topic.pop_first();
+            self.bytes[budget_of(&value)].adjust(value.properties.user, memory_of(&value), 0);
+            if let Some(at) = value.expires_at().filter(|at| !self.expires_at(*at, partition, offset)) {
+                self.expiry.remove(&(at, partition, offset));
+            }
+        }
+        self.cleared.push((partition, values));
+    }
+
+    /// Whether this entry of `expiry` stands for a present value, and not only for a cleared one.
+    fn expires_at(&self, at: Time, partition: PartitionId, offset: Offset) -> bool {
+        let value = self.partitions.get(&partition).and_then(|values| values.by_offset.get(&offset));
+        value.is_some_and(|value| value.expires_at() == Some(at))
+    }
+
+    /// Whether [`Values::expire`] has memory to free.
+    pub(super) fn has_cleared(&self) -> bool {
+        !self.cleared.is_empty()
     }
 
     /// Removes the values whose topics belong to another partition after a change of the classes. Returns them with the partitions that
@@ -147,13 +176,18 @@ impl Values {
         moved
     }
 
-    /// Removes some of the values whose time to live is over.
+    /// Removes some of the values whose time to live is over, and frees some of those that were cleared.
     pub(super) fn expire(&mut self, now: Time) {
-        for _ in 0..EXPIRED_MAX {
-            let Some((_, partition, offset)) = self.expiry.first().copied().filter(|(at, ..)| *at <= now)
+        self.free_cleared();
+        for _ in 0..REMOVED_MAX {
+            let Some((at, partition, offset)) = self.expiry.first().copied().filter(|(at, ..)| *at <= now)
             else {
                 break;
             };
+            if !self.expires_at(at, partition, offset) {
+                self.expiry.pop_first();
+                continue;
+            }
             self.remove(partition, offset);
             // A replica that misses this value would keep the one that it has replaced.
             if let Some(values) = self.partitions.get_mut(&partition) {
@@ -282,16 +316,16 @@ impl Values {
 
     pub(super) fn invariants(&self) {
         let all = || self.partitions.values().flat_map(|values| values.by_offset.values());
+        let cleared = self.cleared.iter().flat_map(|(_, values)| values.by_offset.values());
         assert_eq!(
-            all().map(|value| memory_of(value)).sum::<usize>(),
+            all().chain(cleared).map(|value| memory_of(value)).sum::<usize>(),
             self.bytes(),
             "the memory of values is miscounted"
         );
-        assert_eq!(
-            all().filter_map(|value| value.expires_at()).count(),
-            self.expiry.len(),
-            "a value never expires"
-        );
+        let present =
+            self.expiry.iter().filter(|(at, id, offset)| self.expires_at(*at, *id, *offset)).count();
+        assert!(self.has_cleared() || present == self.expiry.len(), "a removed value still has a timer");
+        assert_eq!(all().filter_map(|value| value.expires_at()).count(), present, "a value never expires");
         assert!(self.partitions.values().all(|values| values.by_topic.len() == values.by_offset.len()));
     }
 }

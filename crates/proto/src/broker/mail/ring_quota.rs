@@ -28,7 +28,7 @@ struct Quota {
     request_waits: bool,
     /// Slots that the requests of subscriptions leave to clients in this turn.
     kept_for_clients: usize,
-    /// Who gets the slot that remains when an odd number is divided. This alternates, because it may be the only free one.
+    /// Whether clients get the slot that remains when an odd number is divided. This alternates, because it may be the only free one.
     clients_get_odd_slot: bool,
 }
 

@@ -287,7 +287,11 @@ impl Partitions<'_> {
                     self.turn.stats.add(Stat::StoredUnpartitioned, is_unpartitioned.into());
                 }
             }
-            Committed::Reset(_) | Committed::Restored(..) => known.reset(),
+            Committed::Reset(_) | Committed::Restored(..) => {
+                known.reset();
+                self.logs.values.clear(partition);
+            }
+            // A relabelled partition keeps its last values.
             Committed::Relabelled(_) => known.applied_snapshot = AppliedSnapshot::default(),
             Committed::Snapshot(_) => {}
         }

@@ -206,18 +206,10 @@ impl Partitions<'_> {
         }
     }
 
-    /// What a partition on disk has to keep in memory when its log is relabelled, as one chunk up to its commit offset (D19).
-    pub(crate) fn kept_state(&mut self, partition: PartitionId, to: Offset) -> SnapshotChunk {
-        let values = self.logs.values.after(partition, Offset(0));
-        SnapshotChunk {
-            to,
-            evicted_to: to,
-            values: values.map(|(offset, value)| (offset, Arc::clone(value))).collect(),
-            // Any value may have been deleted, so the snapshots of this replica have to list those that are left.
-            kept_values: Some(Vec::new()),
-            time_ms: self.state.known(partition).times.last_ms(),
-            ..SnapshotChunk::default()
-        }
+    /// The chunk that stands for the messages on disk when the log of a partition is relabelled, up to its commit offset (D19).
+    pub(crate) fn relabelled_chunk(&mut self, partition: PartitionId, to: Offset) -> SnapshotChunk {
+        let time_ms = self.state.known(partition).times.last_ms();
+        SnapshotChunk { to, evicted_to: to, time_ms, ..SnapshotChunk::default() }
     }
 
     /// The starts of these logs for a chunk that ends at `to`, and the heads of those without messages.
@@ -281,6 +273,7 @@ impl Partitions<'_> {
         known.applied_snapshot =
             AppliedSnapshot { began, to: chunk.to, evicted_to: chunk.evicted_to, uncertain_to };
         let evicted = last_missing(chunk);
+        self.logs.note_outdated_filters_lost(partition, evicted);
         let retained: BTreeSet<&str> = chunk.retained.iter().map(|retained| &*retained.entry.topic).collect();
         let emptied: BTreeMap<&str, Offset> =
             chunk.emptied.iter().map(|(topic, head)| (&**topic, *head)).collect();
@@ -340,6 +333,7 @@ impl Partitions<'_> {
                 .is_none_or(|slot| self.logs[slot].is_cache(self.turn.config.classes.class(partition.class)))
         });
         let offset = without_log.map(|(_, head)| *head).fold(chunk.evicted_to, Offset::max);
+        self.logs.note_outdated_topics_lost(partition, offset);
         self.logs.note_evicted(
             partition,
             Position { generation: self.state.known(partition).generation(), offset },

@@ -2,6 +2,7 @@
 
 mod attempts;
 mod commit;
+mod generations;
 mod peers;
 mod proxy;
 mod readers;

@@ -43,6 +43,12 @@ impl Subscriptions<'_> {
         prev: Option<Offset>,
         entry: &Arc<Entry>,
     ) {
+        if self.logs.has_pending_resets() {
+            self.turn.work += self.logs.reset_outdated_matching(&entry.topic, partition);
+            self.turn.work += self.logs.reset_outdated_for_memory();
+            // Subscriptions that have waited for the generation must start before its first message.
+            self.announce_resets();
+        }
         let Some(slot) = self.partitions().log_for(partition, offset, &entry.topic) else {
             // Its topic has moved to another partition. Subscribers of filters get a gap instead.
             return self.add_to_filters(partition, offset, entry, 0);
@@ -130,32 +136,25 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Begins a new generation of a partition. All its messages are lost, and its subscribers get a gap. All logs restart in
-    /// one step, because no message may be added in between. The work is counted, so further partitions wait for the next turn.
+    /// Begins a new generation of a partition. Its logs are reset over several turns, and their subscribers get a gap.
     ///
     /// A replica that continues with what its store has begins at a later `start`, and its subscribers read earlier messages by pages.
     pub(crate) fn begin_generation(&mut self, partition: PartitionId, start: Position) {
-        self.logs.clear_indexes(partition, start);
-        for slot in self.logs.of_partition(partition, false, 0).collect::<Vec<_>>() {
-            // A refused subscription to an earlier one of these logs may have removed it.
-            let Some(log) = self.logs.at(slot) else { continue };
-            self.turn.work += work::SUBSCRIPTION;
-            if log.is_idle() {
-                self.logs.remove(slot);
-                continue;
-            }
-            let was_unknown = !log.has_state();
-            self.logs.restart(slot, start.generation);
-            if start.offset > Offset(0) {
-                self.logs.lose(slot, start.offset);
-            }
-            if was_unknown {
-                self.start_waiting(slot, Ok(()));
-            }
-            self.notify_change(slot);
-        }
+        self.logs.begin_generation(partition, start);
+        self.feeds.begin_reset(partition);
         // Subscribers of proxied logs may have waited for the replica.
         self.feeds.begin_switch(partition);
+    }
+
+    /// Tells the subscribers and readers of the logs that were reset.
+    pub(super) fn announce_resets(&mut self) {
+        while let Some(id) = self.logs.poll_reset() {
+            // Its last subscriber may have left since, or may have been refused for another of these logs.
+            let Some(slot) = self.logs.slot(id) else { continue };
+            self.turn.work += work::SUBSCRIPTION;
+            self.start_waiting(slot, Ok(()));
+            self.notify_change(slot);
+        }
     }
 
     /// Adds the next message to a copy. `at` is its position and the offset before it in the log, and `stored_at` is when the log that it follows got the message.

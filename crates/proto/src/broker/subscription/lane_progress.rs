@@ -48,8 +48,8 @@ impl Subscriptions<'_> {
             log.is_progress_queued = false;
             // The node may have lost its replica since, and with it what it knows of the partition.
             let Some(end) = self.partitions.end_of_replica(log.partition) else { continue };
-            if end.generation == log.generation() && end > log.last() {
-                log.pass_to(end.offset);
+            if end.generation == log.generation() && end > log.last() && !self.logs.is_outdated(slot) {
+                self.logs[slot].pass_to(end.offset);
                 self.notify_change(slot);
             }
         }

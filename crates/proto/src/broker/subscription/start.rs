@@ -329,7 +329,9 @@ impl Subscriptions<'_> {
 
     fn is_ready(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
-        log.has_state() && (log.source == Source::Replica || !is_undecided(log, sub))
+        log.has_state()
+            && !self.logs.is_outdated(sub.log)
+            && (log.source == Source::Replica || !is_undecided(log, sub))
     }
 
     /// Whether a subscription resumes past the end of a partition that this shard leads.
@@ -607,8 +609,10 @@ impl Subscriptions<'_> {
             match visited {
                 Visited::Switched(name) => self.move_subscribers(&name),
                 Visited::OutOfReach(slot) => self.start_waiting(slot, Ok(())),
+                Visited::Reset => self.announce_resets(),
             }
         }
+        self.announce_resets();
         self.advance_catch_ups();
     }
 

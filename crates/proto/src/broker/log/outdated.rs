@@ -1,0 +1,199 @@
+//! Outdated logs: the topic logs that still have the state from before their partition began a new generation.
+//!
+//! A partition may have a million logs, which is too many to reset in one turn. So they are only set aside, and a scan resets them one
+//! by one. A log that gets a message, a subscriber or a reader before that is reset first.
+//!
+//! Pages and snapshots do not see an outdated log, and treat its topic like one without a log. To its subscribers it is like a copy
+//! that has not yet learnt of the generation.
+
+use super::pages::TopicIndex;
+use super::{Logs, TopicLogName};
+use crate::broker::base::{LogSlot, work};
+use crate::class::PartitionId;
+use crate::ids::TopicLogId;
+use multibeam_wire::{Generation, Offset, Position};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
+use std::mem;
+
+/// Outdated logs make room for new messages while less than one part in this many of the budget is free.
+const FREE_SHARE: usize = 8;
+
+/// The most logs that are reset to make room for one message.
+const RESETS_FOR_MEMORY_MAX: u64 = 32;
+
+/// The outdated logs of a shard.
+#[derive(Debug, Default)]
+pub(super) struct OutdatedLogs {
+    /// Only partitions that have such logs are listed.
+    partitions: BTreeMap<PartitionId, OutdatedPartition>,
+    /// The logs whose subscribers and readers have not been told of the reset. It is emptied in each turn.
+    reset: VecDeque<TopicLogId>,
+}
+
+#[derive(Debug, Default)]
+struct OutdatedPartition {
+    slots: BTreeSet<LogSlot>,
+    start: Start,
+    /// The former index of names. One entry is freed with each log.
+    names: btree_map::IntoKeys<SmolStr, LogSlot>,
+}
+
+/// Where the logs of a partition begin when they are reset.
+#[derive(Clone, Copy, Debug, Default)]
+struct Start {
+    generation: Generation,
+    topics_lost_to: Offset,
+    filters_lost_to: Offset,
+}
+
+impl OutdatedLogs {
+    fn contains(&self, partition: PartitionId, slot: LogSlot) -> bool {
+        self.partitions.get(&partition).is_some_and(|outdated| outdated.slots.contains(&slot))
+    }
+
+    fn first(&self) -> Option<LogSlot> {
+        self.partitions.values().next()?.slots.first().copied()
+    }
+
+    /// Takes a log off the list, if it is there.
+    pub(super) fn remove(&mut self, partition: PartitionId, slot: LogSlot) {
+        if let Some(outdated) = self.partitions.get_mut(&partition)
+            && outdated.slots.remove(&slot)
+        {
+            outdated.names.next();
+            if outdated.slots.is_empty() {
+                self.partitions.remove(&partition);
+            }
+        }
+    }
+
+    pub(super) fn has_unpolled_resets(&self) -> bool {
+        !self.reset.is_empty()
+    }
+}
+
+impl Logs {
+    /// Makes all logs of a partition's replica outdated, and empties its indexes. The caller has to begin the scan that resets them.
+    pub(crate) fn begin_generation(&mut self, id: PartitionId, start: Position) {
+        self.trackers.retain(|slot, _| self.table.at(*slot).is_some_and(|log| log.partition != id));
+        let partition = self.partitions.entry(id).or_default();
+        partition.evicted_to = start;
+        partition.filters.clear();
+        let TopicIndex { names, .. } = mem::take(&mut partition.topics);
+        let mut slots = self.outdated.partitions.remove(&id).unwrap_or_default().slots;
+        slots.append(&mut partition.stored);
+        if !slots.is_empty() {
+            let Position { generation, offset } = start;
+            let start = Start { generation, topics_lost_to: offset, filters_lost_to: offset };
+            self.outdated.partitions.insert(id, OutdatedPartition { slots, start, names: names.into_keys() });
+        }
+    }
+
+    /// Whether any log is outdated, or waits for [`Logs::poll_reset`].
+    #[inline]
+    pub(crate) fn has_pending_resets(&self) -> bool {
+        !self.outdated.partitions.is_empty() || self.outdated.has_unpolled_resets()
+    }
+
+    #[inline]
+    pub(crate) fn is_outdated(&self, slot: LogSlot) -> bool {
+        !self.outdated.partitions.is_empty() && self.outdated.contains(self[slot].partition, slot)
+    }
+
+    /// The first outdated log of a partition from slot `from` on.
+    pub(crate) fn next_outdated(&self, id: PartitionId, from: LogSlot) -> Option<LogSlot> {
+        self.outdated.partitions.get(&id)?.slots.range(from..).next().copied()
+    }
+
+    /// Records that a snapshot may lack messages of outdated topics up to an offset.
+    pub(crate) fn note_outdated_topics_lost(&mut self, id: PartitionId, to: Offset) {
+        if let Some(OutdatedPartition { start, .. }) = self.outdated.partitions.get_mut(&id) {
+            start.topics_lost_to = start.topics_lost_to.max(to);
+        }
+    }
+
+    /// Records that a snapshot may lack messages of outdated filters up to an offset.
+    pub(crate) fn note_outdated_filters_lost(&mut self, id: PartitionId, to: Offset) {
+        if let Some(OutdatedPartition { start, .. }) = self.outdated.partitions.get_mut(&id) {
+            start.filters_lost_to = start.filters_lost_to.max(to);
+        }
+    }
+
+    /// Resets a log if it is outdated. An idle one is removed instead.
+    pub(crate) fn reset_outdated(&mut self, slot: LogSlot) {
+        if !self.is_outdated(slot) {
+            return;
+        }
+        let id = self[slot].partition;
+        let start = self.outdated.partitions[&id].start;
+        self.outdated.remove(id, slot);
+        self[slot].is_indexed = false;
+        if self[slot].is_idle() {
+            return self.remove(slot);
+        }
+        let is_filter = self[slot].filter;
+        let partition = self.partitions.entry(id).or_default();
+        partition.stored.insert(slot);
+        if is_filter {
+            partition.filters.insert(slot);
+        }
+        self.outdated.reset.push_back(self.id(slot));
+        self.restart(slot, start.generation);
+        let lost = if is_filter { start.filters_lost_to } else { start.topics_lost_to };
+        if lost > Offset(0) {
+            // `Logs::lose` would report it as a new loss, but pages already know it from the partition's `evicted_to`.
+            self.clear(slot, |log| log.lose(lost));
+        }
+    }
+
+    /// As [`Logs::reset_outdated`], for the log with this name if there is one.
+    pub(crate) fn reset_outdated_by_name(&mut self, name: &TopicLogName) {
+        if self.outdated.partitions.contains_key(&name.partition)
+            && let Some(slot) = self.find_name(name)
+        {
+            self.reset_outdated(slot);
+        }
+    }
+
+    /// As [`Logs::reset_outdated`], for all logs that would get a message of this topic. Returns the work it took.
+    #[cold]
+    pub(crate) fn reset_outdated_matching(&mut self, topic: &SmolStr, partition: PartitionId) -> u64 {
+        if !self.outdated.partitions.contains_key(&partition) {
+            return 0;
+        }
+        self.reset_outdated_by_name(&TopicLogName::of_topic(topic.clone(), partition));
+        let mut filters = Vec::new();
+        let work = self.find_filters(topic, partition, &mut filters);
+        filters.into_iter().for_each(|slot| self.reset_outdated(slot));
+        work
+    }
+
+    /// Resets some outdated logs if memory is short, so that their messages do not displace new ones. Returns the work it took.
+    #[cold]
+    pub(crate) fn reset_outdated_for_memory(&mut self) -> u64 {
+        let budget = self.budgets.messages;
+        let mut count = 0;
+        while count < RESETS_FOR_MEMORY_MAX
+            && self.pools.is_short(budget / FREE_SHARE, budget)
+            && let Some(slot) = self.outdated.first()
+        {
+            self.reset_outdated(slot);
+            count += 1;
+        }
+        count * work::SUBSCRIPTION
+    }
+
+    /// The next log whose subscribers and readers have to be told of the new generation.
+    pub(crate) fn poll_reset(&mut self) -> Option<TopicLogId> {
+        self.outdated.reset.pop_front()
+    }
+
+    pub(super) fn outdated_invariants(&self) {
+        for (id, outdated) in &self.outdated.partitions {
+            assert!(!outdated.slots.is_empty(), "{id:?} has no outdated logs");
+            assert!(outdated.slots.is_disjoint(&self.partitions[id].stored));
+            assert!(outdated.slots.iter().all(|slot| self[*slot].partition == *id));
+        }
+    }
+}
