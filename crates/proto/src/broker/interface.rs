@@ -55,10 +55,6 @@ use multibeam_wire::{
     TopicFilter,
 };
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// A publish that takes this long waits for a failover or a disk. A client that merely publishes as fast as it can is not held up.
-const HELD_UP_AFTER: Duration = Duration::from_secs(1);
 
 /// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
 /// them.
@@ -180,21 +176,12 @@ impl<'a> Broker<'a> {
 
     /// Answers the publishes of a client whose deadlines have passed.
     pub(crate) fn expire_requests(&mut self, id: ConnectionId, now: Time) {
-        if self.is_held_up(id, now) {
+        // Its acknowledgements may be among the input that is not read, through no fault of its own.
+        if self.client(id).is_held_up() {
             self.restart_ack_timeout(id, now);
         }
         let expired = self.0.clients[id.slot].requests.expire(now);
         self.0.turn.stats.add(Stat::DeadlinePassed, if id.is_internal() { 0 } else { expired });
-    }
-
-    /// Whether the input of a client has long been waiting for a publish, or waits for a subscription, which has no deadline but may need
-    /// another node. Such requests may also take all slots of a ring. Its acknowledgements are not read meanwhile, through no fault of its own.
-    fn is_held_up(&self, id: ConnectionId, now: Time) -> bool {
-        let client = self.client(id);
-        let config = client.config();
-        let long = HELD_UP_AFTER.min(config.ack_timeout / 2);
-        matches!(client.stalled(), Some(Stall::Requests | Stall::DiskWindow | Stall::RingFull(_)))
-            && client.request_deadline().is_none_or(|at| at + long <= now + config.publish_deadline)
     }
 
     /// Frees the memory that a client only needs while it publishes.

@@ -1,7 +1,7 @@
 //! [`Session`]: what the native protocol keeps for one connection, beside the row of its client.
 
 use crate::broker::base::config::ShardConfig;
-use crate::broker::clients::{ClientView, Phase, Stall};
+use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::socket::SocketState;
 use crate::broker::interface::socket::UNREAD_GRACE;
 use crate::mutations::{self, Mutation};
@@ -67,9 +67,7 @@ impl Session {
 
     /// Brings the next heartbeat forward if the input is held back for an unknown time.
     pub(super) fn hasten_heartbeat(&mut self, client: ClientView<'_>, now: Time) {
-        if matches!(client.stalled(), Some(Stall::Requests | Stall::DiskWindow | Stall::RingFull(_)))
-            && client.phase() == Phase::Open
-        {
+        if client.is_held_up() && client.phase() == Phase::Open {
             self.heartbeat_at = self.heartbeat_at.min(now + STALLED_HEARTBEAT);
         }
     }
