@@ -338,6 +338,7 @@ impl Replication {
         }
         chunk.from = chunk.from.max(self.applied);
         chunk.retained.retain(|retained| retained.offset > self.applied);
+        chunk.starts.retain(|start| start.listed_at > self.applied);
         chunk.values.retain(|(offset, _)| *offset > self.applied);
         chunk.numbers.retain(|(_, _, offset)| *offset > self.applied);
         if let Some(disk) = &mut self.disk {
