@@ -49,6 +49,17 @@ fn histories_have_one_leader_and_recover() {
     }
 }
 
+/// A duplicate has taken the name of a node, and is then given another name.
+#[test]
+fn node_rejoins_after_its_duplicate_was_renamed() {
+    assert_eq!(failure(1006), None);
+}
+
+#[test]
+fn node_rejoins_after_it_was_excluded_for_flapping() {
+    assert_eq!(failure(5426), None);
+}
+
 /// Mutations of the control plane, what each breaks, and the first history that shows it. A change of how histories are drawn moves
 /// them: then the test searches, which takes minutes, and prints the new ones. `ClustersJoined` is not here: it only
 /// concerns the handshake.

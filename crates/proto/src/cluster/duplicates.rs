@@ -21,9 +21,13 @@ pub enum Claim {
     Refused(RefusedPeer),
 }
 
-/// The member or former member with the node id of a peer.
+/// The member or former member with the node id of a peer. A former member does not count if it has joined under another name.
 pub(super) fn incumbent<'a>(metadata: &'a ClusterMetadata, peer: &Identity) -> Option<ListedNode<'a>> {
-    metadata.listed(peer.node, peer.disk).find(|listed| listed.node == peer.node)
+    let listed = metadata.listed(peer.node, peer.disk).find(|listed| listed.node == peer.node)?;
+    let is_renamed =
+        !metadata.members().contains_key(&peer.node) && metadata.member_with(listed.disk).is_some();
+    // A peer with the same disk may be a copy of the renamed node.
+    (!is_renamed || listed.disk == peer.disk).then_some(listed)
 }
 
 /// `agreed_ms` is the agreed time, if it is known.

@@ -2,11 +2,12 @@
 
 use super::log::Log;
 use super::world::{CLUSTER, Event, MS, World, tell};
-use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_proto::cluster::{
-    Agent, Contact, FenceRequest, FenceTarget, FenceVote, HandshakeVerdict, LinkCheck, PeerLink, PeerStatus,
+    Agent, Contact, FenceRequest, FenceTarget, FenceVote, HandshakeVerdict, LinkCheck, LinkReport, PeerLink,
+    PeerStatus,
 };
+use multibeam_proto::{Replica, Time};
 use multibeam_wire::link::{DiskId, Identity, Lease, LinkHeartbeat, LinkHello, LinkPurpose};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ pub(crate) enum Message {
     RequestFences(Vec<FenceRequest>),
     FenceVotes { votes: Vec<(FenceTarget, FenceVote)>, pending: Vec<FenceTarget> },
     SignedOff,
+    CleanLinkReport,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -250,6 +252,10 @@ impl World {
                 if let Some(process) = self.process(at) {
                     process.agent.handle_fence_votes(from.disk, &votes, &pending, now);
                 }
+            }
+            Message::CleanLinkReport => {
+                let from = Replica { node: from.node, incarnation: from.incarnation };
+                process.agent.handle_link_report(from, LinkReport::default(), now);
             }
             Message::SignedOff => process.agent.handle_peer_sign_off(from.node, from.incarnation, now),
         }

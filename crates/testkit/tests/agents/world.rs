@@ -472,8 +472,8 @@ impl World {
                     self.send_to_peer(at, to, Message::State(metadata));
                 }
             }
-            // There are no data connections here.
-            Output::LinkReport { .. } => {}
+            // There are no data connections here, so none is broken. A node that was excluded for flapping has to report that.
+            Output::LinkReport { to, .. } => self.request(at, to, Message::CleanLinkReport),
             Output::Stand => {
                 if let Some(process) = self.process(at) {
                     process.stands = true;
