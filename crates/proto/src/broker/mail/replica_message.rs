@@ -153,9 +153,17 @@ impl<E> ReplicaMessage<E> {
 
 impl SnapshotChunk {
     /// The size of its messages and last values.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn entry_bytes(&self) -> usize {
         let retained = self.retained.iter().map(|retained| &retained.entry);
         retained.chain(self.values.iter().map(|(_, value)| value)).map(|entry| entry.bytes()).sum()
+    }
+
+    /// The memory of the whole chunk. The lists of topics can be much larger than the messages.
+    pub(crate) fn bytes(&self) -> usize {
+        let emptied_bytes: usize = self.emptied.iter().map(|it| size_of_val(it) + it.0.len()).sum();
+        let start_bytes: usize = self.starts.iter().map(|it| size_of_val(it) + it.topic.len()).sum();
+        let kept_bytes = self.kept_values.as_deref().map_or(0, size_of_val);
+        self.entry_bytes() + emptied_bytes + start_bytes + size_of_val(self.numbers.as_slice()) + kept_bytes
     }
 }
 

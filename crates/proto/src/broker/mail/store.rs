@@ -75,7 +75,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The memory of its messages, which is more than their encoded size.
+    /// The memory of its messages or its chunk, which is more than the encoded size.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {

@@ -120,7 +120,7 @@ impl Partitions<'_> {
         if is_on_disk && chunk.to < end {
             self.state.storage.read_chunk(partition, Position { offset: chunk.to, ..after }, end);
         }
-        let bytes = chunk.bytes() + chunk.kept_values.as_ref().map_or(0, Vec::len);
+        let bytes = chunk.entry_bytes() + chunk.kept_values.as_ref().map_or(0, Vec::len);
         self.state.catch_up.next_at = now + (BYTE_INTERVAL * bytes as u32).max(took * TIME_SHARE);
         Some(chunk)
     }
