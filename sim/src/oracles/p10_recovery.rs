@@ -113,11 +113,15 @@ pub fn advance(world: &World, since_ms: u64) -> Option<Phase> {
     }
 }
 
+/// Whether each message of a backlog needs its own read from the disk.
+pub(crate) fn has_tiny_pages(plan: &Plan) -> bool {
+    plan.node.store.is_some() && plan.node.scan_step <= TINY_SCAN_STEP
+}
+
 /// Whether subscriptions are not done yet, and all of them keep receiving messages through tiny sockets or in tiny pages.
 fn is_slowed_by_sockets(world: &World, is_done: impl Fn(usize) -> bool) -> bool {
     let node = &world.plan.node;
-    let has_tiny_pages = node.store.is_some() && node.scan_step <= TINY_SCAN_STEP;
-    if world.plan.host.tx_bytes.min(node.send_bytes) > TINY_BUFFER_BYTES && !has_tiny_pages {
+    if world.plan.host.tx_bytes.min(node.send_bytes) > TINY_BUFFER_BYTES && !has_tiny_pages(&world.plan) {
         return false;
     }
     // The subscriptions of a subscriber share its socket.

@@ -5,7 +5,7 @@
 
 use super::{HttpClient, get, next_chunk, partition, place, position};
 use crate::history::{Places, What};
-use crate::oracles::p13_access;
+use crate::oracles::{p10_recovery, p13_access};
 use crate::plan::{ADMIN_PORT, CLIENT_PORT, StartPlan, Target, matches};
 use crate::workload::publish_of;
 use crate::workload::subscriber::{check_message, wait_while_slow};
@@ -93,7 +93,9 @@ impl Reader {
     /// Reads the next page, and returns whether there are more.
     async fn read_page(&mut self, subscription: usize, topic: &str) -> Option<bool> {
         let after = self.cursor(subscription);
-        let limit = self.client.random.pick(&["1", "3", "20", "200"]);
+        // The client would give up before the node has made 200 reads from a slow disk.
+        let largest = if p10_recovery::has_tiny_pages(&self.client.world.plan) { "50" } else { "200" };
+        let limit = self.client.random.pick(&["1", "3", "20", largest]);
         let mut query = vec![("topic", topic), ("limit", limit)];
         query.extend(after.as_deref().map(|after| ("after", after)));
         let response = self.client.send(ADMIN_PORT, get("/v1/history", &query), String::new()).await?;
