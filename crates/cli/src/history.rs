@@ -4,12 +4,16 @@ use super::format::{self, Gap};
 use super::stop::Stopper;
 use super::{ClientArgs, Failure, client, connected, follow, run_client, values};
 use clap::Args;
-use multibeam_client::{Client, Cursor, Event, HistoryPage, HistoryRange};
+use multibeam_client::{Client, Cursor, Event, HistoryError, HistoryPage, HistoryRange};
 use multibeam_wire::limits::RECENT_MAX;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 /// Messages that one request asks for at most. The client needs one more to tell whether there are older ones.
 const PAGE_MESSAGES_MAX: usize = RECENT_MAX as usize - 1;
+
+/// A partition is unreachable for a moment while its node starts or its leader changes, so the request for a page is repeated.
+const RETRIES_MAX: u32 = 20;
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 const EXAMPLES: &str = "Examples:
   multibeam history alarm.fire
@@ -122,8 +126,15 @@ impl Reader<'_> {
 
     async fn page(&self, range: HistoryRange, limit: usize) -> Result<HistoryPage, Failure> {
         let topic = &self.args.topic;
-        let page = self.client.history(topic, range, limit).await;
-        page.map_err(|error| Failure::Failed(format!("can't read {topic}: {error}")))
+        let mut retries = 0;
+        loop {
+            match self.client.history(topic, range.clone(), limit).await {
+                Ok(page) => return Ok(page),
+                Err(HistoryError::Unreachable) if retries < RETRIES_MAX => retries += 1,
+                Err(error) => return Err(Failure::Failed(format!("can't read {topic}: {error}"))),
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
     }
 
     /// Returns false once the reader has closed the output.
