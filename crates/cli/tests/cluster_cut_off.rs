@@ -124,6 +124,7 @@ fn isolated_node_redirects_clients_and_recovers() {
     assert!(on(2, &isolated) && on(0, &is_ready) && on(1, &is_ready));
     assert!(lone.end(during).is_err(), "node-3 has no lease, so it acknowledges nothing");
     assert_eq!(lone.state(), State::Stale);
+    assert_eq!(lone.stats().connects, 1, "it never left");
 
     network.join(CUT_OFF, "links").unwrap();
     wait_until("all agree again", all_agree);
@@ -131,7 +132,8 @@ fn isolated_node_redirects_clients_and_recovers() {
     assert!(metadata(2).0 > before.0);
     lone.wait_for("it is served again", |status| status.state == State::Connected);
     lone.publish("after");
-    assert_eq!(lone.stats().connects, 1, "it never left");
+    // It keeps trying its server's address on a second connection, and moves there if that one reports the lease first.
+    assert_eq!(lone.stats().connects, 1 + lone.stats().redirects, "it was never without a connection");
     user.publish("after");
     assert_eq!((user.stats().connects, user.stats().redirects), (2, 1), "and this one left once");
     std::fs::remove_dir_all(folder).unwrap();
