@@ -356,8 +356,8 @@ mutations! {
     DamagedBatchSkipped "damaged-batch-skipped",
     /// A damaged last batch of the journal is cut like one that a power loss has torn (D15).
     DamageTakenForTornWrite "damage-taken-for-torn-write",
-    /// A user may have any number of bytes on their way to the disk (P7, P11).
-    DiskWindowUnlimited "disk-window-unlimited",
+    /// A user may have any number of bytes in publishes without a result (P7, P11).
+    UserWindowUnlimited "user-window-unlimited",
     /// MQTT sessions take the budget for last values (P11).
     SessionsTakeValues "sessions-take-values",
     /// The checksum of a block is not checked (D16).

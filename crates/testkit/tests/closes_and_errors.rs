@@ -412,3 +412,26 @@ fn publish_without_answer_times_out_with_unknown_outcome() {
     assert_eq!(received[1], "Ack");
     assert_eq!(node.stat(Stat::DeadlinePassed), 1);
 }
+
+#[test]
+fn publishing_at_the_limit_postpones_the_acknowledgement_timeout_only_for_a_while() {
+    let mut node = small();
+    let mut peer = node.client();
+    peer.raw.ack = Some(Seq(0));
+    peer.send(&mut node, &subscribe(1, "a", Start::New));
+    peer.send(&mut node, &publish(1, "a", b"never acknowledged"));
+    let closed = (1..=40).find_map(|round| {
+        // Without a lease the publishes get no result, so the node stops reading.
+        node.lease.set(Time(0));
+        for number in 0..100 {
+            peer.send(&mut node, &publish(100 * round + number, "b", b""));
+        }
+        node.advance(Duration::from_millis(1900));
+        node.lease.set(node.now + Duration::from_secs(1));
+        node.advance(Duration::from_millis(100));
+        Some((2 * round, peer.bye(&mut node)?))
+    });
+    let (seconds, code) = closed.expect("the client was never closed");
+    assert_eq!(code, CloseCode::AckTimeout as u16);
+    assert!(seconds > 40, "it was closed after {seconds} s");
+}

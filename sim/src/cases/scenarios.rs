@@ -87,7 +87,7 @@ fn stations_and_latencies_agree_with_the_clients() {
 }
 
 fn address_that_floods_a_node_does_not_harm_its_neighbour() {
-    check(Story::Neighbour, false, &[Mutation::DiskWindowUnlimited]);
+    check(Story::Neighbour, false, &[Mutation::UserWindowUnlimited]);
 }
 
 fn subject_that_floods_from_many_addresses_does_not_harm_its_neighbour() {

@@ -27,7 +27,6 @@ mod admission;
 mod busiest;
 mod client;
 pub(crate) mod cursors;
-mod disk_windows;
 mod dismissals;
 pub(crate) mod large_bodies;
 pub(crate) mod ledger;
@@ -38,6 +37,7 @@ mod redirect;
 pub(crate) mod requests;
 mod ring_queue;
 mod subscription_tokens;
+mod user_windows;
 mod view;
 pub(crate) mod window;
 
@@ -59,8 +59,9 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::log::topic_log::SubscriberRef;
 use crate::broker::mail::Outbox;
-use crate::broker::mail::command::{PublishRequest, PublishResult};
+use crate::broker::mail::command::{PublishRequest, PublishResult, WindowCharge};
 use crate::broker::partition::Reply;
+use crate::class::Storage;
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -69,7 +70,6 @@ use admission::Admission;
 use busiest::Busiest;
 use client::Gate;
 use cursors::Sub;
-use disk_windows::DiskWindows;
 use dismissals::Dismissals;
 use large_bodies::LargeBodies;
 use ledger::Ledger;
@@ -82,6 +82,7 @@ use ring_queue::RingQueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use subscription_tokens::SubscriptionTokens;
+use user_windows::UserWindows;
 use window::Runs;
 
 /// The state that [`Clients`] works on. Indexing by slot panics if the slot has no client.
@@ -108,7 +109,8 @@ pub(crate) struct ClientsState {
     pending: Pending,
     rates: Rates,
     session_rates: Rates,
-    disk_windows: DiskWindows,
+    disk_windows: UserWindows,
+    memory_windows: UserWindows,
     checks: AccessChecks,
     subscription_tokens: SubscriptionTokens,
     logins: Logins,
@@ -347,10 +349,18 @@ impl ClientsState {
             Wake::now_if(self.checks.has_backlog() || self.redirects.has_backlog()),
             Wake::at(self.next_admission(turn)),
             Wake::at(self.disk_windows.next_deadline()),
+            Wake::at(self.memory_windows.next_deadline()),
             // A turn closes only some of the clients whose time has come.
             if dismissal.is_due(turn.now) { Wake::Now } else { dismissal },
             Wake::at(self.next_token_expiry(turn)),
         ])
+    }
+
+    const fn user_windows(&mut self, storage: Storage) -> &mut UserWindows {
+        match storage {
+            Storage::Disk => &mut self.disk_windows,
+            Storage::Memory => &mut self.memory_windows,
+        }
     }
 
     /// Whether clients wait for a slot in the ring to `to`, or were resumed and have not taken theirs yet.
@@ -399,7 +409,11 @@ impl ClientsState {
         self.check_queue("their dismissal", is_dismissed, self.dismissals.queued());
         self.check_queue("the next turn", is_stalled(Stall::Turn), self.awaiting_turn.iter().copied());
         self.check_queue("admission", is_stalled(Stall::Admission), self.admission.queued());
-        self.check_queue("the disk", is_stalled(Stall::DiskWindow), self.disk_windows.queued());
+        for (storage, windows) in
+            [(Storage::Disk, &self.disk_windows), (Storage::Memory, &self.memory_windows)]
+        {
+            self.check_queue("their user's window", is_stalled(Stall::UserWindow(storage)), windows.queued());
+        }
         let has_unsent_login = |id| is_stalled(Stall::Login)(id) && !self.logins.is_sent(id.slot);
         self.check_queue("their login", has_unsent_login, self.logins.unsent());
         for (to, queue) in (0..).map(ShardId).zip(&self.awaiting_ring) {
@@ -467,7 +481,7 @@ impl Clients<'_> {
         (client.was_connected || is_refused).then_some(client)
     }
 
-    /// Resumes the clients that have waited for this turn: for their share of it, for admission, or in vain for the disk.
+    /// Resumes the clients that have waited for this turn or for admission, and those whose wait for a window has timed out.
     pub(crate) fn begin_turn(&mut self, now: Time) {
         self.state.reading = None;
         self.state.awaiting_ring.iter_mut().for_each(RingQueue::begin_turn);
@@ -475,8 +489,10 @@ impl Clients<'_> {
         for id in std::mem::take(&mut self.state.awaiting_turn) {
             self.state.resume(id, Stall::Turn);
         }
-        for id in self.state.disk_windows.take_overdue(now) {
-            self.state.resume(id, Stall::DiskWindow);
+        for storage in [Storage::Disk, Storage::Memory] {
+            for id in self.state.user_windows(storage).take_overdue(now) {
+                self.state.resume(id, Stall::UserWindow(storage));
+            }
         }
     }
 
@@ -506,9 +522,9 @@ impl Clients<'_> {
                 self.turn.stats.add(Stat::TurnFull, 1);
                 self.state.awaiting_turn.push(id);
             }
-            Stall::DiskWindow => {
+            Stall::UserWindow(storage) => {
                 let user = self.state[id.slot].user_id();
-                self.state.disk_windows.wait(user, id, self.turn.now);
+                self.state.user_windows(storage).wait(user, id, self.turn.now);
             }
             Stall::Requests | Stall::Admission | Stall::Login | Stall::Protocol => {}
         }
@@ -540,31 +556,44 @@ impl Clients<'_> {
         quotas.take_request(to)
     }
 
-    /// Whether a client may send a publish to a partition on disk now. Fails if it has waited for that in vain.
-    pub(crate) fn is_disk_window_open(&self, id: ConnectionId) -> Result<bool, ErrorCode> {
-        let client = &self.state[id.slot];
-        let windows = &self.state.disk_windows;
-        let bytes_max = ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max);
-        let is_open = client.is_trusted() || windows.is_open(client.user_id(), bytes_max);
-        if !is_open && windows.is_stuck(client.user_id()) { Err(ErrorCode::DiskStalled) } else { Ok(is_open) }
+    /// Whether its user's window for this storage allows a client one more publish. Fails if the user has waited for that in vain.
+    pub(crate) fn is_user_window_open(
+        &mut self,
+        id: ConnectionId,
+        storage: Storage,
+    ) -> Result<bool, ErrorCode> {
+        if self.state[id.slot].is_trusted() {
+            return Ok(true);
+        }
+        let user = self.state[id.slot].user_id();
+        let windows = self.state.user_windows(storage);
+        let is_open =
+            windows.is_open(user, ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max));
+        if is_open || !windows.is_stuck(user) {
+            return Ok(is_open);
+        }
+        Err(match storage {
+            Storage::Disk => ErrorCode::DiskStalled,
+            Storage::Memory => ErrorCode::Offline,
+        })
     }
 
-    /// Charges a request with so many messages for partitions on disk to the user of its client, until it returns.
-    pub(crate) fn charge_disk_window(&mut self, request: &mut PublishRequest, messages: usize) {
+    /// Charges the messages of a request to a window of its client's user, until the request returns.
+    pub(crate) fn charge_user_window(&mut self, request: &mut PublishRequest, storage: Storage) {
         let user = self.state[request.connection.slot].user_id();
-        let bytes = messages * request.entry_bytes();
-        self.state.disk_windows.charge(user, bytes);
-        request.disk_charge = Some((user, bytes as u32));
+        let bytes = request.keys.len().max(1) * request.entry_bytes();
+        self.state.user_windows(storage).charge(user, bytes);
+        request.window_charge = Some(WindowCharge { user, storage, bytes: bytes as u32 });
     }
 
-    fn release_disk_window(&mut self, request: &mut PublishRequest) {
-        let Some((user, bytes)) = request.disk_charge.take() else { return };
+    fn release_user_window(&mut self, request: &mut PublishRequest) {
+        let Some(WindowCharge { user, storage, bytes }) = request.window_charge.take() else { return };
         let bytes_max = ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max);
-        let mut windows = std::mem::take(&mut self.state.disk_windows);
+        let mut windows = std::mem::take(self.state.user_windows(storage));
         windows.release(user, bytes as usize, bytes_max, self.turn.now, |id| {
-            self.state.resume(id, Stall::DiskWindow)
+            self.state.resume(id, Stall::UserWindow(storage))
         });
-        self.state.disk_windows = windows;
+        *self.state.user_windows(storage) = windows;
     }
 
     /// Resumes a client that had too many unanswered requests, if it has fewer now.
@@ -582,7 +611,7 @@ impl Clients<'_> {
             Reply::One(id, request, result) => return self.end_publish(id, request, result),
             Reply::Request(request) => request,
         };
-        self.release_disk_window(&mut request);
+        self.release_user_window(&mut request);
         let id = request.connection;
         let number = request.request;
         if request.keys.is_empty() {

@@ -176,8 +176,7 @@ impl<'a> Broker<'a> {
 
     /// Answers the publishes of a client whose deadlines have passed.
     pub(crate) fn expire_requests(&mut self, id: ConnectionId, now: Time) {
-        // Its acknowledgements may be among the input that is not read, through no fault of its own.
-        if self.client(id).is_held_up() {
+        if self.client(id).is_held_up() && self.0.clients[id.slot].may_have_unread_ack() {
             self.restart_ack_timeout(id, now);
         }
         let expired = self.0.clients[id.slot].requests.expire(now);

@@ -14,6 +14,7 @@ use crate::broker::base::identity::{
 };
 use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
+use crate::class::Storage;
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -28,6 +29,9 @@ const QUEUED_MAX: Duration = Duration::from_secs(3);
 /// Time for the handshake of a client that will be refused. Few sockets are kept for those.
 const FULL_HANDSHAKE_MAX: Duration = Duration::from_secs(1);
 
+/// So many requests may be queued before an acknowledgement. Without a limit, a client could avoid its time-out by publishing.
+const REQUESTS_BEFORE_ACK_MAX: u32 = 1024;
+
 /// Why the input of a client is not read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stall {
@@ -35,8 +39,8 @@ pub enum Stall {
     RingFull(ShardId),
     /// The limit of unanswered requests is reached. The client is resumed by the next answer.
     Requests,
-    /// Its user has too many bytes on their way to a disk. The client is resumed by one of their results.
-    DiskWindow,
+    /// Its user's window for classes with this storage is full. The client is resumed by the result of one of the user's publishes.
+    UserWindow(Storage),
     /// Its input has used its share of this turn. The client is resumed in the next turn.
     Turn,
     /// Its handshake waits for the surge control. The client is resumed by a token of the bucket.
@@ -248,6 +252,12 @@ impl Client {
     #[inline]
     pub(crate) fn ack_deadline(&self, config: &ShardConfig) -> Option<Time> {
         self.window.waits_since().map(|since| since + config.ack_timeout)
+    }
+
+    /// Called while the input of the client is not read. Returns whether an awaited acknowledgement may be part of that input.
+    pub(crate) fn may_have_unread_ack(&mut self) -> bool {
+        self.window.waits_since().is_some()
+            && self.requests.count_without_ack(self.window.acked()) <= REQUESTS_BEFORE_ACK_MAX
     }
 
     /// When its token expires, unless it is dismissed already.

@@ -3,7 +3,7 @@
 //! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them until it is idle.
 
 use crate::broker::base::config::ShardConfig;
-use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::numbers::{DeliveryNumber, RequestNumber};
 use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -99,6 +99,8 @@ struct Busy {
     keys: usize,
     answers: VecDeque<Answer>,
     receipts: VecDeque<Receipt>,
+    /// The last acknowledged delivery and the last request when [`Requests::count_without_ack`] began to count.
+    counted_from: Option<(DeliveryNumber, RequestNumber)>,
 }
 
 impl Busy {
@@ -151,6 +153,15 @@ impl Requests {
     /// All requests up to this one are done.
     pub(crate) fn done(&self) -> RequestNumber {
         self.done
+    }
+
+    /// The number of requests that were read since the first call with this acknowledgement.
+    pub(super) fn count_without_ack(&mut self, acked: DeliveryNumber) -> u32 {
+        let last = self.last();
+        let Some(busy) = &mut self.busy else { return 0 };
+        busy.counted_from.take_if(|(earlier, _)| *earlier != acked);
+        let (_, first) = busy.counted_from.get_or_insert((acked, last));
+        last.0.wrapping_sub(first.0)
     }
 
     /// Number of requests after `done`.

@@ -59,7 +59,7 @@ impl<'a> ClientView<'a> {
 
     /// Whether its input waits for the results of requests, which may depend on a disk or on another node.
     pub(crate) fn is_held_up(self) -> bool {
-        matches!(self.stalled(), Some(Stall::Requests | Stall::DiskWindow | Stall::RingFull(_)))
+        matches!(self.stalled(), Some(Stall::Requests | Stall::UserWindow(_) | Stall::RingFull(_)))
     }
 
     pub(crate) const fn close_code(self) -> Option<CloseCode> {

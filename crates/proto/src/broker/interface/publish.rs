@@ -11,7 +11,7 @@ use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand}
 use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
-use crate::class::{NOTICE_PATTERN, PartitionId};
+use crate::class::{NOTICE_PATTERN, PartitionId, Storage};
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, ProducerId, Publish, TopicName, fill_template, limits};
@@ -179,7 +179,11 @@ impl Broker<'_> {
         // The first attempt may have had the right, or have been within the rate and the window.
         let may_be_stored = matches!(
             code,
-            ErrorCode::Forbidden | ErrorCode::TokenRevoked | ErrorCode::PublishRate | ErrorCode::DiskStalled
+            ErrorCode::Forbidden
+                | ErrorCode::TokenRevoked
+                | ErrorCode::PublishRate
+                | ErrorCode::DiskStalled
+                | ErrorCode::Offline
         ) && publish.retry_of.is_some();
         Ok(self.refuse(id, credit, PublishRefusal::of_attempt(code, may_be_stored), now))
     }
@@ -226,17 +230,19 @@ impl Broker<'_> {
     ) -> Result<Taken, ErrorCode> {
         if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
-            if self.0.turn.is_on_disk(target.partition.class) && !self.0.clients().is_disk_window_open(id)? {
-                return Ok(Err(self.stall(id, Stall::DiskWindow)));
+            if self.0.turn.is_on_disk(target.partition.class)
+                && !self.0.clients().is_user_window_open(id, Storage::Disk)?
+            {
+                return Ok(Err(self.stall(id, Stall::UserWindow(Storage::Disk))));
             }
             Ok(self.publish_one(id, publish, target, terms, now))
         } else {
             let parts = self.check_keys(id, publish)?;
-            let has_disk = parts.iter().any(|(_, keys)| self.count_on_disk(keys) > 0);
-            if has_disk && !self.0.clients().is_disk_window_open(id)? {
-                return Ok(Err(self.stall(id, Stall::DiskWindow)));
+            let window = self.window_for(&parts);
+            if !self.0.clients().is_user_window_open(id, window)? {
+                return Ok(Err(self.stall(id, Stall::UserWindow(window))));
             }
-            Ok(self.publish_keys(id, publish, parts, terms, now))
+            Ok(self.publish_keys(id, publish, parts, window, terms, now))
         }
     }
 
@@ -343,16 +349,22 @@ impl Broker<'_> {
         } else {
             let mut request = self.request_for_shard(id, number, author, publish, target.topic);
             request.predecessors.extend(predecessor.map(Some));
-            self.send_request(home, request, is_on_disk.into(), now);
+            self.send_request(home, request, is_on_disk.then_some(Storage::Disk), now);
         }
         Ok(number)
     }
 
-    /// Passes a request to its home shard. `on_disk` is the number of its messages for partitions on disk.
+    /// Passes a request to its home shard, and charges it to a window of its user if one is given.
     #[inline]
-    fn send_request(&mut self, home: ShardId, mut request: Box<PublishRequest>, on_disk: usize, now: Time) {
-        if on_disk > 0 {
-            self.0.clients().charge_disk_window(&mut request, on_disk);
+    fn send_request(
+        &mut self,
+        home: ShardId,
+        mut request: Box<PublishRequest>,
+        window: Option<Storage>,
+        now: Time,
+    ) {
+        if let Some(window) = window {
+            self.0.clients().charge_user_window(&mut request, window);
         }
         if home == self.0.turn.setup.id {
             self.0.partitions().store_request(home, request, now);
@@ -367,6 +379,7 @@ impl Broker<'_> {
         id: ConnectionId,
         publish: &Publish<'_>,
         parts: Vec<KeysOfShard>,
+        window: Storage,
         Terms { author, credit, mut order, .. }: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
@@ -384,7 +397,6 @@ impl Broker<'_> {
         let number = self.0.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
         for (home, keys) in parts {
             let mut request = self.request_for_shard(id, number, author, publish, publish.topic.into());
-            let on_disk = self.count_on_disk(&keys);
             for (index, key, partition) in keys {
                 let predecessor = order.as_mut().map(|order| {
                     order.push(partition, number, request.producer, publish.number + index as u64)
@@ -392,13 +404,16 @@ impl Broker<'_> {
                 request.predecessors.extend(predecessor);
                 request.keys.push((index, key));
             }
-            self.send_request(home, request, on_disk, now);
+            self.send_request(home, request, Some(window), now);
         }
         Ok(number)
     }
 
-    fn count_on_disk(&self, keys: &[(usize, String, PartitionId)]) -> usize {
-        keys.iter().filter(|(.., partition)| self.0.turn.is_on_disk(partition.class)).count()
+    /// The window that a publish with keys is charged to. If any of its topics is on disk, its result depends on the disk.
+    fn window_for(&self, parts: &[KeysOfShard]) -> Storage {
+        let mut keys = parts.iter().flat_map(|(_, keys)| keys);
+        let has_disk = keys.any(|(.., partition)| self.0.turn.is_on_disk(partition.class));
+        if has_disk { Storage::Disk } else { Storage::Memory }
     }
 
     /// Makes a request without keys, in the memory of an old one.

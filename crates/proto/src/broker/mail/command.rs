@@ -35,7 +35,7 @@ use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
 use crate::broker::base::stats::NodeCounters;
 use crate::broker::log::{Page, PageRequest, TopicLogName, TopicLogState};
-use crate::class::PartitionId;
+use crate::class::{PartitionId, Storage};
 use crate::ids::{ConnectionId, Replica, TopicLogId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Outcome, Position, ProducerId};
@@ -445,8 +445,8 @@ pub struct PublishRequest {
     pub body: Body,
     /// When the publisher's shard read the request.
     pub accepted_at: Time,
-    /// The user to whom the publisher's shard has charged the messages for partitions on disk, and their bytes.
-    pub disk_charge: Option<(UserId, u32)>,
+    /// The publisher's shard releases this charge when the request returns.
+    pub window_charge: Option<WindowCharge>,
     /// The results, filled in by the home shard: one per key, or a single one for a publish without keys.
     pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
 }
@@ -473,6 +473,14 @@ pub struct Predecessor {
     pub number: u64,
     /// Its publisher does not retry it after a refusal for lack of capacity, so later messages need not wait then.
     pub is_dropped_if_full: bool,
+}
+
+/// The bytes that a request uses of its user's window for one kind of storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct WindowCharge {
+    pub(crate) user: UserId,
+    pub(crate) storage: Storage,
+    pub(crate) bytes: u32,
 }
 
 /// Position of a stored message.

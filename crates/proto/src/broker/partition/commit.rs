@@ -103,11 +103,11 @@ impl Partitions<'_> {
     }
 
     /// Whether the next waiting publish may wait although memory is short, because its user has little in the partition. On disk, the
-    /// windows of users bound that memory, see `DiskWindows`. In memory it waits only for space in the tail of this leader.
+    /// windows of users bound that memory, see `UserWindows`. In memory it waits only for space in the tail of this leader.
     fn is_next_spared(&mut self, partition: PartitionId, leads: bool) -> bool {
         (leads || self.turn.is_on_disk(partition.class))
             && !self.state.known(partition).has_next_user_more_than(SPARED_BYTES)
-            && !mutations::on(Mutation::DiskWindowUnlimited)
+            && !mutations::on(Mutation::UserWindowUnlimited)
     }
 
     /// The waiting publishes make no progress in this turn. Without a leader, they give up their reply slots.

@@ -1,7 +1,10 @@
-//! [`DiskWindows`]: the bytes of each user's publishes that are on their way to a disk.
+//! [`UserWindows`]: the bytes of each user's publishes that have no result yet.
 //!
 //! The window of a connection does not bound them, because a user can open many connections, and a publish is copied for each of its
 //! keys. A user whose window is full is not read until one of its publishes has a result. The charge outlasts the connection.
+//!
+//! A shard has one set of windows for publishes to classes on disk, and another for publishes with keys to classes in memory. A stalled
+//! disk therefore does not block classes in memory. Other publishes are not charged.
 
 use crate::broker::base::budget::Shares;
 use crate::broker::base::identity::UserId;
@@ -18,7 +21,7 @@ const WINDOW_PART: usize = 8;
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
-pub(super) struct DiskWindows {
+pub(super) struct UserWindows {
     bytes: Shares<UserId>,
     waiting: BTreeMap<UserId, Waiting>,
     /// The users that have waited in vain, until their next result.
@@ -33,20 +36,20 @@ struct Waiting {
     until: Time,
 }
 
-impl DiskWindows {
+impl UserWindows {
     /// Whether a user may publish once more. `bytes_max` is the memory for all users. Beyond it, each may have one publish in flight.
     pub(super) fn is_open(&self, user: UserId, bytes_max: usize) -> bool {
         let own = self.bytes.of(user);
         own == 0
             || (own < bytes_max / WINDOW_PART && self.bytes.total() < bytes_max)
-            || mutations::on(Mutation::DiskWindowUnlimited)
+            || mutations::on(Mutation::UserWindowUnlimited)
     }
 
     pub(super) fn charge(&mut self, user: UserId, bytes: usize) {
         self.bytes.adjust(user, 0, bytes);
     }
 
-    /// Whether the publishes of a user have to be refused, because the disk does not answer those that fill its window.
+    /// Whether the publishes of a user have to be refused, because those that fill its window get no result.
     pub(super) fn is_stuck(&self, user: UserId) -> bool {
         self.stuck.contains(&user)
     }
@@ -114,9 +117,9 @@ mod tests {
 
     #[test]
     fn full_window_of_one_user_leaves_that_of_another_open() {
-        detects(Mutation::DiskWindowUnlimited, || {
+        detects(Mutation::UserWindowUnlimited, || {
             let [large, small] = [1, 2].map(UserId::new);
-            let mut windows = DiskWindows::default();
+            let mut windows = UserWindows::default();
             windows.charge(large, BYTES_MAX);
             assert!(!windows.is_open(large, BYTES_MAX) && windows.is_open(small, BYTES_MAX));
         });
@@ -125,7 +128,7 @@ mod tests {
     #[test]
     fn user_whose_window_gets_no_result_is_stuck_until_the_next_one() {
         let user = UserId::new(1);
-        let mut windows = DiskWindows::default();
+        let mut windows = UserWindows::default();
         windows.charge(user, BYTES_MAX);
         windows.wait(user, ConnectionId::default(), Time(0));
         let deadline = windows.next_deadline().unwrap();
@@ -138,7 +141,7 @@ mod tests {
     #[test]
     fn each_result_resumes_one_client_and_the_last_result_all() {
         let user = UserId::new(1);
-        let mut windows = DiskWindows::default();
+        let mut windows = UserWindows::default();
         windows.charge(user, 1_200);
         (0..3).for_each(|_| windows.wait(user, ConnectionId::default(), Time(0)));
         let resumed = [100, 600, 500].map(|bytes| {
