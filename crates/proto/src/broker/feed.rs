@@ -46,7 +46,7 @@ use multibeam_wire::link::NodeId;
 use nodes::NodeReaders;
 use pages::PageRequests;
 use readers::Follow;
-use scans::Scans;
+use scans::{Scans, Task};
 use shared_entries::SharedEntries;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -247,6 +247,14 @@ impl Feeds<'_> {
     pub(crate) fn end_link(&mut self, node: NodeId) {
         self.state.end_node_reader(node);
         self.end_page_requests_of(node);
+    }
+
+    /// Wakes the subscriptions and the other nodes that may have waited for this turn's commits of a partition.
+    pub(crate) fn handle_commits(&mut self, partition: PartitionId) {
+        if self.partitions.end_wait_for_tail(partition, self.turn.now) {
+            self.state.scans.begin(partition, Task::WakeWaiting);
+        }
+        self.wake_peers(partition);
     }
 
     /// Notes that a partition has changed, so that it may have messages for other nodes.

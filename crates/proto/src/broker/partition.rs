@@ -10,6 +10,7 @@
 //! | `storage` | exchanges writes and reads with the store thread |
 //! | `write_queue` | chooses the partitions for the next write |
 //! | `repair` | gets the messages of damaged blocks from other replicas |
+//! | `restored_tail` | delays subscriptions after a crash until the last stored messages are committed |
 //! | `replication` | the state machine of one replica |
 //!
 //! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
@@ -21,6 +22,7 @@ mod forward;
 mod repair;
 pub mod replication;
 mod requests;
+mod restored_tail;
 mod snapshot;
 mod state;
 mod storage;
@@ -36,6 +38,7 @@ pub(crate) use storage::StoreNews;
 use crate::broker::base::routes::Proposal;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
+use crate::broker::log::topic_log::{Source, TopicLog};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
 
@@ -48,6 +51,7 @@ use multibeam_wire::link::NodeId;
 use multibeam_wire::{Offset, Position, ProducerId};
 use replication::{Replication, SlowReplicas};
 use requests::PendingRequests;
+use restored_tail::RestoredTail;
 use snapshot::CatchUp;
 use state::Partition;
 use std::collections::{BTreeSet, VecDeque};
@@ -151,9 +155,10 @@ impl PartitionsState {
         {
             let restored = self.storage.restored.remove(&id);
             let status = std::sync::Arc::clone(&self.storage.status);
-            let replication = &mut self.known(id).replication;
-            replication.put_on_disk(restored, turn.clock(now));
-            replication.set_store_status(&status);
+            let known = self.known(id);
+            known.replication.put_on_disk(restored, turn.clock(now));
+            known.replication.set_store_status(&status);
+            known.restored_tail = RestoredTail::of(&known.replication);
         }
         self.known(id).update(turn.routes().partition(id), now)
     }
@@ -226,6 +231,18 @@ impl PartitionsState {
         let partition = self.table.get(id).filter(|it| turn.has_lease && it.replication.is_ready())?;
         // The turn may have ended before it could commit all of that.
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
+    }
+
+    /// Whether subscriptions to a topic log have to wait, because its replica may not have applied all acknowledged messages yet (D20).
+    pub(crate) fn awaits_restored_tail(&self, log: &TopicLog) -> bool {
+        log.source == Source::Replica
+            && self.table.get(log.partition).is_some_and(|known| known.restored_tail.is_some())
+    }
+
+    /// Ends the wait for the restored tail of a partition if it is over. Returns true if subscriptions can start now.
+    pub(crate) fn end_wait_for_tail(&mut self, id: PartitionId, now: Time) -> bool {
+        let known = self.known(id);
+        known.restored_tail.take_if(|tail| tail.is_wait_over(&known.replication, now)).is_some()
     }
 
     /// Whether the partition may have a message for a node. `None` if it is not open here.
@@ -306,7 +323,8 @@ impl PartitionsState {
         let waits = |(id, partition): (PartitionId, &Partition)| {
             let has_no_record =
                 partition.generation().0 == 0 && logs.of_partition(id, false, 0).next().is_some();
-            has_no_record || partition.has_publishes()
+            let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();
+            has_no_record || awaits_tail || partition.has_publishes()
         };
         self.table.iter().any(waits) || self.requests.awaits_late_results() || self.storage.is_busy()
     }

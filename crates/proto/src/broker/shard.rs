@@ -265,7 +265,7 @@ impl Shard {
                 self.clients().handle_reply(reply);
             }
             is_done &= !self.partitions().end_commits(partition, now);
-            self.feeds().wake_peers(partition);
+            self.feeds().handle_commits(partition);
         }
         is_done
     }

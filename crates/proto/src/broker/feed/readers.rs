@@ -84,7 +84,7 @@ impl Feeds<'_> {
         if is_node {
             self.logs.keep_for_nodes(slot);
         }
-        if !self.logs[slot].has_state() {
+        if !self.logs[slot].has_state() || self.partitions.awaits_restored_tail(&self.logs[slot]) {
             return self.state.unanswered.push(follow);
         }
         let log = &self.logs[slot];

@@ -26,6 +26,8 @@ pub(super) enum Task {
     Unfollow(u16),
     /// The partition has begun a new generation, so its outdated logs are reset.
     Reset,
+    /// The replica no longer waits for its restored tail, so its subscriptions can start.
+    WakeWaiting,
 }
 
 /// The scans that are not complete, in the order in which they are served.
@@ -44,8 +46,8 @@ struct Scan {
 pub(crate) enum Visited {
     /// The new log of this name is open, so the subscribers can move there.
     Switched(TopicLogName),
-    /// No node with this log can be reached, so its subscriptions start without it.
-    OutOfReach(LogSlot),
+    /// The subscriptions to this log can start, because the log is ready or no node that has the log can be reached.
+    WaitEnded(LogSlot),
     /// An outdated log was reset, which has to be announced.
     Reset,
 }
@@ -61,7 +63,7 @@ impl Scans {
         match self.0.iter_mut().find(|scan| (scan.partition, scan.task) == (partition, task)) {
             Some(scan) => scan.next = scan.next.min(slot),
             // Subscribers get no messages until these are done.
-            None if matches!(task, Task::FollowAgain | Task::Reachable) => {
+            None if matches!(task, Task::FollowAgain | Task::Reachable | Task::WakeWaiting) => {
                 self.0.push_front(Scan { partition, task, next: slot });
             }
             None if task == Task::Reset => self.0.push_back(Scan { partition, task, next: slot }),
@@ -111,7 +113,7 @@ impl Feeds<'_> {
                     }
                 }
                 Task::FollowAgain if self.state.is_out_of_reach(slot, self.logs, self.turn) => {
-                    return Some(Visited::OutOfReach(slot));
+                    return Some(Visited::WaitEnded(slot));
                 }
                 Task::FollowAgain => self.follow_unless_requested(slot),
                 Task::Reachable => {
@@ -119,6 +121,7 @@ impl Feeds<'_> {
                     self.follow(slot, None);
                 }
                 Task::Unfollow(number) => self.remove_reader(slot, Reader::Node(number)),
+                Task::WakeWaiting => return Some(Visited::WaitEnded(slot)),
                 Task::Reset => {
                     self.logs.reset_outdated(slot);
                     return Some(Visited::Reset);
@@ -132,7 +135,7 @@ impl Feeds<'_> {
         let is_proxied = match task {
             Task::Switch => !self.partitions.is_proxy(partition),
             Task::FollowAgain => true,
-            Task::Unfollow(_) => false,
+            Task::Unfollow(_) | Task::WakeWaiting => false,
             Task::Reset => return self.logs.next_outdated(partition, from),
             Task::Reachable => {
                 let first = (partition, TopicLogId { slot: from, generation: 0 });

@@ -6,6 +6,7 @@
 use super::dedup::Verdict;
 use super::replication::{Committed, Entry, Writability};
 use super::requests::REPLY_SLOT_MAX;
+use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, InTail, Progress, Publish};
 use super::{Origin, Partitions, Reply};
 use crate::broker::base::stats::Stat;
@@ -422,6 +423,7 @@ impl Partitions<'_> {
         let are_commits_due = known.replication.take_due_commits();
         let waits = known.next_waiting().map(|publish| publish.received_at + LEADER_WAIT_MAX);
         let waits = Time::earliest(waits, known.paused_until.filter(|until| *until > now));
+        let waits = Time::earliest(waits, known.restored_tail.and_then(RestoredTail::deadline));
         // What is overdue can't be done now: a silent replica has to stay while too few others are in sync.
         let later = |at| if at > now { at } else { now + OVERDUE_RETRY };
         let timer = Time::earliest(waits, known.replication.next_proposal()).map(later);

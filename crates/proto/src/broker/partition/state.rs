@@ -10,6 +10,7 @@
 
 use super::dedup::History;
 use super::replication::{Entry, PartitionInfo, Replication};
+use super::restored_tail::RestoredTail;
 use super::times::{TimeIndex, next_time_ms};
 use crate::broker::base::LogSlot;
 use crate::broker::base::numbers::RequestNumber;
@@ -104,6 +105,8 @@ pub(super) struct Partition {
     /// Whether no in-sync replica is a member of the cluster.
     pub(super) is_offline: bool,
     pub(super) applied_snapshot: AppliedSnapshot,
+    /// While this is set, no subscription starts in the logs of the replica.
+    pub(super) restored_tail: Option<RestoredTail>,
     pub(super) times: TimeIndex,
     /// Publishes without a result, in order of arrival.
     publishes: VecDeque<Publish>,
@@ -135,6 +138,7 @@ impl Partition {
             leader: None,
             is_offline: false,
             applied_snapshot: AppliedSnapshot::default(),
+            restored_tail: None,
             times: TimeIndex::default(),
             publishes: VecDeque::new(),
             next_number: 0,
@@ -165,6 +169,12 @@ impl Partition {
         self.replication.update(info, now);
         if self.replication.leader_epoch() != leader_epoch || self.leader != leader {
             self.leader_changed();
+        }
+        if has_record
+            && !is_proxy
+            && let Some(tail) = &mut self.restored_tail
+        {
+            tail.begin_wait(now);
         }
         self.is_proxy != was_proxy
     }

@@ -6,6 +6,7 @@ mod generations;
 mod peers;
 mod proxy;
 mod readers;
+mod restarts;
 mod snapshots;
 
 use super::*;

@@ -331,6 +331,7 @@ impl Subscriptions<'_> {
         let log = &self.logs[sub.log];
         log.has_state()
             && !self.logs.is_outdated(sub.log)
+            && !self.partitions.awaits_restored_tail(log)
             && (log.source == Source::Replica || !is_undecided(log, sub))
     }
 
@@ -608,7 +609,7 @@ impl Subscriptions<'_> {
         while let Some(visited) = self.feeds().poll_scan(work_min) {
             match visited {
                 Visited::Switched(name) => self.move_subscribers(&name),
-                Visited::OutOfReach(slot) => self.start_waiting(slot, Ok(())),
+                Visited::WaitEnded(slot) => self.start_waiting(slot, Ok(())),
                 Visited::Reset => self.announce_resets(),
             }
         }

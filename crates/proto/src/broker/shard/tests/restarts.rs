@@ -1,0 +1,84 @@
+//! Replicas that start with messages whose commit the store has not recorded (D20).
+
+use super::*;
+use crate::broker::clients::Credentials;
+use crate::broker::mail::replica_message::SnapshotChunk;
+use crate::broker::mail::store::{RestoredReplica, StoreReply};
+use crate::class::Storage;
+use crate::ids::ConnectionId;
+use multibeam_wire::{Start, Subscribe, SubscriptionId, SystemStart};
+
+/// A leader with three messages in its restored tail, and a reader that has asked for their topic. Its first write is not synced yet.
+fn restarted_node() -> Nodes {
+    let mut nodes = Nodes::new(1);
+    let restored = RestoredReplica {
+        generation: Generation(1),
+        tail_epoch: 1,
+        committed: SnapshotChunk::default(),
+        tail: (1..=3).map(|number| Arc::new(entry(&topic(), number))).collect(),
+        closed_by: None,
+    };
+    let class = crate::Class { storage: Storage::Disk, ..classes().class(nodes.partition.class).clone() };
+    let classes = Arc::new(ClassSet::new(vec![class]).unwrap());
+    let config = ShardConfig { classes: Arc::clone(&classes), ..config() };
+    *nodes.shard(1) = shard(config, routes(1, 0, [])).with_restored([(partition().0, restored)].into());
+    let records = [(nodes.partition, partition_info(2, 1, &[1], &[1]))];
+    let routes = Routes::new(replica(1), 2, Some(classes), records.into());
+    nodes.command(1, RUNTIME, ShardCommand::Routes(routes.into()));
+    let store_thread = nodes.shard(1).turn.setup.store_thread();
+    nodes.shard(1).set_quota(store_thread, 1000);
+    nodes.follow(1, 0, &topic());
+    nodes
+}
+
+fn reported_head(nodes: &Nodes) -> Option<Offset> {
+    nodes.state(1, 0).map(|state| state.head)
+}
+
+fn sync_write(nodes: &mut Nodes) {
+    let store_thread = nodes.shard(1).turn.setup.store_thread();
+    nodes.command(1, store_thread, ShardCommand::FromStore(Box::new(StoreReply::Written)));
+    nodes.turn();
+}
+
+#[test]
+fn subscription_to_new_messages_starts_after_the_restored_tail() {
+    let mut nodes = restarted_node();
+    let id = ConnectionId { slot: 0, generation: 1 };
+    let now = nodes.now;
+    let shard = nodes.shard(1);
+    shard.opened(id, now);
+    let credentials = Credentials {
+        token: "",
+        producer: ProducerId(1),
+        is_returning: false,
+        wants_receipts: false,
+        wants_nodes: false,
+    };
+    assert!(shard.broker().connect(id, &credentials, SystemStart::None, now).is_ok());
+    shard.broker().subscribe(
+        id,
+        &Subscribe { subscription: SubscriptionId(1), topic: &topic(), start: Start::New },
+        &[],
+    );
+    sync_write(&mut nodes);
+    let (_, subscription) = nodes.shard(1).clients[id.slot].cursors.iter().next().unwrap();
+    assert_eq!(subscription.cursor, Position::new(1, 3));
+}
+
+#[test]
+fn reader_gets_the_head_after_the_restored_tail() {
+    let mut nodes = restarted_node();
+    sync_write(&mut nodes);
+    assert_eq!(reported_head(&nodes), Some(Offset(3)));
+}
+
+#[test]
+fn reader_does_not_wait_for_ever_if_the_tail_cannot_be_committed() {
+    let mut nodes = restarted_node();
+    assert_eq!(reported_head(&nodes), None);
+    nodes.now = nodes.now + Duration::from_secs(2);
+    assert!(nodes.shards[&1].wake().is_due(nodes.now));
+    nodes.run();
+    assert_eq!(reported_head(&nodes), Some(Offset(0)));
+}
