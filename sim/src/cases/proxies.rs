@@ -110,12 +110,16 @@ fn node_that_stops_leaves_nothing_behind() {
 }
 
 fn leaders_die_during_publishes_to_many_keys() {
-    let plans = [(20, 1), (17, 3), (7, 3)].map(|(seed, replicas)| {
-        let kill = |at: usize| (3_500 + 900 * at as u64, NodeFault::Kill { node: at, for_ms: 400 });
-        let mut plan = plan(seed, replicas, &[0, 1, 2, 3, 4].map(kill));
-        plan.workload.publishers.iter_mut().for_each(|publisher| publisher.many_percent = 100);
-        plan
-    });
+    let kills =
+        [0, 1, 2, 3, 4].map(|node| (3_500 + 900 * node as u64, NodeFault::Kill { node, for_ms: 400 }));
+    // The leaders are away for so long that the retries are refused.
+    let cuts = [0, 1, 2, 3, 4].map(|node| (4_000, NodeFault::CutOff { node, for_ms: 4_000 }));
+    let plans =
+        [(7, 3, cuts), (20, 1, kills), (17, 3, kills), (7, 3, kills)].map(|(seed, replicas, faults)| {
+            let mut plan = plan(seed, replicas, &faults);
+            plan.workload.publishers.iter_mut().for_each(|publisher| publisher.many_percent = 100);
+            plan
+        });
     check(&plans, Mutation::RetryRefusedAsDefinite);
 }
 
