@@ -103,6 +103,15 @@ impl Reachability {
         if let Some(end) = input.peers.standstill.end_of_long(config.silent_after / 2, now) {
             self.outages.values_mut().for_each(|outage| outage.began = outage.began.max(end));
         }
+        // After a long network partition, each link needs its own time to be dialled again. The last ones must not count as broken.
+        let was_cut_off =
+            self.lacks_majority_since.is_some_and(|since| now.since(since) >= config.exclude_after / 2);
+        if was_cut_off && reaches_majority {
+            for outage in self.outages.values_mut() {
+                outage.began = now;
+                outage.down_since = outage.down_since.map(|_| now);
+            }
+        }
         self.lacks_majority_since = (!reaches_majority).then(|| self.lacks_majority_since.unwrap_or(now));
 
         let patience = if is_excluded { Duration::ZERO } else { config.exclude_after };

@@ -141,6 +141,18 @@ fn link_is_reported_once_it_has_been_down_for_exclude_after_without_a_pause_of_t
     }
 }
 
+/// Seed 975002968: the link came back 800 ms after the others, and its healthy node was excluded.
+#[test]
+fn link_gets_the_full_time_again_after_the_node_was_cut_off() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    agent.handle_data_link_closed(process(4), ms(0));
+    (0..4000).step_by(100).for_each(|now| agent.tick(ms(now)));
+    run(&mut agent, &[], 4000..6000);
+    assert_eq!(*agent.link_report(), LinkReport::default());
+    run(&mut agent, &[], 6000..7500);
+    assert_eq!(*agent.link_report(), broken(&[4]));
+}
+
 #[test]
 fn link_that_keeps_failing_is_reported_as_unstable() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);
