@@ -435,3 +435,23 @@ fn publishing_at_the_limit_postpones_the_acknowledgement_timeout_only_for_a_whil
     assert_eq!(code, CloseCode::AckTimeout as u16);
     assert!(seconds > 40, "it was closed after {seconds} s");
 }
+
+#[test]
+fn large_messages_postpone_the_acknowledgement_timeout_only_for_a_while() {
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
+    let mut peer = node.client();
+    peer.raw.ack = Some(Seq(0));
+    peer.send(&mut node, &subscribe(1, "a", Start::New));
+    peer.send(&mut node, &publish(1, "a", b"never acknowledged"));
+    let closed = (1..=40).find_map(|round| {
+        peer.send(&mut node, &Payload::Body(&[0; limits::PIECE_BYTES]));
+        for number in 0..100 {
+            peer.send(&mut node, &publish(100 * round + number, "b", b""));
+        }
+        node.advance(Duration::from_secs(2));
+        Some((2 * round, peer.bye(&mut node)?))
+    });
+    let (seconds, code) = closed.expect("the client was never closed");
+    assert_eq!(code, CloseCode::AckTimeout as u16);
+    assert!(seconds > 40, "it was closed after {seconds} s");
+}

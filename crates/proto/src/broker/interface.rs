@@ -185,7 +185,8 @@ impl<'a> Broker<'a> {
 
     /// Frees the memory that a client only needs while it publishes.
     pub(crate) fn handle_idle(&mut self, id: ConnectionId) {
-        self.0.clients[id.slot].requests.release_memory(true);
+        let client = &mut self.0.clients[id.slot];
+        client.requests.release_memory(true, client.window.acked());
     }
 
     /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or [`Answer::Refused`].
@@ -301,7 +302,7 @@ impl<'a> Broker<'a> {
     #[inline]
     pub(crate) fn end_output(&mut self, id: ConnectionId, now: Time) {
         let client = &mut self.0.clients[id.slot];
-        client.requests.release_memory(false);
+        client.requests.release_memory(false, client.window.acked());
         if client.is_in_group {
             self.0.note_sent_to_member(id.slot, now);
         }

@@ -254,7 +254,7 @@ impl Client {
         self.window.waits_since().map(|since| since + config.ack_timeout)
     }
 
-    /// Called while the input of the client is not read. Returns whether an awaited acknowledgement may be part of that input.
+    /// Called while a request of the client holds up its input. Returns whether an awaited acknowledgement may be part of that input.
     pub(crate) fn may_have_unread_ack(&mut self) -> bool {
         self.window.waits_since().is_some()
             && self.requests.count_without_ack(self.window.acked()) <= REQUESTS_BEFORE_ACK_MAX

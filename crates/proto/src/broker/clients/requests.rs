@@ -158,7 +158,7 @@ impl Requests {
     /// The number of requests that were read since the first call with this acknowledgement.
     pub(super) fn count_without_ack(&mut self, acked: DeliveryNumber) -> u32 {
         let last = self.last();
-        let Some(busy) = &mut self.busy else { return 0 };
+        let busy = self.busy();
         busy.counted_from.take_if(|(earlier, _)| *earlier != acked);
         let (_, first) = busy.counted_from.get_or_insert((acked, last));
         last.0.wrapping_sub(first.0)
@@ -428,8 +428,12 @@ impl Requests {
     }
 
     /// Frees the tables if they are empty. A client that publishes keeps them unless `found_idle` is set.
-    pub(crate) fn release_memory(&mut self, found_idle: bool) {
-        if (found_idle || !self.publishes) && self.busy.as_ref().is_some_and(|busy| busy.is_idle()) {
+    ///
+    /// The tables also stay while they count the requests since the acknowledgement `acked`.
+    pub(crate) fn release_memory(&mut self, found_idle: bool, acked: DeliveryNumber) {
+        let is_unused =
+            |busy: &Busy| busy.is_idle() && busy.counted_from.is_none_or(|(earlier, _)| earlier != acked);
+        if (found_idle || !self.publishes) && self.busy.as_deref().is_some_and(is_unused) {
             self.busy = None;
         }
     }

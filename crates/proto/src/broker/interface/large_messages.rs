@@ -22,7 +22,9 @@ impl Broker<'_> {
         self.charge_buffers(id, before, after);
         // The acknowledgements of the client may come only after the whole message. It gets more time for each full piece.
         let upload = self.0.clients.large_bodies.upload(id.slot);
-        if upload.is_some_and(|upload| !upload.is_discarded() && upload.length % PIECE_BYTES < piece.len()) {
+        if upload.is_some_and(|upload| !upload.is_discarded() && upload.length % PIECE_BYTES < piece.len())
+            && self.0.clients[id.slot].may_have_unread_ack()
+        {
             self.restart_ack_timeout(id, now);
         }
     }
