@@ -273,7 +273,16 @@ impl Plan {
     /// Whether the messages of a topic may appear again at the same offsets of a later generation, because its
     /// partition has continued with a copy (D19).
     pub(crate) fn may_relabel(&self, topic: usize) -> bool {
-        self.class(topic).is_on_disk && self.gives_up_disks()
+        if self.class(topic).is_on_disk {
+            self.gives_up_disks()
+        } else {
+            self.loses_quorum() || self.rehearses_lost_disk()
+        }
+    }
+
+    /// Whether an operator has to recover the cluster from a lost quorum.
+    pub(crate) fn loses_quorum(&self) -> bool {
+        self.has_fault(|fault| matches!(fault, NodeFault::Disaster(Disaster::LoseQuorum { .. })))
     }
 
     /// Whether all in-sync replicas of a partition on disk may be lost or given up, so that it continues with a copy.

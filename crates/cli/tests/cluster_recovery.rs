@@ -1,7 +1,9 @@
 //! Disasters on real processes: a lost quorum, backups of the metadata, and data directories that go back in time.
 
 use crate::cluster_messages::history;
-use crate::command_line::{Ended, PROGRAM, multibeam, output, output_of, publish, scratch, wait_until};
+use crate::command_line::{
+    Ended, PROGRAM, client, multibeam, output, output_of, publish, scratch, wait_until,
+};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, http, start, status};
@@ -78,6 +80,11 @@ fn generation(node: &NodeProcess) -> u64 {
     stored["position"].as_str().unwrap().split_once(':').unwrap().0.parse().unwrap()
 }
 
+/// The offset and the body of each retained message. A recovery changes only their generation.
+fn retained(node: &NodeProcess) -> Vec<String> {
+    history(node).lines().filter_map(|line| Some(line.split_once(':')?.1.to_owned())).collect()
+}
+
 fn store(data_dir: &Path) -> PathBuf {
     data_dir.join(multibeam_node::storage::CONSENSUS_FILE)
 }
@@ -87,7 +94,8 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     let addresses = free_addresses(4);
     let voters = &addresses[..3];
     let mut nodes = populated(&addresses, voters);
-    let messages = history(&nodes[0]);
+    let messages = retained(&nodes[0]);
+    assert_eq!(messages.len(), 8);
     let kept = lasting(&nodes[0]);
     let before = status(&nodes[0]);
     assert_refused(&cluster(&nodes[0], &["recover", "--yes"]), "the quorum is not lost");
@@ -118,7 +126,7 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     assert_eq!(before["members"].as_array().unwrap().iter().filter(|member| is_same(member)).count(), 2);
     all_ready(&nodes);
     assert_eq!(
-        (history(&nodes[0]), history(&nodes[1]), lasting(&nodes[1])),
+        (retained(&nodes[0]), retained(&nodes[1]), lasting(&nodes[1])),
         (messages.clone(), messages, kept)
     );
     publish(&nodes[1], &["many.0", "after"]);
@@ -138,6 +146,31 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     nodes.extend(voters[1..].iter().map(|own| start(*own, voters, "")));
     agree(&nodes.iter().collect::<Vec<_>>(), 4);
     wait_for_voters(&nodes[0], 3);
+}
+
+#[test]
+fn subscriber_that_was_ahead_of_the_survivor_gets_a_gap_and_all_later_messages() {
+    let voters = free_addresses(3);
+    let mut nodes = populated(&voters, &voters);
+    nodes[0].signal(rustix::process::Signal::STOP);
+    agree(&[&nodes[1], &nodes[2]], 2);
+    // A message is acknowledged only after the stopped node has left the in-sync set, so the next one is not sent to it.
+    publish(&nodes[1], &["many.0", "lost"]);
+    let stored = publish(&nodes[1], &["many.0", "lost", "--json"]).json().remove(0);
+    nodes.truncate(1);
+    nodes[0].signal(rustix::process::Signal::CONT);
+    wait_until("it is recovered", || cluster(&nodes[0], &["recover", "--yes"]).code == Some(0));
+    all_ready(&nodes);
+    for body in ["1", "2", "3"] {
+        publish(&nodes[0], &["many.0", body]);
+    }
+
+    let count = history(&nodes[0]).matches("many.0 ").count().to_string();
+    let args = ["many.0", "--after", stored["position"].as_str().unwrap(), "--count", &count, "--json"];
+    let events = output(client("sub", nodes[0].clients(), &args)).good().json();
+    assert!(events.iter().any(|event| event["reason"] == "generation"), "{events:?}");
+    let texts = events.iter().filter_map(|event| event["text"].as_str());
+    assert_eq!(texts.filter(|text| *text != "lost").collect::<Vec<_>>(), ["before", "1", "2", "3"]);
 }
 
 #[test]

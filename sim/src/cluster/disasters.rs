@@ -141,7 +141,7 @@ pub(crate) async fn recover(world: Rc<World>, node: usize, cluster: Cluster<SimP
     let own = Replica { node: own.node, incarnation: own.incarnation };
     for (id, record) in before.records().iter().filter(|(_, record)| record.in_sync.contains(&own)) {
         let Some(now) = after.records().get(id) else { continue };
-        if after.is_on_disk(*id) && now.generation == record.generation {
+        if now.generation == record.generation {
             world.fail("recovery", format!("{id:?} may use offsets of the lost nodes again"));
         }
         // An empty log on disk is not kept as a copy.

@@ -4,7 +4,6 @@
 //! judges by the processes and disks of the simulation, and not by what the controller believes of them.
 
 use super::oracles::Oracles;
-use crate::plan::{Disaster, NodeFault};
 use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::{ClusterMetadata, Departure};
 
@@ -32,6 +31,10 @@ impl Oracles {
                 continue;
             }
             let is_on_disk = before.is_on_disk(*id);
+            let has_same_log = record.first_generation == old.first_generation;
+            if !is_on_disk && has_same_log && self.world.disasters.is_recovery_requested.get() {
+                continue;
+            }
             let is_lost = |replica: &Replica| {
                 if is_on_disk {
                     self.is_lost_on_disk(replica, metadata)
@@ -78,9 +81,7 @@ impl Oracles {
             Some(Departure::Stopped | Departure::Drained) => {
                 self.world.nodes[node].incarnation().is_some_and(|process| process.exit_expected.get())
             }
-            Some(Departure::Lost) => {
-                plan.has_fault(|fault| matches!(fault, NodeFault::Disaster(Disaster::LoseQuorum { .. })))
-            }
+            Some(Departure::Lost) => plan.loses_quorum(),
             Some(Departure::Failed | Departure::Excluded) => {
                 let Some(since_ms) = self.without_lease_since_ms(node) else { return false };
                 let patience_ms = plan.cluster.abandon_after_ms;

@@ -14,7 +14,7 @@ Examples:
   multibeam cluster abandon --json --admin 127.0.0.1:7490";
 
 /// What happens to partitions on disk that begin a new generation from a copy.
-pub(super) const COPIES: &str = "Partitions on disk continue with the most complete copy that a running node has. Their subscribers get a gap, and
+const COPIES: &str = "Partitions on disk continue with the most complete copy that a running node has. Their subscribers get a gap, and
 then the retained messages again. Purges that the copy has missed are undone.
 ";
 

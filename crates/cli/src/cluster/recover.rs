@@ -21,8 +21,7 @@ pub(super) struct RecoverArgs {
     /// Only print what would happen.
     #[arg(long)]
     dry_run: bool,
-    /// Discard the messages of the classes in memory, so that their subscribers get a gap. Messages on disk are kept.
-    /// Use this if the lost nodes continued to serve after this one was cut off.
+    /// Discard the messages of the classes in memory, so that their subscribers do not receive them again. Messages on disk are kept.
     #[arg(long)]
     discard_messages: bool,
     /// Recover even if this node's clock is ahead of the clocks of the lost voters. Check that the clock is correct first.
@@ -83,26 +82,20 @@ fn explanation(plan: &RecoveryReport) -> String {
         plan;
     let survivors = plan.survivors.join(", ");
     let lost = plan.lost.join(", ");
-    let stale = if *partitions_kept > 0 {
-        "If the lost nodes kept serving clients after this node was cut off, use --discard-messages.\n\
-         Without that option, subscribers of classes in memory could miss messages and receive no gap.\n"
-    } else {
-        ""
-    };
     let on_disk = plan.partitions_from_copies;
     let emptied = partitions_renewed.saturating_sub(on_disk);
-    let copies = if on_disk > 0 { super::abandon::COPIES } else { "" };
     format!(
         "Node {node} can't reach a majority of the voters of cluster {cluster}.\n\
          A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
          surviving nodes     {survivors}\n  \
          lost nodes          {lost}\n  \
-         in memory           {partitions_kept} partitions keep their messages, {emptied} lose them and report a gap\n  \
-         on disk             {on_disk} partitions continue with their best copy and report a gap\n  \
+         in memory           {partitions_kept} partitions keep their messages, {emptied} lose them\n  \
+         on disk             {on_disk} partitions continue with their best copy\n  \
          also kept           {classes} topic classes, {revocations} revocations\n\n\
          Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
          there will be two clusters. Changes that did not reach this node are lost, including token revocations.\n\
-         {copies}{stale}\n"
+         All subscribers receive a gap, and then the messages that were kept, a second time.\n\
+         Purges that the surviving nodes have missed are undone.\n\n"
     )
 }
 

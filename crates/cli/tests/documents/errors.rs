@@ -62,7 +62,7 @@ pub(super) fn gap_reasons() -> String {
                 "Read faster, or raise the retention of the class.",
             ),
             GapReason::Generation => (
-                "The partition lost its messages, for example because all its replicas restarted.",
+                "The partition may have lost messages, for example because all its replicas restarted.",
                 "Run a cluster, and restart one node at a time.",
             ),
             GapReason::Uncertain => (

@@ -329,11 +329,7 @@ impl Shard {
                 self.subscriptions().begin_generation(partition, Position { generation, offset: chunk.to });
                 self.subscriptions().add_chunk(partition, &chunk);
             }
-            Some(Committed::Relabelled(start)) => {
-                let chunk = self.partitions().relabelled_chunk(partition, start.offset);
-                self.subscriptions().begin_generation(partition, start);
-                self.subscriptions().add_chunk(partition, &chunk);
-            }
+            Some(Committed::Relabelled(start)) => self.subscriptions().relabel(partition, start),
             Some(Committed::Snapshot(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
         }
         true

@@ -335,6 +335,7 @@ impl ClusterMetadata {
             dead: record.in_sync.iter().filter(|replica| self.is_dead(id, replica)).count(),
             is_elsewhere,
             keeps_log: record.keeps_log,
+            first_generation: record.first_generation,
             predecessor: member.and_then(|member| member.predecessor),
         }
     }

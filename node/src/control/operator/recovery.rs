@@ -43,9 +43,9 @@ pub struct RecoveryReport {
     pub survivors: Vec<String>,
     /// Link addresses of the members and voters that are given up.
     pub lost: Vec<String>,
-    /// Partitions in memory that keep their messages and their generation.
+    /// Partitions in memory that keep their messages.
     pub partitions_kept: usize,
-    /// Partitions that begin a new generation.
+    /// All other partitions. Their in-sync replicas are given up.
     pub partitions_renewed: usize,
     /// How many of those are on disk. They keep the most complete copy that a survivor has.
     pub partitions_from_copies: usize,

@@ -38,6 +38,8 @@ pub struct PartitionInfo {
     pub is_elsewhere: bool,
     /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19).
     pub keeps_log: bool,
+    /// The last generation that began empty. A log from before it is never kept.
+    pub first_generation: Generation,
     /// The process of this node that was a member before this one, if it had the same store (D18).
     pub predecessor: Option<multibeam_wire::link::Incarnation>,
 }

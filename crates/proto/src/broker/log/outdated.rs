@@ -5,6 +5,8 @@
 //!
 //! Pages and snapshots do not see an outdated log, and treat its topic like one without a log. To its subscribers it is like a copy
 //! that has not yet learnt of the generation.
+//!
+//! If the new generation keeps the messages in memory, [`Logs::relabel`] updates all logs at once instead.
 
 use super::pages::TopicIndex;
 use super::{Logs, TopicLogName};
@@ -87,6 +89,34 @@ impl Logs {
             let Position { generation, offset } = start;
             let start = Start { generation, topics_lost_to: offset, filters_lost_to: offset };
             self.outdated.partitions.insert(id, OutdatedPartition { slots, start, names: names.into_keys() });
+        }
+    }
+
+    /// Moves the messages of a replica in memory to the generation of `end`, which is the position of its last message (D19).
+    ///
+    /// Unlike a reset, this is not spread over turns, because pages and snapshots have to see all topics. It happens only after a
+    /// recovery from a lost quorum, before the partition accepts publishes again.
+    pub(crate) fn relabel(&mut self, id: PartitionId, end: Position) {
+        while let Some(slot) = self.next_outdated(id, 0) {
+            self.reset_outdated(slot);
+        }
+        self.trackers.retain(|slot, _| self.table.at(*slot).is_some_and(|log| log.partition != id));
+        let partition = self.partitions.entry(id).or_default();
+        partition.evicted_to.generation = end.generation;
+        for slot in partition.stored.clone() {
+            if self[slot].filter {
+                // Its subscribers read the messages by pages.
+                self.restart(slot, end.generation);
+                self.lose(slot, end.offset);
+            } else {
+                self.change(slot, 0, |log, _| {
+                    log.relabel(end.generation);
+                    0
+                });
+            }
+            if !self[slot].is_idle() {
+                self.outdated.reset.push_back(self.id(slot));
+            }
         }
     }
 

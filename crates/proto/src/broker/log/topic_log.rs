@@ -236,6 +236,28 @@ impl TopicLog {
         self.begin_after(Offset(0));
     }
 
+    /// Begins a new generation that has the same messages at the same offsets. They get new indexes, so that all subscribers and
+    /// readers continue with the first of them.
+    pub(super) fn relabel(&mut self, generation: Generation) {
+        self.generation = generation;
+        let mut relabelled: Option<Box<Frames>> = None;
+        for index in self.first_index..self.next_index() {
+            let (entry, stored) = self.message(index).expect("the index is in the log");
+            let delivery = Delivery { position: self.position(entry.offset), ..stored };
+            let frames = relabelled.get_or_insert_default();
+            match self.large_body(index) {
+                None => frames.push(&delivery, entry.ingress, entry.ttl_ms()),
+                Some(body) => {
+                    let head = Delivery { body: &[], ..delivery };
+                    frames.push_large(&head, Arc::clone(body), entry.ingress, entry.ttl_ms());
+                }
+            }
+        }
+        self.first_index = self.next_index();
+        self.frames = relabelled;
+        self.shrink();
+    }
+
     /// The log has no message between its last one and this position. Only the log of a lane sets it, when messages have gone to the
     /// other lanes.
     #[inline]

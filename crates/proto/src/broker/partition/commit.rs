@@ -292,9 +292,11 @@ impl Partitions<'_> {
                 known.reset();
                 self.logs.values.clear(partition);
             }
-            // A relabelled partition keeps its last values.
-            Committed::Relabelled(_) => known.applied_snapshot = AppliedSnapshot::default(),
-            Committed::Snapshot(_) => {}
+            // A relabelled partition keeps its last values. In memory it also keeps its logs, and what it knows of their gaps.
+            Committed::Relabelled(_) if known.replication.is_on_disk() => {
+                known.applied_snapshot = AppliedSnapshot::default()
+            }
+            Committed::Relabelled(_) | Committed::Snapshot(_) => {}
         }
         Some(committed)
     }

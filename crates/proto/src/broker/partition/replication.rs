@@ -51,7 +51,7 @@ pub enum Committed {
     Reset(Generation),
     /// The replica continues with the state that its node's store has: a generation, and all of its snapshot but the messages.
     Restored(Generation, SnapshotChunk),
-    /// A new generation begins that keeps the messages up to this position, which are on disk (D19).
+    /// A new generation begins that keeps the messages up to this position (D19).
     Relabelled(Position),
     Snapshot(SnapshotChunk),
     Entry(Offset, Arc<Entry>),
@@ -177,7 +177,8 @@ impl Replication {
             self.source = None;
             // An acknowledgement that is sent after `now` would let the former leader commit for too long, see `HandOver`.
             self.answers.clear();
-            if info.keeps_log && !mutations::on(Mutation::BestCopyDiscarded) {
+            let keeps_log = info.keeps_log && self.generation >= info.first_generation;
+            if keeps_log && !mutations::on(Mutation::BestCopyDiscarded) {
                 self.relabel(info.generation);
             }
             self.begin(info.generation);
@@ -193,6 +194,20 @@ impl Replication {
             leader.update(info, &self.connected, end, now);
         }
         self.check_proof();
+    }
+
+    /// D19: lets the log continue in a later generation. Its tail stays uncommitted.
+    fn relabel(&mut self, generation: Generation) {
+        if self.end() > Offset(0) && generation > self.generation {
+            self.generation = generation;
+            self.record(|| Change::Relabel(generation));
+            self.changes.push_back(Committed::Relabelled(Position { generation, offset: self.applied }));
+        }
+    }
+
+    /// Whether [`Replication::poll_commit`] has still to return [`Committed::Relabelled`].
+    pub(crate) fn has_unpolled_relabel(&self) -> bool {
+        matches!(self.changes.back(), Some(Committed::Relabelled(_)))
     }
 
     /// Discards everything if `generation` is a new one.

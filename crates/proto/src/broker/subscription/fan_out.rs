@@ -146,6 +146,20 @@ impl Subscriptions<'_> {
         self.feeds.begin_switch(partition);
     }
 
+    /// Begins a new generation of a partition that keeps its messages up to `end` (D19). Subscribers get a gap, and then the
+    /// retained messages again.
+    pub(crate) fn relabel(&mut self, partition: PartitionId, end: Position) {
+        if self.turn.config.classes.is_on_disk(partition.class) {
+            let chunk = self.partitions().relabelled_chunk(partition, end.offset);
+            self.begin_generation(partition, end);
+            self.add_chunk(partition, &chunk);
+        } else {
+            self.logs.relabel(partition, end);
+            self.logs.keep_within_budget(self.turn.now);
+            self.feeds.begin_switch(partition);
+        }
+    }
+
     /// Tells the subscribers and readers of the logs that were reset.
     pub(super) fn announce_resets(&mut self) {
         while let Some(id) = self.logs.poll_reset() {

@@ -82,7 +82,15 @@ impl Partitions {
         self.assignment.update(metadata, input.config.replace_after, now);
         let assignment = &self.assignment;
         let mut offline = BTreeMap::new();
+        let mut awaits_survivor = false;
         for (id, record) in metadata.records().iter().filter(|(_, record)| record.leader.is_none()) {
+            let has_member = record.in_sync.iter().any(|replica| metadata.is_current(replica));
+            if has_member && metadata.predates_recovery(record.generation) {
+                let op = renew_at_survivor(input, metadata, assignment, *id, record, now);
+                awaits_survivor |= op.is_none();
+                ops.extend(op.filter(|_| ops.len() < OPS_MAX));
+                continue;
+            }
             let op = elect(metadata, assignment, *id, record).or_else(|| {
                 let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(*id, replica));
                 let key = (*id, record.generation);
@@ -131,7 +139,7 @@ impl Partitions {
             let Some(leader) = in_sync.first().map(|replica| replica.node) else { break };
             ops.push(Op::Create { partition, leader, in_sync });
         }
-        if ops.is_empty() && !self.copies.is_wanted() {
+        if ops.is_empty() && !self.copies.is_wanted() && !awaits_survivor {
             self.settled = Some(input.metadata.epoch());
         }
         refused
@@ -150,6 +158,33 @@ fn elect(
     let members: Vec<NodeId> = members.map(|replica| replica.node).collect();
     let leader = assignment.leader(metadata, partition, &members)?;
     Some(Op::Elect { partition, if_epoch: record.partition_epoch, leader })
+}
+
+/// Begins the first generation after a recovery with the log of an in-sync replica. That replica has to be reachable,
+/// because the metadata may still name a process that ended while there was no quorum.
+fn renew_at_survivor(
+    input: &ControllerInput<'_>,
+    metadata: &ClusterMetadata,
+    assignment: &Assignment,
+    partition: PartitionId,
+    record: &PartitionRecord,
+    now: Time,
+) -> Option<Op> {
+    let own = Replica { node: input.own.node, incarnation: input.own.incarnation };
+    let is_running = |replica: &&Replica| {
+        metadata.is_current(replica)
+            && (**replica == own || input.peers.hears(replica.node, replica.incarnation, now))
+    };
+    let running: Vec<NodeId> = record.in_sync.iter().filter(is_running).map(|replica| replica.node).collect();
+    let leader = assignment.leader(metadata, partition, &running)?;
+    Some(Op::Renew {
+        partition,
+        if_epoch: record.partition_epoch,
+        leader,
+        in_sync: record.in_sync.iter().filter(|replica| replica.node == leader).copied().collect(),
+        keeps_log: true,
+        reason: RenewReason::Recovered,
+    })
 }
 
 /// Begins a new generation, with the log of the member that has the `best` copy or else without messages.

@@ -106,13 +106,15 @@ pub enum Op {
     AdvanceEpoch { to: u64 },
 }
 
-/// Why the history of a partition is given up (R3).
+/// Why a partition begins a new generation (R3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum RenewReason {
     /// All replicas are dead.
     Dead,
     /// No process with a replica has been a member for `abandon_after`, or an operator does not want to wait for them.
     Away,
+    /// The cluster was recovered from a lost quorum, and the lost nodes may have continued this generation (D19).
+    Recovered,
 }
 
 /// Operations that are applied in order and make at most one epoch. Those that are refused are left out.
@@ -631,6 +633,7 @@ impl ClusterMetadata {
                     return Err(Refusal::NotAway(back.node));
                 }
             }
+            RenewReason::Recovered => self.check_leader(leader, &record.in_sync)?,
             RenewReason::Dead | RenewReason::Away => {}
         }
         let in_sync = self.current_set(in_sync)?;

@@ -8,6 +8,7 @@ use crate::class::{Class, ClassError, ClassSet, PartitionId};
 use crate::ids::Replica;
 use crate::stable_hash;
 use multibeam_token::Revocations;
+use multibeam_wire::Generation;
 use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId, StoreId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -127,10 +128,9 @@ pub enum BadBackup {
 }
 
 impl ClusterMetadata {
-    /// Gives up all nodes but the survivors. No partition has a leader afterwards: the controller elects one of the
-    /// survivors that are in sync, or begins a new generation.
+    /// Gives up all nodes but the survivors. No partition has a leader afterwards.
     ///
-    /// A partition on disk always begins a new generation, with its best copy (D19). A survivor cannot know whether the lost
+    /// Each partition then begins a new generation, with the log of a survivor (D19). A survivor cannot know whether the lost
     /// nodes went on without it, and would otherwise give their offsets to other messages.
     pub fn recover(&mut self, recovery: &Recovery) {
         let from_epoch = self.epoch;
@@ -164,6 +164,11 @@ impl ClusterMetadata {
         }
         self.epoch = advanced(self.epoch, recovery.time_ms);
         self.recovered = Some(Recovered { cluster: recovery.cluster, from_epoch });
+    }
+
+    /// Whether a generation began before the last recovery, so that it must not get further messages.
+    pub(in crate::cluster) fn predates_recovery(&self, generation: Generation) -> bool {
+        self.recovered.is_some_and(|recovered| generation.0 <= recovered.from_epoch)
     }
 
     /// Whether a node of an earlier cluster may join the recovered cluster `own` as it is. `None` if this metadata is from

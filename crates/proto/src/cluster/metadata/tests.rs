@@ -587,7 +587,7 @@ proptest! {
                 } else {
                     if let Op::Renew { partition, reason, .. } = op {
                         let is_in_the_way = |holder: &&Replica| match reason {
-                            RenewReason::Dead => true,
+                            RenewReason::Dead | RenewReason::Recovered => true,
                             RenewReason::Away => was.is_current(holder),
                         };
                         let holder = model.holders[partition].iter().find(is_in_the_way);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::class::{ClassId, PartitionId};
-use crate::cluster::metadata::RenewReason;
+use crate::cluster::metadata::{Recovery, RenewReason};
 use crate::ids::Replica;
 
 const P: PartitionId = PartitionId { class: ClassId(0), index: 0 };
@@ -61,6 +61,26 @@ fn operator_gives_up_partitions_that_are_offline() {
     assert_eq!(agent.abandon_offline(ms(1_050)), 1);
     let (_, ops) = proposal(&mut agent, 1_100, 1_200).expect("a new generation");
     assert!(matches!(&ops[..], [Op::Renew { reason: RenewReason::Away, .. }]), "{ops:?}");
+}
+
+/// Node 2 may have restarted while there was no quorum, and would then have no messages.
+#[test]
+fn recovery_continues_with_the_log_of_a_survivor_that_is_heard() {
+    let create = Op::Create { partition: P, leader: NodeId(2), in_sync: vec![replica(2), replica(3)] };
+    let mut recovered = metadata(&[&[join(1, 1, 101), join(2, 1, 102), join(3, 1, 103), create]]);
+    Arc::make_mut(&mut recovered).recover(&Recovery {
+        cluster: identity(1).cluster,
+        survivors: [101, 102, 103].map(DiskId).into(),
+        discards_messages: false,
+        time_ms: 0,
+    });
+    let mut agent = agent();
+    agent.handle_metadata(recovered, ms(0));
+    agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
+    assert_eq!(proposal(&mut agent, 100, 200), None);
+    link(&mut agent, 3, ms(250));
+    let (_, ops) = proposal(&mut agent, 300, 500).expect("a new generation");
+    assert!(matches!(&ops[..], [Op::Renew { leader: NodeId(3), keeps_log: true, .. }]), "{ops:?}");
 }
 
 /// Another controller may have seen the replica among the members.

@@ -79,20 +79,6 @@ impl Replication {
         }
     }
 
-    /// D19: lets the log continue in a later generation. Its tail stays uncommitted.
-    pub(super) fn relabel(&mut self, generation: Generation) {
-        if self.is_on_disk() && self.end() > Offset(0) && generation > self.generation {
-            self.generation = generation;
-            self.record(|| Change::Relabel(generation));
-            self.changes.push_back(Committed::Relabelled(Position { generation, offset: self.applied }));
-        }
-    }
-
-    /// Whether [`Replication::poll_commit`] has still to return [`Committed::Relabelled`].
-    pub(crate) fn has_unpolled_relabel(&self) -> bool {
-        matches!(self.changes.back(), Some(Committed::Relabelled(_)))
-    }
-
     /// No other replica may join the in-sync set before the new generation is synced, because the record then no longer allows a relabel.
     pub(super) fn is_relabel_unsynced(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.readable.generation < disk.relabelled_to)

@@ -78,6 +78,44 @@ fn outdated_logs_report_what_a_snapshot_has_left_out() {
 }
 
 #[test]
+fn readers_get_the_messages_of_a_relabelled_partition_again() {
+    let mut nodes = Nodes::new(1);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.follow(1, 0, &topic_of(0));
+    nodes.follow(1, FILTER, "a.*");
+    nodes.store(1, entry(&topic_of(0), 1));
+    nodes.store(1, entry(&topic_of(1), 2));
+    nodes.run();
+    nodes.read.clear();
+    let info = PartitionInfo { keeps_log: true, ..partition_info(2, 2, &[1], &[1]) };
+    nodes.command(1, RUNTIME, ShardCommand::Routes(routes(1, 2, [(nodes.partition, info)])));
+    nodes.run();
+    nodes.store(1, entry(&topic_of(0), 3));
+    nodes.run();
+    nodes.follow(1, 1, &topic_of(1));
+    assert_eq!(nodes.positions(1, 0), [(2, 0), (2, 1), (2, 3)]);
+    assert_eq!(nodes.positions(1, 1).last(), Some(&(2, 2)));
+    assert_eq!(nodes.positions(1, FILTER), [(2, 2), (2, 3)]);
+    nodes.shard(1).check();
+}
+
+#[test]
+fn log_from_before_an_empty_generation_is_not_relabelled() {
+    let mut nodes = Nodes::new(1);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.store(1, entry(&topic(), 1));
+    nodes.run();
+    let info = PartitionInfo {
+        keeps_log: true,
+        first_generation: Generation(2),
+        ..partition_info(3, 3, &[1], &[1])
+    };
+    nodes.command(1, RUNTIME, ShardCommand::Routes(routes(1, 3, [(nodes.partition, info)])));
+    nodes.run();
+    assert_eq!(nodes.shard(1).logs.messages(), 0);
+}
+
+#[test]
 fn values_end_at_once_and_are_freed_over_several_turns() {
     let mut nodes = Nodes::new(1);
     nodes.set_replicas(1, 1, &[1]);
