@@ -3,11 +3,14 @@
 use super::Services;
 use super::topics::{Event, Kind, ServiceTopics, WatchStart, Watched};
 use crate::broker::base::identity::UserId;
+use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
 use crate::broker::mail::query::Probed;
+use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::SubscriptionId;
+use multibeam_wire::link::NodeId;
 use smol_str::{SmolStr, format_smolstr};
 use std::time::Duration;
 
@@ -33,6 +36,7 @@ pub(super) struct Probe {
 struct Path {
     /// This node leads its partition.
     is_local: bool,
+    partition: PartitionId,
     topic: SmolStr,
     watch: SubscriptionId,
     /// The watch has begun, and the message was published then. An earlier one could be evicted without a gap for the watch.
@@ -86,17 +90,17 @@ impl Services<'_> {
         if classes.internal_class().is_none() {
             return Some(Probed::Unavailable);
         }
-        let serving_leader = |partition| {
-            routes.leader(partition).filter(|_| routes.partition(partition).has_enough_replicas())
-        };
         let own = routes.own.node;
         let mut leaders = Vec::new();
         let mut paths = Vec::new();
         for number in 0..PROBED_NAMES {
             let topic = format_smolstr!("$.probe{number}.live.{:x}-{}", own.0, self.turn.setup.id.0);
+            let partition = classes.partition_of(&topic);
             // A full or stalled disk must not make nodes unready, because they can still serve the classes in memory.
-            let partition = Some(classes.partition_of(&topic)).filter(|it| !classes.is_on_disk(it.class));
-            let Some(leader) = partition.and_then(serving_leader) else { continue };
+            if classes.is_on_disk(partition.class) {
+                continue;
+            }
+            let Some(leader) = serving_leader(routes, partition) else { continue };
             let is_local = leader == own;
             let others = leaders.iter().filter(|known| **known != own).count();
             let is_wanted =
@@ -106,6 +110,7 @@ impl Services<'_> {
                 let body = format!("{} {id} {number}", routes.own.incarnation.0).into_bytes();
                 paths.push(Path {
                     is_local,
+                    partition,
                     watch: self.state.topics.watch(
                         self.state.probe_mailbox,
                         topic.clone(),
@@ -139,7 +144,16 @@ impl Services<'_> {
 
     /// The number of the query and the result, once the probe is over.
     pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Probed)> {
-        let probe = self.state.probe.as_ref()?;
+        let probe = self.state.probe.as_mut()?;
+        // A partition that has gone offline since the probe began says nothing about this node (P12).
+        let is_offline = |path: &mut Path| {
+            !path.is_local
+                && path.body.is_some()
+                && serving_leader(self.turn.routes(), path.partition).is_none()
+        };
+        for path in probe.paths.extract_if(.., is_offline) {
+            self.state.topics.unwatch(path.watch);
+        }
         let probed =
             match (probe.has_failed(true, &self.state.topics), probe.has_failed(false, &self.state.topics)) {
                 (false, false) => Probed::Delivered,
@@ -159,6 +173,11 @@ impl Services<'_> {
     }
 }
 
+/// The leader of a partition, if it has enough in-sync replicas to acknowledge publishes.
+fn serving_leader(routes: &Routes, partition: PartitionId) -> Option<NodeId> {
+    routes.leader(partition).filter(|_| routes.partition(partition).has_enough_replicas())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -171,6 +190,7 @@ mod tests {
         let mut topics = ServiceTopics::default();
         let path = Path {
             is_local: true,
+            partition: PartitionId::default(),
             topic: topic.clone(),
             watch,
             is_published: false,
