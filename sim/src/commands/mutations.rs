@@ -47,7 +47,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::HeartbeatHasty, 0),
     (Mutation::DescriptorReserveTaken, 45),
     (Mutation::InternalClientNotWoken, 3),
-    (Mutation::FilterIndexFree, 369),
+    (Mutation::FilterIndexFree, 6),
 ];
 
 const TRANSPORTS: &[(Mutation, u64)] =
@@ -62,8 +62,8 @@ const TOKENS: &[(Mutation, u64)] = &[
 
 const JOURNAL: &[(Mutation, u64)] = &[
     (Mutation::ValuesNotInSnapshot, 31),
-    (Mutation::TimeGoesBack, 185),
-    (Mutation::LostProgressLooksNew, 73),
+    (Mutation::TimeGoesBack, 59),
+    (Mutation::LostProgressLooksNew, 17),
 ];
 
 const CLUSTERS: &[(Mutation, u64)] = &[
