@@ -147,9 +147,7 @@ impl Services<'_> {
         let probe = self.state.probe.as_mut()?;
         // A partition that has gone offline since the probe began says nothing about this node (P12).
         let is_offline = |path: &mut Path| {
-            !path.is_local
-                && path.body.is_some()
-                && serving_leader(self.turn.routes(), path.partition).is_none()
+            path.body.is_some() && serving_leader(self.turn.routes(), path.partition).is_none()
         };
         for path in probe.paths.extract_if(.., is_offline) {
             self.state.topics.unwatch(path.watch);

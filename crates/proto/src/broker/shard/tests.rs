@@ -4,6 +4,7 @@ mod attempts;
 mod commit;
 mod generations;
 mod peers;
+mod probe;
 mod proxy;
 mod readers;
 mod restarts;
