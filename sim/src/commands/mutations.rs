@@ -72,7 +72,7 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::HeartbeatNeverFires, 1),
     (Mutation::SilenceNeverNoticed, 4),
     (Mutation::WipedDiskKeepsItsVote, 13),
-    (Mutation::EpochIgnoresTime, 43),
+    (Mutation::EpochIgnoresTime, 79),
     (Mutation::OwnClockBelieved, 13),
     (Mutation::RollbackUnnoticed, 37),
     (Mutation::ClustersJoined, 5),

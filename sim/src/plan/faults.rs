@@ -159,6 +159,13 @@ pub enum Disaster {
     LoseQuorum { keep_disks: bool, for_ms: u64 },
 }
 
+impl Disaster {
+    /// Returns the index of the voter that remains if the quorum is lost at this time.
+    pub(crate) const fn survivor(at_ms: u64, voters: usize) -> usize {
+        at_ms as usize % voters
+    }
+}
+
 labels! {
     Disaster {
         ClockJump => "clock jump",

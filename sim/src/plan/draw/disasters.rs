@@ -77,13 +77,22 @@ impl Plan {
     fn add_lost_quorum(&mut self, node: usize, random: &mut Random) {
         let at_ms = QUIET_MS + random.range(2_500..=4_000);
         let keep_disks = random.chance(40);
-        // The operator has to make sure that the lost voters stay away until the recovery, and that the survivor was not
-        // cut off before.
+        // The operator has to make sure that the lost voters stay away until the recovery.
         let recovered_ms = 7_000 + self.cluster.slack_ms();
         self.heal_at_ms += 2_000 + self.cluster.slack_ms();
         let for_ms = if keep_disks { recovered_ms } else { random.pick(&[30, 2_000, 5_000]) };
-        self.clear_between(at_ms, at_ms + recovered_ms);
-        self.add(at_ms - random.range(0..=100), Disaster::Revoke { node });
+        let revoke_ms = at_ms - random.range(0..=100);
+        // The survivor is known in advance only if all nodes are voters.
+        if self.cluster.nodes == 3 && random.chance(50) {
+            // It misses the last messages. Nothing is revoked in this plan, because it would miss that too.
+            let cut_ms = random.pick(&[300, 1_500]);
+            let survivor = Disaster::survivor(at_ms, self.cluster.nodes);
+            self.clear_between(at_ms - cut_ms, at_ms + recovered_ms);
+            self.add(at_ms - cut_ms, NodeFault::CutOff { node: survivor, for_ms: cut_ms });
+        } else {
+            self.clear_between(at_ms, at_ms + recovered_ms);
+            self.add(revoke_ms, Disaster::Revoke { node });
+        }
         self.add(at_ms, Disaster::LoseQuorum { keep_disks, for_ms });
     }
 

@@ -59,7 +59,7 @@ impl Schedule {
             }
             Disaster::LoseQuorum { keep_disks, for_ms } => {
                 let mut voters = self.voters();
-                let survivor = voters.remove(now_ms as usize % voters.len());
+                let survivor = voters.remove(Disaster::survivor(now_ms, voters.len()));
                 for node in voters {
                     self.kill(sim, node, true, now_ms + for_ms);
                     if keep_disks {
