@@ -124,9 +124,7 @@ impl Services<'_> {
             }
         }
         if paths.is_empty() {
-            // The internal partitions may be on disk, or the only ones that are offline, and the node has to serve the others then (P12).
-            let has_leader = routes.ids().any(|partition| routes.leader(partition).is_some());
-            return Some(if has_leader { Probed::Unavailable } else { Probed::NoLeader });
+            return Some(result_without_paths(routes));
         }
         self.state.probe = Some(Probe { id, deadline: now + PROBE_MAX, paths });
         None
@@ -154,6 +152,7 @@ impl Services<'_> {
         }
         let probed =
             match (probe.has_failed(true, &self.state.topics), probe.has_failed(false, &self.state.topics)) {
+                _ if probe.paths.is_empty() => result_without_paths(self.turn.routes()),
                 (false, false) => Probed::Delivered,
                 _ if now < probe.deadline => return None,
                 (true, _) => Probed::NotThroughOwn,
@@ -169,6 +168,13 @@ impl Services<'_> {
             self.state.topics.unwatch(path.watch);
         }
     }
+}
+
+/// The result of a probe that can use no partition. The internal partitions may be on disk, or the only ones that are offline,
+/// and the node has to serve the others then (P12).
+fn result_without_paths(routes: &Routes) -> Probed {
+    let has_leader = routes.ids().any(|partition| routes.leader(partition).is_some());
+    if has_leader { Probed::Unavailable } else { Probed::NoLeader }
 }
 
 /// The leader of a partition, if it has enough in-sync replicas to acknowledge publishes.

@@ -40,6 +40,6 @@ fn probe_fails_if_a_partition_with_enough_replicas_does_not_deliver() {
 
 #[test]
 fn probe_skips_a_partition_that_loses_a_required_replica() {
-    assert_eq!(probe([2, 3], &[3]), Some(Probed::Delivered));
-    assert_eq!(probe([1, 2], &[2]), Some(Probed::Delivered));
+    assert_eq!(probe([2, 3], &[3]), Some(Probed::Unavailable));
+    assert_eq!(probe([1, 2], &[2]), Some(Probed::Unavailable));
 }
