@@ -34,7 +34,7 @@ mod upstream;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
-use crate::broker::log::topic_log::{Source, TopicLog};
+use crate::broker::log::topic_log::{Reader, Source, TopicLog};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::PartitionsState;
@@ -175,6 +175,18 @@ impl FeedsState {
                 );
             }
         }
+    }
+
+    /// Whether unanswered requests to follow hold all reply slots of another shard. This is only possible with fewer than
+    /// four slots, because otherwise a quarter of them is left to publishes.
+    pub(crate) fn keeps_all_reply_slots(&self, turn: &Turn) -> bool {
+        let mut waiting = vec![0; usize::from(turn.setup.shards)];
+        for follow in &self.unanswered {
+            if let Reader::Shard(shard) = follow.reader {
+                waiting[usize::from(shard.0)] += 1;
+            }
+        }
+        waiting.contains(&turn.config.ring_replies)
     }
 }
 

@@ -264,7 +264,8 @@ impl Internal<'_> {
         SelfChecks {
             passed: self.services.state.topics_mut().self_checks_passed(),
             pending: (!is_begun).then(|| self.pending_check()),
-            keeps_reply_slots: self.services.partitions().has_too_many_publishes(),
+            keeps_reply_slots: self.services.partitions().has_too_many_publishes()
+                || self.services.feeds.keeps_all_reply_slots(self.services.turn),
         }
     }
 
