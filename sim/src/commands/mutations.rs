@@ -25,6 +25,7 @@ const SINGLE_NODES: &[(Mutation, u64)] = &[
     (Mutation::EndCutsOutput, 3),
     (Mutation::NoLinger, 120),
     (Mutation::GapOmitted, 0),
+    (Mutation::OpeningGapOmitted, 0),
     (Mutation::DuplicateOnResume, 0),
     (Mutation::RetryStoredTwice, 36),
     (Mutation::WindowIgnored, 0),
@@ -87,30 +88,29 @@ const CLUSTERS: &[(Mutation, u64)] = &[
     (Mutation::EvictedOnAppend, 1),
     (Mutation::TailNotDeduplicated, 2),
     (Mutation::GenerationWithoutGap, 5),
-    (Mutation::RetryRefusedAsDefinite, 2),
+    (Mutation::RetryRefusedAsDefinite, 5),
     (Mutation::AttemptForgotten, 7),
     (Mutation::ProxyChainIgnored, 2),
     (Mutation::OldMessagePassedOn, 1),
-    (Mutation::OpeningGapOmitted, 0),
     (Mutation::PageLossesHidden, 0),
     (Mutation::CaughtUpTooEarly, 1),
-    (Mutation::InterestNotRepeated, 1),
-    (Mutation::ReadersMovedToStart, 4),
+    (Mutation::InterestNotRepeated, 31),
+    (Mutation::ReadersMovedToStart, 5),
     (Mutation::OtherMessageShared, 2),
-    (Mutation::LevelIgnored, 190),
+    (Mutation::LevelIgnored, 265),
 ];
 
 const LASTING_FAULTS: &[(Mutation, u64)] =
     &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 20), (Mutation::DamageNotRepaired, 152)];
+const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 20), (Mutation::DamageNotRepaired, 182)];
 
 const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
 
 const DEVICES: &[(Mutation, u64)] = &[
     (Mutation::WillNotDeduplicated, 14),
-    (Mutation::RingQueueDropped, 33),
-    (Mutation::OrphansKept, 15),
+    (Mutation::RingQueueDropped, 11),
+    (Mutation::OrphansKept, 30),
     (Mutation::InFlightForgotten, 14),
     (Mutation::RepeatedPublishStored, 11),
     (Mutation::AnnouncementIgnored, 4),
