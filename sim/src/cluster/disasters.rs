@@ -5,12 +5,12 @@
 use crate::platform::SimPlatform;
 use crate::world::World;
 use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
+use multibeam_testkit::core::NotRecoverable;
+use multibeam_testkit::core::Replica;
 use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_testkit::core::{NotRecoverable, PartitionId, Replica};
 use multibeam_token::Policy;
 use multibeam_wire::link::{DiskId, Incarnation};
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -39,8 +39,6 @@ pub struct Disasters {
     pub(crate) has_restored_all: Cell<bool>,
     /// An operator has asked for a recovery from a lost quorum.
     pub(super) is_recovery_requested: Cell<bool>,
-    /// The partitions in memory that have begun their new generation after the recovery.
-    renewed: RefCell<BTreeSet<PartitionId>>,
     /// When the operator asked for each revocation.
     revoked_ms: RefCell<Vec<u64>>,
 }
@@ -56,11 +54,6 @@ impl Disasters {
         if has_forgotten && !self.backup.borrow().is_empty() {
             self.rolled_back.set(Some((cluster.own().disk, cluster.own().incarnation)));
         }
-    }
-
-    /// Returns whether a recovery explains a new generation of this partition. It explains only one for each partition.
-    pub(super) fn excuse_renewal(&self, partition: PartitionId) -> bool {
-        self.is_recovery_requested.get() && self.renewed.borrow_mut().insert(partition)
     }
 
     /// Returns a new subject to revoke.

@@ -32,7 +32,9 @@ impl Oracles {
             }
             let is_on_disk = before.is_on_disk(*id);
             let has_same_log = record.first_generation == old.first_generation;
-            if !is_on_disk && has_same_log && self.world.disasters.excuse_renewal(*id) {
+            let is_ended_by_recovery = self.world.disasters.is_recovery_requested.get()
+                && metadata.predates_recovery(old.generation);
+            if !is_on_disk && has_same_log && is_ended_by_recovery {
                 continue;
             }
             let is_lost = |replica: &Replica| {

@@ -159,6 +159,11 @@ impl Replicas {
     /// does not.
     fn check_in_sync(&self, metadata: &ClusterMetadata, living: &[Replica]) -> Result<(), String> {
         for (id, record) in metadata.records() {
+            // The lost voters may have dropped the survivor from the in-sync set without its knowledge. This is harmless
+            // while the generation has no leader.
+            if record.leader.is_none() && metadata.predates_recovery(record.generation) {
+                continue;
+            }
             let Some(history) = self.histories.get(&(*id, record.generation)) else { continue };
             let is_checked = |replica: &&Replica| history.last > Offset(0) && living.contains(replica);
             for replica in record.in_sync.iter().filter(is_checked) {

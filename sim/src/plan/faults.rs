@@ -155,15 +155,9 @@ pub enum Disaster {
     /// Cuts the power of all nodes, and replaces their disks by those of the backup.
     RestoreAll { for_ms: u64 },
     /// Cuts the power of all voters but one, where an operator recovers the cluster. The others start again with empty
-    /// disks. With `keep_disks` they first try it with their old ones.
-    LoseQuorum { keep_disks: bool, for_ms: u64 },
-}
-
-impl Disaster {
-    /// Returns the index of the voter that remains if the quorum is lost at this time.
-    pub(crate) const fn survivor(at_ms: u64, voters: usize) -> usize {
-        at_ms as usize % voters
-    }
+    /// disks. With `keep_disks` they first try it with their old ones. Unless `survivor` names a voter, the time of the
+    /// fault chooses one.
+    LoseQuorum { survivor: Option<usize>, keep_disks: bool, for_ms: u64 },
 }
 
 labels! {

@@ -83,17 +83,17 @@ impl Plan {
         let for_ms = if keep_disks { recovered_ms } else { random.pick(&[30, 2_000, 5_000]) };
         let revoke_ms = at_ms - random.range(0..=100);
         // The survivor is known in advance only if all nodes are voters.
-        if self.cluster.nodes == 3 && random.chance(50) {
-            // It misses the last messages. Nothing is revoked in this plan, because it would miss that too.
+        let survivor = (self.cluster.nodes == 3 && random.chance(50)).then_some(node);
+        if survivor.is_some() {
+            // The survivor misses the last messages. The plan revokes nothing, because the survivor would miss that too.
             let cut_ms = random.pick(&[300, 1_500]);
-            let survivor = Disaster::survivor(at_ms, self.cluster.nodes);
             self.clear_between(at_ms - cut_ms, at_ms + recovered_ms);
-            self.add(at_ms - cut_ms, NodeFault::CutOff { node: survivor, for_ms: cut_ms });
+            self.add(at_ms - cut_ms, NodeFault::CutOff { node, for_ms: cut_ms });
         } else {
             self.clear_between(at_ms, at_ms + recovered_ms);
             self.add(revoke_ms, Disaster::Revoke { node });
         }
-        self.add(at_ms, Disaster::LoseQuorum { keep_disks, for_ms });
+        self.add(at_ms, Disaster::LoseQuorum { survivor, keep_disks, for_ms });
     }
 
     /// Removes the faults that keep nodes apart or stall them at any time between these two, and those that lose a disk.

@@ -57,9 +57,10 @@ impl Schedule {
                 world.record(What::Restored);
                 true
             }
-            Disaster::LoseQuorum { keep_disks, for_ms } => {
+            Disaster::LoseQuorum { survivor, keep_disks, for_ms } => {
                 let mut voters = self.voters();
-                let survivor = voters.remove(Disaster::survivor(now_ms, voters.len()));
+                let planned = voters.iter().position(|voter| Some(*voter) == survivor);
+                let survivor = voters.remove(planned.unwrap_or(now_ms as usize % voters.len()));
                 for node in voters {
                     self.kill(sim, node, true, now_ms + for_ms);
                     if keep_disks {

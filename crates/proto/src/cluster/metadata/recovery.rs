@@ -167,7 +167,8 @@ impl ClusterMetadata {
     }
 
     /// Whether a generation began before the last recovery, so that it must not get further messages.
-    pub(in crate::cluster) fn predates_recovery(&self, generation: Generation) -> bool {
+    #[must_use]
+    pub fn predates_recovery(&self, generation: Generation) -> bool {
         self.recovered.is_some_and(|recovered| generation.0 <= recovered.from_epoch)
     }
 
