@@ -62,8 +62,14 @@ fn planted_disk_wait() {
     let mut file = std::fs::File::create(folder().join("synced")).expect("the folder can be written");
     let end = read_clock(rustix::time::ClockId::Monotonic) + DELAY;
     while read_clock(rustix::time::ClockId::Monotonic) < end {
-        file.write_all(&[0; 1 << 16]).and_then(|()| file.sync_all()).expect("the disk has room");
+        write_and_sync(&mut file);
     }
+}
+
+/// If the C library has no frame pointers, a sample lacks the function that calls it. That must not be the planted one.
+#[inline(never)]
+fn write_and_sync(file: &mut std::fs::File) {
+    file.write_all(&[0; 1 << 16]).and_then(|()| file.sync_all()).expect("the disk has room");
 }
 
 fn folder() -> std::path::PathBuf {
