@@ -98,10 +98,14 @@ impl Plan {
         plan
     }
 
-    /// Whether the seed's plan has messages that do not fit into a frame: one of seven has.
+    /// Whether the seed's plan has messages that do not fit into a frame.
+    ///
+    /// All plans with the journal have them. Those plans have no MQTT clients, so 15 % of the plans with MQTT clients have
+    /// them too.
     #[must_use]
-    pub const fn has_large_messages(seed: u64) -> bool {
-        seed % 7 == 3
+    pub fn has_large_messages(seed: u64) -> bool {
+        Self::has_journal(seed)
+            || (Self::has_mqtt(seed) && Random::new(seed, "has large messages").chance(15))
     }
 
     /// Lets each publisher send a few large messages, and leaves out the limits of a few bytes with which they would take minutes.
