@@ -9,11 +9,13 @@ use crate::oracles::p14_ordinary_day::ORACLE;
 use crate::plan::{ClientFault, FaultEvent, NodeFault, Procedure};
 use crate::platform::SimPlatform;
 use crate::world::World;
-use multibeam_node::control::Cluster;
+use multibeam_node::control::{Cluster, DrainState, MayStop};
 use multibeam_node::storage::MESSAGES_FILE;
 use multibeam_testkit::core::metadata::{ClusterMetadata, Departure, PartitionRecord};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 use turmoil::Sim;
 
 /// Longer than any run: the operator ends the fault.
@@ -27,6 +29,9 @@ const TAKEN_OVER_MAX_MS: u64 = 5_000;
 
 /// Longer than a stopping node waits for its partitions to move.
 const SLOW_COPY_MS: u64 = 7_000;
+
+/// How often the operator asks for the progress of a drain.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
@@ -46,6 +51,10 @@ pub(crate) enum Step {
     /// Deletes the disk of a node that is down, and starts it.
     Replace(usize),
     Drain(usize),
+    /// Begins to ask another node for the progress of this node's drain, as `multibeam cluster drain` does.
+    FollowDrain(usize),
+    /// Fails the run unless the node answers that the partitions need its replicas, so that it must not be stopped.
+    ExpectNeeded(usize),
     StartCopy {
         of: usize,
         with_disk: bool,
@@ -60,6 +69,10 @@ pub(crate) enum Step {
     AwaitReady(usize),
     /// Waits until the cluster has recorded that the node is drained.
     AwaitDrained(usize),
+    /// Waits until [`Step::FollowDrain`] has been told that the drain is complete.
+    AwaitDrainReport,
+    /// Waits until the node answers that it may be stopped.
+    AwaitMayStop(usize),
     /// Waits until every partition on disk has a leader and enough in-sync replicas.
     AwaitService,
     /// Waits until no partition on disk uses the node.
@@ -92,6 +105,7 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
             ]);
             // The clients have to find the nodes again.
             steps.extend([Step::AwaitService, Step::Sleep { for_ms: 1_000 }, Step::Pause(false)]);
+            steps.extend([one, other].map(Step::ExpectNeeded));
             steps.extend([Step::Sleep { for_ms: 2_000 }, Step::Replace(missing), Step::AwaitReady(missing)]);
         }
         Procedure::ReplaceAll { first, is_orderly } => {
@@ -106,6 +120,7 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
             steps.extend([
                 // Otherwise the disk may be out of use already, and the drain would begin before its stall is known.
                 Step::AwaitReplicas,
+                Step::AwaitMayStop(node),
                 Step::Pause(true),
                 Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: SLOW_COPY_MS }),
             ]);
@@ -113,7 +128,8 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
                 Step::AwaitTakeover { from: slow, within_ms: TAKEN_OVER_MAX_MS },
                 Step::Pause(false),
             ]);
-            steps.extend([Step::Drain(node), Step::AwaitDrained(node), Step::AwaitExit(node)]);
+            steps.extend([Step::Drain(node), Step::FollowDrain(node)]);
+            steps.extend([Step::AwaitDrained(node), Step::AwaitDrainReport, Step::AwaitExit(node)]);
             steps.extend([Step::Replace(node), Step::AwaitReady(node)]);
         }
         Procedure::Duplicate { node, with_disk } => {
@@ -164,6 +180,8 @@ pub(super) struct Routine {
     steps: VecDeque<Step>,
     /// When the present step began.
     began_ms: u64,
+    /// Set by [`Step::FollowDrain`], and cleared by [`Step::AwaitDrainReport`].
+    has_drain_report: Rc<Cell<bool>>,
 }
 
 impl Routine {
@@ -173,7 +191,12 @@ impl Routine {
     }
 
     pub(super) fn with_steps(world: &Rc<World>, steps: Vec<Step>, now_ms: u64) -> Self {
-        Self { world: Rc::clone(world), steps: steps.into(), began_ms: now_ms }
+        Self {
+            world: Rc::clone(world),
+            steps: steps.into(),
+            began_ms: now_ms,
+            has_drain_report: Rc::default(),
+        }
     }
 
     /// Returns whether all procedures are done. Fails the run if a step takes too long.
@@ -228,6 +251,8 @@ impl Routine {
             Step::Start(node) => schedule.start(node, now_ms),
             Step::Replace(node) => schedule.replace(node, now_ms),
             Step::Drain(node) => self.drain(schedule, node, now_ms),
+            Step::FollowDrain(node) => self.follow_drain(node),
+            Step::ExpectNeeded(node) => self.expect_needed(node),
             Step::StartCopy { of, with_disk } => {
                 world.make_copy(of, with_disk);
                 schedule.restart_stranger(sim, now_ms);
@@ -243,6 +268,8 @@ impl Routine {
                 return self.cluster(node).is_some_and(|it| it.lease_status().not_ready_reason().is_none());
             }
             Step::AwaitDrained(node) => return self.is_drained(node),
+            Step::AwaitDrainReport => return self.has_drain_report.take(),
+            Step::AwaitMayStop(node) => return self.may_stop(node).is_some_and(|answer| answer.may_stop),
             Step::AwaitService => return self.on_disk(has_service),
             Step::AwaitTakeover { from, .. } => {
                 let Some(from) = self.cluster(from).map(|cluster| cluster.own().node) else { return false };
@@ -277,6 +304,49 @@ impl Routine {
         self.world.nodes[self.node_before(node)].command(async move |cluster| {
             if let Err(error) = cluster.operator().drain_member(&world.link_address(node)).await {
                 world.fail_command(ORACLE, format!("the drain of {} has failed: {error}", world.name(node)));
+            }
+        });
+    }
+
+    /// Asks the node whether it may be stopped. Returns `None` if it is down or not in its own metadata.
+    fn may_stop(&self, node: usize) -> Option<MayStop> {
+        self.cluster(node)?.operator().may_stop(&self.world.link_address(node)).ok()
+    }
+
+    fn expect_needed(&self, node: usize) {
+        let answer = self.may_stop(node);
+        let is_needed = answer.as_ref().is_some_and(|answer| {
+            !answer.may_stop && answer.reasons.iter().any(|reason| reason.contains("min_in_sync"))
+        });
+        if !is_needed {
+            self.world.fail(ORACLE, format!("{} is needed, but answers {answer:?}", self.world.name(node)));
+        }
+    }
+
+    /// Fails the run unless the reports end with a drained node that has no replica and no vote.
+    ///
+    /// A node runs one command at a time, so the first query follows the command of [`Routine::drain`]. No fault makes the
+    /// node rejoin in this procedure, so it is never reported as up.
+    fn follow_drain(&self, node: usize) {
+        let world = Rc::clone(&self.world);
+        let has_report = Rc::clone(&self.has_drain_report);
+        self.world.nodes[self.node_before(node)].command(async move |cluster| {
+            loop {
+                match cluster.operator().drain_progress(&world.link_address(node)).await {
+                    Ok(progress) if progress.state == DrainState::Draining => {}
+                    Ok(progress)
+                        if progress.state == DrainState::Drained
+                            && progress.replicas == 0
+                            && !progress.has_vote =>
+                    {
+                        return has_report.set(true);
+                    }
+                    answer => {
+                        return world
+                            .fail(ORACLE, format!("the drain of {} reports {answer:?}", world.name(node)));
+                    }
+                }
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         });
     }
