@@ -39,7 +39,7 @@ pub(crate) fn history(node: &NodeProcess, topic: &str) -> Vec<String> {
 
 /// Checks that a node with these files and this configuration stops with an error that contains all of `parts`.
 #[track_caller]
-fn start_fails(data_dir: &Path, config: &str, parts: &[&str]) {
+pub(crate) fn start_fails(data_dir: &Path, config: &str, parts: &[&str]) {
     let file = data_dir.join("node.toml");
     fs::write(&file, config).unwrap();
     let mut command = multibeam(&["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);

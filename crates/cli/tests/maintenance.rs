@@ -1,6 +1,7 @@
 //! The procedures of the operations guide on real processes, with messages on disk.
 
 use crate::command_line::{Ended, PROGRAM, client, multibeam, output, scratch, wait_until};
+use crate::disk::start_fails;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, http, ready, start, status};
@@ -124,6 +125,24 @@ fn rolling_restart_asks_whether_each_node_may_stop() {
         let refused = site.may_stop((at + 1) % 3, &[]);
         assert!(refused.code == Some(1) && refused.stderr.contains("1 of 3 voters"), "{refused:?}");
         assert!(refused.stderr.contains("fewer than min_in_sync"), "{refused:?}");
+        site.start(at, data_dir);
+        site.await_ready();
+    }
+    site.assert_nothing_lost();
+}
+
+#[test]
+fn advice_for_a_lost_file_of_messages_restores_the_replicas() {
+    let mut site = Site::new(3, "");
+    // Each node loses its file in turn, so the messages survive only if they are really copied.
+    for at in 0..3 {
+        site.may_stop(at, &["--wait", "1m"]).good();
+        let data_dir = site.nodes[at].take().unwrap().kill();
+        fs::remove_file(data_dir.join("messages")).unwrap();
+        let config = config(site.addresses[at], &site.addresses, &site.sections);
+        start_fails(&data_dir, &config, &["delete the file journal too", "from the other replicas"]);
+
+        fs::remove_file(data_dir.join("journal")).unwrap();
         site.start(at, data_dir);
         site.await_ready();
     }
