@@ -1,7 +1,7 @@
 //! Command `mutations`: injects known bugs and checks that the oracles detect them.
 //!
-//! The tables list each mutation that random plans can show, by the kind of plan that it needs, with a seed that detects it.
-//! That seed is tried first. A change of how plans are drawn moves these seeds; then the command searches, which takes
+//! The tables list each mutation that random plans can show, by the kind of plan that it needs, with seeds that detect it.
+//! Those are tried first. A change of how plans are drawn moves these seeds; then the command searches, which takes
 //! minutes, and prints the new ones. `docs/internals/mutations.md` names the tests that detect the other mutations.
 
 use super::sweep::in_parallel;
@@ -11,124 +11,127 @@ use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-const SINGLE_NODES: &[(Mutation, u64)] = &[
-    (Mutation::ShortWriteWhole, 0),
-    (Mutation::NoRequeueAfterReadBudget, 27),
-    (Mutation::LookBeforeArm, 27),
-    (Mutation::DrainedHidesEnd, 105),
-    (Mutation::InterruptedAsAgain, 0),
-    (Mutation::NoBuffersWaitsForEdge, 0),
-    (Mutation::StaleToken, 57),
-    (Mutation::OutOfDescriptorsAsEmpty, 6),
-    (Mutation::RegisterLeaks, 3),
-    (Mutation::SpaceNotSignalled, 0),
-    (Mutation::EndCutsOutput, 3),
-    (Mutation::NoLinger, 120),
-    (Mutation::GapOmitted, 0),
-    (Mutation::OpeningGapOmitted, 0),
-    (Mutation::DuplicateOnResume, 0),
-    (Mutation::RetryStoredTwice, 36),
-    (Mutation::WindowIgnored, 0),
-    (Mutation::HeaderOfUnsent, 0),
-    (Mutation::StalledFrameCounts, 3),
-    (Mutation::FloorNotRaised, 6),
-    (Mutation::AgeTooEarly, 210),
-    (Mutation::BurstEvicted, 3),
-    (Mutation::ExpiredDelivered, 3),
-    (Mutation::ExpiredWithoutGap, 3),
-    (Mutation::SkippedNotSaid, 0),
-    (Mutation::KeyNumbersReused, 15),
-    (Mutation::FilterCursorAhead, 0),
-    (Mutation::AckReleasesRun, 9),
-    (Mutation::FilterNotPaged, 3),
-    (Mutation::WorkUnlimited, 102),
-    (Mutation::FilterMissesMessage, 0),
-    (Mutation::ReceiptOffByOne, 0),
-    (Mutation::HalfOpenNeverClosed, 3),
-    (Mutation::HeartbeatHasty, 0),
-    (Mutation::DescriptorReserveTaken, 45),
-    (Mutation::InternalClientNotWoken, 3),
-    (Mutation::FilterIndexFree, 6),
+/// Mutations, each with the seeds that are known to detect it.
+type Table = &'static [(Mutation, &'static [u64])];
+
+const SINGLE_NODES: Table = &[
+    (Mutation::ShortWriteWhole, &[0]),
+    (Mutation::NoRequeueAfterReadBudget, &[27]),
+    (Mutation::LookBeforeArm, &[27]),
+    (Mutation::DrainedHidesEnd, &[105]),
+    (Mutation::InterruptedAsAgain, &[0]),
+    (Mutation::NoBuffersWaitsForEdge, &[0]),
+    (Mutation::StaleToken, &[57]),
+    (Mutation::OutOfDescriptorsAsEmpty, &[6]),
+    (Mutation::RegisterLeaks, &[3]),
+    (Mutation::SpaceNotSignalled, &[0]),
+    (Mutation::EndCutsOutput, &[3]),
+    (Mutation::NoLinger, &[120]),
+    (Mutation::GapOmitted, &[0]),
+    (Mutation::OpeningGapOmitted, &[0]),
+    (Mutation::DuplicateOnResume, &[0]),
+    (Mutation::RetryStoredTwice, &[36]),
+    (Mutation::WindowIgnored, &[0]),
+    (Mutation::HeaderOfUnsent, &[0]),
+    (Mutation::StalledFrameCounts, &[3]),
+    (Mutation::FloorNotRaised, &[6]),
+    (Mutation::AgeTooEarly, &[210]),
+    (Mutation::BurstEvicted, &[3]),
+    (Mutation::ExpiredDelivered, &[3]),
+    (Mutation::ExpiredWithoutGap, &[3]),
+    (Mutation::SkippedNotSaid, &[0]),
+    (Mutation::KeyNumbersReused, &[15]),
+    (Mutation::FilterCursorAhead, &[0]),
+    (Mutation::AckReleasesRun, &[9]),
+    (Mutation::FilterNotPaged, &[3]),
+    (Mutation::WorkUnlimited, &[102]),
+    (Mutation::FilterMissesMessage, &[0]),
+    (Mutation::ReceiptOffByOne, &[0]),
+    (Mutation::HalfOpenNeverClosed, &[3]),
+    (Mutation::HeartbeatHasty, &[0]),
+    (Mutation::DescriptorReserveTaken, &[45]),
+    (Mutation::InternalClientNotWoken, &[3]),
+    (Mutation::FilterIndexFree, &[6, 558]),
 ];
 
-const TRANSPORTS: &[(Mutation, u64)] =
-    &[(Mutation::UnsentRecordsDropped, 27), (Mutation::HeldInputDropped, 6)];
+const TRANSPORTS: Table = &[(Mutation::UnsentRecordsDropped, &[27]), (Mutation::HeldInputDropped, &[6])];
 
-const TOKENS: &[(Mutation, u64)] = &[
-    (Mutation::RightsIgnored, 12),
-    (Mutation::RevokedSessionsKept, 12),
-    (Mutation::ExpiryIgnored, 117),
-    (Mutation::SkewNotRevoked, 27),
+const TOKENS: Table = &[
+    (Mutation::RightsIgnored, &[12]),
+    (Mutation::RevokedSessionsKept, &[12]),
+    (Mutation::ExpiryIgnored, &[117]),
+    (Mutation::SkewNotRevoked, &[27]),
 ];
 
-const JOURNAL: &[(Mutation, u64)] = &[
-    (Mutation::ValuesNotInSnapshot, 31),
-    (Mutation::TimeGoesBack, 59),
-    (Mutation::LostProgressLooksNew, 17),
+const JOURNAL: Table = &[
+    (Mutation::ValuesNotInSnapshot, &[31]),
+    (Mutation::TimeGoesBack, &[59]),
+    (Mutation::LostProgressLooksNew, &[17]),
 ];
 
-const CLUSTERS: &[(Mutation, u64)] = &[
-    (Mutation::FenceEffectiveAtOnce, 5),
-    (Mutation::TakeoverWithoutFence, 2),
-    (Mutation::HeartbeatNeverFires, 1),
-    (Mutation::SilenceNeverNoticed, 4),
-    (Mutation::WipedDiskKeepsItsVote, 13),
-    (Mutation::EpochIgnoresTime, 79),
-    (Mutation::OwnClockBelieved, 13),
-    (Mutation::RollbackUnnoticed, 37),
-    (Mutation::ClustersJoined, 5),
-    (Mutation::VoteBeforeFsync, 8),
-    (Mutation::OneAckEnough, 5),
-    (Mutation::TailKeptByLength, 46),
-    (Mutation::TailDelivered, 83),
-    (Mutation::OldGenerationKept, 1),
-    (Mutation::AbandonedAtOnce, 10),
-    (Mutation::LaterClassIgnored, 164),
-    (Mutation::ClassIdKept, 13),
-    (Mutation::EvictedOnAppend, 1),
-    (Mutation::TailNotDeduplicated, 2),
-    (Mutation::GenerationWithoutGap, 5),
-    (Mutation::RetryRefusedAsDefinite, 5),
-    (Mutation::AttemptForgotten, 7),
-    (Mutation::ProxyChainIgnored, 2),
-    (Mutation::OldMessagePassedOn, 1),
-    (Mutation::PageLossesHidden, 0),
-    (Mutation::CaughtUpTooEarly, 1),
-    (Mutation::InterestNotRepeated, 31),
-    (Mutation::ReadersMovedToStart, 5),
-    (Mutation::OtherMessageShared, 2),
-    (Mutation::LevelIgnored, 265),
+const CLUSTERS: Table = &[
+    (Mutation::FenceEffectiveAtOnce, &[5]),
+    (Mutation::TakeoverWithoutFence, &[2]),
+    (Mutation::HeartbeatNeverFires, &[1]),
+    (Mutation::SilenceNeverNoticed, &[4]),
+    (Mutation::WipedDiskKeepsItsVote, &[13]),
+    (Mutation::EpochIgnoresTime, &[79]),
+    (Mutation::OwnClockBelieved, &[13]),
+    (Mutation::RollbackUnnoticed, &[37, 41, 113]),
+    (Mutation::ClustersJoined, &[5]),
+    (Mutation::VoteBeforeFsync, &[8]),
+    (Mutation::OneAckEnough, &[5]),
+    (Mutation::TailKeptByLength, &[46, 118, 410]),
+    (Mutation::TailDelivered, &[83]),
+    (Mutation::OldGenerationKept, &[1]),
+    (Mutation::AbandonedAtOnce, &[10]),
+    (Mutation::LaterClassIgnored, &[164, 280, 538]),
+    (Mutation::ClassIdKept, &[8, 13, 41]),
+    (Mutation::EvictedOnAppend, &[1]),
+    (Mutation::TailNotDeduplicated, &[2]),
+    (Mutation::GenerationWithoutGap, &[5]),
+    (Mutation::RetryRefusedAsDefinite, &[5]),
+    (Mutation::AttemptForgotten, &[7]),
+    (Mutation::ProxyChainIgnored, &[2]),
+    (Mutation::OldMessagePassedOn, &[1]),
+    (Mutation::PageLossesHidden, &[0]),
+    (Mutation::CaughtUpTooEarly, &[1, 5, 8]),
+    (Mutation::InterestNotRepeated, &[31, 32, 52]),
+    (Mutation::ReadersMovedToStart, &[5]),
+    (Mutation::OtherMessageShared, &[2]),
+    (Mutation::LevelIgnored, &[265, 275, 517]),
 ];
 
-const LASTING_FAULTS: &[(Mutation, u64)] =
-    &[(Mutation::ExcludedReturnsAtOnce, 5), (Mutation::AppendTimesOutEarly, 71)];
+const LASTING_FAULTS: Table =
+    &[(Mutation::ExcludedReturnsAtOnce, &[5, 142, 154]), (Mutation::AppendTimesOutEarly, &[71, 215, 403])];
 
-const STORE: &[(Mutation, u64)] = &[(Mutation::NumbersNotRestored, 20), (Mutation::DamageNotRepaired, 182)];
+const STORE: Table =
+    &[(Mutation::NumbersNotRestored, &[20]), (Mutation::DamageNotRepaired, &[182, 485, 517])];
 
-const HTTP: &[(Mutation, u64)] = &[(Mutation::PredecessorIgnored, 128)];
+const HTTP: Table = &[(Mutation::PredecessorIgnored, &[52, 128, 151])];
 
-const DEVICES: &[(Mutation, u64)] = &[
-    (Mutation::WillNotDeduplicated, 14),
-    (Mutation::RingQueueDropped, 11),
-    (Mutation::OrphansKept, 30),
-    (Mutation::InFlightForgotten, 14),
-    (Mutation::RepeatedPublishStored, 11),
-    (Mutation::AnnouncementIgnored, 4),
-    (Mutation::MqttPublishOvertakes, 151),
+const DEVICES: Table = &[
+    (Mutation::WillNotDeduplicated, &[14]),
+    (Mutation::RingQueueDropped, &[11]),
+    (Mutation::OrphansKept, &[30, 46, 54]),
+    (Mutation::InFlightForgotten, &[14]),
+    (Mutation::RepeatedPublishStored, &[11]),
+    (Mutation::AnnouncementIgnored, &[4]),
+    (Mutation::MqttPublishOvertakes, &[151, 215, 365]),
 ];
 
 /// A row of one of the tables.
 #[derive(Clone, Copy)]
 struct Listed {
     mutation: Mutation,
-    seed: u64,
+    seeds: &'static [u64],
     /// Whether the plan of a seed can show the mutation.
     is_suitable: fn(u64) -> bool,
 }
 
 fn listed() -> Vec<Listed> {
-    let rows = |table: &'static [(Mutation, u64)], is_suitable: fn(u64) -> bool| {
-        table.iter().map(move |&(mutation, seed)| Listed { mutation, seed, is_suitable })
+    let rows = |table: Table, is_suitable: fn(u64) -> bool| {
+        table.iter().map(move |&(mutation, seeds)| Listed { mutation, seeds, is_suitable })
     };
     rows(SINGLE_NODES, |seed| !Plan::is_cluster(seed))
         .chain(rows(TRANSPORTS, |seed| !Plan::is_cluster(seed) && Plan::has_transports(seed)))
@@ -145,9 +148,12 @@ fn listed() -> Vec<Listed> {
 /// Runs seeds until `catches` of them have detected the mutation. Returns whether enough did, and a line of the report.
 fn search(listed: Listed, seeds: &Range<u64>, catches: usize) -> (bool, String) {
     let options = Options { mutation: Some(listed.mutation), ..Options::default() };
-    let others = seeds.clone().filter(|seed| *seed != listed.seed && (listed.is_suitable)(*seed));
+    let others = seeds.clone().filter(|seed| !listed.seeds.contains(seed) && (listed.is_suitable)(*seed));
     let mut runs = 0;
-    let detected: Vec<(u64, String)> = std::iter::once(listed.seed)
+    let detected: Vec<(u64, String)> = listed
+        .seeds
+        .iter()
+        .copied()
         .chain(others)
         .inspect(|_| runs += 1)
         .filter_map(|seed| Some((seed, run_seed(seed, options).failures.into_iter().next()?.oracle)))
@@ -155,10 +161,13 @@ fn search(listed: Listed, seeds: &Range<u64>, catches: usize) -> (bool, String) 
         .collect();
     let oracles = Vec::from_iter(detected.iter().map(|(_, oracle)| &**oracle).collect::<BTreeSet<_>>());
     let is_enough = detected.len() == catches;
-    let remark = match detected.first() {
-        _ if !is_enough => "  TOO FEW".to_owned(),
-        Some((seed, _)) if *seed != listed.seed => format!("  (list seed {seed} instead of {})", listed.seed),
-        Some(_) | None => String::new(),
+    let found: Vec<u64> = detected.iter().map(|(seed, _)| *seed).collect();
+    let remark = if !is_enough {
+        format!("  TOO FEW: {found:?}")
+    } else if listed.seeds.starts_with(&found) {
+        String::new()
+    } else {
+        format!("  (list the seeds {found:?})")
     };
     let name = listed.mutation.name();
     let caught = detected.len();
