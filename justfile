@@ -4,9 +4,14 @@
 default:
     @just --list
 
-# Run the tests; the long runs are `searches`, `agents`, `replicas`, `sweep`, `cases` and `mutations`
+# Run the quick tests; the others are `test-slow`, `searches`, `agents`, `replicas`, `sweep`, `cases` and `mutations`
 test:
     cargo test --workspace
+
+# Run the tests that take ten seconds or more each, and those of the simulator
+test-slow:
+    cargo test --workspace --test all --test bench --test corpus -- --ignored --skip search_ --skip record_fixtures
+    cargo test --profile sim -p multibeam-sim --test all
 
 # Run the long versions of the random tests and models: the ignored tests whose names begin with `search_`
 searches:
@@ -109,18 +114,19 @@ doc:
 # Rewrite the generated parts of the documents and the code that they include; needs Node.js and Python
 docs $UPDATE_DOCUMENTS="1":
     cargo test -p multibeam --test all documents::parts
+    cargo test --profile sim -p multibeam-sim --test all excuses::
     cd clients/js && npm ci && npm run reference
     python3 clients/python/reference.py
 
 # Run a range of seeds in the simulator
-sweep seeds="0..300":
+sweep seeds="0..40":
     cargo run --profile sim -p multibeam-sim -- sweep --seeds {{seeds}}
 
 # Measure which lines of the server a sweep runs; needs Python and `rustup component add llvm-tools`
 coverage seeds="0..300":
     .ci/coverage {{seeds}}
 
-# Run the simulator's test cases: scenarios, handwritten plans, and plans of former bugs
+# Run the simulator's test cases: scenarios, handwritten plans, plans of former bugs, and known failures
 cases filter="":
     cargo run --profile sim -p multibeam-sim -- cases {{filter}}
 

@@ -21,7 +21,7 @@ follow("README.md", {}, async (reader) => {
   // This is the first step of .ci/run.
   reader.take("sh", "cargo test --workspace\n");
 
-  // .ci/simulator builds the simulator, and then runs this seed among others.
+  // .ci/run builds the simulator, and then runs this seed among others.
   const cargo = "cargo run --profile sim -p multibeam-sim --";
   if (existsSync(SIMULATOR)) {
     await reader.start(cargo, (script) => script.replace(cargo, SIMULATOR)).shows();

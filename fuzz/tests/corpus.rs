@@ -19,6 +19,7 @@ fn replay(target: &str, run: fn(&[u8])) {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn event_loop_corpus() {
     replay("event_loop", multibeam_fuzz::event_loop);
 }

@@ -172,18 +172,21 @@ fn nothing_is_allocated(shards: u16, filter: bool) {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn delivery_on_one_shard_does_not_allocate() {
     nothing_is_allocated(1, false);
 }
 
 /// The publish goes to the topic's home shard, and the message to the shards of the subscribers.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn delivery_across_shards_does_not_allocate() {
     nothing_is_allocated(2, false);
 }
 
 /// Filters have topic logs of their own, with a second copy of each message.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn delivery_to_a_filter_does_not_allocate() {
     nothing_is_allocated(1, true);
     nothing_is_allocated(2, true);

@@ -31,7 +31,7 @@ fn direct(package: &str) -> BTreeSet<String> {
 }
 
 /// Packages that users run or link; the others are for tests and measurements.
-const SHIPPED: [&str; 11] = [
+const SHIPPED: [&str; 12] = [
     "multibeam",
     "multibeam-client",
     "multibeam-consensus",
@@ -39,6 +39,7 @@ const SHIPPED: [&str; 11] = [
     "multibeam-proto",
     "multibeam-random",
     "multibeam-rings",
+    "multibeam-server",
     "multibeam-store",
     "multibeam-token",
     "multibeam-transport",
@@ -387,6 +388,71 @@ fn modules_of_the_node_import_in_one_direction() {
         for import in code.split("crate::").skip(1) {
             let line = import.lines().next().unwrap_or_default();
             assert!(rank(import).is_some_and(|other| other <= own), "{name} imports crate::{line}");
+        }
+    }
+}
+
+/// The modules of `sim/src`. Each one imports only itself and those that are listed before it.
+const SIMULATOR_MODULES: [&str; 16] = [
+    "random",
+    "entropy",
+    "heap",
+    "trace",
+    "log",
+    "frames",
+    "plan",
+    "history",
+    "oracles",
+    "platform",
+    "monitors",
+    "clients",
+    "run",
+    "draw",
+    "rehearsal",
+    "commands",
+];
+
+#[test]
+fn modules_of_the_simulator_import_in_one_direction() {
+    let rank = |path: &str| {
+        let module = path.split(|c: char| !c.is_alphanumeric() && c != '_').next();
+        SIMULATOR_MODULES.iter().position(|name| module == Some(name))
+    };
+    for path in sources("sim/src") {
+        let name = path.strip_prefix(root().join("sim/src")).unwrap().display().to_string();
+        if ["lib.rs", "main.rs"].contains(&name.as_str()) {
+            continue;
+        }
+        let own = rank(&name).unwrap_or_else(|| panic!("{name} is in no listed module"));
+        let code = code(&path);
+        for import in code.split("crate::").skip(1) {
+            let line = import.lines().next().unwrap_or_default();
+            assert!(rank(import).is_some_and(|other| other <= own), "{name} imports crate::{line}");
+        }
+        let code = code.split("#[cfg(test)]").next().unwrap();
+        assert!(
+            !code.contains(&"super::".repeat(name.split('/').count())),
+            "{name} leaves its folder by super"
+        );
+        // A method that a higher layer adds to a type could be called without an import.
+        for (lower, module) in [("Plan", "plan"), ("History", "history"), ("World", "platform")] {
+            assert!(
+                !code.contains(&format!("impl {lower} {{")) || rank(module) == Some(own),
+                "{name} adds methods to {lower}"
+            );
+        }
+    }
+}
+
+/// A plan only says which faults are tried. What has really happened is in the facts of the history.
+#[test]
+fn checks_of_the_simulator_do_not_read_the_faults_of_a_plan() {
+    for path in
+        ["oracles", "monitors", "clients"].into_iter().flat_map(|layer| sources(&format!("sim/src/{layer}")))
+    {
+        let code: String = code(&path).split_whitespace().collect();
+        for word in ["plan.faults", "plan.lasting", "plan.kernel", "has_fault(", "NodeFault", "LastingKind"] {
+            assert!(!code.contains(word), "{} uses {word}", path.display());
         }
     }
 }

@@ -100,7 +100,7 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
     std::thread::spawn(move || {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = NodeConfig { listen: any, admin: any, shards: 1, ..NodeConfig::with_data_dir(folder()) };
-        multibeam_node::linux::os::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
+        multibeam_server::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
     });
     let node = ready.recv().unwrap();
     let client = Client::connect(Config::new(node.listening.to_string()), TcpConnector);

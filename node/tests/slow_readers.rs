@@ -103,6 +103,7 @@ fn cost(features: Features, room: usize) -> i64 {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn readers_with_full_sockets_cost_no_queue() {
     for features in [Features::COMPACT, Features::NONE] {
         let bytes = cost(features, 0);
@@ -111,6 +112,7 @@ fn readers_with_full_sockets_cost_no_queue() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn readers_with_half_written_frames_cost_no_queue() {
     for features in [Features::COMPACT, Features::NONE] {
         for room in [100, 300] {

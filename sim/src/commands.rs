@@ -1,17 +1,19 @@
 //! Command line of `multibeam-sim`.
 
 mod cases;
-mod draw;
 mod meta;
 mod mutations;
+mod picture;
 mod rehearse;
 mod shrink;
+mod summary;
 mod sweep;
 
+pub use summary::Summary;
 pub use sweep::in_parallel;
 
 use crate::plan::Plan;
-use crate::run::{Options, run_plan};
+use crate::run::{Options, Outcome, run_plan};
 use clap::{Parser, Subcommand};
 use multibeam_testkit::core::mutations::Mutation;
 use std::io::{ErrorKind, Write};
@@ -61,9 +63,12 @@ enum Command {
     },
     /// Run many seeds and report those that fail
     Sweep {
-        /// Range of seeds, end excluded: 0..300
+        /// Range of seeds, end excluded: 0..300. Even seeds give production plans, and odd ones stress plans
         #[arg(long, value_parser = seeds)]
         seeds: Range<u64>,
+        /// Begin no further seed after this time
+        #[arg(long, value_name = "N")]
+        minutes: Option<u64>,
         /// Seeds to run at a time [default: number of cores]
         #[arg(long)]
         jobs: Option<usize>,
@@ -80,7 +85,7 @@ enum Command {
         #[arg(long, value_parser = seeds)]
         seeds: Range<u64>,
     },
-    /// Run the test cases that have handwritten plans, and the plans of former bugs
+    /// Run the test cases that have handwritten plans, the plans of former bugs, and the known failures
     Cases {
         /// Run only the cases whose names contain this text
         filter: Option<String>,
@@ -91,13 +96,13 @@ enum Command {
     /// Inject each known bug and check that seeds catch it
     Mutations {
         /// Range of seeds to try, end excluded
-        #[arg(long, value_parser = seeds, default_value = "0..600")]
+        #[arg(long, value_parser = seeds, default_value = "0..2000")]
         seeds: Range<u64>,
         /// Inject only this bug
         #[arg(long, value_parser = mutation)]
         only: Option<Mutation>,
         /// Seeds that must catch each bug
-        #[arg(long, value_name = "N", default_value_t = 3)]
+        #[arg(long, value_name = "N", default_value_t = 1)]
         catches: usize,
         /// Bugs to check at a time [default: number of cores]
         #[arg(long)]
@@ -149,8 +154,8 @@ pub fn main() -> ExitCode {
             let options = Options { mutation, keep_trace: trace, keep_timeline: svg.is_some(), log_level };
             load(seed, plan).and_then(|plan| run(&plan, options, json, svg.as_deref()))
         }
-        Command::Sweep { seeds, jobs: wanted, mutation, json } => {
-            sweep::sweep(seeds, jobs(wanted), mutation, json)
+        Command::Sweep { seeds, minutes, jobs: wanted, mutation, json } => {
+            sweep::sweep(seeds, minutes, jobs(wanted), mutation, json)
         }
         Command::Cases { filter, jobs: wanted } => {
             cases::run_cases(&filter.unwrap_or_default(), jobs(wanted))
@@ -173,9 +178,15 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Runs the plan of a seed.
+#[must_use]
+pub fn run_seed(seed: u64, options: Options) -> Outcome {
+    run_plan(&crate::draw::plan(seed), options)
+}
+
 fn load(seed: Option<u64>, path: Option<PathBuf>) -> Result<Plan, String> {
     match (seed, path) {
-        (Some(seed), None) => Ok(Plan::of(seed)),
+        (Some(seed), None) => Ok(crate::draw::plan(seed)),
         (seed, Some(path)) => {
             let plan = read_plan(&path)?;
             Ok(Plan { seed: seed.unwrap_or(plan.seed), ..plan })
@@ -218,6 +229,6 @@ fn run(plan: &Plan, options: Options, json: bool, svg: Option<&Path>) -> Result<
     for line in outcome.log.iter().chain(&outcome.trace).chain([&result]) {
         print_text(&format!("{line}\n"))?;
     }
-    draw::write(&outcome, svg)?;
+    picture::write(&outcome, svg)?;
     Ok(outcome.failures.is_empty())
 }

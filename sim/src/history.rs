@@ -1,4 +1,5 @@
-//! History of a run: everything that clients did and observed, in order. Most oracles look at nothing else.
+//! History of a run: everything that clients did and observed, in order, and the [`Facts`] of what has happened to the
+//! machines. The oracles look at nothing else.
 //!
 //! A *subscription* outlives the process of its client: the next process resumes it after the last position
 //! that the application had received.
@@ -6,10 +7,74 @@
 //! The `Debug` form of each entry goes into the trace hash: renaming a variant or field changes the hash of
 //! every run.
 
+mod bodies;
+mod devices;
+mod facts;
+
+pub use bodies::{body, publish_of};
+pub use devices::{DeviceEvent, DeviceMessage, MessageKind};
+pub use facts::{Fact, Facts, Period};
+
 use crate::plan::{StartPlan, Target};
+use crate::trace::{ExternalTrace, Trace};
 use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{GapReason, Position};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
+
+/// The record of one run. It is kept outside the simulated network, and all hosts write to it.
+#[derive(Debug)]
+pub struct History {
+    entries: RefCell<Vec<Entry>>,
+    pub facts: Facts,
+    /// The violations that have been found so far.
+    pub failures: RefCell<Vec<Failure>>,
+    pub trace: RefCell<Trace>,
+    pub external_trace: ExternalTrace,
+    /// The simulated time at which the present step began.
+    pub step_us: Cell<u64>,
+}
+
+impl History {
+    /// With `keep_trace`, the trace keeps its lines and not only their hash.
+    #[must_use]
+    pub fn new(keep_trace: bool) -> Self {
+        Self {
+            entries: RefCell::default(),
+            facts: Facts::default(),
+            failures: RefCell::default(),
+            trace: RefCell::new(Trace::new(keep_trace)),
+            external_trace: ExternalTrace::default(),
+            step_us: Cell::new(0),
+        }
+    }
+
+    /// The present simulated time, on a host or between two steps.
+    #[must_use]
+    pub fn time_us(&self) -> u64 {
+        if !turmoil::in_simulation() {
+            return self.step_us.get();
+        }
+        turmoil::sim_elapsed().map_or(self.step_us.get(), |elapsed| elapsed.as_micros() as u64)
+    }
+
+    #[must_use]
+    pub fn entries(&self) -> Ref<'_, Vec<Entry>> {
+        self.entries.borrow()
+    }
+
+    /// Adds an event to the history and to the trace.
+    pub fn record(&self, what: What) {
+        let time_us = self.time_us();
+        self.trace.borrow_mut().text(time_us, &format!("{what:?}"));
+        self.entries.borrow_mut().push(Entry { time_us, what });
+    }
+
+    /// Records a fact that holds at this moment.
+    pub fn note(&self, fact: Fact) {
+        self.facts.record(fact, Period::at(self.time_us()));
+    }
+}
 
 /// Positions by partition.
 pub type Places = BTreeMap<u32, Position>;
@@ -48,7 +113,7 @@ pub enum What {
     Ended {
         publish: PublishId,
         end: End,
-        /// Partition within the class, and position, for each topic; empty if the client asked for no
+        /// Partition and position for each topic; empty if the client asked for no
         /// receipts, or if a message is not stored.
         receipts: Vec<(u32, Position)>,
     },
@@ -123,10 +188,17 @@ pub enum What {
     },
     HostileEnd(HostileEnd),
     Mqtt(MqttEvent),
-    /// The disks of all nodes were restored from a backup.
-    Restored,
-    /// A time in which publishes may fail begins or ends, on a day of maintenance.
-    Paused(bool),
+    /// Something has happened to the persistent session of an MQTT client.
+    Session {
+        client_id: String,
+        event: SessionEvent,
+    },
+    Device(DeviceEvent),
+    /// A stream has delivered a message although its token had certainly expired at that time.
+    DeliveredAfterExpiry {
+        publish: PublishId,
+        expired_us: u64,
+    },
     /// All faults have ended.
     Healed,
 }
@@ -140,8 +212,8 @@ pub enum MqttEvent {
     Retained { publish: PublishId },
     /// A publish is sent again on a new connection.
     Repeated { publish: PublishId },
-    /// The subscriber has no earlier session, and begins to subscribe.
-    Subscribe { subscription: usize },
+    /// The subscriber has no earlier session, and begins to subscribe. `session` is the partition of its session.
+    Subscribe { subscription: usize, session: u32 },
     /// It has got the first SUBACK in this session.
     Subscribed { subscription: usize },
     /// The application received a message. `connection` counts the connections of its client.
@@ -157,11 +229,22 @@ pub enum MqttEvent {
     Gap { subscription: usize, partition: u32, from: Position, to: Position, reason: GapReason },
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SessionEvent {
+    /// A CONNACK says that the client had no session. The client began this attempt to connect at `attempt_us`.
+    Began { partition: u32, attempt_us: u64 },
+    /// A node has answered a packet after that CONNACK, so it has stored the session.
+    Confirmed,
+}
+
 /// Result of a hostile connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostileEnd {
     /// Index and kind of the client.
     pub label: String,
+    /// Index of the node, and when the client began to connect to it.
+    pub node: usize,
+    pub began_us: u64,
     /// Complete frames received, including BYE.
     pub frames: u64,
     /// Close codes received.
@@ -174,8 +257,6 @@ pub struct HostileEnd {
     pub closed: bool,
     /// The client closed first or did not read, so nothing is expected.
     pub excused: bool,
-    /// A fault of the network, the node's process or its descriptors affected the connection.
-    pub disturbed: bool,
     /// The node could send no frames, since the transport was not open or not valid.
     pub is_unframed: bool,
     /// A request got no answer.
@@ -187,8 +268,6 @@ pub struct Entry {
     pub time_us: u64,
     pub what: What,
 }
-
-pub type History = Vec<Entry>;
 
 /// A violated guarantee.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

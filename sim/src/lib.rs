@@ -1,9 +1,22 @@
 //! Deterministic simulation of Multibeam nodes and their clients.
 //!
-//! [`run::run_seed`] draws a [`plan::Plan`] from a seed and runs it. Each simulated host runs either
-//! `multibeam_node::run`, the same function as the binary, on [`platform::SimPlatform`], or real and hostile
-//! clients. Faults happen as planned. What clients observe goes into a [`history`], which the [`oracles`]
-//! check; [`log`] describes the run for people.
+//! [`draw::plan`] draws a plan from a seed, and [`run::run_plan`] runs it. Each simulated host runs either
+//! `multibeam_node::run`, the same function as the binary, or real and hostile clients.
+//!
+//! The modules are layers. Each imports only those that are listed before it, and `node/tests/layers.rs` checks that.
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`random`], [`entropy`], [`heap`], [`trace`], [`log`], [`frames`] | tools that know nothing of a run |
+//! | [`plan`] | everything that is decided before a run, as plain data |
+//! | [`history`] | what the clients have observed, and what has really happened to the machines |
+//! | [`oracles`] | the guarantees, as functions of a plan's settings and a history |
+//! | [`platform`] | the simulated machines on which nodes run |
+//! | [`monitors`] | checks that look into the running nodes |
+//! | [`clients`] | the workload, hostile clients, stories and the operator |
+//! | [`run`] | starts the hosts, causes the faults and waits for the recovery |
+//! | [`draw`], [`rehearsal`] | make plans from a seed, or from the settings of an operator |
+//! | [`commands`] | the command line |
 //!
 //! Equal seeds give equal bytes: see [`trace`] and [`entropy`].
 
@@ -13,28 +26,19 @@ compile_error!(
      simulated hosts' runtimes are seeded only with it"
 );
 
-mod cases;
-pub mod client_monitor;
-pub mod cluster;
+pub mod clients;
 pub mod commands;
+pub mod draw;
 pub mod entropy;
 pub mod frames;
 pub mod heap;
 pub mod history;
-pub mod hostile;
 pub mod log;
-mod network_faults;
-pub mod node_monitor;
-pub mod nodes;
+pub mod monitors;
 pub mod oracles;
 pub mod plan;
 pub mod platform;
 pub mod random;
 pub mod rehearsal;
-pub mod report;
 pub mod run;
-pub mod scenarios;
 pub mod trace;
-pub mod transport;
-pub mod workload;
-pub mod world;

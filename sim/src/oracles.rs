@@ -1,40 +1,47 @@
-//! Oracles: one file per guarantee. They check what clients observed and share no code with the node.
+//! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and share no code
+//! with the node. They accept an anomaly only through an [`Excuse`].
 
+pub mod devices;
+pub mod excuses;
 pub mod mqtt;
 pub mod p10_recovery;
-pub mod p11_fairness;
-pub(crate) mod p12_availability;
-pub(crate) mod p13_access;
-pub mod p14_ordinary_day;
+pub mod p13_access;
+pub mod p14_production;
+pub mod p1_sessions;
 pub mod p2_order;
 pub mod p3_gaps;
 pub mod p4_duplicates;
 pub mod p7_credit;
-pub mod p7_memory;
 pub mod p8_dead_peers;
 pub mod p9_hostile_input;
 pub mod r13_generations;
 
-use crate::history::{Entry, Failure};
+pub use excuses::Excuse;
+
+use crate::history::{Entry, Facts, Failure};
 use crate::plan::Plan;
 
 /// Checks a history against all guarantees. The first failure is the most specific one.
 #[must_use]
-pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let mut failures = p2_order::check(plan, history);
-    failures.extend(p3_gaps::check(plan, history));
-    failures.extend(p4_duplicates::check(plan, history));
-    failures.extend(mqtt::check(plan, history));
-    failures.extend(p9_hostile_input::check(plan, history));
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
+    let mut failures = p1_sessions::check(history, facts);
+    failures.extend(p2_order::check(plan, history, facts));
+    failures.extend(p3_gaps::check(plan, history, facts));
+    failures.extend(p4_duplicates::check(plan, history, facts));
+    failures.extend(mqtt::check(plan, history, facts));
+    failures.extend(devices::check(plan, history, facts));
+    failures.extend(p9_hostile_input::check(plan, history, facts));
     failures.extend(p10_recovery::check(plan, history));
-    failures.extend(p14_ordinary_day::check(plan, history));
+    failures.extend(p13_access::check(history));
+    // It looks at the excuses that the others have used.
+    failures.extend(p14_production::check(plan, history, facts));
     failures
 }
 
 #[cfg(test)]
 mod fixture {
     use crate::history::{End, Entry, Places, PublishId, What};
-    use crate::plan::{ClassPlan, OverflowPlan, Plan, Target};
+    use crate::plan::{ClassPlan, ClientKnobs, Plan, PublisherPlan, Settings, Target};
     use multibeam_wire::{GapReason, Position};
 
     /// Partition of all topics.
@@ -42,21 +49,21 @@ mod fixture {
 
     /// Two topics of one class that retains one message.
     pub(crate) fn plan() -> Plan {
-        let mut plan = Plan::of(1);
-        plan.cluster = crate::cluster::plan::ClusterPlan::single_node();
-        plan.workload.topics = vec!["a".to_owned(), "b".to_owned()];
-        plan.node.classes = vec![ClassPlan {
-            pattern: ">".to_owned(),
-            partitions: 1,
-            overflow: OverflowPlan::Gap,
-            messages: 1,
-            bytes: 1 << 20,
-            age_ms: None,
-            burst_ms: 0,
-            is_on_disk: false,
-            on_connect: false,
+        let mut plan = Plan { settings: None, ..Plan::with_settings(1, Settings::default(), 1) };
+        plan.workload.publishers = vec![PublisherPlan {
+            host: 0,
+            topics: vec![0],
+            pause_ms: 1,
+            burst: 1,
+            body_bytes: 1,
+            large_percent: 0,
+            many_percent: 0,
+            ttl_percent: 0,
+            ttl_ms: 0,
+            client: ClientKnobs::with_defaults(0),
         }];
-        plan.node.topics_max = 1 << 20;
+        plan.workload.topics = vec!["a".to_owned(), "b".to_owned()];
+        plan.node.classes = vec![ClassPlan::new(">", 1, 1)];
         plan
     }
 

@@ -2,35 +2,43 @@
 //! stored and run again.
 
 mod classes;
-mod draw;
+mod cluster;
+mod defaults;
 mod faults;
+mod hosts;
 mod http;
 mod lasting;
 mod mqtt;
 mod node;
 mod operator;
+mod rehearsal;
 mod routine;
+mod scenario;
+mod settings;
 mod store;
 pub(crate) mod tokens;
 mod transports;
 
-use crate::cluster::plan::ClusterPlan;
-use crate::rehearsal::{Event, RehearsalPlan};
-use crate::scenarios::Scenario;
+use multibeam_testkit::Fault;
 use multibeam_testkit::core::Time;
-use multibeam_wire::Position;
+
 use serde::{Deserialize, Serialize};
 
 pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
+pub use cluster::ClusterPlan;
 pub use faults::{ClientFault, Disaster, FaultEvent, NodeFault};
+pub(crate) use hosts::{ADMIN_PORT, CLIENT_PORT, LINK_PORT, NODE_NAMES, at_port};
+pub use hosts::{CLIENT_HOSTS, GOOD_HOSTS, HOSTILE_HOST, NODES_MAX, START_S};
 pub use http::Interface;
 pub use lasting::{LastingFault, LastingKind};
 pub(crate) use lasting::{PROBE_PARTITIONS, PROBE_PATTERN};
 pub use mqtt::MqttKnobs;
 pub use node::NodeKnobs;
-pub(crate) use node::{ADMIN_PORT, CLIENT_PORT, at_port};
 pub use operator::Duty;
+pub use rehearsal::{Event, REBOOT_MS, RehearsalPlan, Setup};
 pub use routine::Procedure;
+pub use scenario::{Scenario, Story};
+pub use settings::Settings;
 pub use store::StoreKnobs;
 pub use tokens::TokenKnobs;
 pub use transports::{TlsKnobs, TransportKind};
@@ -40,7 +48,11 @@ pub struct Plan {
     /// Seed of all random numbers drawn during the run.
     pub seed: u64,
     pub network: Network,
+    /// The settings of the nodes. If the plan has `settings`, these only inform the oracles.
     pub node: NodeKnobs,
+    /// The configuration file of the nodes, in production plans and rehearsals.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<Settings>,
     /// Probabilities of faults in the kernel model, by name, in 1/65,536.
     pub kernel: Vec<(String, u16)>,
     pub host: HostKnobs,
@@ -52,7 +64,7 @@ pub struct Plan {
     pub heal_at_ms: u64,
     /// Faults and commands of the availability phase, which follows. Without any, recovery follows.
     pub lasting: Vec<LastingFault>,
-    /// The nodes. Every third seed has only one.
+
     pub cluster: ClusterPlan,
     pub scenario: Option<Scenario>,
     /// Whether last values, history and a group are checked beside the workload.
@@ -72,9 +84,22 @@ pub struct Plan {
     /// What an operator does with the nodes after the other faults. A plan has either these or lasting faults.
     #[serde(default)]
     pub routine: Vec<Procedure>,
-    /// The settings of an operator, and the event that takes the place of all other faults.
+    /// The event that takes the place of all other faults.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rehearsal: Option<RehearsalPlan>,
+}
+
+/// How a plan is judged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum PlanKind {
+    /// The settings that users run, under faults that the guarantees promise to survive. Nothing may be lost, and the published
+    /// times apply.
+    Production,
+    /// Tiny limits and all faults. A loss needs an excuse, and after the faults each backlog has to keep shrinking.
+    Stress,
+    /// One event with the settings of an operator. A loss or a pause is a result, and not a failure.
+    Rehearsal,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,16 +152,24 @@ impl HostKnobs {
 }
 
 /// Well-behaved clients, on [`GOOD_HOSTS`] hosts.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Workload {
     pub topics: Vec<String>,
     pub publishers: Vec<PublisherPlan>,
     pub subscribers: Vec<SubscriberPlan>,
     /// Share of the clients' reads and writes that are cut short, in percent.
     pub short_percent: u64,
+    /// What the clients of HTTP and MQTT add to their time-outs, as their users would in a slow cluster.
+    pub extra_patience_ms: u64,
 }
 
 impl Workload {
+    /// The settings of all publishers, and then of all subscribers.
+    pub fn clients_mut(&mut self) -> impl Iterator<Item = &mut ClientKnobs> {
+        let subscribers = self.subscribers.iter_mut().map(|subscriber| &mut subscriber.client);
+        self.publishers.iter_mut().map(|publisher| &mut publisher.client).chain(subscribers)
+    }
+
     /// The topic or filter of a subscription; empty for the system subscription.
     #[must_use]
     pub fn name_of(&self, target: &Target) -> String {
@@ -237,6 +270,22 @@ pub struct ClientKnobs {
 }
 
 impl Plan {
+    #[must_use]
+    pub const fn kind(&self) -> PlanKind {
+        match (&self.rehearsal, &self.settings) {
+            (Some(_), _) => PlanKind::Rehearsal,
+            (None, Some(_)) => PlanKind::Production,
+            (None, None) => PlanKind::Stress,
+        }
+    }
+
+    /// Probability of a fault in the kernel model, in 1/65,536.
+    #[must_use]
+    pub fn kernel_chance(&self, fault: Fault) -> u16 {
+        let name = format!("{fault:?}");
+        self.kernel.iter().find(|(known, _)| *known == name).map_or(0, |(_, chance)| *chance)
+    }
+
     /// Index of the topic's class.
     #[must_use]
     pub fn class_of(&self, topic: usize) -> usize {
@@ -246,68 +295,6 @@ impl Plan {
     #[must_use]
     pub fn class(&self, topic: usize) -> &ClassPlan {
         &self.node.classes[self.class_of(topic)]
-    }
-
-    /// The topic that faults move to other partitions, if there are such faults. Others of its class may move too. It is
-    /// none of those that every session receives.
-    #[must_use]
-    pub fn moving_topic(&self) -> Option<&str> {
-        let moves =
-            |(_, fault): &(u64, FaultEvent)| matches!(fault, FaultEvent::Node(NodeFault::Classes { .. }));
-        self.faults.iter().any(moves).then(|| {
-            let own = (0..self.workload.topics.len()).find(|topic| !self.class(*topic).on_connect);
-            self.workload.topics[own.unwrap_or_default()].as_str()
-        })
-    }
-
-    /// Whether a wall clock jumps, a disk goes back to an earlier state, or the quorum is lost.
-    pub(crate) fn has_disaster(&self) -> bool {
-        self.has_fault(|fault| matches!(fault, NodeFault::Disaster(_))) || self.rehearses_lost_disk()
-    }
-
-    /// With the settings of an operator, one disk may hold the only vote or the only replica.
-    fn rehearses_lost_disk(&self) -> bool {
-        self.rehearsal.as_ref().is_some_and(|rehearsal| rehearsal.event == Event::DiskLost)
-    }
-
-    /// Whether the messages of a topic may appear again at the same offsets of a later generation, because its
-    /// partition has continued with a copy (D19).
-    pub(crate) fn may_relabel(&self, topic: usize) -> bool {
-        if self.class(topic).is_on_disk {
-            self.gives_up_disks()
-        } else {
-            self.loses_quorum() || self.rehearses_lost_disk()
-        }
-    }
-
-    /// Whether an operator has to recover the cluster from a lost quorum.
-    pub(crate) fn loses_quorum(&self) -> bool {
-        self.has_fault(|fault| matches!(fault, NodeFault::Disaster(Disaster::LoseQuorum { .. })))
-    }
-
-    /// Whether all in-sync replicas of a partition on disk may be lost or given up, so that it continues with a copy.
-    pub(crate) fn gives_up_disks(&self) -> bool {
-        if self.rehearses_lost_disk() {
-            return true;
-        }
-        let loses_disk =
-            |step: &LastingFault| matches!(step.kind, LastingKind::Remove | LastingKind::Replace);
-        // The partitions of a cluster that begins with one node have one copy until the others have caught up.
-        let may_have_one_copy =
-            self.cluster.nodes < 3 || self.cluster.replicas < 2 || self.cluster.first_voters == 1;
-        self.has_fault(|fault| {
-            matches!(fault, NodeFault::Disaster(Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }))
-        }) || (may_have_one_copy
-            && (self.has_fault(|fault| matches!(fault, NodeFault::Wipe { .. }))
-                || self.lasting.iter().any(loses_disk)))
-    }
-
-    /// Partition and position of a receipt, with the class that the plan gives its topic. Returns `None` if the class may
-    /// have changed.
-    #[must_use]
-    pub fn place(&self, topic: usize, partition: u32, position: Position) -> Option<(u32, Position)> {
-        let class = self.moving_topic().is_none().then(|| self.class_of(topic) as u32)?;
-        Some((class << 16 | partition, position))
     }
 
     /// Whether a subscription to `target` receives the messages of a topic.
@@ -476,9 +463,5 @@ impl HostileKind {
     ];
 }
 
-/// No fault of a cluster begins earlier, so that it can form.
+/// No fault of a cluster is planned earlier. If it takes longer to form, all faults are postponed.
 pub(crate) const QUIET_MS: u64 = 3_000;
-
-pub const GOOD_HOSTS: usize = 2;
-/// Index of the host of hostile clients, after those of well-behaved ones.
-pub const HOSTILE_HOST: usize = GOOD_HOSTS;

@@ -10,25 +10,32 @@
 //! Every stage holds a limited number of bytes, so that back-pressure reaches the node.
 
 mod admin;
+mod backend;
 mod disk;
 mod driver;
 mod links;
 mod mailbox;
+mod node;
+mod observer;
 mod proxy;
 mod relay;
 mod supervisor;
+mod world;
 
 pub use admin::SimAdminListener;
+pub(crate) use backend::RIGHT_PASSWORD;
 pub use disk::SimDisk;
 pub(crate) use links::WallClock;
 pub use links::{Pause, Resolver, SimLink, SimLinkListener};
 pub use mailbox::SimMailbox;
+pub use node::Node;
+pub use observer::{ConnectionEvent, Observer};
+pub use proxy::Proxy;
+pub use world::{Phase, World};
 
-use crate::node_monitor::NodeMonitor;
-use crate::nodes::Node;
-use crate::oracles::p7_memory::Memory;
+use crate::heap::Account;
 use crate::random::Random;
-use crate::world::World;
+
 use multibeam_node::config::Backend;
 use multibeam_node::linux::monitor::Usage;
 use multibeam_node::platform::{
@@ -41,7 +48,6 @@ use multibeam_testkit::core::Time;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use multibeam_testkit::sockets::{Caps, Sockets};
 use multibeam_testkit::{Fault, ModelIo, ModelKernel, Seeded};
-pub use proxy::Proxy;
 use rustls::time_provider::TimeProvider;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -61,6 +67,8 @@ const DISK_FAILS_PERMILLE: u64 = 300;
 
 /// One incarnation of the node, with everything that monitors and faults need to reach.
 pub struct Incarnation {
+    /// The index of its node in the plan.
+    pub node: usize,
     /// From 0.
     pub index: usize,
     /// Choices of the kernel model.
@@ -71,11 +79,11 @@ pub struct Incarnation {
     pub sockets: RefCell<Vec<Rc<RefCell<Sockets>>>>,
     /// Statistics of each shard at its last turn.
     pub stats: RefCell<Vec<Vec<u64>>>,
-    pub memory: Memory,
+    /// Counts what its shards allocate.
+    pub account: Account,
     /// Set once the node serves.
     pub lease: RefCell<Option<LeaseCell>>,
-    /// Monitor of its client connections.
-    pub monitor: RefCell<NodeMonitor>,
+
     /// Bytes sent to the network, by connection in order of arrival.
     pub sent_bytes: RefCell<BTreeMap<u64, u64>>,
     /// Asks the process to stop.
@@ -96,16 +104,17 @@ pub struct Incarnation {
 }
 
 impl Incarnation {
-    fn new(index: usize, chooser: Seeded, clock_rate_ppm: u64) -> Self {
+    fn new(node: usize, index: usize, chooser: Seeded) -> Self {
         Self {
+            node,
             index,
             chooser: Rc::new(RefCell::new(chooser)),
             mailboxes: RefCell::default(),
             sockets: RefCell::default(),
             stats: RefCell::default(),
-            memory: Memory::default(),
+            account: Account::open(),
             lease: RefCell::default(),
-            monitor: RefCell::new(NodeMonitor::new(clock_rate_ppm)),
+
             sent_bytes: RefCell::default(),
             stop: Notify::new(),
             exit_expected: Cell::new(false),
@@ -148,12 +157,12 @@ impl SimPlatform {
         let index = own.incarnations.borrow().len();
         let seed = own.seed;
         let mut chooser = Seeded::new(crate::random::derive(seed, &format!("kernel {index}")));
-        if world.phase.get() == crate::world::Phase::Faults {
+        if world.phase.get() == Phase::Faults {
             for &fault in Fault::ALL {
                 chooser.chance(fault, world.plan.kernel_chance(fault));
             }
         }
-        let incarnation = Rc::new(Incarnation::new(index, chooser, own.host.clock_rate_ppm));
+        let incarnation = Rc::new(Incarnation::new(node, index, chooser));
         own.incarnations.borrow_mut().push(Rc::clone(&incarnation));
         let random = Rc::new(RefCell::new(Random::new(seed, &format!("platform {index}"))));
         Self { world: Rc::clone(world), node, incarnation, random, spare_disks: None }
@@ -164,7 +173,7 @@ impl SimPlatform {
         Self {
             world: Rc::clone(world),
             node: 0,
-            incarnation: Rc::new(Incarnation::new(0, Seeded::new(0), 1_000_000)),
+            incarnation: Rc::new(Incarnation::new(0, 0, Seeded::new(0))),
             random: Rc::new(RefCell::new(Random::new(world.plan.seed, "spare disks"))),
             spare_disks: Some(Rc::default()),
         }
@@ -191,7 +200,7 @@ impl SimPlatform {
             refusal: Duration::from_millis(self.world.plan.network.refusal_ms),
             has_tls: self.world.plan.cluster.has_tls,
             pause: self.incarnation.pause.clone(),
-            trace: self.world.external_trace.clone(),
+            trace: self.world.history.external_trace.clone(),
         }
     }
 
@@ -292,8 +301,8 @@ impl Platform for SimPlatform {
         let disk = self.node().disk(name);
         let fails_percent = self.world.plan.host.disk_fails_percent;
         if name != multibeam_node::storage::CONSENSUS_FILE {
-            match &self.world.plan.rehearsal {
-                Some(rehearsal) => self.node().set_sync_time(rehearsal.setup.sync_ms),
+            match &self.world.plan.settings {
+                Some(_) => self.node().set_sync_time(self.world.plan.cluster.sync_ms),
                 None => disk
                     .set_delay(0..=self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max)),
             }
@@ -304,8 +313,8 @@ impl Platform for SimPlatform {
         }
         disk.set_sync_time(Duration::from_millis(self.world.plan.cluster.sync_ms));
         if fails_percent > 0 {
-            let fails = self.world.phase.get() == crate::world::Phase::Faults
-                && self.random.borrow_mut().chance(fails_percent);
+            let fails =
+                self.world.phase.get() == Phase::Faults && self.random.borrow_mut().chance(fails_percent);
             disk.fail(if fails { DISK_FAILS_PERMILLE } else { 0 });
             self.incarnation.exit_expected.set(fails);
         }
@@ -338,7 +347,7 @@ impl Platform for SimPlatform {
     async fn post_to_backend(&self, (): &(), request: String) -> Result<(u16, Vec<u8>), String> {
         let delay_ms = self.random.borrow_mut().pick(BACKEND_DELAYS_MS);
         Platform::sleep(self, Duration::from_millis(delay_ms)).await;
-        crate::scenarios::operator::answer_login(&request)
+        backend::answer_login(&request)
     }
 
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {

@@ -9,80 +9,27 @@
 //! failure of the run. The oracles for order, gaps, duplicates, leaders and metadata still apply.
 
 mod effects;
-mod events;
+
 mod html;
 mod limits;
 mod plans;
 mod remedies;
 mod results;
-mod settings;
+
 mod table;
 
-pub use effects::{Action, Effect, Ending, EventRecord, Pause, measure};
-pub use events::{Event, REBOOT_MS};
+pub use crate::plan::{Event, REBOOT_MS, Settings, Setup};
+pub use crate::run::{Action, Ending, EventRecord};
+pub use effects::{Effect, Pause, measure};
 pub use limits::Limits;
-pub use plans::RehearsalPlan;
+
 pub use remedies::Remedy;
 pub use results::{EventRun, Report, Row};
-pub use settings::Settings;
 
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use multibeam_node::config::NodeConfig;
 use multibeam_testkit::core::Class;
-use serde::{Deserialize, Serialize};
-
-/// The machines and the load, which a configuration file does not describe.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
-#[command(next_help_heading = "Machines and load")]
-pub struct Setup {
-    /// Number of nodes
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.nodes, value_parser = within(1..=crate::nodes::NODES_MAX as u64))]
-    pub nodes: usize,
-    /// Number of zones, over which the nodes are spread evenly
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.zones, value_parser = within(1..=crate::nodes::NODES_MAX as u64))]
-    pub zones: usize,
-    /// Round trip between two nodes
-    #[arg(long, value_name = "MS", default_value_t = Self::DEFAULT.round_trip_ms, value_parser = clap::value_parser!(u64).range(0..=1_000))]
-    pub round_trip_ms: u64,
-    /// Time that a disk needs to sync a write
-    #[arg(long, value_name = "MS", default_value_t = Self::DEFAULT.sync_ms, value_parser = clap::value_parser!(u64).range(0..=1_000))]
-    pub sync_ms: u64,
-    /// Messages per second that are published to each class
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.rate, value_parser = clap::value_parser!(u64).range(20..=2_000))]
-    pub rate: u64,
-    /// Average size of a message
-    #[arg(long, value_name = "BYTES", default_value_t = Self::DEFAULT.message_bytes, value_parser = within(1..=10_000))]
-    pub message_bytes: usize,
-    /// Messages of the event "burst", for each class
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.burst, value_parser = clap::value_parser!(u64).range(1..=20_000))]
-    pub burst: u64,
-    /// Time until an operator repairs a failed node, zone or disk
-    #[arg(long, value_name = "SECONDS", default_value_t = Self::DEFAULT.outage_seconds, value_parser = clap::value_parser!(u64).range(10..=900))]
-    pub outage_seconds: u64,
-    /// Seed of all random timing; the same seed gives the same result
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.seed)]
-    pub seed: u64,
-}
-
-impl Setup {
-    /// Three nodes in one data centre, with SSDs. The outage outlasts the 12.4 s in which an isolated node sends its clients away.
-    pub const DEFAULT: Self = Self {
-        nodes: 3,
-        zones: 1,
-        round_trip_ms: 2,
-        sync_ms: 2,
-        rate: 40,
-        message_bytes: 200,
-        burst: 2_000,
-        outage_seconds: 15,
-        seed: 1,
-    };
-}
-
-fn within(range: std::ops::RangeInclusive<u64>) -> clap::builder::RangedU64ValueParser<usize> {
-    range.into()
-}
 
 /// A cluster that can be put through events.
 #[derive(Debug)]
@@ -155,21 +102,23 @@ impl Rehearsal {
         let outcome = run_plan(&plan, options);
         // A run that has panicked has no record.
         let record = outcome.record.clone().unwrap_or_default();
+        let effects = outcome
+            .record
+            .as_ref()
+            .map(|record| measure(&plan, &outcome.history, record))
+            .unwrap_or_default();
         let mut spared = record.spared_classes;
         // Without a majority all classes stop. The failure of a leader is worse only if it has the only copy.
         spared.retain(|class| !record.has_hit_majority || self.class(*class).replicas == 1);
         let mut runs = Vec::new();
-        if record.ending == Ending::NotRecovered && outcome.failures.is_empty() && outcome.effects.len() > 1 {
+        if record.ending == Ending::NotRecovered && outcome.failures.is_empty() && effects.len() > 1 {
             // One class may have kept the run from ending.
             runs.extend(
-                outcome
-                    .effects
-                    .keys()
-                    .flat_map(|class| self.run_from(self.plan(event, &[*class]), event, options)),
+                effects.keys().flat_map(|class| self.run_from(self.plan(event, &[*class]), event, options)),
             );
         }
         if runs.iter().all(|run| run.ending == Ending::Recovered) {
-            runs = vec![EventRun::new(self, event, outcome)];
+            runs = vec![EventRun::new(self, event, outcome, effects)];
         }
         if !spared.is_empty() {
             let mut plan = self.plan(event, &spared);

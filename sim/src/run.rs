@@ -1,54 +1,50 @@
 //! Runs a plan: builds the hosts, applies faults, waits for recovery and checks the history.
 
 mod availability;
+mod backlogs;
+mod client_deadlines;
+mod operations;
+mod outcome;
+mod phases;
+mod processes;
+mod recovery;
 mod rehearsed_event;
 pub(crate) mod routine;
 mod schedule;
+pub mod timeline;
 
-pub(crate) use schedule::Schedule;
+pub use outcome::Outcome;
+pub use rehearsed_event::{Action, Ending, EventRecord};
 
-use availability::Availability;
-use rehearsed_event::RehearsedEvent;
-use routine::Routine;
-
-use crate::cluster::client_deadlines::ClientDeadlines;
-use crate::cluster::oracles::Oracles;
-use crate::cluster::timeline::Recorder;
+use crate::clients::workload::DELIVERIES_MIN;
+use crate::clients::{self, Shared, hostile, operator, scenarios, workload};
 use crate::entropy;
-use crate::history::{Failure, What};
+use crate::history::Failure;
 use crate::log::RunLog;
-use crate::oracles::{self, p10_recovery, p11_fairness, p12_availability, r13_generations};
-use crate::plan::{GOOD_HOSTS, Plan};
-use crate::platform::Incarnation;
-use crate::rehearsal::{self, Ending};
-use crate::report::Outcome;
-use crate::world::{Phase, World};
-use crate::{hostile, nodes, scenarios, workload};
+use crate::monitors::{ClusterMonitor, Monitors};
+use crate::oracles::{self, r13_generations};
+use crate::plan::{CLIENT_HOSTS, GOOD_HOSTS, HOSTILE_HOST, Plan};
+use crate::platform::World;
 use multibeam_testkit::core::mutations::{self, Mutation};
+use rehearsed_event::RehearsedEvent;
+
+use schedule::Schedule;
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
+use timeline::Recorder;
 use tracing::Level;
 use turmoil::Sim;
 
-/// Names of the client hosts. The last one runs the hostile clients.
-pub(crate) const CLIENTS: [&str; GOOD_HOSTS + 1] = ["good-0", "good-1", "hostile"];
-
-/// Upper bound; the phases have shorter limits of their own.
-const SIMULATED_MAX: Duration = Duration::from_secs(400);
-
-/// A run with fewer deliveries fails, because it tests too little.
-pub(crate) const DELIVERIES_MIN: u64 = 200;
+/// A run fails long before this if it makes no progress.
+const SIMULATED_MAX: Duration = Duration::from_secs(900);
 
 /// A run in which fewer faults had an effect fails, because it tests too little. Faults of a node that is down have none.
 const HITS_MIN: u64 = 1;
 
 /// Name of the failure of a run with too few deliveries or faults.
 pub(crate) const TESTS_TOO_LITTLE: &str = "plan";
-
-/// Interval of checks that need a full status of a node.
-const STATUS_EACH_MS: u64 = 20;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
@@ -89,12 +85,6 @@ pub fn run_plan(plan: &Plan, options: Options) -> Outcome {
     }
 }
 
-/// Runs the plan of a seed.
-#[must_use]
-pub fn run_seed(seed: u64, options: Options) -> Outcome {
-    run_plan(&Plan::of(seed), options)
-}
-
 /// Keeps panics of runs as failures in place of printing them.
 fn keep_panics() {
     static ONCE: std::sync::Once = std::sync::Once::new();
@@ -116,16 +106,22 @@ fn keep_panics() {
 }
 
 fn run(plan: Plan, options: Options) -> Outcome {
-    let world = World::new(plan, options.keep_trace);
-    let mut sim = build(&world);
-    let mut recorder = options.keep_timeline.then(|| Recorder::new(&world));
-    let mut oracles = Oracles::new(&world);
+    let monitors = Rc::<Monitors>::default();
+    let world = World::new(plan, options.keep_trace, monitors.clone());
+    let shared = Shared::new(&world);
+    let mut sim = build(&shared, &monitors);
+    let mut recorder = options.keep_timeline.then(|| Recorder::new(&shared));
+    let mut cluster = ClusterMonitor::new(&world, &monitors);
+    let mut schedule = Schedule::new(&shared);
     let mut record = None;
     let stepping = catch_unwind(AssertUnwindSafe(|| match &world.plan.rehearsal {
         Some(plan) => {
-            record = Some(RehearsedEvent::new(&mut sim, &world, plan, &mut oracles, recorder.as_mut()).run());
+            record = Some(
+                RehearsedEvent::new(&mut sim, &shared, plan, &mut schedule, &mut cluster, recorder.as_mut())
+                    .run(),
+            );
         }
-        None => step_all(&mut sim, &world, &mut oracles, recorder.as_mut()),
+        None => phases::run(&mut sim, &shared, &monitors, &mut schedule, &mut cluster, recorder.as_mut()),
     }));
     if stepping.is_err() {
         let detail = PANIC.with(|panic| panic.borrow_mut().take().flatten());
@@ -133,7 +129,7 @@ fn run(plan: Plan, options: Options) -> Outcome {
         // Dropping the hosts could panic again and abort the process.
         std::mem::forget(sim);
     } else {
-        world.clients.borrow_mut().fill(None);
+        shared.processes.clients.borrow_mut().fill(None);
         for node in &world.nodes {
             *node.cluster.borrow_mut() = None;
         }
@@ -141,43 +137,44 @@ fn run(plan: Plan, options: Options) -> Outcome {
     }
     // The oracles need a history in which each subscriber has reached the end.
     if record.as_ref().is_none_or(|record| record.ending == Ending::Recovered) {
-        check_history(&world);
+        check_history(&shared, schedule.hits.values().sum());
     }
-    let measure = |record| rehearsal::measure(&world.plan, &world.history.borrow(), record);
-    let effects = record.as_ref().map(measure).unwrap_or_default();
-    let end_ms = world.outside_us.get() / 1000;
-    let failures = || world.failures.borrow().clone();
-    let timeline = recorder.map(|recorder| recorder.finish(world.plan.seed, end_ms, failures()));
-    Outcome { timeline, record, effects, ..Outcome::of(&world, oracles.rare) }
+    let outcome = Outcome::of(&shared, cluster.rare, &schedule.hits);
+    let timeline = recorder
+        .map(|recorder| recorder.finish(outcome.seed, outcome.simulated_ms, outcome.failures.clone()));
+    let history = if record.is_some() { world.history.entries().clone() } else { Vec::new() };
+    Outcome { timeline, record, history, ..outcome }
 }
 
-fn check_history(world: &World) {
+/// `hits` is the number of faults that had an effect.
+fn check_history(shared: &Shared, hits: u64) {
+    let world = &shared.world;
+    let history = &world.history;
     // A generation that repeats explains why subscribers have stopped receiving, which ends the run.
-    let repeated = r13_generations::check(&world.history.borrow());
-    world.failures.borrow_mut().splice(..0, repeated);
+    history.failures.borrow_mut().splice(..0, r13_generations::check(&history.entries(), &history.facts));
     // The first failure during the run explains later ones, so the history is checked only without any.
-    if world.failures.borrow().is_empty() {
-        let failures = oracles::check(&world.plan, &world.history.borrow());
-        world.failures.borrow_mut().extend(failures);
+    if !world.has_failed() {
+        history.failures.replace(oracles::check(&world.plan, &history.entries(), &history.facts));
     }
-    if world.failures.borrow().is_empty() && world.plan.rehearsal.is_none() {
-        let deliveries = world.deliveries.get();
-        let hits = Outcome::hits_of(world);
-        if deliveries < DELIVERIES_MIN || hits < HITS_MIN {
-            world.fail(
-                TESTS_TOO_LITTLE,
-                format!("the run tests too little: {deliveries} deliveries, {hits} faults with an effect"),
-            );
-        }
+    let deliveries = shared.progress.deliveries.get();
+    if !world.has_failed()
+        && world.plan.rehearsal.is_none()
+        && (deliveries < DELIVERIES_MIN || hits < HITS_MIN)
+    {
+        world.fail(
+            TESTS_TOO_LITTLE,
+            format!("the run tests too little: {deliveries} deliveries, {hits} faults with an effect"),
+        );
     }
 }
 
-fn build<'a>(world: &Rc<World>) -> Sim<'a> {
+fn build<'a>(shared: &Rc<Shared>, monitors: &Rc<Monitors>) -> Sim<'a> {
+    let world = &shared.world;
     let network = &world.plan.network;
     let mut builder = turmoil::Builder::new();
     builder
         .rng_seed(world.plan.seed)
-        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(crate::cluster::disasters::START_S))
+        .epoch(SystemTime::UNIX_EPOCH + Duration::from_secs(crate::plan::START_S))
         .simulation_duration(if world.plan.rehearsal.is_some() { Duration::MAX } else { SIMULATED_MAX })
         .tick_duration(Duration::from_millis(network.tick_ms))
         .min_message_latency(Duration::from_millis(network.latency_ms_min))
@@ -186,56 +183,23 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
         .enable_random_order();
     let mut sim = builder.build();
     for (node, own) in world.nodes.iter().enumerate() {
-        let shared = Rc::clone(world);
-        sim.host(own.name, move || nodes::run(Rc::clone(&shared), node));
+        let world = Rc::clone(world);
+        let monitors = Rc::clone(monitors);
+        sim.host(own.name, move || processes::run(Rc::clone(&world), Rc::clone(&monitors), node));
     }
-    for (host, name) in CLIENTS.iter().enumerate() {
-        let shared = Rc::clone(world);
-        sim.host(*name, move || {
-            let world = Rc::clone(&shared);
-            async move {
-                if host < GOOD_HOSTS {
-                    workload::run_host(world, host).await;
-                } else {
-                    hostile::run_host(world).await;
-                }
-                Ok(())
-            }
-        });
+    for (host, name) in CLIENT_HOSTS[..GOOD_HOSTS].iter().enumerate() {
+        add_clients(&mut sim, name, shared, move |shared| workload::run_host(shared, host));
     }
-    if world.plan.scenario.is_some()
-        || world.plan.has_journal
-        || world.plan.has_rooms
-        || world.plan.has_devices
-    {
-        let shared = Rc::clone(world);
-        sim.host(scenarios::HOST, move || {
-            let world = Rc::clone(&shared);
-            async move {
-                scenarios::run_host(world).await;
-                Ok(())
-            }
-        });
+    add_clients(&mut sim, CLIENT_HOSTS[HOSTILE_HOST], shared, hostile::run_host);
+    let plan = &world.plan;
+    if plan.scenario.is_some() || plan.has_journal || plan.has_rooms || plan.has_devices {
+        add_clients(&mut sim, scenarios::HOST, shared, scenarios::run_host);
     }
-    if !world.plan.operator.is_empty() {
-        let shared = Rc::clone(world);
-        sim.host(scenarios::operator::HOST, move || {
-            let world = Rc::clone(&shared);
-            async move {
-                scenarios::operator::run_host(world).await;
-                Ok(())
-            }
-        });
+    if !plan.operator.is_empty() {
+        add_clients(&mut sim, operator::HOST, shared, operator::run_host);
     }
-    if !world.plan.lasting.is_empty() {
-        let shared = Rc::clone(world);
-        sim.host(p12_availability::HOST, move || {
-            let world = Rc::clone(&shared);
-            async move {
-                p12_availability::run_host(world).await;
-                Ok(())
-            }
-        });
+    if !plan.lasting.is_empty() {
+        add_clients(&mut sim, clients::availability::HOST, shared, clients::availability::run_host);
     }
     let round_trip = Duration::from_millis(world.plan.cluster.round_trip_ms);
     for (at, node) in world.nodes.iter().enumerate().filter(|_| !round_trip.is_zero()) {
@@ -246,97 +210,21 @@ fn build<'a>(world: &Rc<World>) -> Sim<'a> {
     sim
 }
 
-/// Checks what must hold at each step.
-fn check_step(world: &World, now_us: u64) {
-    let mut found = world.monitor.check(now_us);
-    for node in &world.nodes {
-        p11_fairness::check_work(world, node);
-        p10_recovery::check_watchdog(world, node);
-        let is_running =
-            |incarnation: &Rc<Incarnation>| !incarnation.killed.get() && !incarnation.exit_expected.get();
-        if let Some(incarnation) = node.incarnation().filter(is_running) {
-            let is_suspended = incarnation.pause.is_suspended_since(now_us);
-            found.extend(incarnation.monitor.borrow_mut().check(&world.plan, is_suspended, now_us));
-        }
-    }
-    world.failures.borrow_mut().extend(found);
-}
-
-fn step_all(
+/// Adds a host that runs `process` after each of its starts.
+fn add_clients<F>(
     sim: &mut Sim<'_>,
-    world: &Rc<World>,
-    oracles: &mut Oracles,
-    mut recorder: Option<&mut Recorder>,
-) {
-    let mut schedule = Schedule::new(world);
-    let mut client_deadlines = ClientDeadlines::new(world);
-    // When the present phase began, and when the faults ended.
-    let mut phase_began_ms = 0;
-    let mut healed_ms = None;
-    let mut availability: Option<Availability> = None;
-    let mut routine: Option<Routine> = None;
-    loop {
-        let now_ms = sim.elapsed().as_millis() as u64;
-        world.outside_us.set(now_ms * 1000);
-        if schedule.is_fault_due(now_ms) {
-            // The fault may kill the only node that has applied the newest metadata, and has acted on it.
-            oracles.observe(&schedule, now_ms);
+    name: &str,
+    shared: &Rc<Shared>,
+    process: impl Fn(Rc<Shared>) -> F + 'static,
+) where
+    F: Future<Output = ()> + 'static,
+{
+    let shared = Rc::clone(shared);
+    sim.host(name, move || {
+        let process = process(Rc::clone(&shared));
+        async move {
+            process.await;
+            Ok(())
         }
-        // Whether the last fault ends now.
-        let mut is_over = false;
-        if let Some(healed_ms) = healed_ms {
-            schedule.due(sim, now_ms);
-            if world.phase.get() == Phase::Healing && !oracles.has_recovered(healed_ms, now_ms) {
-                phase_began_ms = now_ms;
-            } else if let Some(next) = p10_recovery::advance(world, now_ms - phase_began_ms) {
-                world.phase.set(next);
-                phase_began_ms = now_ms;
-            }
-        } else if let Some(phase) = &mut availability {
-            schedule.due(sim, now_ms);
-            is_over = phase.advance(sim, &mut schedule, oracles, now_ms);
-        } else if let Some(routine) = &mut routine {
-            schedule.due(sim, now_ms);
-            is_over = routine.advance(sim, &mut schedule, now_ms);
-        } else if now_ms < world.plan.heal_at_ms {
-            schedule.due(sim, now_ms);
-        } else if !world.plan.routine.is_empty() {
-            routine = Some(Routine::new(world, now_ms));
-        } else if world.plan.lasting.is_empty() {
-            is_over = true;
-        } else {
-            schedule.heal(sim, now_ms);
-            world.phase.set(Phase::Availability);
-            availability = Some(Availability::new(world, now_ms));
-        }
-        if is_over {
-            schedule.heal(sim, now_ms);
-            world.record(What::Healed);
-            world.phase.set(Phase::Healing);
-            phase_began_ms = now_ms;
-            healed_ms = Some(now_ms);
-        }
-        schedule.restart_exited(now_ms);
-        check_step(world, now_ms * 1000);
-        oracles.observe(&schedule, now_ms);
-        client_deadlines.observe(oracles, now_ms);
-        if let Some(recorder) = &mut recorder {
-            recorder.sample(world, schedule.take_begun(), healed_ms, now_ms);
-        }
-        if now_ms % STATUS_EACH_MS < world.plan.network.tick_ms {
-            oracles.observe_status(now_ms);
-            let since_ms = schedule.changed_ms.max(world.plan.cluster.quiet_ms());
-            if now_ms > since_ms {
-                oracles.check_silence(schedule.cut_off_node(), since_ms, now_ms);
-                client_deadlines.check(oracles, &schedule, since_ms, now_ms);
-            }
-        }
-        if world.phase.get() == Phase::Over || !world.failures.borrow().is_empty() {
-            return;
-        }
-        if let Err(error) = sim.step() {
-            world.fail("host", format!("{error}; {}", oracles.missing));
-            return;
-        }
-    }
+    });
 }

@@ -2,8 +2,11 @@
 //! simulated buffers.
 
 use crate::single_node::{add_node, client};
+use multibeam_sim::draw::plain_plan;
+use multibeam_sim::monitors::Monitors;
+use multibeam_sim::plan::ClusterPlan;
 use multibeam_sim::plan::Plan;
-use multibeam_sim::world::World;
+use multibeam_sim::platform::World;
 use multibeam_testkit::raw_client::{RawClient, hello, subscribe};
 use multibeam_wire::{Hello, Payload, Start, SystemStart};
 use std::rc::Rc;
@@ -22,7 +25,7 @@ fn cap(plan: &Plan) -> u64 {
 }
 
 fn plan(tcp_capacity: usize, relay_bytes: usize) -> Plan {
-    let mut plan = Plan::of(1);
+    let mut plan = plain_plan(1, ClusterPlan::single_node());
     plan.kernel.clear();
     plan.network.tcp_capacity = tcp_capacity;
     plan.network.latency_ms_max = 2;
@@ -51,13 +54,13 @@ async fn dead_reader() -> std::io::Result<TcpStream> {
 
 /// Bytes that the network accepted for a client that never reads.
 fn swallowed(plan: Plan) -> u64 {
-    let world = World::new(plan, false);
+    let world = World::new(plan, false, Rc::<Monitors>::default());
     let mut builder = turmoil::Builder::new();
     builder.rng_seed(1).simulation_duration(Duration::from_secs(600));
     let network = &world.plan.network;
     builder.tcp_capacity(network.tcp_capacity).max_message_latency(Duration::from_millis(2));
     let mut sim = builder.build();
-    add_node(&mut sim, &world, world.plan.node.config());
+    add_node(&mut sim, &world, world.plan.node_config());
     let probe = Rc::clone(&world);
     sim.client("probe", async move {
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -2,9 +2,12 @@
 
 use multibeam_node::platform::{Platform, ShardsSetup};
 use multibeam_node::shard::event_loop::Loop;
+use multibeam_sim::draw::plain_plan;
+use multibeam_sim::monitors::Monitors;
+use multibeam_sim::plan::ClusterPlan;
 use multibeam_sim::plan::Plan;
+use multibeam_sim::platform::World;
 use multibeam_sim::platform::{SimMailbox, SimPlatform};
-use multibeam_sim::world::World;
 use multibeam_testkit::ModelKernel;
 use multibeam_testkit::conformance::{self, Peer, Rig};
 use std::cell::RefCell;
@@ -45,7 +48,7 @@ struct SimRig {
 
 impl SimRig {
     fn new() -> Self {
-        let world = World::new(plan(), false);
+        let world = World::new(plan(), false, Rc::<Monitors>::default());
         let lines = Lines::default();
         let mailbox = Rc::new(RefCell::new(None));
         let mut builder = turmoil::Builder::new();
@@ -89,7 +92,7 @@ impl SimRig {
 }
 
 fn plan() -> Plan {
-    let mut plan = Plan::of(1);
+    let mut plan = plain_plan(1, ClusterPlan::single_node());
     plan.kernel.clear();
     (plan.host.rx_bytes, plan.host.tx_bytes, plan.host.relay_bytes) = (300, 200, 64);
     (plan.host.backlog, plan.host.descriptors) = (64, 64);

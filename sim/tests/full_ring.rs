@@ -6,9 +6,12 @@
 
 use crate::single_node::{add_node, client};
 use multibeam_client::{Client, Event, Start, Subscription};
+use multibeam_sim::draw::plain_plan;
+use multibeam_sim::monitors::Monitors;
+use multibeam_sim::plan::ClusterPlan;
 use multibeam_sim::plan::Plan;
+use multibeam_sim::platform::World;
 use multibeam_sim::random::Random;
-use multibeam_sim::world::World;
 use multibeam_testkit::core::Stat;
 use std::cell::Cell;
 use std::rc::Rc;
@@ -27,7 +30,7 @@ const COMMANDS: usize = 16;
 const LATENCY_MAX: Duration = Duration::from_millis((FILTERS / COMMANDS / 2) as u64);
 
 fn plan() -> Plan {
-    let mut plan = Plan::of(0);
+    let mut plan = plain_plan(0, ClusterPlan::single_node());
     plan.kernel.clear();
     let (host, node) = (&mut plan.host, &mut plan.node);
     (host.nap_permille, host.slow_shard, host.disk_fails_percent) = (1000, None, 0);
@@ -74,7 +77,7 @@ async fn subscribe(client: &Client, topics: impl IntoIterator<Item = String>) ->
 
 /// The home shard of both topics.
 fn home(world: &World) -> u16 {
-    world.plan.node.config().shard.classes.partition_of(QUIET).home(2).0
+    world.plan.node_config().shard.classes.partition_of(QUIET).home(2).0
 }
 
 /// The neighbour's longest latency, without its first message.
@@ -104,11 +107,12 @@ async fn attack(world: &World, attacker: Client, attacker_is_first: bool) -> Dur
 }
 
 fn check(attacker_is_first: bool) {
-    let (world, latency) = (World::new(plan(), false), Rc::new(Cell::new(Duration::ZERO)));
+    let (world, latency) =
+        (World::new(plan(), false, Rc::<Monitors>::default()), Rc::new(Cell::new(Duration::ZERO)));
     let mut builder = turmoil::Builder::new();
     builder.rng_seed(1).simulation_duration(Duration::from_secs(60));
     let mut sim = builder.tcp_capacity(4096).max_message_latency(Duration::from_millis(1)).build();
-    let mut config = world.plan.node.config();
+    let mut config = world.plan.node_config();
     config.shard.subscriptions_max = 2 * FILTERS;
     add_node(&mut sim, &world, config);
     let (hand_over, attacker) = oneshot::channel();
@@ -128,7 +132,7 @@ fn check(attacker_is_first: bool) {
         Ok(())
     });
     sim.run().expect("the neighbour gets all messages");
-    assert!(world.failures.borrow().is_empty(), "{:?}", world.failures);
+    assert!(world.history.failures.borrow().is_empty(), "{:?}", world.history.failures);
     assert!(latency.get() <= LATENCY_MAX, "{:?}", latency.get());
 }
 

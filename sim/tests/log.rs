@@ -1,12 +1,12 @@
 //! Log of a run: faults and events of the nodes, in the order of simulated time.
 
-use multibeam_sim::plan::{ClientFault, FaultEvent, NodeFault, Plan};
+use multibeam_sim::plan::{ClientFault, ClusterPlan, FaultEvent, NodeFault};
 use multibeam_sim::run::{Options, run_plan};
 use tracing::Level;
 
 #[test]
 fn log_shows_lost_lease_after_fault_and_does_not_change_run() {
-    let mut plan = Plan::of(1);
+    let mut plan = multibeam_sim::draw::plain_plan(1, ClusterPlan::with_nodes(3));
     plan.faults = vec![
         (5_000, FaultEvent::Node(NodeFault::CutOff { node: 0, for_ms: 4_000 })),
         (10_000, FaultEvent::Client(ClientFault::Cut { client: 0 })),

@@ -4,6 +4,7 @@
 
 mod back_pressure;
 mod conformance;
+mod excuses;
 mod full_ring;
 mod log;
 mod meta;

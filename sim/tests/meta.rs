@@ -1,7 +1,8 @@
 //! Determinism: a run depends on its seed only.
 
-use multibeam_sim::report::Outcome;
-use multibeam_sim::run::{Options, run_seed};
+use multibeam_sim::commands::run_seed;
+use multibeam_sim::run::Options;
+use multibeam_sim::run::Outcome;
 use std::process::Command;
 
 fn fresh(seed: u64) -> Outcome {
@@ -13,17 +14,17 @@ fn fresh(seed: u64) -> Outcome {
     serde_json::from_slice(&output.stdout).expect("an outcome as JSON")
 }
 
-/// A cluster and a single node. `.ci/simulator` compares more seeds with the command `meta`.
+/// A plan of each kind. `.ci/nightly` compares more seeds with the command `meta`.
 #[test]
 fn run_is_equal_in_every_process() {
-    for seed in [1, 3] {
+    for seed in [0, 1] {
         assert_eq!(fresh(seed), run_seed(seed, Options::default()), "seed {seed}");
     }
 }
 
 #[test]
 fn plan_round_trips_through_json() {
-    let plan = multibeam_sim::plan::Plan::of(9);
+    let plan = multibeam_sim::draw::plan(9);
     let text = serde_json::to_string(&plan).expect("a plan as JSON");
     assert_eq!(plan, serde_json::from_str(&text).expect("a plan"));
 }

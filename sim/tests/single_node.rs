@@ -2,11 +2,12 @@
 
 use multibeam_client::{Client, Config};
 use multibeam_node::config::NodeConfig;
+use multibeam_sim::clients::workload::connector::{ConnectionFaults, MonitorConfig, SimConnector, Streams};
+use multibeam_sim::monitors::client_connections::ClientMonitor;
 use multibeam_sim::plan::TransportKind;
 use multibeam_sim::platform::SimPlatform;
+use multibeam_sim::platform::World;
 use multibeam_sim::random::Random;
-use multibeam_sim::workload::connector::{ConnectionFaults, MonitorConfig, SimConnector, Streams};
-use multibeam_sim::world::World;
 use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -26,7 +27,7 @@ pub(crate) fn add_node(sim: &mut Sim<'_>, world: &Rc<World>, config: NodeConfig)
 
 pub(crate) fn client(world: &World, seed: u64) -> Client {
     let monitor =
-        MonitorConfig { monitor: world.monitor.clone(), name: seed.to_string(), handshake_ms: 5_000 };
+        MonitorConfig { monitor: ClientMonitor::default(), name: seed.to_string(), handshake_ms: 5_000 };
     let (faults, streams) = (ConnectionFaults::default(), Streams::default());
     let (permits, random) = (Arc::new(Semaphore::new(1)), Random::new(seed, "client"));
     let connector =

@@ -1,13 +1,16 @@
 //! A short sweep passes, and its runs differ.
 
+use multibeam_sim::commands::Summary;
 use multibeam_sim::commands::in_parallel;
-use multibeam_sim::plan::{FaultEvent, Plan};
-use multibeam_sim::report::Summary;
-use multibeam_sim::run::{Options, run_plan, run_seed};
+use multibeam_sim::commands::run_seed;
+use multibeam_sim::draw::plain_plan;
+use multibeam_sim::plan::ClusterPlan;
+use multibeam_sim::plan::FaultEvent;
+use multibeam_sim::run::{Options, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeSet;
 
-/// A single node and two clusters. `.ci/simulator` has a longer sweep.
+/// Plans of both kinds. `.ci/run` has a longer sweep.
 const SEEDS: u64 = 3;
 
 #[test]
@@ -18,7 +21,7 @@ fn short_sweep_passes() {
     let mut failed = Vec::new();
     let run = |seed| run_seed(seed, Options::default());
     in_parallel(0..SEEDS, jobs, run, |outcome| {
-        summary.add(&outcome);
+        summary.add(&multibeam_sim::draw::plan(outcome.seed), &outcome);
         hashes.insert((outcome.hash.clone(), outcome.external_hash));
         if !outcome.failures.is_empty() {
             failed.push(outcome.line());
@@ -40,9 +43,8 @@ fn trace_does_not_change_run() {
 
 #[test]
 fn watchdog_reports_a_shard_whose_internal_client_is_stuck() {
-    let mut plan = Plan::of(0);
-    // Nothing else may need the internal client, and no restart may reset the watchdog.
-    plan.operator.clear();
+    let mut plan = plain_plan(0, ClusterPlan::single_node());
+    // No restart may reset the watchdog.
     plan.faults.retain(|(_, fault)| matches!(fault, FaultEvent::Client(_)));
     plan.host.disk_fails_percent = 0;
     plan.heal_at_ms = 12_000;

@@ -1,11 +1,12 @@
 //! Pictures of cluster runs: they show the failure, its time and every node; recording does not change the
 //! run.
 
-use multibeam_sim::cluster::timeline::{SPANS_MAX, Span, State, Timeline, Track};
+use multibeam_sim::commands::run_seed;
 use multibeam_sim::history::Failure;
-use multibeam_sim::plan::Plan;
-use multibeam_sim::report::Outcome;
-use multibeam_sim::run::{Options, run_seed};
+
+use multibeam_sim::run::Options;
+use multibeam_sim::run::Outcome;
+use multibeam_sim::run::timeline::{SPANS_MAX, Span, State, Timeline, Track};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -81,7 +82,9 @@ fn texts<'a>(elements: &'a [Element<'_>], name: &str) -> Vec<&'a str> {
 /// The first run that detects the mutation.
 fn failing() -> Outcome {
     let options = Options { mutation: Some(MUTATION), keep_timeline: true, ..Options::default() };
-    let mut outcomes = (5..200).filter(|seed| Plan::is_cluster(*seed)).map(|seed| run_seed(seed, options));
+    let mut outcomes = (5..200)
+        .filter(|seed| multibeam_sim::draw::plan(*seed).cluster.nodes > 1)
+        .map(|seed| run_seed(seed, options));
     outcomes.find(|outcome| !outcome.failures.is_empty()).expect("a seed that detects the mutation")
 }
 
@@ -99,7 +102,7 @@ fn picture_shows_failure_time_and_nodes() {
     // The vertical line has the failure as its tooltip.
     assert!(words.contains(&&*at), "{words:?}");
     assert!(texts(&elements, "title").contains(&&*format!("{at}: {}", failure.detail)));
-    let plan = Plan::of(outcome.seed);
+    let plan = multibeam_sim::draw::plan(outcome.seed);
     let clients = plan.workload.publishers.len() + plan.workload.subscribers.len();
     assert_eq!(timeline.tracks.len(), plan.cluster.hosts() + clients);
     for track in &timeline.tracks {

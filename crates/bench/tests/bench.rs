@@ -66,6 +66,7 @@ fn all_counted(case: &Value, publishes: u64, deliveries: u64) {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn fanout_measures_nodes_and_baseline() {
     let case =
         case(&["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5", "--shards", "1", "2"]);
@@ -79,6 +80,7 @@ fn fanout_measures_nodes_and_baseline() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn baseline_runs_on_request_and_the_report_names_the_options_of_the_load() {
     let sizes = ["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5"];
     let case =
@@ -90,6 +92,7 @@ fn baseline_runs_on_request_and_the_report_names_the_options_of_the_load() {
 
 /// 300 outstanding messages need two publishers.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn unicast_measures_node_and_baseline() {
     let case =
         case(&["unicast", "--subscribers", "20", "--outstanding", "300", "--rounds", "4", "--shards", "2"]);
@@ -99,6 +102,7 @@ fn unicast_measures_node_and_baseline() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn commands_between_shards_are_counted() {
     let case =
         case(&["fanout", "--subscribers", "64", "--outstanding", "1", "--rounds", "5", "--shards", "1", "2"]);
@@ -109,6 +113,7 @@ fn commands_between_shards_are_counted() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn connect_compares_with_baseline_or_with_a_node_without_monitoring() {
     for (flags, other) in [
         (&[][..], "baseline"),
@@ -122,6 +127,7 @@ fn connect_compares_with_baseline_or_with_a_node_without_monitoring() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn million_serves_each_client_in_each_phase() {
     let base = ports::free_base().to_string();
     let sizes =
@@ -139,6 +145,7 @@ fn million_serves_each_client_in_each_phase() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn million_at_one_node_serves_the_probe_in_each_phase() {
     let Output { status, stdout, stderr } =
         bench(&["million", "--one-node", "--connections", "400", "--seconds", "1", "--json"]);
@@ -152,6 +159,7 @@ fn million_at_one_node_serves_the_probe_in_each_phase() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn million_devices_get_large_messages_and_leave_wills() {
     let Output { status, stdout, stderr } =
         bench(&["million", "--one-node", "--mqtt", "--connections", "100", "--seconds", "1", "--json"]);
@@ -177,6 +185,7 @@ fn pingpong_measures_round_trips() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn idle_measures_memory_and_heartbeats() {
     let case = case(&["idle", "--subscribers", "70", "--seconds", "4"]);
     let memory = case["memory"].as_array().unwrap();
@@ -191,6 +200,7 @@ fn idle_measures_memory_and_heartbeats() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn failover_measures_how_long_clients_wait() {
     let args = ["failover", "--runs", "1", "--victim", "leader", "--fault", "kill", "--json"];
     let Output { status, stdout, stderr } = bench(&args);

@@ -8,7 +8,7 @@ use multibeam_node::config::{
     CertificateSource, LISTEN_DEFAULT, NodeConfig, Overrides, Reload, SHARDS, TlsSettings, self_signed,
     unknown_variables,
 };
-use multibeam_node::linux::os::{self, is_shard};
+use multibeam_node::linux::os::is_shard;
 use multibeam_node::run::reachable;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
@@ -136,7 +136,7 @@ pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
         // Ignore the error if standard output is closed.
         let _ = std::io::stdout().write_all(announcement(ready, &announced).as_bytes());
     };
-    os::serve(config, Box::new(announce))
+    multibeam_server::serve(config, Box::new(announce))
 }
 
 /// Makes a panic end the process. Tokio would end only the task, and a node without its heartbeat or lease task looks

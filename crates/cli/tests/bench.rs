@@ -63,6 +63,7 @@ fn load_stays_at_a_node_that_has_more_than_its_share() {
 
 /// Nodes that do not form a cluster do not forward messages, so subscribers of the second one get nothing.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn lost_deliveries_are_reported_and_fail_the_command() {
     let first = node();
     let second = node();

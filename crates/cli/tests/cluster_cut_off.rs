@@ -80,6 +80,7 @@ fn node(network: &Network, index: usize, certificates: &Path) -> NodeProcess {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn isolated_node_redirects_clients_and_recovers() {
     let Some(network) = hosts() else { return };
     let folder = scratch("cut-off");

@@ -50,6 +50,7 @@ fn acknowledged_messages_survive_a_killed_node_and_reach_it_again() {
 
 /// As a deployment does it: the next node is restarted as soon as the one before it is ready.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn all_nodes_are_restarted_and_lose_nothing() {
     let voters = free_addresses(3);
     let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
@@ -91,6 +92,7 @@ fn every_node_serves_topics_whose_only_replica_is_elsewhere() {
 const ONE_REPLICA: &str = "[[class]]\npattern = 'many.{id}'\nreplicas = 1\nmin_in_sync = 1\n";
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn time_to_live_and_notices_hold_at_every_node() {
     let nodes = three(ONE_REPLICA);
     let topics: Vec<String> = (0..TOPICS).map(|topic| format!("many.{topic}")).collect();
@@ -119,6 +121,7 @@ fn time_to_live_and_notices_hold_at_every_node() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn restarted_node_does_not_deliver_messages_whose_time_to_live_is_over() {
     const TTL: Duration = Duration::from_secs(8);
     let voters = free_addresses(3);

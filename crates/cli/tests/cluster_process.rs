@@ -13,6 +13,7 @@ use std::process::{Child, Command};
 
 /// The drain is requested once at another node, and once at the node itself.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn drained_node_leaves_the_cluster_and_ends() {
     for asked in [0, 2] {
         let mut nodes = three("");
@@ -52,6 +53,7 @@ fn draining_node_keeps_running_while_no_other_can_take_over() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn cluster_of_three_survives_the_loss_of_one_node() {
     let voters = free_addresses(3);
     let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();

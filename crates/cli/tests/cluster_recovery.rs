@@ -90,6 +90,7 @@ fn store(data_dir: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_out() {
     let addresses = free_addresses(4);
     let voters = &addresses[..3];
@@ -149,6 +150,7 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn subscriber_that_was_ahead_of_the_survivor_gets_a_gap_and_all_later_messages() {
     let voters = free_addresses(3);
     let mut nodes = populated(&voters, &voters);
@@ -174,6 +176,7 @@ fn subscriber_that_was_ahead_of_the_survivor_gets_a_gap_and_all_later_messages()
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn recovery_can_discard_messages_and_takes_in_nodes_that_were_wiped_before() {
     let voters = free_addresses(3);
     let mut nodes = populated(&voters, &voters);
@@ -189,6 +192,7 @@ fn recovery_can_discard_messages_and_takes_in_nodes_that_were_wiped_before() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn backup_creates_a_cluster_or_is_added_to_one() {
     let voters = free_addresses(3);
     let nodes = populated(&voters, &voters);
@@ -234,6 +238,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn voter_whose_disk_went_back_joins_with_a_new_one() {
     let voters = free_addresses(3);
     let mut nodes = populated(&voters, &voters);
@@ -259,6 +264,7 @@ fn voter_whose_disk_went_back_joins_with_a_new_one() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn generations_do_not_repeat_after_all_disks_went_back() {
     let voters = free_addresses(3);
     let stop = |nodes: Vec<NodeProcess>| nodes.into_iter().map(NodeProcess::kill).collect::<Vec<_>>();

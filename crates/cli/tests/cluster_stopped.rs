@@ -28,6 +28,7 @@ fn stand_still(node: &NodeProcess) {
 
 /// A stopped process sends no reset, like a machine that has vanished. Heartbeats alone would show that after half an hour.
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn subscriber_of_a_steady_stream_leaves_a_stopped_node() {
     let nodes = three("[limits]\nheartbeat_interval_ms = 600000");
     let subscriber =

@@ -124,6 +124,7 @@ fn retry_with_the_same_idempotency_key_is_stored_once_across_a_kill() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn cluster_keeps_every_message_when_all_nodes_are_killed() {
     let voters = free_addresses(3);
     let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, ORDERS)).collect();
@@ -377,6 +378,7 @@ fn purged_messages_cannot_be_read_from_a_cursor_right_after_the_purge() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn backup_of_a_running_node_is_restored_as_a_cluster() {
     let node = single_node();
     let folder = scratch("disk-backup");

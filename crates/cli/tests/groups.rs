@@ -52,6 +52,7 @@ fn member(servers: &str, printed: &Printed) -> Member {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn each_message_is_handled_although_members_and_a_leader_are_killed() {
     const MESSAGES: u64 = 100_000;
     let mut nodes = three(CLASS);
@@ -150,6 +151,7 @@ fn group_gets_a_gap_for_messages_that_were_lost_with_its_progress() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn members_and_lag_of_a_group_are_listed_at_every_node_and_in_the_metrics() {
     let nodes = three(CLASS);
     let listed = |node: &NodeProcess| {

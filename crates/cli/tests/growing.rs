@@ -7,6 +7,7 @@ use crate::processes::{agree, cluster, config, status};
 use std::process::Command;
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn standalone_node_keeps_its_id_when_it_joins_a_cluster() {
     let alone = node();
     wait_until("it is used", || alone.get("/readyz").contains("ready"));

@@ -512,6 +512,7 @@ fn command_is_refused_if_its_token_is_revoked_before_its_body_arrives() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn node_without_current_metadata_accepts_tokens_only_for_repairs() {
     let (key, auth) = secret("api-not-ready");
     let [operator, thief] =

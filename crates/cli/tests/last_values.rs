@@ -59,6 +59,7 @@ fn empty_last_value_deletes_the_value_and_is_delivered() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn last_values_survive_the_restart_of_each_node_in_turn() {
     let voters = free_addresses(3);
     let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, CLASS)).collect();

@@ -442,6 +442,7 @@ fn tls_of(printed: &str, node: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn certificate_of_another_ca_is_refused_and_reported_until_its_files_are_replaced() {
     let dir = scratch("links-tls");
     let folder = |name: &str| dir.join(name).to_str().unwrap().to_owned();

@@ -116,6 +116,7 @@ fn start_refused(config: &str, data_dir: PathBuf, reason: &str) -> NodeProcess {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn rolling_restart_asks_whether_each_node_may_stop() {
     let mut site = Site::new(3, "");
     for at in 0..3 {
@@ -132,6 +133,7 @@ fn rolling_restart_asks_whether_each_node_may_stop() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn advice_for_a_lost_file_of_messages_restores_the_replicas() {
     let mut site = Site::new(3, "");
     // Each node loses its file in turn, so the messages survive only if they are really copied.
@@ -150,6 +152,7 @@ fn advice_for_a_lost_file_of_messages_restores_the_replicas() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn any_two_nodes_serve_after_all_were_stopped_in_turn() {
     for missing in 0..3 {
         let mut site = Site::new(3, "");
@@ -167,6 +170,7 @@ fn any_two_nodes_serve_after_all_were_stopped_in_turn() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn all_disks_are_replaced_as_soon_as_each_node_is_ready() {
     let mut site = Site::new(3, "");
     for at in 0..3 {
@@ -180,6 +184,7 @@ fn all_disks_are_replaced_as_soon_as_each_node_is_ready() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn five_nodes_shrink_to_three_and_drained_ones_stay_up_if_configured() {
     let mut site = Site::new(5, "exit_when_drained = false");
     for at in 0..2 {
@@ -196,6 +201,7 @@ fn five_nodes_shrink_to_three_and_drained_ones_stay_up_if_configured() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn marked_snapshots_keep_their_messages_in_a_new_generation() {
     let mut site = Site::new(3, "");
     let data_dirs = [0, 1, 2].map(|at| site.stop(at));
@@ -216,6 +222,7 @@ fn marked_snapshots_keep_their_messages_in_a_new_generation() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn recovery_keeps_the_copy_of_a_survivor_that_was_not_in_sync() {
     let mut site = Site::new(3, "");
     let data_dir = site.stop(0);
@@ -228,6 +235,7 @@ fn recovery_keeps_the_copy_of_a_survivor_that_was_not_in_sync() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn recovery_does_not_reuse_positions_that_the_survivor_has_missed() {
     let mut site = Site::new(3, "");
     // A node that is killed does not learn that it is no longer in sync.
@@ -242,6 +250,7 @@ fn recovery_does_not_reuse_positions_that_the_survivor_has_missed() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn copies_of_a_node_and_nodes_of_another_cluster_are_refused() {
     let mut site = Site::new(3, "cluster_name = 'production'");
     let data_dir = site.stop(2);

@@ -118,6 +118,7 @@ fn top_lists_a_user_with_the_sums_of_all_shards() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn ebpf_names_clients_in_trouble_with_two_capabilities() {
     if has(CapabilitySet::BPF | CapabilitySet::PERFMON) && std::fs::exists("/sys/kernel/btf/vmlinux").unwrap()
     {

@@ -150,6 +150,7 @@ fn sessions_are_listed_with_their_unread_messages_and_deleted() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn will_does_not_follow_the_birth_message_of_a_client_that_is_back_with_another_id() {
     let announce = |node: &NodeProcess, client_id, name: &str| {
         let payload = format!("{name} is offline");

@@ -29,6 +29,7 @@ fn counts(ended: &Ended) -> [u64; 4] {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn long_input_is_stored_once_and_in_order() {
     const LINES: u64 = 30_000;
     let node = node();
@@ -147,6 +148,7 @@ fn interrupted_pub_accounts_for_every_message() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn pub_accounts_for_every_message_when_the_node_dies() {
     const COUNT: u64 = 100_000;
     let node = node();

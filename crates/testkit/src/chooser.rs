@@ -78,18 +78,25 @@ pub struct Seeded {
     random: Random,
     /// Probability by fault, in 1/65,536.
     chances: [u16; Fault::ALL.len()],
+    injected: [u64; Fault::ALL.len()],
 }
 
 impl Seeded {
     /// All probabilities are 0 at first.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self { random: Random::new(seed), chances: [0; Fault::ALL.len()] }
+        Self { random: Random::new(seed), chances: [0; Fault::ALL.len()], injected: [0; Fault::ALL.len()] }
     }
 
     /// Sets the probability of `fault`, in 1/65,536.
     pub fn chance(&mut self, fault: Fault, chance: u16) {
         self.chances[fault as usize] = chance;
+    }
+
+    /// How often `fault` has been injected.
+    #[must_use]
+    pub const fn injected(&self, fault: Fault) -> u64 {
+        self.injected[fault as usize]
     }
 
     pub fn disable_faults(&mut self) {
@@ -100,7 +107,9 @@ impl Seeded {
 impl Chooser for Seeded {
     fn injects(&mut self, fault: Fault) -> bool {
         let chance = self.chances[fault as usize];
-        chance > 0 && (self.random.next_u64() >> 48) < u64::from(chance)
+        let injects = chance > 0 && (self.random.next_u64() >> 48) < u64::from(chance);
+        self.injected[fault as usize] += u64::from(injects);
+        injects
     }
 
     fn below(&mut self, n: usize) -> usize {

@@ -31,7 +31,9 @@ pub mod core {
         footprint,
     };
     pub use multibeam_proto::{Command, Replica, Shard, ShardConfig, Stat, StatKind, Time};
-    pub use multibeam_proto::{LIVE_PATTERN, ShardSetup, Storage, monitoring, mutations, store};
+    pub use multibeam_proto::{
+        LIVE_PATTERN, ShardSetup, Storage, StoredBytes, monitoring, mutations, session_topic, store,
+    };
     pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
 }
 

@@ -86,6 +86,7 @@ fn failure(seed: u64) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn mutations_are_caught() {
     let most: u64 =
         std::env::var("AGENTS_MUTATION_SEEDS").ok().map_or(MUTATION_SEEDS, |seeds| seeds.parse().unwrap());

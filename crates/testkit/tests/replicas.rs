@@ -81,6 +81,7 @@ const CAUGHT: &[(Mutation, u64)] = &[
 ];
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn mutations_are_caught() {
     let most = setting("REPLICAS_MUTATION_SEEDS").unwrap_or(MUTATION_SEEDS);
     let mut missed = Vec::new();

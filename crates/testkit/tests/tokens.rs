@@ -197,6 +197,7 @@ fn renewal_keeps_the_subject_and_ends_subscriptions_that_it_does_not_allow() {
 }
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn revocation_ends_all_sessions_of_its_subject_and_refuses_its_earlier_tokens() {
     let (mut node, revoked) = (node(), Some(CloseCode::TokenRevoked as u16));
     // More than one turn checks.

@@ -28,7 +28,7 @@ use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage};
 use crate::platform::{Background, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
-use crate::run::{Ready, RunError, run};
+use crate::run::RunError;
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
 use multibeam_proto::Time;
@@ -80,13 +80,19 @@ impl StopHandle {
     }
 }
 
-/// Runs a node on this thread until SIGTERM or SIGINT. Raises the limit of open files, and reserves some for
-/// everything but clients. Not generic, so that the node's code is compiled once, in this crate, and not again
-/// in each binary and test. If the node needs another disk id or incarnation, the process is executed again.
+/// Calls `run` on this thread with the platform of a node, and returns when that has ended. SIGTERM and SIGINT ask the node
+/// to stop. Raises the limit of open files, and reserves some for everything but clients. If the node needs another disk id or
+/// incarnation, the process is executed again.
+///
+/// The crate `multibeam-server` passes [`crate::run()`] here. This crate does not, so that the simulator does not have to wait for
+/// a Linux build of the node that it would discard.
 ///
 /// # Errors
 /// A sentence that says why the node could not start, or stopped.
-pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), String> {
+pub fn serve(
+    mut config: NodeConfig,
+    run: impl AsyncFnOnce(OsPlatform, NodeConfig) -> Result<(), RunError> + 'static,
+) -> Result<(), String> {
     let files_max = raise_descriptor_limit();
     let sockets_max = descriptors::sockets_per_shard(files_max, &config)?;
     config.http_connections_max = descriptors::http_connections(files_max, &config);
@@ -120,7 +126,7 @@ pub fn serve(mut config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(
             signals::forward_hangups(Arc::clone(&reload.requested))
                 .map_err(|error| format!("can't catch SIGHUP: {error}"))?;
         }
-        match run(platform, config, |started, _| ready(started)).await {
+        match run(platform, config).await {
             Err(RunError::Restart) => {
                 Err(format!("{}; the automatic restart failed: {}", RunError::Restart, restart()))
             }

@@ -1,8 +1,9 @@
 //! Command `meta`: checks that a run depends on its seed only, by comparing traces of several processes.
 
 use super::sweep::{cpu_seconds, speed};
-use crate::report::Outcome;
-use crate::run::{Options, run_seed};
+use crate::commands::run_seed;
+use crate::run::Options;
+use crate::run::Outcome;
 use std::ops::Range;
 use std::process::Command;
 

@@ -1,6 +1,6 @@
 //! Command `shrink`: reduces a failing plan to the faults that it needs, first in halves, then one by one.
 
-use super::{draw, print};
+use super::{picture, print};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
@@ -41,7 +41,7 @@ pub(super) fn shrink(
         plan.kernel.len()
     );
     print(&plan)?;
-    draw::write(&outcome, svg)?;
+    picture::write(&outcome, svg)?;
     Ok(true)
 }
 

@@ -1,8 +1,9 @@
 //! Command `sweep`: runs many seeds in parallel.
 
 use super::to_json;
-use crate::report::Summary;
-use crate::run::{Options, run_seed};
+use crate::commands::Summary;
+use crate::commands::run_seed;
+use crate::run::Options;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use multibeam_testkit::core::mutations::Mutation;
 use std::io::IsTerminal;
@@ -10,7 +11,7 @@ use std::ops::Range;
 use std::sync::{Mutex, PoisonError, mpsc};
 
 /// Shorter sweeps need not reach every rare state.
-const RARE_SEEDS_MIN: u64 = 100;
+const RARE_SEEDS_MIN: u64 = 300;
 
 /// Part of the deliveries in clusters by nodes without a replica, in percent. With fewer, a sweep tests proxies too little.
 const PROXIED_MIN: u64 = 30;
@@ -41,6 +42,7 @@ pub fn in_parallel<T, R: Send>(
 /// Returns whether all seeds passed and every rare state was reached.
 pub(super) fn sweep(
     seeds: Range<u64>,
+    minutes: Option<u64>,
     jobs: usize,
     mutation: Option<Mutation>,
     json: bool,
@@ -58,8 +60,14 @@ pub(super) fn sweep(
     let mut failed = Vec::new();
     let before = cpu_seconds();
     let run = |seed| run_seed(seed, Options { mutation, ..Options::default() });
-    in_parallel(seeds, jobs, run, |outcome| {
-        summary.add(&outcome);
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it limits the real time of the command, and no run sees it"
+    )]
+    let began = std::time::Instant::now();
+    let has_time = |_: &u64| minutes.is_none_or(|minutes| began.elapsed().as_secs() < 60 * minutes);
+    in_parallel(seeds.take_while(has_time), jobs, run, |outcome| {
+        summary.add(&crate::draw::plan(outcome.seed), &outcome);
         bar.inc(1);
         if bar.is_hidden() && summary.seeds.is_multiple_of(PROGRESS_SEEDS) {
             eprintln!("{} of {count} seeds run, {} clean", summary.seeds, summary.clean);

@@ -3,12 +3,12 @@
 //! A publisher repeats what is not acknowledged, and at QoS 1 each repetition may be stored. The first copies of its messages are still
 //! in order, and so are the last ones. A subscriber gets no positions, so its messages are compared with those that other clients have seen.
 
-use super::p3_gaps;
-use crate::history::{End, Entry, Failure, MqttEvent, PublishId, What};
-use crate::plan::{FaultEvent, NodeFault, Plan};
+use super::{Excuse, p3_gaps};
+use crate::history::{End, Entry, Facts, Failure, MqttEvent, Period, PublishId, What};
+use crate::plan::Plan;
 use multibeam_wire::Position;
 use multibeam_wire::mqtt::Qos;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The publishes of a history, with what MQTT adds to them.
 #[derive(Default)]
@@ -20,6 +20,9 @@ pub(super) struct Publishes {
 struct Published {
     /// Index of the call in the history.
     invoked: usize,
+    /// The times of the call and of its result.
+    invoked_us: u64,
+    ended_us: Option<u64>,
     /// The sessions that its publisher had begun by then.
     session: usize,
     repeats: usize,
@@ -35,9 +38,14 @@ impl Publishes {
         for (invoked, entry) in history.iter().enumerate() {
             if let What::Invoke { publish, .. } = entry.what {
                 let session = sessions.get(&publish.publisher).copied().unwrap_or_default();
-                all.insert(publish, Published { invoked, session, ..Published::default() });
+                all.insert(
+                    publish,
+                    Published { invoked, invoked_us: entry.time_us, session, ..Published::default() },
+                );
             } else if let What::Ended { publish, end, .. } = entry.what {
-                all.entry(publish).or_default().is_stored = end == End::Stored;
+                let published = all.entry(publish).or_default();
+                published.is_stored = end == End::Stored;
+                published.ended_us = Some(entry.time_us);
             } else if let What::Mqtt(MqttEvent::NewSession { publisher }) = entry.what {
                 *sessions.entry(publisher).or_default() += 1;
             } else if let What::Mqtt(MqttEvent::Repeated { publish }) = entry.what {
@@ -71,10 +79,10 @@ impl Publishes {
 }
 
 #[must_use]
-pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     let publishes = Publishes::of(plan, history);
-    let checked =
-        check_copies(plan, history, &publishes).and_then(|()| check_subscribers(plan, history, &publishes));
+    let checked = check_copies(plan, history, facts, &publishes)
+        .and_then(|()| check_subscribers(plan, history, facts, &publishes));
     checked.err().into_iter().collect()
 }
 
@@ -87,14 +95,14 @@ struct Stretch {
     messages: BTreeMap<(usize, Position), PublishId>,
 }
 
-fn check_copies(plan: &Plan, history: &[Entry], publishes: &Publishes) -> Result<(), Failure> {
+fn check_copies(plan: &Plan, history: &[Entry], facts: &Facts, publishes: &Publishes) -> Result<(), Failure> {
     let mut stretches = BTreeMap::<usize, Stretch>::new();
     for (index, entry) in history.iter().enumerate() {
         if let What::Subscribed { subscription, .. } | What::Gap { subscription, .. } = entry.what {
             if let Some(ended) =
                 stretches.insert(subscription, Stretch { began: index, ..Stretch::default() })
             {
-                ended.check(plan, publishes, false)?;
+                ended.check(plan, facts, publishes, false)?;
             }
         } else if let What::Over { subscription } = entry.what {
             stretches.remove(&subscription);
@@ -107,24 +115,17 @@ fn check_copies(plan: &Plan, history: &[Entry], publishes: &Publishes) -> Result
         } = entry.what
             && let Some(stretch) = stretches.get_mut(&subscription)
             && publishes.get(publish).invoked > stretch.began
-            && keeps_order_of_copies(plan, publish.publisher)
+            && plan.mqtt_publisher(publish.publisher).is_some()
         {
             stretch.messages.insert((topic, position), publish);
         }
     }
-    stretches.values().try_for_each(|stretch| stretch.check(plan, publishes, true))
-}
-
-/// In MQTT 5.0, later messages pass one that is refused for a full disk. If that refusal gets lost, the client repeats the message.
-fn keeps_order_of_copies(plan: &Plan, publisher: usize) -> bool {
-    let fills_disk =
-        plan.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(NodeFault::DiskFull { .. })));
-    plan.mqtt_publisher(publisher).is_some_and(|knobs| !(knobs.is_version_5 && fills_disk))
+    stretches.values().try_for_each(|stretch| stretch.check(plan, facts, publishes, true))
 }
 
 impl Stretch {
     /// The last copies are known only if the stretch `is_last` in its subscription.
-    fn check(&self, plan: &Plan, publishes: &Publishes, is_last: bool) -> Result<(), Failure> {
+    fn check(&self, plan: &Plan, facts: &Facts, publishes: &Publishes, is_last: bool) -> Result<(), Failure> {
         if self.messages.is_empty() {
             return Ok(());
         }
@@ -142,10 +143,23 @@ impl Stretch {
                     format!("{earlier:?} is stored more often than it was sent: {first:?}"),
                 ));
             }
-            let is_complete = is_last && publishes.get(later).is_stored && plan.moving_topic().is_none();
+            let Published { invoked_us, ended_us, .. } = publishes.get(earlier);
+            let period = Period::new(invoked_us, ended_us.unwrap_or(u64::MAX));
+            // A filter gets no gap for the last copy if that was stored after the topic had moved.
+            let is_complete = || {
+                is_last
+                    && publishes.get(later).is_stored
+                    && !(Excuse::TopicLeft { topic, partition: None, period: Period::since(invoked_us) })
+                        .applies(facts)
+            };
             let is_overtaken =
-                first.first() > second.first() || (is_complete && first.last() > second.last());
-            if stream(topic, earlier) == stream(next_topic, later) && is_overtaken {
+                || first.first() > second.first() || (first.last() > second.last() && is_complete());
+            // In MQTT 5.0, later messages pass one that is refused for a full disk. If that refusal gets lost, the client repeats the message.
+            let may_be_refused = || {
+                plan.mqtt_publisher(earlier.publisher).is_some_and(|knobs| knobs.is_version_5)
+                    && Excuse::RefusedByFullDisk { period }.applies(facts)
+            };
+            if stream(topic, earlier) == stream(next_topic, later) && is_overtaken() && !may_be_refused() {
                 let detail =
                     format!("{earlier:?} is stored at {first:?}, and the later {later:?} at {second:?}");
                 return Err(Failure::new("P2", detail));
@@ -158,7 +172,8 @@ impl Stretch {
 /// What an MQTT subscription has received of one topic in its present session, apart from retained messages.
 #[derive(Default)]
 struct Received {
-    publishes: BTreeSet<PublishId>,
+    /// When it first got each message.
+    received_us: BTreeMap<PublishId, u64>,
     /// The highest position of a message at QoS 1 or 2.
     acknowledged: Position,
     /// The present connection, and the position of its last message.
@@ -166,12 +181,19 @@ struct Received {
     last: Position,
 }
 
-fn check_subscribers(plan: &Plan, history: &[Entry], publishes: &Publishes) -> Result<(), Failure> {
-    let positions = p3_gaps::positions(plan, history);
+fn check_subscribers(
+    plan: &Plan,
+    history: &[Entry],
+    facts: &Facts,
+    publishes: &Publishes,
+) -> Result<(), Failure> {
+    let positions = p3_gaps::positions(plan, history, facts);
+    let mut session_partitions = BTreeMap::new();
     let mut sessions = BTreeMap::<usize, BTreeMap<usize, Received>>::new();
     for entry in history {
-        if let What::Mqtt(MqttEvent::Subscribe { subscription }) = entry.what {
+        if let What::Mqtt(MqttEvent::Subscribe { subscription, session }) = entry.what {
             sessions.remove(&subscription);
+            session_partitions.insert(subscription, session);
         }
         let What::Mqtt(MqttEvent::Received {
             subscription,
@@ -196,26 +218,37 @@ fn check_subscribers(plan: &Plan, history: &[Entry], publishes: &Publishes) -> R
             ))
         };
         let received = sessions.entry(subscription).or_default().entry(topic).or_default();
-        let is_new = received.publishes.insert(publish);
-        // A disaster may take a session back to an earlier state.
-        if !is_new && qos == Qos::ExactlyOnce && !plan.has_disaster() {
-            return fail("P4", "twice at QoS 2");
+        let first_us = received.received_us.get(&publish).copied();
+        received.received_us.entry(publish).or_insert(entry.time_us);
+        let is_new = first_us.is_none();
+        let place = positions.get(&(publish, topic)).copied();
+        // A partition that continues with a copy has the message at two positions (D19), and an MQTT subscriber cannot tell which of
+        // them it has got.
+        let may_be_copy = || {
+            place.is_some_and(|(partition, _)| {
+                Excuse::RepeatedByCopy { partition, period: Period::since(publishes.get(publish).invoked_us) }
+                    .applies(facts)
+            })
+        };
+        if let Some(first_us) = first_us
+            && qos == Qos::ExactlyOnce
+        {
+            let period = Period::new(first_us, entry.time_us);
+            let went_back = Excuse::SessionWentBack { partition: session_partitions[&subscription], period };
+            if !went_back.applies(facts) && !may_be_copy() {
+                return fail("P4", "twice at QoS 2");
+            }
         }
-        // After a relabel (D19) a message has two positions, and an MQTT subscriber can't tell which of them it has got.
-        let known = positions.get(&(publish, topic)).filter(|_| !plan.may_relabel(topic));
-        let Some(&(_, position)) = known else { continue };
-        if received.connection == connection && position <= received.last {
+        let Some((_, position)) = place else { continue };
+        if received.connection == connection && position <= received.last && !may_be_copy() {
             return fail("P2", &format!("at {position}, after {} on the same connection", received.last));
+        }
+        if qos > Qos::AtMostOnce && is_new && position < received.acknowledged && !may_be_copy() {
+            return fail("P2", &format!("at {position} for the first time, after {}", received.acknowledged));
         }
         received.connection = connection;
         received.last = position;
         if qos > Qos::AtMostOnce {
-            if is_new && position < received.acknowledged {
-                return fail(
-                    "P2",
-                    &format!("at {position} for the first time, after {}", received.acknowledged),
-                );
-            }
             received.acknowledged = received.acknowledged.max(position);
         }
     }

@@ -3,9 +3,8 @@
 //! Hostile clients try to exceed theirs, see `hostile/tokens.rs`. An event stream cannot renew its token, so those of well-behaved
 //! clients are checked here.
 
-use crate::history::{PublishId, What};
-use crate::plan::tokens::wall_ms;
-use crate::world::World;
+use crate::history::{Entry, Failure, What};
+use std::collections::BTreeMap;
 
 pub(crate) const ORACLE: &str = "access";
 
@@ -14,16 +13,20 @@ pub(crate) const ORACLE: &str = "access";
 pub(crate) const CLOCK_ERROR_MS: u64 = 1_000;
 
 /// A stream does not deliver a message that was published after its token had expired.
-pub(crate) fn check_delivery(world: &World, publish: PublishId, expires_ms: u64) {
-    let Some(overdue_ms) = wall_ms().checked_sub(expires_ms + CLOCK_ERROR_MS) else { return };
-    let since_us = world.time_us().saturating_sub(overdue_ms * 1000);
-    let is_later = (world.history.borrow().iter().rev())
-        .take_while(|entry| entry.time_us > since_us)
-        .any(|entry| matches!(entry.what, What::Invoke { publish: invoked, .. } if invoked == publish));
-    if is_later {
-        world.fail(
-            ORACLE,
-            format!("a stream has delivered {publish:?}, which was published after its token had expired"),
-        );
+#[must_use]
+pub fn check(history: &[Entry]) -> Vec<Failure> {
+    let mut invoked_us = BTreeMap::new();
+    for entry in history {
+        if let What::Invoke { publish, .. } = entry.what {
+            invoked_us.insert(publish, entry.time_us);
+        } else if let What::DeliveredAfterExpiry { publish, expired_us } = entry.what
+            && invoked_us.get(&publish).is_some_and(|at_us| *at_us > expired_us)
+        {
+            let detail = format!(
+                "a stream has delivered {publish:?}, which was published after its token had expired"
+            );
+            return vec![Failure::new(ORACLE, detail)];
+        }
     }
+    Vec::new()
 }

@@ -8,8 +8,9 @@
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
 
+use super::Excuse;
 use super::mqtt::Publishes;
-use crate::history::{End, Entry, Failure, Places, PublishId, What};
+use crate::history::{End, Entry, Facts, Failure, Period, Places, PublishId, What};
 use crate::plan::{Plan, Target};
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const ORACLE: &str = "P2";
 
 #[must_use]
-pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let mut checker = Checker::new(plan);
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
+    let mut checker = Checker::new(plan, facts);
     for entry in history {
         if let Err(detail) = checker.entry(entry) {
             return vec![Failure::new(ORACLE, format!("at {} us: {detail}", entry.time_us))];
@@ -34,9 +35,13 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
 
 struct Checker<'a> {
     plan: &'a Plan,
+    facts: &'a Facts,
+    /// The time of the present entry.
+    now_us: u64,
     target_of: BTreeMap<usize, Target>,
     last: BTreeMap<usize, Places>,
-    invoked: BTreeMap<PublishId, Vec<usize>>,
+    /// The topics of each publish, and the time of its call.
+    invoked: BTreeMap<PublishId, (Vec<usize>, u64)>,
     not_stored: BTreeSet<PublishId>,
     unknown: BTreeSet<PublishId>,
     partition_of: BTreeMap<usize, u32>,
@@ -44,9 +49,11 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    fn new(plan: &'a Plan) -> Self {
+    fn new(plan: &'a Plan, facts: &'a Facts) -> Self {
         Self {
             plan,
+            facts,
+            now_us: 0,
             target_of: BTreeMap::new(),
             last: BTreeMap::new(),
             invoked: BTreeMap::new(),
@@ -58,9 +65,10 @@ impl<'a> Checker<'a> {
     }
 
     fn entry(&mut self, entry: &Entry) -> Result<(), String> {
+        self.now_us = entry.time_us;
         match &entry.what {
             What::Invoke { publish, topics, .. } => {
-                self.invoked.insert(*publish, topics.clone());
+                self.invoked.insert(*publish, (topics.clone(), entry.time_us));
             }
             What::Ended { publish, end: End::NotStored, .. } => {
                 self.not_stored.insert(*publish);
@@ -112,8 +120,9 @@ impl<'a> Checker<'a> {
             | What::Killed { .. }
             | What::HostileEnd(_)
             | What::Mqtt(_)
-            | What::Restored
-            | What::Paused(_)
+            | What::Session { .. }
+            | What::Device(_)
+            | What::DeliveredAfterExpiry { .. }
             | What::Healed => {}
         }
         Ok(())
@@ -144,14 +153,12 @@ impl<'a> Checker<'a> {
     }
 
     fn receipts(&mut self, publish: PublishId, receipts: &[(u32, Position)]) -> Result<(), String> {
-        let topics = self.invoked.get(&publish).cloned().unwrap_or_default();
+        let (topics, _) = self.invoked.get(&publish).cloned().unwrap_or_default();
         if !receipts.is_empty() && receipts.len() != topics.len() {
             return Err(format!("{publish:?} to {} topics has {} receipts", topics.len(), receipts.len()));
         }
         for (topic, (partition, position)) in topics.iter().zip(receipts) {
-            if let Some((partition, position)) = self.plan.place(*topic, *partition, *position) {
-                self.check_position(partition, position, publish, *topic)?;
-            }
+            self.check_position(*partition, *position, publish, *topic)?;
         }
         Ok(())
     }
@@ -163,14 +170,15 @@ impl<'a> Checker<'a> {
         publish: PublishId,
         topic: usize,
     ) -> Result<(), String> {
-        if !self.invoked.get(&publish).is_some_and(|topics| topics.contains(&topic)) {
+        if !self.invoked.get(&publish).is_some_and(|(topics, _)| topics.contains(&topic)) {
             return Err(format!("{publish:?} was delivered on topic {topic}, but not published there"));
         }
         let class = self.plan.class(topic);
         let is_elsewhere = partition >> 16 != self.plan.class_of(topic) as u32
             || partition & 0xffff >= u32::from(class.partitions)
             || *self.partition_of.entry(topic).or_insert(partition) != partition;
-        if is_elsewhere && self.plan.moving_topic().is_none() {
+        let period = Period::until(self.now_us);
+        if is_elsewhere && !(Excuse::TopicArrived { topic, partition, period }).applies(self.facts) {
             return Err(format!("topic {topic}, a {}, is in partition {partition:#x}", class.pattern));
         }
         match self.by_position.insert((partition, position), (publish, topic)) {
@@ -183,59 +191,77 @@ impl<'a> Checker<'a> {
     }
 
     fn orders(&self, mqtt: &Publishes) -> Result<(), String> {
-        let mut last: BTreeMap<(usize, usize, usize, usize), (u64, Position)> = BTreeMap::new();
         // A topic that moves begins a later generation, but after a restore not in a partition with a higher number.
         let mut stored: Vec<_> = self.by_position.iter().collect();
         stored.sort_by_key(|((_, position), _)| position.generation);
-        let mut posted = BTreeSet::new();
-        let mut offsets = BTreeSet::new();
-        for ((_, position), (publish, topic)) in stored {
-            // A partition that continues with a copy has the same message at the same offset again (D19).
-            if self.plan.may_relabel(*topic) && !offsets.insert((publish, topic, position.offset)) {
-                continue;
-            }
-            if self.not_stored.contains(publish) {
+        let mut last: BTreeMap<_, (u64, u32, Position)> = BTreeMap::new();
+        let mut seen = BTreeSet::new();
+        for (&(partition, position), &(publish, topic)) in stored {
+            if self.not_stored.contains(&publish) {
                 return Err(format!(
                     "{publish:?} is stored at {position}, but its publisher was told that it is not"
                 ));
             }
-            // P4 checks that a request is stored again only in a later generation.
-            if self.plan.posts(publish.publisher)
-                && (self.unknown.contains(publish) || !posted.insert((publish, topic)))
-            {
+            // P4 decides whether a message may be stored again, and `mqtt.rs` checks the order of the copies at QoS 1.
+            let is_unordered = self.plan.posts(publish.publisher) && self.unknown.contains(&publish);
+            if !seen.insert((publish, topic)) || is_unordered || mqtt.has_copies(publish) {
                 continue;
             }
-            // `mqtt.rs` checks the order of copies. At QoS 2 there is one in each generation at most.
-            if mqtt.has_copies(*publish) || (mqtt.is_repeated(*publish) && !posted.insert((publish, topic))) {
-                continue;
-            }
-            // Nobody may have seen where the first attempt of a request was stored before its generation ended.
-            let may_be_repeated = self.unknown.contains(publish)
-                || self.plan.posts(publish.publisher)
-                || mqtt.is_repeated(*publish)
-                || self.plan.may_relabel(*topic);
-            let key = (*topic, publish.publisher, publish.process, mqtt.session(*publish));
-            if let Some((number, before)) = last.insert(key, (publish.number, *position))
+            let key = (topic, publish.publisher, publish.process, mqtt.session(publish));
+            if let Some((number, earlier_partition, earlier)) =
+                last.insert(key, (publish.number, partition, position))
                 && number > publish.number
-                && !(may_be_repeated && before.generation < position.generation)
+                && !self.may_be_late(mqtt, (publish, topic), (earlier_partition, earlier), position)
             {
                 return Err(format!(
-                    "{publish:?} is stored at {position}, after number {number} at {before}"
+                    "{publish:?} is stored at {position}, after number {number} at {earlier}"
                 ));
             }
         }
         Ok(())
+    }
+
+    /// Whether a message at `position` may follow a later one of its producer, which is at `place`. No client may have seen where
+    /// the message was stored before the generation of `place` ended.
+    fn may_be_late(
+        &self,
+        mqtt: &Publishes,
+        (publish, topic): (PublishId, usize),
+        place: (u32, Position),
+        position: Position,
+    ) -> bool {
+        let (partition, earlier) = place;
+        if earlier.generation == position.generation {
+            return false;
+        }
+        let period = Period::since(self.invoked[&publish].1);
+        let may_be_retried = self.unknown.contains(&publish)
+            || self.plan.posts(publish.publisher)
+            || mqtt.is_repeated(publish);
+        let is_forgotten = || {
+            Excuse::RetryForgotten { partition, period }.applies(self.facts)
+                || Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
+        };
+        (may_be_retried && is_forgotten())
+            || Excuse::ContinuedWithCopy { partition, first: earlier.generation, again: position.generation }
+                .applies(self.facts)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::Fact;
     use crate::oracles::fixture::{self, at, delivered, gap, history, id, publishes, subscribe};
+    use multibeam_wire::Generation;
 
     fn fails(what: impl IntoIterator<Item = What>) -> bool {
         let before = publishes(9).into_iter().chain(subscribe(0)).chain(subscribe(1));
-        !check(&fixture::plan(), &history(before.chain(what))).is_empty()
+        let facts = Facts::default();
+        let ended =
+            Fact::GenerationEnded { partition: fixture::PARTITION, next: Generation(2), has_copy: false };
+        facts.record(ended, Period::at(100));
+        !check(&fixture::plan(), &history(before.chain(what)), &facts).is_empty()
     }
 
     #[test]
@@ -295,7 +321,7 @@ mod tests {
         let stored = |offset| What::Ended {
             publish: id(3),
             end: End::Stored,
-            receipts: vec![(fixture::PARTITION & 0xffff, at(offset))],
+            receipts: vec![(fixture::PARTITION, at(offset))],
         };
         assert!(!fails([stored(4), delivered(0, 4, 3)]));
         assert!(fails([stored(4), delivered(0, 4, 5)]));

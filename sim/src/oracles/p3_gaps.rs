@@ -12,9 +12,9 @@ mod mqtt;
 mod reasons;
 mod retention;
 
-use crate::history::{Entry, Failure, Places, What};
+use crate::history::{Entry, Facts, Failure, Places, What};
 use crate::plan::{Plan, StartPlan, Target};
-use known::{Known, MessageId};
+pub(super) use known::{Known, MessageId};
 use multibeam_wire::{GapReason, Position};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -23,8 +23,8 @@ const ORACLE: &str = "P3";
 
 /// Checks a history in which every subscription has reached the end of its topics.
 #[must_use]
-pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let known = Known::of(plan, history);
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
+    let known = Known::of(plan, history, facts);
     let mut failures = Vec::new();
     for (subscription, log) in subscription_logs(history) {
         let found = log.walk(&known).and_then(|last| log.acked(&known, &last));
@@ -39,8 +39,12 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
 }
 
 /// The partition and the position of each message that a client has learnt.
-pub(super) fn positions(plan: &Plan, history: &[Entry]) -> BTreeMap<MessageId, (u32, Position)> {
-    Known::of(plan, history).position_of
+pub(super) fn positions(
+    plan: &Plan,
+    history: &[Entry],
+    facts: &Facts,
+) -> BTreeMap<MessageId, (u32, Position)> {
+    Known::of(plan, history, facts).position_of
 }
 
 /// Everything one subscription received.
@@ -108,7 +112,8 @@ impl Replays {
     fn may_pass(&self, known: &Known<'_>, partition: u32, position: Position, message: MessageId) -> bool {
         let is_from_first =
             self.of_partition.get(&partition).is_some_and(|(_, start)| *start == StartPlan::First);
-        let lacks_gap = is_from_first && known.is_remembered(message) && !self.with_gap.contains(&partition);
+        let lacks_gap =
+            is_from_first && !self.with_gap.contains(&partition) && known.is_remembered(message, self.now_us);
         !lacks_gap && self.may_omit(known, partition, position, message)
     }
 
@@ -176,8 +181,9 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
             | What::Killed { .. }
             | What::HostileEnd(_)
             | What::Mqtt(_)
-            | What::Restored
-            | What::Paused(_)
+            | What::Session { .. }
+            | What::Device(_)
+            | What::DeliveredAfterExpiry { .. }
             | What::Healed => continue,
         };
         let Some(log) = subscription_logs.get_mut(subscription) else { continue };
@@ -363,7 +369,7 @@ impl SubscriptionLog {
                 Some((partition, position)) => {
                     (last.get(partition).is_some_and(|last| last >= position)
                         && !self.began_after(*partition, *position))
-                        || (known.plan.moving_topic().is_some() && self.gap_covers(*partition, *position))
+                        || (self.gap_covers(*partition, *position) && known.has_moved(*message, u64::MAX))
                 }
                 None => self
                     .steps

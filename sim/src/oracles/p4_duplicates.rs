@@ -7,125 +7,109 @@
 //!
 //! A partition on disk that continues with a copy (D19) has its messages again in the new generation, at the same offsets.
 
+use super::Excuse;
 use super::mqtt::Publishes;
-use crate::history::{Entry, Failure, PublishId, What};
+use crate::history::{Entry, Facts, Failure, Period, PublishId, What};
 use crate::plan::Plan;
-use multibeam_wire::{Generation, Offset, Position};
-use std::collections::BTreeMap;
+use multibeam_wire::Position;
+use std::collections::{BTreeMap, BTreeSet};
 
 const ORACLE: &str = "P4";
 
 /// A message: publish and topic. A publish with several keys makes one message per topic.
-/// If it may be stored several times, what tells the copies apart belongs to it too.
-type MessageId = (PublishId, usize, Option<Generation>, Option<Offset>);
-
-fn message_id(
-    plan: &Plan,
-    mqtt: &Publishes,
-    publish: PublishId,
-    topic: usize,
-    position: Position,
-) -> MessageId {
-    let generation =
-        (plan.posts(publish.publisher) || mqtt.is_repeated(publish)).then_some(position.generation);
-    (publish, topic, generation, mqtt.has_copies(publish).then_some(position.offset))
-}
+type MessageId = (PublishId, usize);
+/// A partition and a position in it.
+type Place = (u32, Position);
 
 #[must_use]
-pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
-    let mut checker = Checker { mqtt: Publishes::of(plan, history), ..Checker::default() };
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
+    let mut checker = Checker {
+        plan,
+        facts,
+        mqtt: Publishes::of(plan, history),
+        invoked: BTreeMap::new(),
+        places: BTreeMap::new(),
+        got: BTreeMap::new(),
+    };
     for entry in history {
-        if let Err(detail) = checker.entry(plan, entry) {
+        if let Err(detail) = checker.entry(entry) {
             return vec![Failure::new(ORACLE, format!("at {} us: {detail}", entry.time_us))];
         }
     }
     Vec::new()
 }
 
-#[derive(Default)]
-struct Checker {
+struct Checker<'a> {
+    plan: &'a Plan,
+    facts: &'a Facts,
     mqtt: Publishes,
-    topics: BTreeMap<PublishId, Vec<usize>>,
-    place: BTreeMap<MessageId, (u32, Position)>,
-    got: BTreeMap<usize, BTreeMap<MessageId, (u32, Position)>>,
+    /// The topics of each publish, and the time of its call.
+    invoked: BTreeMap<PublishId, (&'a [usize], u64)>,
+    /// Where each message is known to be stored.
+    places: BTreeMap<MessageId, BTreeSet<Place>>,
+    /// The places of the messages that each subscription has received.
+    got: BTreeMap<usize, BTreeSet<Place>>,
 }
 
-impl Checker {
-    fn entry(&mut self, plan: &Plan, entry: &Entry) -> Result<(), String> {
-        match &entry.what {
-            What::Invoke { publish, topics, .. } => {
-                self.topics.insert(*publish, topics.clone());
+impl<'a> Checker<'a> {
+    fn entry(&mut self, entry: &'a Entry) -> Result<(), String> {
+        if let What::Invoke { publish, topics, .. } = &entry.what {
+            self.invoked.insert(*publish, (topics, entry.time_us));
+        } else if let What::Ended { publish, receipts, .. } = &entry.what {
+            let (topics, _) = self.invoked.get(publish).copied().unwrap_or_default();
+            for (topic, place) in topics.iter().zip(receipts) {
+                self.add_place((*publish, *topic), *place, entry.time_us)?;
             }
-            What::Ended { publish, receipts, .. } => {
-                let topics = self.topics.get(publish).cloned().unwrap_or_default();
-                for (topic, (partition, position)) in topics.iter().zip(receipts) {
-                    if let Some(place) = plan.place(*topic, *partition, *position) {
-                        self.check_position(
-                            plan,
-                            message_id(plan, &self.mqtt, *publish, *topic, place.1),
-                            place,
-                        )?;
-                    }
-                }
+        } else if let What::Subscribe { subscription, after, .. } = &entry.what {
+            // A new process receives everything after its cursor again.
+            self.got.entry(*subscription).or_default().retain(|(partition, position)| {
+                let after = after.as_ref().and_then(|after| after.get(partition));
+                after.is_some_and(|after| position <= after)
+            });
+        } else if let What::Delivered {
+            subscription,
+            topic: Some(topic),
+            partition,
+            position,
+            publish: Some(publish),
+        } = entry.what
+        {
+            self.add_place((publish, topic), (partition, position), entry.time_us)?;
+            if !self.got.entry(subscription).or_default().insert((partition, position)) {
+                return Err(format!("subscription {subscription} received {publish:?} twice at {position}"));
             }
-            What::Subscribe { subscription, after, .. } => {
-                // A new process receives everything after its cursor again.
-                let got = self.got.entry(*subscription).or_default();
-                got.retain(|_, (partition, position)| {
-                    let after = after.as_ref().and_then(|after| after.get(partition));
-                    after.is_some_and(|after| *position <= *after)
-                });
-            }
-            What::Delivered {
-                subscription,
-                topic: Some(topic),
-                partition,
-                position,
-                publish: Some(publish),
-            } => {
-                let message = message_id(plan, &self.mqtt, *publish, *topic, *position);
-                let place = (*partition, *position);
-                self.check_position(plan, message, place)?;
-                let generation = message.2.or(plan.may_relabel(*topic).then_some(position.generation));
-                let message = (message.0, message.1, generation, message.3);
-                if self.got.entry(*subscription).or_default().insert(message, place).is_some() {
-                    return Err(format!(
-                        "subscription {subscription} received {message:?} twice, again at {position}"
-                    ));
-                }
-            }
-            What::Delivered { .. }
-            | What::Subscribed { .. }
-            | What::Gap { .. }
-            | What::Over { .. }
-            | What::Progress { .. }
-            | What::Sent { .. }
-            | What::Refused { .. }
-            | What::Blamed { .. }
-            | What::Killed { .. }
-            | What::HostileEnd(_)
-            | What::Mqtt(_)
-            | What::Restored
-            | What::Paused(_)
-            | What::Healed => {}
         }
         Ok(())
     }
 
-    fn check_position(
-        &mut self,
-        plan: &Plan,
-        message: MessageId,
-        place: (u32, Position),
-    ) -> Result<(), String> {
-        let first = *self.place.entry(message).or_insert(place);
-        let is_relabelled =
-            plan.may_relabel(message.1) && (first.0, first.1.offset) == (place.0, place.1.offset);
-        if first == place || is_relabelled {
-            Ok(())
-        } else {
-            Err(format!("{message:?} is stored at {first:?} and at {place:?}"))
+    fn add_place(&mut self, message: MessageId, place: Place, now_us: u64) -> Result<(), String> {
+        // `mqtt.rs` counts the copies at QoS 1.
+        if !self.places.entry(message).or_default().insert(place) || self.mqtt.has_copies(message.0) {
+            return Ok(());
         }
+        let mut others = self.places[&message].iter().filter(|other| **other != place);
+        match others.find(|other| !self.may_be_at_both(message, [**other, place], now_us)) {
+            Some(other) => Err(format!("{message:?} is stored at {other:?} and at {place:?}")),
+            None => Ok(()),
+        }
+    }
+
+    fn may_be_at_both(&self, (publish, topic): MessageId, mut places: [Place; 2], now_us: u64) -> bool {
+        places.sort_by_key(|(_, position)| *position);
+        let [(partition, first), (later_partition, again)] = places;
+        if (partition, first.generation) == (later_partition, again.generation) {
+            return false;
+        }
+        let is_copy = (partition, first.offset) == (later_partition, again.offset)
+            && Excuse::ContinuedWithCopy { partition, first: first.generation, again: again.generation }
+                .applies(self.facts);
+        let may_be_retried = self.plan.posts(publish.publisher) || self.mqtt.is_repeated(publish);
+        let period = Period::new(self.invoked.get(&publish).map_or(0, |(_, at_us)| *at_us), now_us);
+        let is_forgotten = || {
+            Excuse::RetryForgotten { partition, period }.applies(self.facts)
+                || Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
+        };
+        is_copy || (may_be_retried && is_forgotten())
     }
 }
 
@@ -138,7 +122,7 @@ mod tests {
 
     fn fails(what: impl IntoIterator<Item = What>) -> bool {
         let before = subscribe(0).into_iter().chain(subscribe(1));
-        !check(&fixture::plan(), &history(before.chain(what))).is_empty()
+        !check(&fixture::plan(), &history(before.chain(what)), &Facts::default()).is_empty()
     }
 
     #[test]

@@ -234,12 +234,12 @@ impl Liveness {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Plan;
+    use crate::oracles::fixture;
 
     const SECOND: u64 = 1_000_000;
 
     fn knobs() -> NodeKnobs {
-        let mut knobs = Plan::of(1).node;
+        let mut knobs = fixture::plan().node;
         knobs.heartbeat_ms = 500;
         knobs.hello_timeout_ms = 1000;
         knobs.ack_timeout_ms = 3000;

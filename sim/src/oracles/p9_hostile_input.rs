@@ -2,14 +2,15 @@
 //! a known code. Well-behaved clients see no protocol error. Effects on other clients are checked by all
 //! other oracles.
 
-use crate::history::{Entry, Failure, HostileEnd, What};
+use super::Excuse;
+use crate::history::{Entry, Facts, Failure, HostileEnd, Period, What};
 use crate::plan::Plan;
 use multibeam_wire::CloseCode;
 
 pub(crate) const ORACLE: &str = "P9";
 
 #[must_use]
-pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     let allowed = Allowed::by(plan);
     for entry in history {
         if let What::Blamed { client, error } = &entry.what {
@@ -17,7 +18,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             return vec![Failure::new(ORACLE, detail)];
         }
         let What::HostileEnd(end) = &entry.what else { continue };
-        if let Err(detail) = check_end(end, allowed) {
+        if let Err(detail) = check_end(end, allowed, facts, entry.time_us) {
             let detail =
                 format!("hostile client {}, closed at {} us, {detail}: {end:?}", end.label, entry.time_us);
             return vec![Failure::new(ORACLE, detail)];
@@ -26,10 +27,10 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
     Vec::new()
 }
 
-/// Results that a plan permits besides one BYE.
+/// Results that the limits of a node permit besides one BYE.
 #[derive(Clone, Copy, Debug, Default)]
 struct Allowed {
-    /// A kernel or node without free descriptors may close a connection before any complete frame.
+    /// A node with few descriptors may close a connection before any complete frame.
     turned_away: bool,
     /// A node may close a connection whose client continues to send after BYE. A full node does so at once for a connection that
     /// is not admitted, since waiting for its client would keep the socket from others.
@@ -38,11 +39,8 @@ struct Allowed {
 
 impl Allowed {
     fn by(plan: &Plan) -> Self {
-        let faults = ["Aborted", "RegisterFails", "OutOfDescriptors"];
-        let faults = plan.kernel.iter().any(|(name, _)| faults.contains(&name.as_str()));
-        let turned_away = faults || plan.host.descriptors < 1024;
         Self {
-            turned_away,
+            turned_away: plan.host.descriptors < 1024,
             cut_off: plan.node.linger_bytes_max < 65_536
                 || plan.node.connections_max < 1000
                 || plan.host.descriptors < 1024,
@@ -50,7 +48,7 @@ impl Allowed {
     }
 }
 
-fn check_end(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
+fn check_end(end: &HostileEnd, allowed: Allowed, facts: &Facts, now_us: u64) -> Result<(), &'static str> {
     if end.broken.is_some() {
         return Err("received invalid frames");
     }
@@ -60,9 +58,19 @@ fn check_end(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
     if end.byes.iter().any(|code| CloseCode::from_number((*code).into()).is_none()) {
         return Err("received an unknown close code");
     }
-    if end.disturbed || end.excused || (allowed.turned_away && end.frames == 0 && end.closed) {
+    let is_turned_away = end.frames == 0 && end.closed;
+    if end.excused || (allowed.turned_away && is_turned_away) {
         return Ok(());
     }
+    let Err(anomaly) = check_close(end, allowed) else { return Ok(()) };
+    let node = end.node;
+    let period = Period::new(end.began_us, now_us);
+    let is_excused = (is_turned_away && Excuse::SocketRefused { node, period }.applies(facts))
+        || Excuse::ConnectionDisturbed { node, period }.applies(facts);
+    if is_excused { Ok(()) } else { Err(anomaly) }
+}
+
+fn check_close(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
     if !end.closed && end.byes.is_empty() {
         return Err("was not closed in time");
     }
@@ -85,6 +93,11 @@ fn check_end(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::history::Fact;
+
+    fn check_calm(end: &HostileEnd, allowed: Allowed) -> Result<(), &'static str> {
+        check_end(end, allowed, &Facts::default(), 0)
+    }
 
     fn good() -> HostileEnd {
         HostileEnd {
@@ -98,7 +111,7 @@ mod tests {
 
     #[test]
     fn single_bye_passes() {
-        assert_eq!(check_end(&good(), Allowed::default()), Ok(()));
+        assert_eq!(check_calm(&good(), Allowed::default()), Ok(()));
     }
 
     #[test]
@@ -118,29 +131,31 @@ mod tests {
         for (at, spoil) in bad.iter().enumerate() {
             let mut end = good();
             spoil(&mut end);
-            assert!(check_end(&end, Allowed::default()).is_err(), "{at}");
+            assert!(check_calm(&end, Allowed::default()).is_err(), "{at}");
         }
     }
 
     #[test]
     fn protocol_error_of_well_behaved_client_fails() {
-        let plan = Plan::of(1);
+        let plan = crate::oracles::fixture::plan();
         let blamed = What::Blamed { client: 1, error: "x".to_owned() };
-        assert_eq!(check(&plan, &crate::oracles::fixture::history([blamed])).len(), 1);
+        assert_eq!(check(&plan, &crate::oracles::fixture::history([blamed]), &Facts::default()).len(), 1);
     }
 
     #[test]
     fn fault_excuses_missing_bye_but_not_invalid_frame() {
-        let end = HostileEnd { disturbed: true, ..HostileEnd::default() };
-        assert_eq!(check_end(&end, Allowed::default()), Ok(()));
-        let end = HostileEnd { disturbed: true, broken: Some("x".to_owned()), ..HostileEnd::default() };
-        assert!(check_end(&end, Allowed::default()).is_err());
+        let facts = Facts::default();
+        facts.record(Fact::HostileClientsDisturbed, Period::at(5));
+        assert_eq!(check_end(&HostileEnd::default(), Allowed::default(), &facts, 10), Ok(()));
+        assert!(check_end(&HostileEnd::default(), Allowed::default(), &facts, 4).is_err());
+        let end = HostileEnd { broken: Some("x".to_owned()), ..HostileEnd::default() };
+        assert!(check_end(&end, Allowed::default(), &facts, 10).is_err());
     }
 
     #[test]
     fn refused_connection_needs_no_bye() {
         let end = HostileEnd { closed: true, ..HostileEnd::default() };
-        assert_eq!(check_end(&end, Allowed { turned_away: true, cut_off: false }), Ok(()));
-        assert!(check_end(&end, Allowed::default()).is_err());
+        assert_eq!(check_calm(&end, Allowed { turned_away: true, cut_off: false }), Ok(()));
+        assert!(check_calm(&end, Allowed::default()).is_err());
     }
 }

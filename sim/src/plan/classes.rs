@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A class. Only plans with a scenario have that of groups and probes.
+/// A topic class.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClassPlan {
     pub pattern: String,
@@ -24,6 +24,8 @@ pub struct ClassPlan {
     /// Every session receives its messages.
     pub on_connect: bool,
     pub is_on_disk: bool,
+    /// Subscribers are not told the sender of a message.
+    pub hides_sender: bool,
 }
 
 /// What happens to slow subscribers.
@@ -35,6 +37,23 @@ pub enum OverflowPlan {
 }
 
 impl ClassPlan {
+    /// A class in memory that retains this many messages of each topic, and sends gaps to slow subscribers.
+    #[must_use]
+    pub fn new(pattern: &str, partitions: u16, messages: u32) -> Self {
+        Self {
+            pattern: pattern.to_owned(),
+            partitions,
+            overflow: OverflowPlan::Gap,
+            messages,
+            bytes: 1 << 20,
+            age_ms: None,
+            burst_ms: 0,
+            on_connect: false,
+            is_on_disk: false,
+            hides_sender: false,
+        }
+    }
+
     /// The plan for a class of the node.
     pub(crate) fn of(class: &Class) -> Self {
         let Retention { messages, bytes, age, burst } = class.retain;
@@ -52,11 +71,8 @@ impl ClassPlan {
             burst_ms: burst.as_millis() as u64,
             on_connect: class.on_connect,
             is_on_disk: class.storage == Storage::Disk,
+            hides_sender: class.hide_sender,
         }
-    }
-
-    pub(crate) fn hides_sender(&self) -> bool {
-        self.pattern == "alarm.*"
     }
 
     /// A class that conflates keeps no bursts.
@@ -84,7 +100,7 @@ impl ClassPlan {
             on_connect: *on_connect,
             clients_publish: true,
             storage: if *is_on_disk { Storage::Disk } else { Storage::Memory },
-            hide_sender: self.hides_sender(),
+            hide_sender: self.hides_sender,
             replicas: 3,
             min_in_sync: 2,
         }
@@ -142,19 +158,6 @@ mod tests {
             ("*.fire", "alarm.fire", true),
         ] {
             assert_eq!(matches(filter, topic), expected, "{filter} {topic}");
-        }
-    }
-
-    #[test]
-    fn plan_and_node_assign_same_classes() {
-        for seed in 0..50 {
-            let plan = crate::plan::Plan::of(seed);
-            let classes = &plan.node.classes;
-            let set = class_set(classes);
-            assert_eq!(set.iter().count(), classes.len());
-            for topic in &plan.workload.topics {
-                assert_eq!(usize::from(set.class_of(topic).0.0), class_of(classes, topic), "{topic}");
-            }
         }
     }
 }

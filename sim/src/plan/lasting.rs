@@ -1,7 +1,5 @@
 //! Faults that stay, and commands of an operator: the plan of the availability phase.
 
-use super::{ClassPlan, OverflowPlan, Plan};
-use crate::random::Random;
 use serde::{Deserialize, Serialize};
 
 /// Class of the topics with which the oracle of P12 tries the nodes.
@@ -53,48 +51,5 @@ impl LastingKind {
     #[must_use]
     pub const fn is_command(self) -> bool {
         matches!(self, Self::Stop | Self::Drain | Self::Remove | Self::Replace)
-    }
-}
-
-impl Plan {
-    /// Whether the seed's plan has an availability phase: half of the clusters have, except for scenarios.
-    #[must_use]
-    pub fn has_lasting_faults(seed: u64) -> bool {
-        Self::is_cluster(seed) && Random::new(seed, "availability").chance(50)
-    }
-
-    pub(super) fn add_lasting_faults(&mut self, random: &mut Random) {
-        use LastingKind::*;
-        let faults = [
-            Dead,
-            Dead,
-            DeadZone,
-            CutOff,
-            BrokenLink,
-            BrokenLink,
-            OneWayLink,
-            BrokenLinks,
-            Stutter,
-            StalledDisk,
-            NameLookups,
-        ];
-        let commands = [Stop, Drain, Drain, Remove, Replace];
-        let command_percent = random.pick(&[0, 0, 50, 100]);
-        let step = |random: &mut Random| LastingFault {
-            kind: if random.chance(command_percent) { random.pick(&commands) } else { random.pick(&faults) },
-            after_ms: random.pick(&[0, 0, 300, 2_000]),
-            seed: random.number(),
-        };
-        let count = random.length(1..=3) + usize::from(command_percent > 0);
-        self.lasting = (0..count).map(|_| step(random)).collect();
-        let class = ClassPlan {
-            pattern: PROBE_PATTERN.to_owned(),
-            partitions: PROBE_PARTITIONS,
-            overflow: OverflowPlan::Gap,
-            on_connect: false,
-            age_ms: None,
-            ..self.node.classes[0].clone()
-        };
-        self.node.classes.insert(self.node.classes.len() - 1, class);
     }
 }

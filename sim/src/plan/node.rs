@@ -1,21 +1,14 @@
 //! Node settings of a plan, and their conversion to a [`NodeConfig`].
 
 use super::classes::{ClassPlan, OverflowPlan, class_set};
-use super::{TlsKnobs, TokenKnobs, tokens};
+use super::{ADMIN_PORT, CLIENT_PORT, NodeFault, Plan, TlsKnobs, TokenKnobs, at_port, tokens};
 use multibeam_node::config::NodeConfig;
 use multibeam_testkit::core::monitoring::WatchdogSettings;
+use multibeam_testkit::core::{Class, ClassSet};
 use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
-
-pub(crate) const CLIENT_PORT: u16 = 7400;
-pub(crate) const ADMIN_PORT: u16 = 7480;
-
-/// The port on all addresses of a simulated host.
-pub(crate) const fn at_port(port: u16) -> SocketAddr {
-    SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), port)
-}
 
 /// Settings that plans vary; each is named after the node's setting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,9 +57,9 @@ pub struct NodeKnobs {
 const ALL_MESSAGES: u32 = 60_000;
 
 impl NodeKnobs {
-    /// The default settings of a node with these shards and classes.
-    pub(crate) fn with_defaults(shards: usize, classes: Vec<ClassPlan>) -> Self {
-        let NodeConfig { shard, limits, ring_commands, .. } = NodeConfig::with_data_dir(PathBuf::new());
+    /// What the oracles have to know of a configuration.
+    pub(super) fn of(config: &NodeConfig) -> Self {
+        let NodeConfig { shards, ref shard, ref limits, ring_commands, .. } = *config;
         Self {
             shards,
             ring_commands,
@@ -83,10 +76,10 @@ impl NodeKnobs {
             small_fan_out_max: shard.small_fan_out_max,
             connection_work_max: shard.connection_work_max,
             turn_work_max: shard.turn_work_max,
-            topics_max: 1 << 20,
-            messages_bytes_max: 1 << 30,
-            users_bytes_max: 1 << 30,
-            classes,
+            topics_max: shard.topics_bytes_max / multibeam_testkit::core::footprint().idle_topic,
+            messages_bytes_max: shard.messages_bytes_max,
+            users_bytes_max: shard.users_bytes_max,
+            classes: shard.classes.iter().map(|(_, class)| ClassPlan::of(class)).collect(),
             command_batch: shard.command_batch,
             read_budget: limits.read_budget,
             read_chunk: limits.read_chunk,
@@ -95,10 +88,10 @@ impl NodeKnobs {
             send_bytes: limits.send_bytes,
             stage_bytes: limits.stage_bytes,
             command_budget: limits.command_budget,
-            connections_max: 1000,
+            connections_max: limits.connections_max,
             refusals_max: limits.refusals_max,
             linger_bytes_max: limits.linger_bytes_max,
-            store: None,
+            store: Some(super::StoreKnobs::with_defaults(0)),
             tls: None,
             tokens: None,
         }
@@ -116,22 +109,16 @@ impl NodeKnobs {
         }
     }
 
-    /// Whether the memory for messages is so small that a shard may evict a message as soon as it has stored it.
-    pub(crate) const fn is_short_of_memory(&self) -> bool {
-        self.messages_bytes_max < 1 << 20
+    /// The classes with which a run begins. They tell the partition of each topic.
+    #[must_use]
+    pub fn class_set(&self) -> Arc<ClassSet> {
+        class_set(&self.classes)
     }
 
-    #[must_use]
-    pub fn config(&self) -> NodeConfig {
+    fn config(&self) -> NodeConfig {
         let mut config = NodeConfig::with_data_dir(PathBuf::from("simulated"));
-        config.listen = at_port(CLIENT_PORT);
-        config.admin = at_port(ADMIN_PORT);
         config.shards = self.shards;
         config.store = self.store.as_ref().map(super::StoreKnobs::settings).unwrap_or_default();
-        config.tls = self.tls.as_ref().map(TlsKnobs::settings);
-        if self.tokens.is_some() {
-            config.auth.policy = tokens::policy();
-        }
         // Shorter than many faults, so that a fault that triggers the watchdog is noticed.
         config.watchdog =
             WatchdogSettings { interval: Duration::from_millis(500), limit_min: Duration::from_secs(3) };
@@ -174,4 +161,51 @@ impl NodeKnobs {
         limits.peak_items_min = 1;
         config
     }
+}
+
+impl Plan {
+    /// The configuration that all nodes of the plan share. It lacks their addresses in the cluster.
+    ///
+    /// # Panics
+    /// If the settings of the plan are invalid.
+    #[must_use]
+    pub fn node_config(&self) -> NodeConfig {
+        let mut config = match &self.settings {
+            Some(settings) => {
+                let mut config = settings.load().unwrap_or_else(|error| panic!("{error}"));
+                // The publishers also stand for back ends.
+                change_classes(&mut config, |class| {
+                    class.clients_publish |= !class.pattern.as_str().starts_with('$')
+                });
+                config
+            }
+            None => {
+                let mut config = self.node.config();
+                self.cluster.configure(&mut config);
+                if self.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. })) {
+                    // Otherwise reads would not meet the flipped bits.
+                    config.store.cache_bytes = 0;
+                }
+                let replicas = self.cluster.replicas as u8;
+                change_classes(&mut config, |class| {
+                    class.replicas = replicas;
+                    class.min_in_sync = replicas.min(2);
+                });
+                config
+            }
+        };
+        config.listen = at_port(CLIENT_PORT);
+        config.admin = at_port(ADMIN_PORT);
+        config.tls = self.node.tls.as_ref().map(TlsKnobs::settings);
+        if self.node.tokens.is_some() {
+            config.auth.policy = tokens::policy();
+        }
+        config
+    }
+}
+
+fn change_classes(config: &mut NodeConfig, change: impl Fn(&mut Class)) {
+    let mut classes: Vec<Class> = config.shard.classes.iter().map(|(_, class)| class.clone()).collect();
+    classes.iter_mut().for_each(change);
+    config.shard.classes = Arc::new(ClassSet::complete(classes).expect("the patterns are the same"));
 }

@@ -1,7 +1,5 @@
 //! Tokens in a plan.
 
-use super::{Disaster, FaultEvent, HostileKind, HostilePlan, NodeFault, Plan};
-use crate::random::Random;
 use multibeam_token::{Claims, Key, Manage, Policy, Rights, SigningKey};
 use serde::{Deserialize, Serialize};
 
@@ -18,10 +16,15 @@ pub struct TokenKnobs {
 }
 
 /// Hostile clients need no token, except for [`PRIVATE`] topics.
-pub(super) fn policy() -> Policy {
+pub(crate) fn policy() -> Policy {
     let rights = "subscribe > $group.* $presence.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*".parse::<Rights>();
     let keys = Key::parse("", SECRET).unwrap_or_default();
     Policy { keys, anonymous: rights.ok().map(|rights| rights.with(Manage::Monitor)), ..Policy::default() }
+}
+
+/// The subject whose tokens the revocation with this number concerns.
+pub(crate) fn revoked_subject(number: usize) -> String {
+    format!("thief-{number}")
 }
 
 /// Milliseconds since 1970.
@@ -51,43 +54,4 @@ pub(crate) fn token_issued_at(subject: &str, now_s: u64, lifetime_s: u64) -> (St
 
 pub(crate) fn sign(claims: &Claims) -> String {
     SigningKey::parse(SECRET).unwrap_or_else(|error| panic!("{error}")).sign(None, claims)
-}
-
-impl Plan {
-    /// Whether clients of the seed's plan have tokens: in one of five.
-    #[must_use]
-    pub const fn has_tokens(seed: u64) -> bool {
-        seed % 5 == 2
-    }
-
-    /// Whether a disaster may make the cluster forget revocations.
-    pub(crate) fn loses_metadata(&self) -> bool {
-        self.faults.iter().any(|(_, fault)| {
-            matches!(
-                fault,
-                FaultEvent::Node(NodeFault::Disaster(
-                    Disaster::RestoreAll { .. } | Disaster::LoseQuorum { .. }
-                ))
-            )
-        })
-    }
-
-    pub(crate) fn add_tokens(&mut self, random: &mut Random) {
-        self.node.tokens = Some(TokenKnobs { lifetime_s: random.pick(&[4, 8, 3600]) });
-        // A HELLO is ten times as long with a token.
-        self.node.hello_timeout_ms = self.node.hello_timeout_ms.max(1_000);
-        for bytes in [&mut self.host.rx_bytes, &mut self.host.tx_bytes, &mut self.host.relay_bytes] {
-            *bytes = (*bytes).max(64);
-        }
-        let subscribers = self.workload.subscribers.iter_mut().map(|subscriber| &mut subscriber.client);
-        for client in
-            self.workload.publishers.iter_mut().map(|publisher| &mut publisher.client).chain(subscribers)
-        {
-            client.connect_timeout_ms = client.connect_timeout_ms.max(1_000);
-        }
-        let starts: Vec<u64> = self.hostile.iter().take(4).map(|hostile| hostile.start_ms).collect();
-        let abuser =
-            |start_ms| HostilePlan { start_ms, kind: HostileKind::TokenAbuse, seed: random.number() };
-        self.hostile.extend(starts.into_iter().map(abuser));
-    }
 }

@@ -25,7 +25,7 @@ impl axum::serve::Listener for SimAdminListener {
     async fn accept(&mut self) -> (TcpStream, SocketAddr) {
         loop {
             if let Ok((stream, peer)) = self.listener.accept().await {
-                return (stream, crate::hostile::apparent_address(self.has_tokens, peer));
+                return (stream, super::proxy::apparent_address(self.has_tokens, peer));
             }
         }
     }

@@ -2,9 +2,9 @@
 //! sleep, it checks the sleep invariant.
 
 use super::SimPlatform;
-use crate::oracles::p7_memory;
+
+use crate::platform::Phase;
 use crate::random::Random;
-use crate::world::Phase;
 use multibeam_node::platform::Platform;
 use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_testkit::core::{Stat, Time};
@@ -34,7 +34,7 @@ impl Driver {
     pub(super) async fn drive(mut self, mut shard: Loop<ModelKernel>) {
         let mut busy_turns = 0;
         let mut bytes = 0;
-        let account = self.platform.incarnation.memory.account;
+        let account = self.platform.incarnation.account;
         // These checks cost more than the turns themselves, and say nothing about the settings of a rehearsal.
         let checks_turns = self.platform.world.plan.rehearsal.is_none();
         loop {
@@ -48,8 +48,7 @@ impl Driver {
             if checks_turns {
                 self.record(&mut shard, next);
                 let SimPlatform { world, incarnation, .. } = &self.platform;
-                p7_memory::check(world, self.platform.node().name, incarnation, self.index, shard.shard());
-                self.platform.world.observe_replicas(self.platform.node, shard.shard());
+                world.observer.turn_ended(world, incarnation, self.index, shard.shard());
             }
             match next {
                 Next::Done => return,
@@ -136,7 +135,7 @@ impl Driver {
         let traced = stats.len();
         stats.extend([next, seen.digest, seen.preempted, seen.room_rung, self.platform.node as u64]);
         let what = ["turn 0", "turn 1", "turn 2"].get(self.index).copied().unwrap_or("turn");
-        world.trace.borrow_mut().record(world.time_us(), what, stats, &[]);
+        world.history.trace.borrow_mut().record(world.time_us(), what, stats, &[]);
         stats.truncate(traced);
     }
 }

@@ -1,6 +1,8 @@
 //! The proxy in front of the client ports of all nodes. It is only simulated as far as its restart goes.
 
+use crate::plan::{CLIENT_HOSTS, HOSTILE_HOST};
 use std::cell::{Cell, RefCell};
+use std::net::{Ipv4Addr, SocketAddr};
 use tokio::sync::oneshot;
 
 #[derive(Debug, Default)]
@@ -31,4 +33,15 @@ impl Proxy {
         self.connections.borrow_mut().push(close);
         Some(closed)
     }
+}
+
+/// Addresses of the hostile user in plans with tokens.
+const ADDRESSES: u16 = 8;
+
+/// The address of a peer as a node sees it. A simulated host has only one, so those of the hostile user are made up here.
+pub(super) fn apparent_address(has_tokens: bool, peer: SocketAddr) -> SocketAddr {
+    if !has_tokens || peer.ip() != turmoil::lookup(CLIENT_HOSTS[HOSTILE_HOST]) {
+        return peer;
+    }
+    (Ipv4Addr::new(10, 66, (peer.port() % ADDRESSES) as u8, 1), peer.port()).into()
 }

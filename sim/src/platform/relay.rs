@@ -3,10 +3,10 @@
 //! A connection exists from its arrival, not from its accept, so that data can arrive before accept as in a
 //! real kernel. Input for a socket that the node has closed is answered with a reset.
 
-use super::Incarnation;
-use crate::history::What;
+use super::{ConnectionEvent, Incarnation};
+use crate::history::Fact;
+use crate::platform::World;
 use crate::random::Random;
-use crate::world::World;
 use multibeam_testkit::sockets::{SocketId, Sockets};
 use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
@@ -38,13 +38,19 @@ impl Acceptor {
             // Like a reuse-port group, which spreads connections by hash.
             let shard = self.random.length(0..=shards - 1);
             let sockets = Rc::clone(&self.incarnation.sockets.borrow()[shard]);
-            let address = crate::hostile::apparent_address(self.world.plan.node.tokens.is_some(), peer).ip();
+            let address = super::proxy::apparent_address(self.world.plan.node.tokens.is_some(), peer).ip();
             let Some(id) = sockets.borrow_mut().connect_from(address) else {
-                self.world.disturb();
+                // The backlog of the listener is full.
+                self.world.history.note(Fact::HostileClientsDisturbed);
                 continue;
             };
             number += 1;
-            self.incarnation.monitor.borrow_mut().open(number, &sockets, id, self.world.time_us());
+            self.world.observer.connection_changed(
+                &self.world,
+                &self.incarnation,
+                number,
+                ConnectionEvent::Opened { sockets: &sockets, id },
+            );
             let input = Rc::new(Notify::new());
             let output = Rc::new(Notify::new());
             let wake = (Rc::clone(&input), Rc::clone(&output));
@@ -79,7 +85,12 @@ impl Acceptor {
                     }
                     () = outward.outward(write) => {}
                 }
-                incarnation.monitor.borrow_mut().close(number);
+                count.world.observer.connection_changed(
+                    &count.world,
+                    &incarnation,
+                    number,
+                    ConnectionEvent::Ended,
+                );
                 drop(count);
             });
         }
@@ -87,18 +98,21 @@ impl Acceptor {
 }
 
 /// Counts an open connection.
-struct Count(Rc<World>, IpAddr);
+struct Count {
+    world: Rc<World>,
+    host: IpAddr,
+}
 
 impl Count {
     fn new(world: &Rc<World>, peer: SocketAddr) -> Self {
-        *world.streams.borrow_mut().entry(peer.ip()).or_default() += 1;
-        Self(Rc::clone(world), peer.ip())
+        *world.connections.borrow_mut().entry(peer.ip()).or_default() += 1;
+        Self { world: Rc::clone(world), host: peer.ip() }
     }
 }
 
 impl Drop for Count {
     fn drop(&mut self) {
-        if let Some(count) = self.0.streams.borrow_mut().get_mut(&self.1) {
+        if let Some(count) = self.world.connections.borrow_mut().get_mut(&self.host) {
             *count -= 1;
         }
     }
@@ -158,18 +172,14 @@ impl Relay {
             match read {
                 Ok(0) => {
                     self.record("in end", &[]);
-                    self.incarnation.monitor.borrow_mut().half_closed(self.number, self.world.time_us());
+                    self.report(ConnectionEvent::HalfClosed);
                     self.sockets.borrow_mut().end(self.id);
                     return;
                 }
                 Ok(count) => {
                     self.note_first_byte(buffer[0]);
                     self.record("in", &buffer[..count]);
-                    self.incarnation.monitor.borrow_mut().node_received(
-                        self.number,
-                        &buffer[..count],
-                        self.world.time_us(),
-                    );
+                    self.report(ConnectionEvent::Received(&buffer[..count]));
                     let taken = self.sockets.borrow_mut().push(self.id, &buffer[..count]);
                     assert_eq!(taken, count, "the model took less than it had room for");
                 }
@@ -197,12 +207,12 @@ impl Relay {
                     let _ = write.shutdown().await;
                     return self.linger(write).await;
                 }
-                self.incarnation.monitor.borrow_mut().drained(self.number, self.world.time_us());
+                self.report(ConnectionEvent::Drained);
                 self.change.notified().await;
                 continue;
             }
             self.record("out", &bytes);
-            self.report(&bytes);
+            self.report(ConnectionEvent::Sent(&bytes));
             if !self.write(&mut write, &bytes).await {
                 self.record("out reset", &[]);
                 self.sockets.borrow_mut().reset(self.id);
@@ -212,16 +222,8 @@ impl Relay {
         }
     }
 
-    /// Reports output to the monitor, and messages with a time to live to the history.
-    fn report(&self, bytes: &[u8]) {
-        let now_us = self.world.time_us();
-        let knobs = &self.world.plan.node;
-        let messages = self.incarnation.monitor.borrow_mut().node_sent(self.number, bytes, knobs, now_us);
-        for (publish, after_us) in messages {
-            if self.world.expiring.borrow().contains(&publish) {
-                self.world.record(What::Sent { publish, after_us });
-            }
-        }
+    fn report(&self, event: ConnectionEvent<'_>) {
+        self.world.observer.connection_changed(&self.world, &self.incarnation, self.number, event);
     }
 
     async fn write(&self, write: &mut OwnedWriteHalf, bytes: &[u8]) -> bool {
@@ -256,7 +258,7 @@ impl Relay {
             let has_transport = byte == b'G' || (byte == 0x16 && self.world.plan.node.tls.is_some());
             self.has_transport.set(Some(has_transport));
             if has_transport {
-                self.incarnation.monitor.borrow_mut().close(self.number);
+                self.report(ConnectionEvent::Ended);
             }
         }
     }
@@ -266,7 +268,7 @@ impl Relay {
         let length = bytes.len().to_be_bytes();
         let bytes = if self.has_transport.get() == Some(true) { &length } else { bytes };
         let numbers = [self.node, self.number, self.id.0];
-        self.world.trace.borrow_mut().record(self.world.time_us(), what, &numbers, bytes);
-        self.world.external_trace.record(self.world.time_us(), what, &numbers, bytes);
+        self.world.history.trace.borrow_mut().record(self.world.time_us(), what, &numbers, bytes);
+        self.world.history.external_trace.record(self.world.time_us(), what, &numbers, bytes);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::table::{HEADINGS, LEGEND, seconds};
 use super::{Ending, EventRun, Report, Row};
-use crate::cluster::timeline::{State, Timeline, Track, escaped};
+use crate::run::timeline::{State, Timeline, Track, escaped};
 
 impl Report {
     #[must_use]

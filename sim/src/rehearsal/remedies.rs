@@ -215,19 +215,9 @@ impl Diagnosis<'_> {
             return Some(self.for_slow_failover());
         }
         match self.event {
-            Event::NodeCutOff if config.shard.goaway_spread < config.cluster.times.isolated_after => {
-                Some(remedy(
-                    "heartbeat_ms",
-                    "A node sends its clients away only after it has had no lease for 20 times heartbeat_ms.",
-                ))
-            }
             Event::NodeCutOff => Some(remedy(
-                "goaway_spread_ms",
-                format!(
-                    "An isolated node sends its clients away over {} ms, so that they do not all arrive at the \
-                     other nodes at once. With few clients, you can lower goaway_spread_ms in [limits].",
-                    config.shard.goaway_spread.as_millis()
-                ),
+                "heartbeat_ms",
+                "A node sends its clients away only after it has had no lease for 20 times heartbeat_ms.",
             )),
             Event::NodeFrozen | Event::ZoneFails | Event::DiskLost => Some(remedy(
                 "answer_timeout",

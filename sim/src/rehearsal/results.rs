@@ -2,10 +2,11 @@
 
 use super::remedies::Diagnosis;
 use super::{Effect, Ending, Event, Limits, Rehearsal, Remedy, Setup};
-use crate::cluster::timeline::Timeline;
 use crate::history::Failure;
-use crate::report::Outcome;
+use crate::run::Outcome;
+use crate::run::timeline::Timeline;
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// Messages per second that a node has to lead, so that some of them meet a failover of half a second.
 const RATE_PER_NODE_MIN: u64 = 8;
@@ -98,7 +99,12 @@ impl Report {
 }
 
 impl EventRun {
-    pub(super) fn new(rehearsal: &Rehearsal, event: Event, outcome: Outcome) -> Self {
+    pub(super) fn new(
+        rehearsal: &Rehearsal,
+        event: Event,
+        outcome: Outcome,
+        effects: BTreeMap<usize, Effect>,
+    ) -> Self {
         let record = outcome.record.unwrap_or_default();
         let row = |(class, effect): (usize, Effect)| {
             let class = rehearsal.class(class);
@@ -107,10 +113,10 @@ impl EventRun {
         };
         Self {
             event,
-            nodes: record.nodes.iter().map(|node| crate::nodes::NAMES[*node]).collect(),
+            nodes: record.nodes.iter().map(|node| crate::plan::NODE_NAMES[*node]).collect(),
             began_ms: record.began_us / 1000,
             ending: record.ending,
-            classes: outcome.effects.into_iter().map(row).collect(),
+            classes: effects.into_iter().map(row).collect(),
             violations: outcome.failures,
             replay: String::new(),
             timeline: outcome.timeline.map(|timeline| Timeline {

@@ -1,7 +1,7 @@
 //! The table of results: the wording of its cells, which the HTML report shares, and its form for a terminal.
 
 use super::{Action, Effect, Ending, Event, EventRun, Limits, Pause, Report, Row, Setup};
-use crate::cluster::timeline::wrap;
+use crate::run::timeline::wrap;
 use std::fmt;
 
 pub(super) const HEADINGS: [&str; 7] =

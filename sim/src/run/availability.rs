@@ -6,19 +6,26 @@
 //! votes (R11).
 
 use super::Schedule;
-use crate::cluster::oracles::Oracles;
+use super::backlogs::STALL_MAX_MS;
+use super::recovery::ClusterWait;
+use crate::clients::Shared;
+use crate::clients::availability::Request;
+use crate::history::Fact;
+use crate::monitors::ClusterMonitor;
+use crate::oracles::excuses::SERVED_WITHIN_MS;
+use crate::plan::{FaultEvent, PlanKind};
 use crate::plan::{LastingFault, LastingKind, NodeFault};
+use crate::platform::World;
 use crate::random::Random;
-use crate::world::World;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use turmoil::Sim;
 
-/// From the end of a command until the cluster has to serve.
-const SERVED_AFTER_COMMAND_MS: u64 = 2_500;
+/// From the end of a command until the service is first checked. The cluster at most has to elect another controller.
+const CHECKED_AFTER_COMMAND_MS: u64 = 2_500;
 
-/// Time for a command, including the exit of a node that stops.
+/// Time for a command in a production plan, including the exit of a node that stops.
 const COMMAND_MAX_MS: u64 = 25_000;
 
 /// Longer than any run: the fault ends when the phase does.
@@ -27,7 +34,8 @@ const FOR_GOOD_MS: u64 = 1_000_000;
 /// See the module's documentation.
 pub(super) struct Availability {
     world: Rc<World>,
-    began_ms: u64,
+    shared: Rc<Shared>,
+
     stage: Stage,
     /// Index of the next step of the plan.
     next: usize,
@@ -38,7 +46,7 @@ pub(super) struct Availability {
     joining: BTreeSet<usize>,
     /// Nodes whose disks hang.
     stalled: Vec<usize>,
-    /// When the last fault began; `None` if there was none.
+    /// When the last fault began, unless the service has been checked since then.
     fault_ms: Option<u64>,
     /// When the last step began, or ended if it was a command.
     step_ms: u64,
@@ -46,7 +54,7 @@ pub(super) struct Availability {
 
 enum Stage {
     /// The faults of the safety phase are over, and not all nodes are members again.
-    Regrouping,
+    Regrouping(ClusterWait),
     Steps,
     /// A command runs until it has answered, and until the node, if any, has exited.
     Command {
@@ -57,11 +65,13 @@ enum Stage {
 }
 
 impl Availability {
-    pub(super) fn new(world: &Rc<World>, now_ms: u64) -> Self {
+    pub(super) fn new(shared: &Rc<Shared>, now_ms: u64) -> Self {
+        let world = &shared.world;
         Self {
+            shared: Rc::clone(shared),
             world: Rc::clone(world),
-            began_ms: now_ms,
-            stage: Stage::Regrouping,
+
+            stage: Stage::Regrouping(ClusterWait::default()),
             next: 0,
             core: (0..world.plan.cluster.nodes).collect(),
             touched: BTreeSet::new(),
@@ -77,61 +87,75 @@ impl Availability {
         &mut self,
         sim: &mut Sim<'_>,
         schedule: &mut Schedule,
-        oracles: &mut Oracles,
+        oracles: &mut ClusterMonitor,
         now_ms: u64,
     ) -> bool {
-        let slack_ms = self.world.plan.cluster.slack_ms();
-        match &self.stage {
-            Stage::Regrouping if oracles.has_regrouped(self.began_ms, now_ms) => {
-                self.stage = Stage::Steps;
-                self.step_ms = now_ms;
-                self.joining =
-                    (0..self.world.plan.cluster.nodes).filter(|node| self.is_joining(*node)).collect();
+        match &mut self.stage {
+            Stage::Regrouping(wait) => {
+                if wait.has_regrouped(&self.world, oracles, now_ms) {
+                    self.stage = Stage::Steps;
+                    self.step_ms = now_ms;
+                    self.joining =
+                        (0..self.world.plan.cluster.nodes).filter(|node| self.is_joining(*node)).collect();
+                }
             }
-            Stage::Regrouping => {}
             Stage::Command { is_answered, stops } => {
                 if is_answered.get() && stops.is_none_or(|node| !self.world.nodes[node].is_up()) {
                     self.stage = Stage::Steps;
                     self.step_ms = now_ms;
-                } else if now_ms - self.step_ms > COMMAND_MAX_MS + slack_ms {
+                } else if now_ms - self.step_ms > self.limit_ms(COMMAND_MAX_MS) {
                     self.handle_late_command(now_ms);
                 }
             }
-            Stage::Steps => {
-                let within_ms = self.world.plan.cluster.served_within_ms();
-                let served_ms = self.fault_ms.map_or(0, |fault_ms| fault_ms + within_ms);
-                match self.world.plan.lasting.get(self.next).copied() {
-                    // An operator first lets the cluster get over a fault.
-                    Some(step) if step.kind.is_command() && now_ms < served_ms => {}
-                    Some(step) if now_ms >= self.step_ms + step.after_ms => {
-                        self.next += 1;
-                        if self.begin(sim, schedule, step, now_ms).is_some() {
-                            self.step_ms = now_ms;
-                            oracles.count(if step.kind.is_command() {
-                                "lasting_command"
-                            } else {
-                                "lasting_fault"
-                            });
-                        }
-                    }
-                    // After an orderly action, the cluster at most has to elect another controller.
-                    None if now_ms >= served_ms.max(self.step_ms + SERVED_AFTER_COMMAND_MS + slack_ms) => {
-                        self.world.log(now_ms, "the service is checked");
-                        let mut untouched = &self.core - &self.touched;
-                        untouched.retain(|node| !(self.joining.contains(node) && self.is_joining(*node)));
-                        *self.world.service_check.untouched.borrow_mut() = Some(untouched);
-                        self.stage = Stage::Checking;
-                    }
-                    Some(_) | None => {}
+            Stage::Steps => match self.world.plan.lasting.get(self.next).copied() {
+                // An operator first lets the cluster get over a fault.
+                Some(step) if step.kind.is_command() && self.fault_ms.is_some() => {
+                    self.check_when_due(now_ms)
                 }
-            }
+                Some(step) if now_ms >= self.step_ms + step.after_ms => {
+                    self.next += 1;
+                    if self.begin(sim, schedule, step, now_ms).is_some() {
+                        self.step_ms = now_ms;
+                        oracles.count(if step.kind.is_command() {
+                            "lasting_command"
+                        } else {
+                            "lasting_fault"
+                        });
+                    }
+                }
+                Some(_) => {}
+                None => self.check_when_due(now_ms),
+            },
             Stage::Checking => {
-                let Some(served) = self.world.service_check.served.get() else { return false };
+                let Some(served) = self.shared.service_check.served.take() else { return false };
                 (0..served).for_each(|_| oracles.count("served_during_lasting_fault"));
-                return true;
+                self.fault_ms = None;
+                self.stage = Stage::Steps;
+                return self.next == self.world.plan.lasting.len();
             }
         }
         false
+    }
+
+    /// A production plan has to keep a published time. A stress plan only has to get there.
+    fn limit_ms(&self, published_ms: u64) -> u64 {
+        if self.world.plan.kind() == PlanKind::Production { published_ms } else { STALL_MAX_MS }
+    }
+
+    /// Has the service checked. After a fault it waits for most of the promised time, so that the fault has had all its effects.
+    fn check_when_due(&mut self, now_ms: u64) {
+        let due_ms = self
+            .fault_ms
+            .map_or(self.step_ms + CHECKED_AFTER_COMMAND_MS, |fault_ms| fault_ms + SERVED_WITHIN_MS - 1_000);
+        if now_ms < due_ms {
+            return;
+        }
+        self.world.log(now_ms, "the service is checked");
+        let mut untouched = &self.core - &self.touched;
+        untouched.retain(|node| !(self.joining.contains(node) && self.is_joining(*node)));
+        let until_ms = self.fault_ms.unwrap_or(self.step_ms) + self.limit_ms(SERVED_WITHIN_MS);
+        self.shared.service_check.request.replace(Some(Request { untouched, until_ms }));
+        self.stage = Stage::Checking;
     }
 
     /// A drain may wait for a node whose disk hangs, or for a dead node if only one other would be left to hold the messages (R11). It
@@ -141,7 +165,7 @@ impl Availability {
         match self.stalled.pop().filter(|_| is_drain) {
             Some(node) => {
                 self.world.log(now_ms, &format!("operator: repairs the disk of {}", self.world.name(node)));
-                self.world.nodes[node].repair_disks();
+                self.world.repair_disks(node);
                 self.step_ms = now_ms;
             }
             None if is_drain && self.remove_awaited_node(now_ms).is_some() => self.step_ms = now_ms,
@@ -155,7 +179,8 @@ impl Availability {
         let metadata = self.world.nodes[staying].cluster.borrow().as_ref()?.metadata();
         let address = metadata.departed().values().find(|gone| gone.reason.may_return())?.address.to_string();
         self.world.log(now_ms, &format!("operator: removes {address}, for which the drain waits"));
-        self.world.note_removal(1);
+        let node = (0..self.world.nodes.len()).find(|node| self.world.link_address(*node) == address)?;
+        self.world.history.note(Fact::NodeRemoved { node });
         let world = Rc::clone(&self.world);
         self.world.nodes[staying].command(async move |cluster| {
             if let Err(error) = cluster.operator().remove(&address).await {
@@ -203,7 +228,7 @@ impl Availability {
             if matches!(fault, NodeFault::LinkPartition { .. } | NodeFault::LinkOneWay { .. }) {
                 self.touched.extend(fault.affected(world.nodes.len()).0);
             }
-            schedule.inject(sim, fault, now_ms);
+            schedule.begin_random(sim, FaultEvent::Node(fault), now_ms);
         }
         self.fault_ms = Some(now_ms);
         Some(())
@@ -255,12 +280,12 @@ impl Availability {
         } else if kind == LastingKind::Replace {
             schedule.replace(node, now_ms);
             // For the new process, a broken link of its machine is a new fault.
-            self.fault_ms = self.fault_ms.map(|at_ms| if self.touched.is_empty() { at_ms } else { now_ms });
+            self.fault_ms = (!self.touched.is_empty()).then_some(now_ms);
         } else {
             if stops {
                 schedule.expect_drain(node, FOR_GOOD_MS, now_ms);
             } else {
-                world.note_removal(1);
+                world.history.note(Fact::NodeRemoved { node });
             }
             let shared = Rc::clone(&world);
             world.nodes[asked].command(async move |cluster| {

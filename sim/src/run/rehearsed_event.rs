@@ -4,16 +4,22 @@
 //! cluster cannot do by itself, and new subscribers read what is left. Each stage waits for a condition, because the settings
 //! decide how long it takes.
 
-use super::Schedule;
+mod record;
+mod steps;
+
+pub use record::{Action, Ending, EventRecord};
+
 use super::routine::Routine;
-use crate::cluster::oracles::Oracles;
-use crate::cluster::timeline::Recorder;
+use super::{Schedule, recovery};
+use crate::clients::Shared;
 use crate::history::What;
-use crate::oracles::p10_recovery;
+use crate::monitors::ClusterMonitor;
+use crate::run::timeline::Recorder;
+
+use crate::clients::workload::connector::host_of;
+use crate::plan::{Event, RehearsalPlan};
 use crate::platform::SimPlatform;
-use crate::rehearsal::{Action, Ending, Event, EventRecord, RehearsalPlan};
-use crate::workload::connector::host_of;
-use crate::world::{Phase, World};
+use crate::platform::{Phase, World};
 use multibeam_client::Client;
 use multibeam_node::control::Cluster;
 use std::collections::BTreeSet;
@@ -38,10 +44,11 @@ struct Aborted;
 pub(super) struct RehearsedEvent<'a, 'sim> {
     sim: &'a mut Sim<'sim>,
     world: &'a Rc<World>,
+    shared: &'a Shared,
     plan: &'a RehearsalPlan,
-    oracles: &'a mut Oracles,
+    schedule: &'a mut Schedule,
+    oracles: &'a mut ClusterMonitor,
     recorder: Option<&'a mut Recorder>,
-    schedule: Schedule,
     /// When the fault ended.
     ended_ms: Option<u64>,
     record: EventRecord,
@@ -50,13 +57,23 @@ pub(super) struct RehearsedEvent<'a, 'sim> {
 impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
     pub(super) fn new(
         sim: &'a mut Sim<'sim>,
-        world: &'a Rc<World>,
+        shared: &'a Shared,
         plan: &'a RehearsalPlan,
-        oracles: &'a mut Oracles,
+        schedule: &'a mut Schedule,
+        oracles: &'a mut ClusterMonitor,
         recorder: Option<&'a mut Recorder>,
     ) -> Self {
-        let schedule = Schedule::new(world);
-        Self { sim, world, plan, oracles, recorder, schedule, ended_ms: None, record: EventRecord::default() }
+        Self {
+            sim,
+            world: &shared.world,
+            shared,
+            plan,
+            oracles,
+            recorder,
+            schedule,
+            ended_ms: None,
+            record: EventRecord::default(),
+        }
     }
 
     pub(super) fn run(mut self) -> EventRecord {
@@ -74,32 +91,37 @@ impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
         self.world.phase.set(Phase::Forming);
         self.run_until(self.stage_max_ms(), is_healthy)?;
         self.world.phase.set(Phase::Faults);
+        let shared = self.shared;
         self.run_until(self.stage_max_ms(), |world| {
             let starts_at_end = |subscriber: usize| world.plan.workload.subscribers[subscriber].starts_at_end;
-            world
+            shared
+                .progress
                 .subscriptions
                 .borrow()
                 .iter()
-                .all(|it| it.delivered_at_us > 0 || starts_at_end(it.subscriber))
+                .all(|it| it.received > 0 || starts_at_end(it.subscriber))
         })?;
         self.run_for(BEFORE_MS)
     }
 
     fn cause_event(&mut self) -> Result<(), Aborted> {
         let RehearsalPlan { event, setup, .. } = self.plan;
-        self.record = worst_target(self.world, self.plan);
+        self.record = worst_target(self.shared, self.plan);
         self.world.log(self.now_ms(), &format!("the event {} begins", event.name()));
         if event.needs_repair() {
             let repaired_us = self.record.began_us + setup.outage_seconds * 1_000_000;
             self.record.actions.push((repaired_us, Action::Repair));
         }
-        let drain_ms = self.plan.config().cluster.drain_max.as_millis() as u64;
+        let drain_ms = self.world.plan.node_config().cluster.drain_max.as_millis() as u64;
         let step_max_ms = setup.outage_seconds * 1000 + drain_ms + self.stage_max_ms();
-        let mut routine =
-            Routine::with_steps(self.world, event.steps(setup, &self.record.nodes), self.now_ms());
+        let mut routine = Routine::with_steps(
+            self.world,
+            steps::steps_of(*event, setup, &self.record.nodes),
+            self.now_ms(),
+        );
         loop {
             let now_ms = self.now_ms();
-            if routine.take_steps(self.sim, &mut self.schedule, now_ms) {
+            if routine.take_steps(self.sim, self.schedule, now_ms) {
                 self.ended_ms = Some(now_ms);
                 return Ok(());
             }
@@ -129,16 +151,18 @@ impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
 
     /// Stops the load, and waits until each subscriber has the last message of each of its topics.
     fn read_all(&mut self) -> Result<(), Aborted> {
-        self.world.record(What::Healed);
+        let shared = self.shared;
+        self.world.history.record(What::Healed);
         self.world.phase.set(Phase::Draining);
-        self.run_until(self.stage_max_ms(), |world| p10_recovery::not_ended(world).is_none())?;
+        self.run_until(self.stage_max_ms(), |_| recovery::not_ended(shared).is_empty())?;
         self.world.phase.set(Phase::Settling);
-        self.run_until(self.stage_max_ms(), |world| p10_recovery::not_settled(world).is_none())
+        self.run_until(self.stage_max_ms(), |_| recovery::not_settled(shared).is_empty())
     }
 
     fn stage_max_ms(&self) -> u64 {
         let cluster = &self.world.plan.cluster;
-        STAGE_MAX_MS + 3 * (cluster.slack_ms() + cluster.lease_ms)
+        // A failover takes about ten round trips and syncs.
+        STAGE_MAX_MS + 3 * (10 * (cluster.round_trip_ms + cluster.sync_ms) + cluster.lease_ms)
     }
 
     fn run_until(&mut self, within_ms: u64, is_done: impl Fn(&World) -> bool) -> Result<(), Aborted> {
@@ -165,8 +189,8 @@ impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
             self.world.fail("host", error.to_string());
         }
         let now_ms = self.now_ms();
-        self.world.outside_us.set(now_ms * 1000);
-        self.oracles.observe(&self.schedule, now_ms);
+        self.world.history.step_us.set(now_ms * 1000);
+        self.oracles.observe(now_ms);
         self.schedule.due(self.sim, now_ms);
         self.schedule.restart_exited(now_ms);
         // A machine without the process refuses connections, but a host without software would let them time out.
@@ -179,9 +203,9 @@ impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
         if let Some(recorder) = &mut self.recorder
             && (now_ms.is_multiple_of(SAMPLE_EACH_MS) || !begun.is_empty())
         {
-            recorder.sample(self.world, begun, self.ended_ms, now_ms);
+            recorder.sample(self.shared, begun, self.ended_ms, now_ms);
         }
-        if self.world.failures.borrow().is_empty() { Ok(()) } else { Err(Aborted) }
+        if self.world.has_failed() { Err(Aborted) } else { Ok(()) }
     }
 
     fn now_ms(&self) -> u64 {
@@ -205,11 +229,12 @@ fn is_healthy(world: &World) -> bool {
 }
 
 /// Chooses the nodes whose failure does most harm: by taking the majority, by leading most classes, or by including the controller.
-fn worst_target(world: &World, plan: &RehearsalPlan) -> EventRecord {
+fn worst_target(shared: &Shared, plan: &RehearsalPlan) -> EventRecord {
+    let world = &shared.world;
     let is_controller = |node: &usize| {
         world.nodes[*node].cluster.borrow().as_ref().is_some_and(|it| it.status().role == "leader")
     };
-    let records = plan.event.targets(&plan.setup).into_iter().map(|nodes| record_for(world, nodes));
+    let records = plan.event.targets(&plan.setup).into_iter().map(|nodes| record_for(shared, nodes));
     let worst = records.min_by_key(|it| {
         (
             plan.aims_at_majority && !it.has_hit_majority,
@@ -220,7 +245,8 @@ fn worst_target(world: &World, plan: &RehearsalPlan) -> EventRecord {
     worst.expect("each event has a target")
 }
 
-fn record_for(world: &World, nodes: Vec<usize>) -> EventRecord {
+fn record_for(shared: &Shared, nodes: Vec<usize>) -> EventRecord {
+    let world = &shared.world;
     let has_hit_majority = !world.has_majority(|node| !nodes.contains(&node));
     let class_of = |topic| world.plan.class_of(topic);
     let topics = 0..world.plan.workload.topics.len();
@@ -231,7 +257,7 @@ fn record_for(world: &World, nodes: Vec<usize>) -> EventRecord {
         let server = client.status().server;
         server.is_some_and(|server| nodes.iter().all(|node| world.name(*node) != host_of(&server)))
     };
-    let clients = world.clients.borrow();
+    let clients = shared.processes.clients.borrow();
     EventRecord {
         began_us: world.time_us(),
         has_hit_majority,

@@ -1,14 +1,15 @@
-//! The operator of a day of maintenance: carries out the [procedures](Procedure) of the plan while the clients go on.
+//! Routine operation: an operator carries out the [procedures](Procedure) of the plan while the clients go on.
 //!
 //! Each procedure is a list of [steps](Step). A step that waits fails the run if it takes too long. The events of a
 //! rehearsal consist of the same steps.
 
 use super::Schedule;
-use crate::history::What;
-use crate::oracles::p14_ordinary_day::ORACLE;
+
+use crate::monitors::is_available;
+use crate::oracles::p14_production::ORACLE;
 use crate::plan::{ClientFault, FaultEvent, NodeFault, Procedure};
 use crate::platform::SimPlatform;
-use crate::world::World;
+use crate::platform::World;
 use multibeam_node::control::{Cluster, DrainState, MayStop};
 use multibeam_node::storage::MESSAGES_FILE;
 use multibeam_testkit::core::metadata::{ClusterMetadata, Departure, PartitionRecord};
@@ -60,8 +61,7 @@ pub(crate) enum Step {
         with_disk: bool,
     },
     StopCopy,
-    /// Publishes may fail from now on, or not any more.
-    Pause(bool),
+
     Sleep {
         for_ms: u64,
     },
@@ -89,8 +89,12 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
     let stop = |node| Step::Fault(NodeFault::Stop { node, for_ms: FOR_GOOD_MS });
     let mut steps = Vec::new();
     match procedure {
+        Procedure::RollingRestart { first } => {
+            for node in in_order(first) {
+                steps.extend([stop(node), Step::AwaitExit(node), Step::Start(node), Step::AwaitReady(node)]);
+            }
+        }
         Procedure::StopAll { first, in_turn, missing } => {
-            steps.push(Step::Pause(true));
             for node in in_order(first) {
                 steps.push(stop(node));
                 steps.extend(in_turn.then_some(Step::AwaitExit(node)));
@@ -104,7 +108,7 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
                 Step::AwaitReady(other),
             ]);
             // The clients have to find the nodes again.
-            steps.extend([Step::AwaitService, Step::Sleep { for_ms: 1_000 }, Step::Pause(false)]);
+            steps.extend([Step::AwaitService, Step::Sleep { for_ms: 1_000 }]);
             steps.extend([one, other].map(Step::ExpectNeeded));
             steps.extend([Step::Sleep { for_ms: 2_000 }, Step::Replace(missing), Step::AwaitReady(missing)]);
         }
@@ -121,13 +125,9 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
                 // Otherwise the disk may be out of use already, and the drain would begin before its stall is known.
                 Step::AwaitReplicas,
                 Step::AwaitMayStop(node),
-                Step::Pause(true),
                 Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: SLOW_COPY_MS }),
             ]);
-            steps.extend([
-                Step::AwaitTakeover { from: slow, within_ms: TAKEN_OVER_MAX_MS },
-                Step::Pause(false),
-            ]);
+            steps.extend([Step::AwaitTakeover { from: slow, within_ms: TAKEN_OVER_MAX_MS }]);
             steps.extend([Step::Drain(node), Step::FollowDrain(node)]);
             steps.extend([Step::AwaitDrained(node), Step::AwaitDrainReport, Step::AwaitExit(node)]);
             steps.extend([Step::Replace(node), Step::AwaitReady(node)]);
@@ -164,10 +164,8 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
 /// The other nodes take over within this time, and the node gets its replicas back once its disk is repaired.
 fn bad_disk(node: usize, fault: Step, within_ms: u64) -> Vec<Step> {
     vec![
-        Step::Pause(true),
         fault,
         Step::AwaitTakeover { from: node, within_ms },
-        Step::Pause(false),
         Step::Sleep { for_ms: 3_000 },
         Step::RepairDisk(node),
         Step::AwaitReplicas,
@@ -228,7 +226,7 @@ impl Routine {
             self.steps.pop_front();
             self.began_ms = now_ms;
             // The nodes have to run before the effect of this step can be seen.
-            if !matches!(step, Step::Pause(_) | Step::AwaitExit(_) | Step::AwaitReady(_)) {
+            if !matches!(step, Step::AwaitExit(_) | Step::AwaitReady(_)) {
                 return false;
             }
         }
@@ -241,13 +239,10 @@ impl Routine {
         match step {
             Step::Fault(fault) => schedule.inject(sim, fault, now_ms),
             Step::ClientFault(fault) => schedule.begin_event(sim, FaultEvent::Client(fault), now_ms),
-            Step::Burst { messages } => {
-                let publishers = world.plan.workload.publishers.iter();
-                world.bursts.replace(publishers.map(|publisher| (publisher.topics[0], messages)).collect());
-            }
+            Step::Burst { messages } => schedule.begin_bursts(messages),
             Step::SetSyncTime { node, ms } => world.nodes[node].set_sync_time(ms),
             Step::StallMessages(node) => world.nodes[node].disk(MESSAGES_FILE).stall(true),
-            Step::RepairDisk(node) => world.nodes[node].repair_disks(),
+            Step::RepairDisk(node) => world.repair_disks(node),
             Step::Start(node) => schedule.start(node, now_ms),
             Step::Replace(node) => schedule.replace(node, now_ms),
             Step::Drain(node) => self.drain(schedule, node, now_ms),
@@ -261,7 +256,7 @@ impl Routine {
                 world.nodes[world.plan.cluster.nodes].copy_of.set(None);
                 schedule.restart_stranger(sim, now_ms);
             }
-            Step::Pause(begins) => world.record(What::Paused(begins)),
+
             Step::Sleep { for_ms } => return now_ms - self.began_ms >= for_ms,
             Step::AwaitExit(node) => return !world.nodes[node].is_up(),
             Step::AwaitReady(node) => {
@@ -270,7 +265,7 @@ impl Routine {
             Step::AwaitDrained(node) => return self.is_drained(node),
             Step::AwaitDrainReport => return self.has_drain_report.take(),
             Step::AwaitMayStop(node) => return self.may_stop(node).is_some_and(|answer| answer.may_stop),
-            Step::AwaitService => return self.on_disk(has_service),
+            Step::AwaitService => return self.on_disk(is_available),
             Step::AwaitTakeover { from, .. } => {
                 let Some(from) = self.cluster(from).map(|cluster| cluster.own().node) else { return false };
                 return self.on_disk(|_, record| record.in_sync.iter().all(|replica| replica.node != from));
@@ -368,9 +363,4 @@ impl Routine {
         }
         true
     }
-}
-
-fn has_service(metadata: &ClusterMetadata, record: &PartitionRecord) -> bool {
-    let present = record.in_sync.iter().filter(|replica| metadata.is_current(replica));
-    record.leader.is_some() && present.count() >= record.min_in_sync.into()
 }

@@ -2,25 +2,25 @@
 
 mod clients;
 mod disasters;
+mod last_copy;
+mod network;
 
-use super::CLIENTS;
-use crate::network_faults::NetworkFaults;
-use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault};
+use crate::clients::Shared;
+use crate::history::{Fact, Period};
+use crate::plan::CLIENT_HOSTS;
+use crate::plan::{FaultEvent, HOSTILE_HOST, NodeFault, PlanKind};
 use crate::platform::Resolver;
-use crate::world::World;
+use crate::platform::World;
 use clients::HostFault;
+use disasters::Backup;
 use multibeam_node::storage::MESSAGES_FILE;
 use multibeam_testkit::Fault;
-use multibeam_testkit::core::NodeId;
-use multibeam_wire::link::Incarnation;
+use network::NetworkFaults;
+
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use turmoil::Sim;
-
-/// Time after the end of a fault within which the removal of an affected node is still explained by it:
-/// detection, an election and a decision with the slowest settings.
-const AFTERMATH_MS: u64 = 5_000;
 
 /// When the stranger has bootstrapped its own cluster and is restarted with addresses of this one.
 const STRANGER_MS: u64 = 1_000;
@@ -69,22 +69,25 @@ enum Undo {
 /// Begins and ends the faults of a plan.
 pub(crate) struct Schedule {
     world: Rc<World>,
+    shared: Rc<Shared>,
+    /// The index of the next fault of the plan.
     next: usize,
+    /// How much later than planned each fault begins. It is `None` until the cluster has formed.
+    delay_ms: Option<u64>,
     /// The stranger, until it is restarted.
     stranger: Option<usize>,
     undo: BTreeMap<(u64, usize), Undo>,
     numbers: usize,
     network: NetworkFaults,
     /// Client hosts that are down.
-    down: [bool; CLIENTS.len()],
+    down: [bool; CLIENT_HOSTS.len()],
     /// When a fault last began or ended.
     pub(crate) changed_ms: u64,
-    /// How often a fault has begun or ended, except for the restart of a node.
-    changes: u64,
-    /// `changes` when a process was first asked to stop.
-    changes_at_stop: BTreeMap<(NodeId, Incarnation), u64>,
-    /// Until when the removal of each node is explained by a fault.
-    excused_ms: Vec<u64>,
+    /// How often each kind of fault had an effect, by its label.
+    pub(super) hits: BTreeMap<&'static str, u64>,
+    backup: Option<Backup>,
+    /// The number of faults that last and that may affect the hostile clients.
+    hostile_faults: usize,
     /// Since when clients can reach each node; `None` while they can't.
     reachable_ms: Vec<Option<u64>>,
     /// When a fault of a client or its host last ended.
@@ -94,29 +97,39 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    pub(super) fn new(world: &Rc<World>) -> Self {
+    pub(super) fn new(shared: &Rc<Shared>) -> Self {
+        let world = &shared.world;
         let cluster = &world.plan.cluster;
         let nodes = world.nodes.len();
         Self {
             world: Rc::clone(world),
+            shared: Rc::clone(shared),
             next: 0,
+            delay_ms: (cluster.nodes == 1).then_some(0),
             undo: BTreeMap::new(),
             stranger: (cluster.stranger && world.plan.routine.is_empty()).then_some(cluster.nodes),
             numbers: 0,
             network: NetworkFaults::default(),
-            down: [false; CLIENTS.len()],
+            down: [false; CLIENT_HOSTS.len()],
             changed_ms: 0,
-            changes: 0,
-            changes_at_stop: BTreeMap::new(),
-            excused_ms: vec![cluster.quiet_ms(); nodes],
+            hits: BTreeMap::new(),
+            backup: None,
+            hostile_faults: 0,
             reachable_ms: vec![Some(0); nodes],
             clients_ms: 0,
             begun: Vec::new(),
         }
     }
 
-    pub(super) fn is_fault_due(&self, now_ms: u64) -> bool {
-        self.world.plan.faults.get(self.next).is_some_and(|(at, _)| *at <= now_ms)
+    /// Lets the faults of the plan begin, each `delay_ms` later than planned.
+    pub(super) const fn begin_plan(&mut self, delay_ms: u64, now_ms: u64) {
+        self.delay_ms = Some(delay_ms);
+        self.changed_ms = now_ms;
+    }
+
+    /// Whether the time for the faults of the plan is over.
+    pub(super) fn is_plan_over(&self, now_ms: u64) -> bool {
+        self.delay_ms.is_some_and(|delay_ms| now_ms >= self.world.plan.heal_at_ms + delay_ms)
     }
 
     /// Ends and begins the faults that are due, ends first.
@@ -140,12 +153,26 @@ impl Schedule {
             self.kill(sim, stranger, false, now_ms + 100);
         }
         while let Some((at, fault)) = self.world.plan.faults.get(self.next).copied() {
-            if at > now_ms {
+            if self.delay_ms.is_none_or(|delay_ms| at + delay_ms > now_ms) {
                 break;
             }
             self.next += 1;
-            self.begin_event(sim, fault, now_ms);
+            self.begin_random(sim, fault, now_ms);
         }
+    }
+
+    /// Begins a fault that was drawn at random, unless the guarantees promise nothing for it and the plan is a production plan.
+    pub(super) fn begin_random(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
+        if let FaultEvent::Node(of_nodes) = fault
+            && self.world.plan.kind() == PlanKind::Production
+            && last_copy::is_destroyed_by(&self.world, of_nodes)
+        {
+            return self.world.log(
+                now_ms,
+                &format!("skipped, because it would destroy the last copy of a partition: {fault:?}"),
+            );
+        }
+        self.begin_event(sim, fault, now_ms);
     }
 
     /// Begins a fault that is not in the list of the plan.
@@ -155,22 +182,22 @@ impl Schedule {
 
     /// An operator drains the node. It restarts `for_ms` after its exit.
     pub(super) fn expect_drain(&mut self, node: usize, for_ms: u64, now_ms: u64) {
-        self.world.disturb();
-        self.world.note_removal(1);
+        self.world.history.note(Fact::HostileClientsDisturbed);
+        self.world.history.note(Fact::NodeDrained { node });
         self.changed_ms = now_ms;
-        self.excuse(node, now_ms + for_ms);
+        self.note_disturbed(node, now_ms + for_ms);
         self.world.nodes[node].expect_exit_for(for_ms);
     }
 
     /// Starts a node that is down, with an empty disk.
     pub(super) fn replace(&mut self, node: usize, now_ms: u64) {
-        self.world.nodes[node].wipe();
+        self.world.wipe(node);
         self.start(node, now_ms);
     }
 
     /// Starts a node that is down.
     pub(super) fn start(&mut self, node: usize, now_ms: u64) {
-        self.excused_ms[node] = now_ms + self.aftermath_ms();
+        self.world.history.facts.end(Fact::NodeDisturbed { node }, now_ms * 1000);
         let starts = self
             .undo
             .extract_if(.., |_, undo| matches!(undo, Undo::Start { node: down, .. } if *down == node));
@@ -186,7 +213,12 @@ impl Schedule {
 
     pub(super) fn begin_event(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
         self.changed_ms = now_ms;
-        self.changes += 1;
+        if !matches!(fault, FaultEvent::Node(NodeFault::Stop { .. })) {
+            self.world.history.note(Fact::FaultActive);
+            if matches!(fault, FaultEvent::Node(_)) {
+                self.world.history.note(Fact::FaultOfNodesChanged);
+            }
+        }
         self.world.log(now_ms, &format!("fault: {fault:?}"));
         let hit = match fault {
             FaultEvent::Client(fault) => self.begin_client_fault(sim, fault, now_ms),
@@ -196,13 +228,14 @@ impl Schedule {
                 if matches!(fault, NodeFault::Stutter { .. }) && self.world.plan.cluster.nodes == 2 {
                     involved = vec![0, 1];
                 }
-                involved.into_iter().for_each(|node| self.excuse(node, now_ms + for_ms));
+                involved.into_iter().for_each(|node| self.note_disturbed(node, now_ms + for_ms));
                 self.begin(sim, fault, now_ms)
             }
         };
         if hit {
-            self.world.hit(&fault);
+            self.count_hit(&fault);
         }
+        self.note_lasting_faults(now_ms);
         self.begun.push((fault, hit));
     }
 
@@ -210,8 +243,44 @@ impl Schedule {
         std::mem::take(&mut self.begun)
     }
 
-    fn excuse(&mut self, node: usize, until_ms: u64) {
-        self.excused_ms[node] = self.excused_ms[node].max(until_ms + self.aftermath_ms());
+    /// Lets each publisher send this many messages at once to its first topic.
+    pub(super) fn begin_bursts(&self, messages: u64) {
+        let publishers = self.world.plan.workload.publishers.iter();
+        self.shared
+            .controls
+            .bursts
+            .replace(publishers.map(|publisher| (publisher.topics[0], messages)).collect());
+    }
+
+    fn count_hit(&mut self, fault: &FaultEvent) {
+        *self.hits.entry(fault.label()).or_default() += 1;
+    }
+
+    /// Records a fact that holds from now until `until_ms`.
+    fn note_until(&self, fact: Fact, until_ms: u64) {
+        self.world.history.facts.record(fact, Period::new(self.world.time_us(), until_ms * 1000));
+    }
+
+    /// Records that a fault acts on a node until that time.
+    fn note_disturbed(&self, node: usize, until_ms: u64) {
+        self.note_until(Fact::NodeDisturbed { node }, until_ms);
+    }
+
+    /// Records the facts that depend on all faults together. It is called whenever one has begun or ended.
+    fn note_lasting_faults(&self, now_ms: u64) {
+        let facts = &self.world.history.facts;
+        let set = |fact, holds| {
+            if holds {
+                facts.record(fact, Period::since(now_ms * 1000))
+            } else {
+                facts.end(fact, now_ms * 1000)
+            }
+        };
+        set(Fact::FaultActive, self.undo.values().any(|undo| !matches!(undo, Undo::Start { .. })));
+        set(Fact::HostileClientsDisturbed, self.hostile_faults > 0);
+        for node in 0..self.world.nodes.len() {
+            set(Fact::NodeInMinority { node }, self.is_in_minority(node));
+        }
     }
 
     /// A process that has never resolved a name can't dial any node. It is the one to be removed, unless the others have no majority
@@ -223,17 +292,8 @@ impl Schedule {
             return;
         }
         for other in self.others(node) {
-            self.excuse(other, until_ms);
+            self.note_disturbed(other, until_ms);
         }
-    }
-
-    fn aftermath_ms(&self) -> u64 {
-        AFTERMATH_MS + self.world.plan.cluster.slack_ms()
-    }
-
-    /// Whether a present or recent fault explains the removal of the node.
-    pub(crate) fn is_excused(&self, node: usize, now_ms: u64) -> bool {
-        now_ms <= self.excused_ms[node] || self.is_in_minority(node)
     }
 
     fn others(&self, node: usize) -> impl Iterator<Item = usize> + use<> {
@@ -256,12 +316,14 @@ impl Schedule {
         for undo in std::mem::take(&mut self.undo).into_values() {
             self.end(sim, undo, now_ms);
         }
-        for incarnation in self.world.nodes.iter().filter_map(crate::nodes::Node::incarnation) {
+        for incarnation in self.world.nodes.iter().filter_map(crate::platform::Node::incarnation) {
             incarnation.chooser.borrow_mut().disable_faults();
         }
-        self.world.slow_until_us.borrow_mut().fill(0);
-        let excused_ms = now_ms + self.aftermath_ms();
-        self.excused_ms.iter_mut().for_each(|until_ms| *until_ms = excused_ms.min(*until_ms));
+        self.shared.controls.slow_until_us.borrow_mut().fill(0);
+        for node in 0..self.world.nodes.len() {
+            self.world.history.facts.end(Fact::NodeDisturbed { node }, now_ms * 1000);
+        }
+        self.note_lasting_faults(now_ms);
         self.world.log(now_ms, "healed");
     }
 
@@ -273,8 +335,8 @@ impl Schedule {
                 self.changed_ms = now_ms;
                 own.set_up(false);
                 let away_ms = own.take_down_ms();
-                self.world.disturb();
-                self.excuse(node, now_ms + away_ms);
+                self.world.history.note(Fact::HostileClientsDisturbed);
+                self.note_disturbed(node, now_ms + away_ms);
                 self.later(now_ms + away_ms, Undo::Start { node, without_power: false });
             }
         }
@@ -322,17 +384,6 @@ impl Schedule {
         Some(self.reachable_ms[node]?.max(self.clients_ms))
     }
 
-    /// Whether this process of a node was asked to stop. Its drain may take long if there are other faults meanwhile.
-    pub(crate) fn was_stopped(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.changes_at_stop.contains_key(&(node, incarnation))
-    }
-
-    /// Whether no fault has been active since the node was asked to stop, although other nodes may have been down.
-    pub(crate) fn is_stop_undisturbed(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        self.changes_at_stop.get(&(node, incarnation)) == Some(&self.changes)
-            && self.undo.values().all(|undo| matches!(undo, Undo::Start { .. }))
-    }
-
     /// Whether no fault is active.
     pub(crate) fn is_quiet(&self) -> bool {
         self.undo.is_empty()
@@ -376,10 +427,12 @@ impl Schedule {
                 let hit = !self.network.is_partitioned(name(a), name(b));
                 self.network.hold(sim, self.world.name(a), self.world.name(b));
                 self.later(now_ms + for_ms, Undo::Release(a, b));
+                self.note_until(Fact::LinkDelayed, now_ms + for_ms);
                 hit && self.is_up(a) && self.is_up(b)
             }
             NodeFault::SlowLink { a, b, latency_ms, for_ms } => {
                 sim.set_link_latency(name(a), name(b), Duration::from_millis(latency_ms));
+                self.note_until(Fact::LinkDelayed, now_ms + for_ms + latency_ms);
                 self.later(now_ms + for_ms, Undo::RestoreLatency(a, b));
                 self.is_up(a) && self.is_up(b)
             }
@@ -389,7 +442,7 @@ impl Schedule {
             NodeFault::Wipe { node, .. } if !self.world.has_majority(|other| other != node) => false,
             NodeFault::Wipe { node, for_ms } => {
                 let hit = self.kill(sim, node, true, now_ms + for_ms);
-                self.world.nodes[node].wipe();
+                self.world.wipe(node);
                 hit
             }
             NodeFault::RestartAll { power, for_ms } => {
@@ -400,16 +453,15 @@ impl Schedule {
                 hit
             }
             NodeFault::Stop { node, for_ms } => {
-                self.world.disturb();
-                if let Some(cluster) = &*self.world.nodes[node].cluster.borrow() {
-                    let own = cluster.own();
-                    self.changes_at_stop.entry((own.node, own.incarnation)).or_insert(self.changes);
+                self.world.history.note(Fact::HostileClientsDisturbed);
+                if let Some(process) = self.world.nodes[node].process() {
+                    self.world.history.note(Fact::StopRequested { process });
                 }
                 self.world.nodes[node].stop(for_ms)
             }
             NodeFault::Pause { node, for_ms } => {
                 self.later(now_ms + for_ms, Undo::Resume);
-                self.world.nodes[node].pause(Duration::from_millis(for_ms))
+                self.pause(node, for_ms, now_ms)
             }
             NodeFault::Stutter { node, pause_ms, for_ms } => {
                 self.stutter(node, pause_ms, now_ms, now_ms + for_ms)
@@ -439,16 +491,22 @@ impl Schedule {
             }
             NodeFault::DiskFull { node, for_ms } => {
                 self.world.nodes[node].disk(MESSAGES_FILE).file.set_volume(Some((0, 1 << 30)));
+                self.note_until(Fact::DiskFull { node }, now_ms + for_ms);
                 self.later(now_ms + for_ms, Undo::RepairDisk(node));
                 self.is_up(node)
             }
             NodeFault::BitsFlip { node, seed } => {
                 self.world.nodes[node].disk(MESSAGES_FILE).damage_blocks(seed)
             }
-            NodeFault::Classes { node, split } => self.world.nodes[node].change_classes(split),
+            NodeFault::Classes { node, split } => {
+                let (requested, splits) = &*self.world.nodes[node].class_change;
+                splits.set(split);
+                requested.notify_one();
+                self.is_up(node)
+            }
             NodeFault::Disaster(disaster) => self.begin_disaster(sim, disaster, now_ms),
             NodeFault::Unreachable { node, for_ms } => {
-                CLIENTS.iter().for_each(|host| self.network.partition(sim, self.world.name(node), host));
+                CLIENT_HOSTS.iter().for_each(|host| self.network.partition(sim, self.world.name(node), host));
                 self.reachable_ms[node] = None;
                 self.disturb_hostile(HOSTILE_HOST, true);
                 self.later(now_ms + for_ms, Undo::Reachable(node));
@@ -465,7 +523,12 @@ impl Schedule {
     /// Begins one pause of a node that stutters.
     fn stutter(&mut self, node: usize, pause_ms: u64, now_ms: u64, until_ms: u64) -> bool {
         self.later(until_ms.min(now_ms + STUTTER_EACH_MS), Undo::Stutter { node, pause_ms, until_ms });
-        self.world.nodes[node].pause(Duration::from_millis(pause_ms.min(until_ms - now_ms)))
+        self.pause(node, pause_ms.min(until_ms - now_ms), now_ms)
+    }
+
+    fn pause(&self, node: usize, for_ms: u64, now_ms: u64) -> bool {
+        self.note_until(Fact::NodeSuspended { node }, now_ms + for_ms);
+        self.world.nodes[node].pause(Duration::from_millis(for_ms))
     }
 
     fn partition(&mut self, sim: &Sim<'_>, pairs: Vec<(usize, usize)>, until_ms: u64) {
@@ -477,7 +540,7 @@ impl Schedule {
 
     /// Partitions a node without power from all hosts: its peers do not even see their connections close.
     fn cut_power(&mut self, sim: &Sim<'_>, node: usize, off: bool) {
-        let others = self.others(node).map(|other| self.world.name(other)).chain(CLIENTS);
+        let others = self.others(node).map(|other| self.world.name(other)).chain(CLIENT_HOSTS);
         for other in others.collect::<Vec<_>>() {
             if off {
                 self.network.partition(sim, self.world.name(node), other);
@@ -494,7 +557,7 @@ impl Schedule {
         if power {
             self.cut_power(sim, node, true);
         }
-        self.world.disturb();
+        self.world.history.note(Fact::HostileClientsDisturbed);
         self.world.nodes[node].kill(power);
         sim.crash(self.world.name(node));
         self.later(until_ms, Undo::Start { node, without_power: power });
@@ -502,7 +565,7 @@ impl Schedule {
     }
 
     fn descriptors(&self, node: usize, chance: u16) {
-        self.world.disturb();
+        self.world.history.note(Fact::HostileClientsDisturbed);
         if let Some(incarnation) = self.world.nodes[node].incarnation() {
             incarnation.chooser.borrow_mut().chance(Fault::OutOfDescriptors, chance);
         }
@@ -510,15 +573,12 @@ impl Schedule {
 
     fn end(&mut self, sim: &mut Sim<'_>, undo: Undo, now_ms: u64) {
         self.changed_ms = now_ms;
-        if !matches!(undo, Undo::Start { .. }) {
-            self.changes += 1;
+        if !matches!(undo, Undo::Host(_) | Undo::Start { .. }) {
+            self.world.history.note(Fact::FaultOfNodesChanged);
         }
         let world = Rc::clone(&self.world);
         match undo {
             Undo::Repair(pairs) => {
-                let minority: Vec<usize> =
-                    (0..world.nodes.len()).filter(|node| self.is_in_minority(*node)).collect();
-                minority.into_iter().for_each(|node| self.excuse(node, now_ms));
                 for (a, b) in pairs {
                     self.network.repair(sim, world.name(a), world.name(b));
                 }
@@ -534,10 +594,13 @@ impl Schedule {
                 self.excuse_start_without_names(node);
                 world.log(now_ms, &format!("{} starts", world.name(node)));
                 world.nodes[node].set_up(true);
-                world.disturb();
+                world.history.note(Fact::HostileClientsDisturbed);
                 sim.bounce(world.name(node));
             }
-            Undo::SetClock(node) => world.nodes[node].wall_error_s.set(0),
+            Undo::SetClock(node) => {
+                world.nodes[node].wall_error_s.set(0);
+                world.history.facts.end(Fact::ClockWrong { node }, now_ms * 1000);
+            }
             Undo::GiveUp(node) => self.give_up(sim, node, now_ms),
             Undo::RestoreLatency(a, b) => {
                 let latency = Duration::from_millis(
@@ -545,13 +608,13 @@ impl Schedule {
                 );
                 sim.set_link_latency(world.name(a), world.name(b), latency);
             }
-            Undo::RepairDisk(node) => world.nodes[node].repair_disks(),
+            Undo::RepairDisk(node) => world.repair_disks(node),
             Undo::Descriptors(node) => {
                 self.descriptors(node, world.plan.kernel_chance(Fault::OutOfDescriptors));
                 self.clients_ms = now_ms;
             }
             Undo::Reachable(node) => {
-                CLIENTS.iter().for_each(|host| self.network.repair(sim, world.name(node), host));
+                CLIENT_HOSTS.iter().for_each(|host| self.network.repair(sim, world.name(node), host));
                 self.reachable_ms[node] = Some(now_ms);
                 self.disturb_hostile(HOSTILE_HOST, false);
             }
@@ -560,14 +623,13 @@ impl Schedule {
                 self.clients_ms = now_ms;
             }
         }
+        self.note_lasting_faults(now_ms);
     }
 
-    /// Whether hostile clients may see an effect of an active fault.
-    fn disturb_hostile(&self, host: usize, begins: bool) {
+    /// A fault of a client host begins or ends.
+    fn disturb_hostile(&mut self, host: usize, begins: bool) {
         if host == HOSTILE_HOST {
-            self.world.disturb();
-            let disturbed = self.world.disturbed.get();
-            self.world.disturbed.set(if begins { disturbed + 1 } else { disturbed - 1 });
+            self.hostile_faults = if begins { self.hostile_faults + 1 } else { self.hostile_faults - 1 };
         }
     }
 }

@@ -36,6 +36,7 @@ const BATCH: usize = 5;
 const PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn rollback_and_rolling_upgrade_under_load_lose_nothing() {
     let mut site = Site::new();
     let loads: Vec<_> = (0..).zip(TOPICS).map(|(at, topic)| Load::start(&site.clients, at, topic)).collect();

@@ -4,7 +4,6 @@
 
 use multibeam_node::Ready;
 use multibeam_node::config::{NodeConfig, Overrides};
-use multibeam_node::linux::os;
 use std::path::Path;
 use std::process::{Command, exit};
 use std::time::Duration;
@@ -56,6 +55,6 @@ fn serve() {
         exit(1);
     }));
     let announce = |ready: &Ready| println!("\nclients {}\nadmin {}", ready.listening, ready.admin);
-    os::serve(config, Box::new(announce)).unwrap();
+    multibeam_server::serve(config, Box::new(announce)).unwrap();
     exit(0);
 }

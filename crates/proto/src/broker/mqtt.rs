@@ -41,6 +41,7 @@ mod store;
 mod subscribe;
 
 pub(crate) use store::list_session;
+pub use store::session_topic;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::numbers::RequestNumber;

@@ -4,11 +4,11 @@
 //! is not added. For a message on disk, the node uses its wall clock.
 
 use super::known::Known;
-use crate::history::{End, Entry, PublishId, What};
+use crate::history::{End, Entry, Period, PublishId, What};
+use crate::oracles::Excuse;
 use crate::oracles::p13_access::CLOCK_ERROR_MS;
-use crate::plan::{Disaster, FaultEvent, LastingKind, NodeFault, Plan};
+use crate::plan::Plan;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 /// Resolution of the node's clock and of the time to live.
 const COARSE_US: u64 = 5_000;
@@ -25,19 +25,19 @@ const QUEUED_MS: u64 = 100;
 /// connection's output was last empty.
 pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
     let plan = known.plan;
-    let healed = history.iter().find(|entry| entry.what == What::Healed);
-    let delays = delays(plan, healed.map_or(u64::MAX, |entry| entry.time_us / 1000));
     let stored_again = stored_again(history);
     history.iter().find_map(|entry| {
         let What::Sent { publish, after_us } = &entry.what else { return None };
         let asked = known.publishes.get(publish)?;
         let (acknowledged_us, End::Stored) = asked.ended? else { return None };
         let ended_us = stored_again.get(publish).map_or(acknowledged_us, |at_us| acknowledged_us.max(*at_us));
-        let clock_error_us = clock_error_us(plan, asked.is_on_disk)?;
-        let on_the_way_us = on_the_way_us(plan, &delays, ended_us / 1000..after_us / 1000);
         let lifetime_us = plan.cluster.longest_us(asked.ttl_ms?);
-        let over_us = ended_us + lifetime_us + on_the_way_us + clock_error_us + COARSE_US;
-        (*after_us > over_us).then(|| {
+        let over_us =
+            ended_us + lifetime_us + on_the_way_us(plan) + clock_error_us(plan, asked.is_on_disk) + COARSE_US;
+        let late_us = after_us.checked_sub(over_us).filter(|late_us| *late_us > 0)?;
+        let held = Excuse::HeldBetweenNodes { period: Period::new(ended_us, *after_us), late_us };
+        let is_excused = held.applies(known.facts) || (asked.is_on_disk && known.had_wrong_clock(*after_us));
+        (!is_excused).then(|| {
             format!(
                 "{publish:?} was sent after {after_us} us; its time was over at {over_us} us at the latest"
             )
@@ -63,52 +63,21 @@ fn stored_again(history: &[Entry]) -> BTreeMap<PublishId, u64> {
 
 /// The shortest simulated time after which a node may take a message to be `age_ms` old.
 pub(super) fn earliest_us(plan: &Plan, is_on_disk: bool, age_ms: u64) -> u64 {
-    let error_us = clock_error_us(plan, is_on_disk);
     // A time to live also runs on the clock of the publisher, which may be faster than those of all nodes.
     let shortest_us = plan.cluster.shortest_us(age_ms).min(age_ms * 1000);
-    error_us.map_or(0, |error_us| shortest_us.saturating_sub(error_us))
+    shortest_us.saturating_sub(clock_error_us(plan, is_on_disk))
 }
 
-/// How far the clock that stamps a message can be from the one that reads it from a disk. `None` if there is no limit, because the plan
-/// sets a wall clock wrong.
-fn clock_error_us(plan: &Plan, is_on_disk: bool) -> Option<u64> {
-    if !is_on_disk {
-        return Some(0);
-    }
-    if plan.has_fault(|fault| matches!(fault, NodeFault::Disaster(Disaster::ClockJump { .. }))) {
-        return None;
-    }
-    Some(if plan.cluster.clocks_differ() { CLOCK_ERROR_MS * 1000 } else { 0 })
+/// How far the clock that stamps a message can be from the one that reads it from a disk, if neither is set wrong.
+fn clock_error_us(plan: &Plan, is_on_disk: bool) -> u64 {
+    if is_on_disk && plan.cluster.clocks_differ() { CLOCK_ERROR_MS * 1000 } else { 0 }
 }
 
-/// The times, in milliseconds, during which a fault holds messages between two nodes.
-fn delays(plan: &Plan, healed_ms: u64) -> Vec<Range<u64>> {
-    let mut delays = Vec::new();
-    for (at_ms, fault) in &plan.faults {
-        if let FaultEvent::Node(
-            NodeFault::Pause { for_ms, .. }
-            | NodeFault::Stutter { for_ms, .. }
-            | NodeFault::LinkHold { for_ms, .. }
-            | NodeFault::SlowLink { for_ms, .. },
-        ) = fault
-        {
-            delays.push(*at_ms..at_ms + for_ms);
-        }
-    }
-    if plan.lasting.iter().any(|step| matches!(step.kind, LastingKind::Stutter | LastingKind::NameLookups)) {
-        delays.push(plan.heal_at_ms..healed_ms);
-    }
-    delays
-}
-
-/// The most of `period_ms` that a message can have spent between nodes.
-fn on_the_way_us(plan: &Plan, delays: &[Range<u64>], period_ms: Range<u64>) -> u64 {
+/// The longest time that a message spends between nodes if no fault delays it.
+fn on_the_way_us(plan: &Plan) -> u64 {
     if plan.cluster.nodes == 1 {
         return 0;
     }
     let latency_ms = plan.network.latency_ms_max.max(plan.cluster.round_trip_ms / 2);
-    let overlap_ms =
-        |delay: &Range<u64>| delay.end.min(period_ms.end).saturating_sub(delay.start.max(period_ms.start));
-    let held_ms: u64 = delays.iter().map(overlap_ms).sum();
-    (HOPS_MAX * (latency_ms + QUEUED_MS) + held_ms) * 1000
+    HOPS_MAX * (latency_ms + QUEUED_MS) * 1000
 }

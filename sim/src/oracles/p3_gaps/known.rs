@@ -1,43 +1,50 @@
 //! Known messages of a history: all publishes, and all positions from deliveries and receipts.
 
-use crate::history::{End, Entry, MqttEvent, PublishId, What};
+use crate::history::{End, Entry, Facts, MqttEvent, PublishId, What};
 use crate::plan::{Interface, Plan, Target};
+use multibeam_testkit::core::ClassSet;
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// A message: publish and topic. A publish with several keys makes one message per topic.
-pub(super) type MessageId = (PublishId, usize);
+pub(in crate::oracles) type MessageId = (PublishId, usize);
 
 /// A publish as its client sees it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PublishInfo {
-    pub(super) invoked_us: u64,
-    pub(super) ttl_ms: Option<u64>,
-    pub(super) bytes: usize,
+pub(in crate::oracles) struct PublishInfo {
+    pub(in crate::oracles) invoked_us: u64,
+    pub(in crate::oracles) ttl_ms: Option<u64>,
+    pub(in crate::oracles) bytes: usize,
     /// Whether one of its topics is on disk.
-    pub(super) is_on_disk: bool,
+    pub(in crate::oracles) is_on_disk: bool,
     /// How often an MQTT client has sent it again.
-    pub(super) repeats: usize,
-    pub(super) ended: Option<(u64, End)>,
+    pub(in crate::oracles) repeats: usize,
+    pub(in crate::oracles) ended: Option<(u64, End)>,
 }
 
-pub(super) struct Known<'a> {
-    pub(super) plan: &'a Plan,
-    pub(super) by_position: BTreeMap<(u32, Position), MessageId>,
-    pub(super) position_of: BTreeMap<MessageId, (u32, Position)>,
+pub(in crate::oracles) struct Known<'a> {
+    pub(in crate::oracles) plan: &'a Plan,
+    pub(in crate::oracles) facts: &'a Facts,
+    /// The classes with which the run begins.
+    classes: Arc<ClassSet>,
+    pub(in crate::oracles) by_position: BTreeMap<(u32, Position), MessageId>,
+    pub(in crate::oracles) position_of: BTreeMap<MessageId, (u32, Position)>,
     /// Messages of HTTP requests that are stored in more than one generation, and those that an MQTT client has repeated; see P4.
-    pub(super) repeated: BTreeSet<MessageId>,
+    pub(in crate::oracles) repeated: BTreeSet<MessageId>,
     /// Acknowledged messages, with the index of the call in the history.
-    pub(super) acked: Vec<(MessageId, usize)>,
-    pub(super) publishes: BTreeMap<PublishId, PublishInfo>,
+    pub(in crate::oracles) acked: Vec<(MessageId, usize)>,
+    pub(in crate::oracles) publishes: BTreeMap<PublishId, PublishInfo>,
     /// Publishes by topic, in the order of the calls.
-    pub(super) of_topic: BTreeMap<usize, Vec<PublishId>>,
+    pub(in crate::oracles) of_topic: BTreeMap<usize, Vec<PublishId>>,
 }
 
 impl<'a> Known<'a> {
-    pub(super) fn of(plan: &'a Plan, history: &[Entry]) -> Self {
+    pub(in crate::oracles) fn of(plan: &'a Plan, history: &[Entry], facts: &'a Facts) -> Self {
         let mut known = Self {
             plan,
+            facts,
+            classes: plan.node.class_set(),
             by_position: BTreeMap::new(),
             position_of: BTreeMap::new(),
             repeated: BTreeSet::new(),
@@ -76,10 +83,8 @@ impl<'a> Known<'a> {
                     if *end == End::Stored {
                         known.acked.extend(topics.iter().map(|topic| ((*publish, *topic), *at)));
                     }
-                    for (topic, (partition, position)) in topics.iter().zip(receipts) {
-                        if let Some(place) = plan.place(*topic, *partition, *position) {
-                            known.add((*publish, *topic), place);
-                        }
+                    for (topic, place) in topics.iter().zip(receipts) {
+                        known.add((*publish, *topic), *place);
                     }
                 }
                 What::Mqtt(MqttEvent::Repeated { publish }) => {
@@ -101,8 +106,9 @@ impl<'a> Known<'a> {
                 | What::Killed { .. }
                 | What::HostileEnd(_)
                 | What::Mqtt(_)
-                | What::Restored
-                | What::Paused(_)
+                | What::Session { .. }
+                | What::Device(_)
+                | What::DeliveredAfterExpiry { .. }
                 | What::Healed => {}
             }
         }
@@ -110,11 +116,17 @@ impl<'a> Known<'a> {
     }
 
     /// The interface and the target of a subscription of the history.
-    pub(super) fn subscription(&self, number: usize) -> Option<(Interface, &'a Target)> {
+    pub(in crate::oracles) fn subscription(&self, number: usize) -> Option<(Interface, &'a Target)> {
         let subscribers = self.plan.workload.subscribers.iter();
         subscribers
             .flat_map(|it| it.subscriptions.iter().map(|plan| (it.client.interface, &plan.target)))
             .nth(number)
+    }
+
+    /// The partition of a message. If no client has seen that, it is the one in which its topic began.
+    pub(in crate::oracles) fn partition_of(&self, message: MessageId) -> u32 {
+        let first = || self.classes.partition_of(&self.plan.workload.topics[message.1]).number();
+        self.position_of.get(&message).map_or_else(first, |(partition, _)| *partition)
     }
 
     fn add(&mut self, message: MessageId, place: (u32, Position)) {

@@ -36,7 +36,7 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
         let What::Mqtt(event) = what else { continue };
         match *event {
             MqttEvent::Retained { publish } => _ = retained.insert(publish),
-            MqttEvent::Subscribe { subscription } => {
+            MqttEvent::Subscribe { subscription, .. } => {
                 let session =
                     Session { began_us: time_us, served: None, got: BTreeSet::new(), gaps: Vec::new() };
                 sessions.insert(subscription, session);
@@ -137,12 +137,12 @@ impl Session {
             && !known.repeated.contains(&message)
             && !has_gap
             && !self.got.iter().any(may_replace)
+            && !known.has_moved(message, u64::MAX)
     }
 }
 
 /// Whether a position is in the last generation of its partition.
 fn is_kept(known: &Known<'_>, partition: u32, position: Position) -> bool {
     let last = known.by_position.range(..(partition + 1, Position::default())).next_back();
-    known.plan.moving_topic().is_none()
-        && last.is_some_and(|((_, last), _)| last.generation == position.generation)
+    last.is_some_and(|((_, last), _)| last.generation == position.generation)
 }

@@ -1,7 +1,6 @@
 //! Part of P3: the reason of a gap is true for each known message in it, and nothing is evicted that the
 //! class retains.
 
-use super::expiry::earliest_us;
 use super::known::MessageId;
 use super::{Known, Replays, SubscriptionLog};
 use crate::history::End;
@@ -73,7 +72,7 @@ impl SubscriptionLog {
             StartPlan::First => true,
         };
         for (position, message) in self.between(known, partition, Position::new(from.generation.0, 0), from) {
-            if start == StartPlan::First && known.is_remembered(message) {
+            if start == StartPlan::First && known.is_remembered(message, now_us) {
                 return Err(format!(
                     "started as First after {from}, without a gap for {message:?} at {position}"
                 ));
@@ -110,6 +109,7 @@ fn not_expired(known: &Known<'_>, message: MessageId, now_us: u64) -> Option<&'s
         return None;
     }
     let Some(ttl_ms) = asked.ttl_ms else { return Some("it has no time to live") };
-    let over = now_us + COARSE_US >= asked.invoked_us + earliest_us(known.plan, asked.is_on_disk, ttl_ms);
-    (!over).then_some("its time to live is not over")
+    let is_over = known.may_have_age(asked, asked.is_on_disk, ttl_ms, now_us)
+        || (asked.is_on_disk && known.had_wrong_clock(now_us));
+    (!is_over).then_some("its time to live is not over")
 }

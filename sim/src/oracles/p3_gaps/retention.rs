@@ -5,13 +5,8 @@
 use super::expiry::earliest_us;
 use super::known::{Known, MessageId, PublishInfo};
 use super::reasons::COARSE_US;
-use crate::history::End;
-
-/// A memory budget that no plan exhausts. With a smaller one messages may be evicted at any time.
-const BUDGET_WIDE: usize = 1 << 30;
-
-/// A limit of topics that no plan reaches.
-const TOPICS_WIDE: usize = 1 << 20;
+use crate::history::{End, Period};
+use crate::oracles::Excuse;
 
 /// The bytes of young messages that a topic keeps.
 const BURST_BYTES: usize = 64 << 20;
@@ -22,14 +17,25 @@ const OVERHEAD: usize = 64;
 impl Known<'_> {
     /// Whether the topic of a message still has it at that time.
     pub(super) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
-        let knobs = &self.plan.node;
-        let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
-        let may_have_age =
-            |age_ms| own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US;
-        let is_old = class.age_ms.is_some_and(may_have_age);
-        let lacks_memory = knobs.messages_bytes_max < BUDGET_WIDE || knobs.topics_max < TOPICS_WIDE;
-        if (lacks_memory && !class.is_on_disk) || is_old || self.is_spent(message, now_us) {
+        if !self.is_within_limits(message, own, now_us) {
+            return false;
+        }
+        let class = self.plan.class(message.1);
+        if class.is_on_disk {
+            let depends_on_age =
+                class.age_ms.is_some() || class.effective_burst_ms() > 0 || own.ttl_ms.is_some();
+            return !(depends_on_age && self.had_wrong_clock(now_us));
+        }
+        let period = Period::new(own.invoked_us, now_us + COARSE_US);
+        !Excuse::BudgetFull { partition: self.partition_of(message), period }.applies(self.facts)
+    }
+
+    /// Whether the settings of its class keep a message at that time.
+    fn is_within_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> bool {
+        let class = self.plan.class(message.1);
+        let may_have_age = |age_ms| self.may_have_age(own, class.is_on_disk, age_ms, now_us);
+        if class.age_ms.is_some_and(may_have_age) || self.is_spent(message, now_us) {
             return false;
         }
         let sizes: Vec<usize> =
@@ -39,13 +45,22 @@ impl Known<'_> {
             || (sizes.len() <= class.messages as usize && sizes.iter().sum::<usize>() <= class.bytes as usize)
     }
 
+    /// Whether a node with a correct wall clock may take a message to be `age_ms` old at that time.
+    pub(super) fn may_have_age(&self, own: &PublishInfo, is_on_disk: bool, age_ms: u64, now_us: u64) -> bool {
+        own.invoked_us + earliest_us(self.plan, is_on_disk, age_ms) <= now_us + COARSE_US
+    }
+
+    /// The times of a partition never decrease, so a clock that was ahead still affects the ages on disk after it is corrected.
+    pub(super) fn had_wrong_clock(&self, now_us: u64) -> bool {
+        Excuse::WrongClock { period: Period::until(now_us) }.applies(self.facts)
+    }
+
     /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one that has expired. In memory,
     /// it is one that is not young any more, and has QoS 0 or has expired.
     pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
-        let may_have_age =
-            |age_ms| own.invoked_us + earliest_us(self.plan, class.is_on_disk, age_ms) <= now_us + COARSE_US;
+        let may_have_age = |age_ms| self.may_have_age(own, class.is_on_disk, age_ms, now_us);
         let may_have_expired = own.ttl_ms.is_some_and(may_have_age);
         if class.is_on_disk {
             return may_have_expired;
@@ -58,18 +73,30 @@ impl Known<'_> {
 
     /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. They forget topics that they evict as a
     /// whole, and on disk also those that have lost all their messages to the age limit.
-    pub(super) fn is_remembered(&self, message: MessageId) -> bool {
+    pub(super) fn is_remembered(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
-        let may_be_forgotten =
-            if class.is_on_disk { class.age_ms.is_some() } else { self.plan.node.topics_max < TOPICS_WIDE };
-        !may_be_forgotten && self.plan.moving_topic().is_none()
+        let period =
+            Period::new(self.publishes.get(&message.0).map_or(0, |own| own.invoked_us), now_us + COARSE_US);
+        let may_be_forgotten = if class.is_on_disk {
+            class.age_ms.is_some()
+        } else {
+            Excuse::TopicEvicted { partition: self.partition_of(message), period }.applies(self.facts)
+        };
+        !may_be_forgotten && !self.has_moved(message, now_us)
+    }
+
+    /// Whether the topic of a message has left the partition of that message by that time.
+    ///
+    /// A node that lags may store a message in the former partition after the move, so an earlier move counts too.
+    pub(super) fn has_moved(&self, message: MessageId, now_us: u64) -> bool {
+        let partition = self.position_of.get(&message).map(|(partition, _)| *partition);
+        Excuse::TopicLeft { topic: message.1, partition, period: Period::until(now_us) }.applies(self.facts)
     }
 
     /// As [`Known::is_retained`], for a subscription that stays in the partition of the message. A topic that moves to another partition loses its
     /// messages, and a subscription to that topic gets a gap between two generations for them.
     pub(super) fn is_retained_for_filter(&self, message: MessageId, now_us: u64) -> bool {
-        self.is_retained(message, now_us)
-            && self.plan.moving_topic() != Some(&self.plan.workload.topics[message.1])
+        self.is_retained(message, now_us) && !self.has_moved(message, now_us)
     }
 
     /// Whether the topic of a message may have a later one at that time.

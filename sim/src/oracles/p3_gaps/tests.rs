@@ -1,11 +1,15 @@
 use super::*;
-use crate::history::End;
+use crate::history::{End, Fact, Period};
 use crate::oracles::fixture::{self, PARTITION, at, delivered, gap, history, id, publishes, subscribe};
-use crate::plan::{FaultEvent, NodeFault, OverflowPlan};
+use crate::plan::OverflowPlan;
 
 fn failure(plan: &Plan, what: impl IntoIterator<Item = What>) -> Option<Failure> {
+    failure_with(plan, &Facts::default(), what)
+}
+
+fn failure_with(plan: &Plan, facts: &Facts, what: impl IntoIterator<Item = What>) -> Option<Failure> {
     let what = subscribe(0).into_iter().chain(subscribe(1)).chain(publishes(3)).chain(what);
-    check(plan, &history(what)).pop()
+    check(plan, &history(what), facts).pop()
 }
 
 fn fails(what: impl IntoIterator<Item = What>) -> bool {
@@ -101,9 +105,10 @@ fn resume_past_undelivered_message_fails() {
 /// The gap for the second message was in the partition where the topic was before.
 #[test]
 fn gap_counts_after_topic_has_moved_and_client_has_resumed() {
-    let mut plan = fixture::plan();
-    plan.faults.push((0, FaultEvent::Node(NodeFault::Classes { node: 0, split: true })));
+    let plan = fixture::plan();
     let moved = PARTITION + 1;
+    let facts = Facts::default();
+    facts.record(Fact::TopicMoved { topic: 0, from: PARTITION, to: moved }, Period::at(0));
     let fresh = Position::new(at(0).generation.0 + 1, 0);
     let rest = |subscription, after: Places| {
         let reason = Some(GapReason::Generation);
@@ -115,7 +120,7 @@ fn gap_counts_after_topic_has_moved_and_client_has_resumed() {
     };
     let resumed = |own: Vec<What>| {
         let after = Places::from([(moved, fresh)]);
-        failure(&plan, all(0).into_iter().chain(own).chain(rest(1, after)))
+        failure_with(&plan, &facts, all(0).into_iter().chain(own).chain(rest(1, after)))
     };
     let gap = gap_for(GapReason::Overflow);
     assert!(resumed(vec![delivered(1, 1, 1), gap, delivered(1, 3, 3)]).is_none());
@@ -156,7 +161,7 @@ fn early_expiry_fails() {
         for entry in &mut history {
             entry.time_us = if matches!(entry.what, What::Gap { .. }) { at_us } else { 0 };
         }
-        check(&fixture::plan(), &history).len()
+        check(&fixture::plan(), &history, &Facts::default()).len()
     };
     assert_eq!((told(9_999), told(10_000)), (1, 0));
 }
@@ -173,6 +178,17 @@ fn eviction_of_retained_message_fails() {
 }
 
 #[test]
+fn small_budget_excuses_an_eviction_only_if_it_was_full() {
+    let mut plan = fixture::plan();
+    plan.node.messages_bytes_max = 12_000;
+    plan.node.classes[0].messages = 8;
+    assert!(failure(&plan, missed(GapReason::Overflow)).is_some());
+    let facts = Facts::default();
+    facts.record(Fact::MessageBudgetFull { partition: PARTITION }, Period::at(10));
+    assert!(failure_with(&plan, &facts, missed(GapReason::Overflow)).is_none());
+}
+
+#[test]
 fn sending_expired_message_fails() {
     let publish = id(9);
     let failures = |after_us| {
@@ -182,7 +198,7 @@ fn sending_expired_message_fails() {
         history[1].time_us = 50_000;
         let mut plan = fixture::plan();
         plan.cluster.nodes = 1;
-        check(&plan, &history).len()
+        check(&plan, &history, &Facts::default()).len()
     };
     assert_eq!(failures(150_000), 0);
     assert_eq!(failures(160_000), 1);

@@ -1,9 +1,10 @@
 //! Faults of clients, of their hosts and of the network between them and the nodes.
 
-use super::{CLIENTS, Schedule, Undo};
-use crate::history::What;
+use super::{Schedule, Undo};
+use crate::clients::workload::connector::ConnectionFaults;
+use crate::history::Fact;
+use crate::plan::CLIENT_HOSTS;
 use crate::plan::{ClientFault, FaultEvent, HOSTILE_HOST};
-use crate::workload::connector::ConnectionFaults;
 use turmoil::Sim;
 
 /// An active fault of a client or its host.
@@ -36,8 +37,8 @@ pub(super) enum NetworkFault {
 
 impl Schedule {
     fn is_connected(&self, sim: &Sim<'_>, host: usize) -> bool {
-        let address = sim.lookup(CLIENTS[host]);
-        self.world.streams.borrow().get(&address).is_some_and(|count| *count > 0)
+        let address = sim.lookup(CLIENT_HOSTS[host]);
+        self.world.connections.borrow().get(&address).is_some_and(|count| *count > 0)
     }
 
     /// Returns whether the fault had an effect.
@@ -59,19 +60,19 @@ impl Schedule {
             }
             ClientFault::StopReading { client, for_ms } => {
                 self.later(now_ms + for_ms, Undo::Host(HostFault::Stalled { client }));
-                self.world.kills.get(client).is_some_and(|faults| faults.stall(true))
+                self.shared.controls.connections.get(client).is_some_and(|faults| faults.stall(true))
             }
             ClientFault::RestartSubscriber { subscriber, politely } => {
                 self.clients_ms = now_ms;
-                self.world.restarts.get(subscriber).is_some_and(|restart| restart.request(politely))
+                self.shared.controls.restarts.get(subscriber).is_some_and(|restart| restart.request(politely))
             }
             ClientFault::Flood { publisher, for_ms } => {
-                self.world.flood_until_us.borrow_mut()[publisher] = until_us(for_ms);
+                self.shared.controls.flood_until_us.borrow_mut()[publisher] = until_us(for_ms);
                 !self.down[self.world.plan.workload.publishers[publisher].host]
             }
             ClientFault::Cut { client } => {
                 self.clients_ms = now_ms;
-                self.world.kills.get(client).is_some_and(ConnectionFaults::reset)
+                self.shared.controls.connections.get(client).is_some_and(ConnectionFaults::reset)
             }
             ClientFault::CloseAll { for_ms } => {
                 self.disturb_hostile(HOSTILE_HOST, true);
@@ -79,7 +80,7 @@ impl Schedule {
                 self.world.proxy.stop()
             }
             ClientFault::SlowReader { subscriber, for_ms } => {
-                let mut slow = self.world.slow_until_us.borrow_mut();
+                let mut slow = self.shared.controls.slow_until_us.borrow_mut();
                 slow.get_mut(subscriber).map(|until| *until = until_us(for_ms)).is_some()
             }
         }
@@ -96,7 +97,7 @@ impl Schedule {
         let hit = self.is_connected(sim, host);
         for node in 0..self.world.nodes.len() {
             let node = self.world.name(node);
-            let host = CLIENTS[host];
+            let host = CLIENT_HOSTS[host];
             match kind {
                 NetworkFault::Partition => self.network.partition(sim, node, host),
                 NetworkFault::OneWay { from_nodes: true } => self.network.partition_oneway(sim, node, host),
@@ -113,7 +114,7 @@ impl Schedule {
     fn end_network(&mut self, sim: &Sim<'_>, host: usize, kind: NetworkFault) {
         for node in 0..self.world.nodes.len() {
             let node = self.world.name(node);
-            let host = CLIENTS[host];
+            let host = CLIENT_HOSTS[host];
             match kind {
                 NetworkFault::Partition => self.network.repair(sim, node, host),
                 NetworkFault::OneWay { from_nodes: true } => self.network.repair_oneway(sim, node, host),
@@ -132,14 +133,13 @@ impl Schedule {
         let hit = self.is_connected(sim, host);
         if power {
             for node in &self.world.nodes {
-                self.network.partition(sim, node.name, CLIENTS[host]);
+                self.network.partition(sim, node.name, CLIENT_HOSTS[host]);
             }
         }
-        self.world.disturb();
-        self.world.streams_of.borrow()[host].dying();
-        sim.crash(CLIENTS[host]);
-        self.world.forget_clients(host);
-        self.world.record(What::Killed { host });
+        self.world.history.note(Fact::HostileClientsDisturbed);
+        self.shared.processes.streams.borrow()[host].dying();
+        sim.crash(CLIENT_HOSTS[host]);
+        self.shared.forget_host(host);
         self.later(until_ms, Undo::Host(HostFault::Down { host, without_power: power }));
         hit
     }
@@ -148,10 +148,11 @@ impl Schedule {
         match fault {
             HostFault::Network { host, kind, without_effect } => {
                 // It prevented the host from connecting.
-                let can_connect = !self.down[host] && self.world.nodes.iter().any(crate::nodes::Node::is_up);
+                let can_connect =
+                    !self.down[host] && self.world.nodes.iter().any(crate::platform::Node::is_up);
                 let keeps_out = can_connect && !self.is_connected(sim, host);
                 if let Some(fault) = without_effect.filter(|_| keeps_out) {
-                    self.world.hit(&FaultEvent::Client(fault));
+                    self.count_hit(&FaultEvent::Client(fault));
                 }
                 self.end_network(sim, host, kind);
             }
@@ -159,17 +160,17 @@ impl Schedule {
                 self.down[host] = false;
                 if without_power {
                     for node in &self.world.nodes {
-                        self.network.repair(sim, node.name, CLIENTS[host]);
+                        self.network.repair(sim, node.name, CLIENT_HOSTS[host]);
                     }
                 }
-                sim.bounce(CLIENTS[host]);
+                sim.bounce(CLIENT_HOSTS[host]);
             }
             HostFault::ProxyDown => {
                 self.disturb_hostile(HOSTILE_HOST, false);
                 self.world.proxy.start();
             }
             HostFault::Stalled { client } => {
-                self.world.kills.get(client).map(|faults| faults.stall(false));
+                self.shared.controls.connections.get(client).map(|faults| faults.stall(false));
             }
         }
     }

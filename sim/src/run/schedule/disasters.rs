@@ -1,60 +1,76 @@
 //! Begins faults of wall clocks, restores from a backup, and the loss of a quorum.
 
 use super::{Schedule, Undo};
-use crate::history::What;
+use crate::history::{Fact, Period};
 use crate::plan::Disaster;
+use crate::plan::START_S;
+use crate::plan::tokens::revoked_subject;
 use std::rc::Rc;
 use turmoil::Sim;
 
 /// Time for which a voter of the former majority runs with its old disk.
 const RETURNED_MS: u64 = 1_500;
 
+/// A batch that was proposed this long after the backup is certainly not in it.
+const DECIDED_MS: u64 = 50;
+
+/// The disks of all nodes at one moment.
+pub(super) struct Backup {
+    /// The files of each node.
+    files: Vec<[Vec<u8>; 3]>,
+    taken_ms: u64,
+}
+
 impl Schedule {
     /// Returns whether the fault had an effect.
     pub(super) fn begin_disaster(&mut self, sim: &mut Sim<'_>, disaster: Disaster, now_ms: u64) -> bool {
         let world = Rc::clone(&self.world);
         let all = 0..world.plan.cluster.nodes;
-        let state = &world.disasters;
+
         match disaster {
             // With fewer than three voters no majority can outvote a clock, and there is no minority to recover.
             Disaster::ClockJump { .. } | Disaster::LoseQuorum { .. } if self.voters().len() < 3 => false,
             Disaster::ClockJump { node, by_s, for_ms } => {
                 world.nodes[node].wall_error_s.set(by_s);
+                self.note_until(Fact::ClockWrong { node }, now_ms + for_ms);
                 self.later(now_ms + for_ms, Undo::SetClock(node));
                 true
             }
             Disaster::Revoke { node } => {
-                world.nodes[node].revoke(&state.next_revocation(now_ms));
+                let is_request = |fact| matches!(fact, Fact::RevocationRequested { .. });
+                let number = 1 + world.history.facts.count(Period::since(0), is_request);
+                world.history.note(Fact::RevocationRequested { number });
+                world.nodes[node].revoke(&revoked_subject(number));
                 self.is_up(node)
             }
             Disaster::Backup => {
                 let has_formed = self.voters().len() >= 3;
                 let disks = all.map(|node| world.nodes[node].disks().map(|disk| disk.file.copy()));
-                state.backup_ms.set(now_ms);
-                *state.backup.borrow_mut() = disks.filter(|_| has_formed).collect();
+                self.backup = has_formed.then(|| Backup { files: disks.collect(), taken_ms: now_ms });
                 has_formed
             }
             Disaster::RollBack { node, for_ms } => {
                 if self.voters().contains(&node)
                     && let Some(cluster) = &*world.nodes[node].cluster.borrow()
+                    && let Some(backup) = &self.backup
+                    && cluster.metadata().epoch() > START_S * 1000 + backup.taken_ms + DECIDED_MS
                 {
-                    state.note_rollback(cluster);
+                    world.history.note(Fact::VoterRolledBack {
+                        disk: cluster.own().disk,
+                        last: cluster.own().incarnation,
+                    });
                 }
                 // With a single replica, nothing could tell that the message store has gone back.
                 let with_messages = world.plan.cluster.replicas >= 2 || world.plan.node.store.is_none();
                 self.restore(sim, node, with_messages, now_ms + for_ms)
             }
-            Disaster::RestoreAll { .. } if state.backup.borrow().is_empty() => false,
+            Disaster::RestoreAll { .. } if self.backup.is_none() => false,
             Disaster::RestoreAll { for_ms } => {
                 for node in all {
                     self.restore(sim, node, true, now_ms + for_ms);
                     world.nodes[node].needs_restore_mark.set(world.plan.node.store.is_some());
                 }
-                state.is_rewound.set(true);
-                state.has_restored_all.set(true);
-                world.replicas.borrow_mut().rewind();
-                world.note_removal(world.nodes.len());
-                world.record(What::Restored);
+                world.history.note(Fact::DisksRestored);
                 true
             }
             Disaster::LoseQuorum { survivor, keep_disks, for_ms } => {
@@ -66,10 +82,10 @@ impl Schedule {
                     if keep_disks {
                         self.later(now_ms + for_ms + RETURNED_MS, Undo::GiveUp(node));
                     } else {
-                        world.nodes[node].wipe();
+                        world.wipe(node);
                     }
                 }
-                world.note_removal(world.nodes.len());
+
                 world.nodes[survivor].recovery.notify_one();
                 true
             }
@@ -93,7 +109,8 @@ impl Schedule {
     }
 
     fn restore(&mut self, sim: &mut Sim<'_>, node: usize, with_messages: bool, until_ms: u64) -> bool {
-        let Some(copy) = self.world.disasters.backup.borrow().get(node).cloned() else { return false };
+        let Some(copy) = self.backup.as_ref().map(|backup| backup.files[node].clone()) else { return false };
+        self.world.history.note(Fact::DiskRolledBack { node });
         self.kill(sim, node, true, until_ms);
         let files = if with_messages { copy.len() } else { 1 };
         self.world.nodes[node]
@@ -112,8 +129,8 @@ impl Schedule {
                 format!("{} came back with its old disk, and does not say that it was left out", own.name);
             self.world.fail("recovery", detail);
         }
-        self.excuse(node, now_ms);
+        self.note_disturbed(node, now_ms);
         self.kill(sim, node, false, now_ms + 100);
-        self.world.nodes[node].wipe();
+        self.world.wipe(node);
     }
 }

@@ -10,6 +10,7 @@ mod record;
 mod tests;
 
 pub(crate) use listed::list_session;
+pub use record::session_topic;
 pub(super) use record::{SessionKey, Will};
 
 use super::client_ids::ClientIds;

@@ -50,6 +50,12 @@ pub(crate) struct Will {
     pub(crate) is_client_expected: bool,
 }
 
+/// The topic whose last value is the stored session of this client. `subject` is that of its token. For checks.
+#[must_use]
+pub fn session_topic(subject: Option<&str>, client_id: &str) -> SmolStr {
+    SessionKey::new(subject, client_id).topic()
+}
+
 impl SessionKey {
     pub(crate) fn new(subject: Option<&str>, client_id: &str) -> Self {
         Self(digest(&[subject.unwrap_or_default().as_bytes(), client_id.as_bytes()]).to_be_bytes())

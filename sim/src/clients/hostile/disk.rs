@@ -1,0 +1,90 @@
+//! Floods that aim at the disk (P7, P11): copies for many inboxes, stored MQTT sessions, and reads. In plans with tokens, each connection
+//! has one of several subjects.
+
+use super::raw::Raw;
+use super::token_of;
+use crate::clients::Shared;
+use crate::clients::workload::mqtt::{Link, encode_numbers};
+use crate::plan::TransportKind;
+use crate::random::Random;
+use multibeam_testkit::raw_client::subscribe;
+use multibeam_wire::mqtt::{self, Connect, Properties, Property, Qos, Version};
+use multibeam_wire::{Keys, Payload, Publish, Start};
+use std::rc::Rc;
+use std::time::Duration;
+
+const WIDE: u16 = u16::MAX;
+
+const INBOXES: &str = "flood.*";
+
+/// How long the node keeps a session, and delays its will. That is longer than any run.
+const SESSION_S: u32 = 3_600;
+
+/// Each subject gets seven eighths of what the others have left of a budget, so a few more would leave nothing of the small ones here.
+const SUBJECTS: [&str; 2] = ["hostile", "accomplice"];
+
+/// The size of its messages. Ordinary plans have such small buffers that large ones would take most of the time of a run.
+fn body(shared: &Shared) -> Vec<u8> {
+    vec![b'x'; if shared.plan.scenario.is_some() { 3_000 } else { 20 }]
+}
+
+async fn open(shared: &Rc<Shared>, label: &str, random: &mut Random) -> Option<(Raw, Vec<u8>)> {
+    let mut raw = Raw::connect(shared, 0, label.to_owned()).await?;
+    let hello = raw.hello_with(token_of(shared, random.pick(&SUBJECTS)), random.number(), WIDE);
+    Some((raw, hello))
+}
+
+/// Returns a connection, and the frames for it: a few publishes, each for many inboxes.
+pub(super) async fn fill_inboxes(shared: &Rc<Shared>, random: &mut Random) -> Option<(Raw, Vec<u8>)> {
+    let (mut raw, mut bytes) = open(shared, "Inboxes", random).await?;
+    let count: u64 = if shared.plan.scenario.is_some() { 64 } else { 8 };
+    let keys: Vec<String> = (0..count).map(|key| key.to_string()).collect();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    let body = body(shared);
+    for round in 0..8 {
+        let publish = Publish { keys: Keys::new(&keys), ..Publish::new(1 + round * count, INBOXES, &body) };
+        bytes.extend(raw.frame(&Payload::Publish(publish), WIDE));
+    }
+    Some((raw, bytes))
+}
+
+/// Returns a connection, and the frames for it: subscriptions to all inboxes from their beginning.
+pub(super) async fn read_histories(shared: &Rc<Shared>, random: &mut Random) -> Option<(Raw, Vec<u8>)> {
+    let (mut raw, mut bytes) = open(shared, "Histories", random).await?;
+    for number in 1..=4 {
+        bytes.extend(raw.frame(&subscribe(number, INBOXES, Start::First), WIDE));
+    }
+    Some((raw, bytes))
+}
+
+/// Opens persistent sessions and disconnects from them, until one is refused.
+pub(super) async fn leave_sessions(shared: &Shared, random: &mut Random) -> Option<()> {
+    let body = body(shared);
+    let expiry = encode_numbers(&[(Property::SessionExpiry, SESSION_S)]);
+    let delay = encode_numbers(&[(Property::WillDelay, SESSION_S)]);
+    let will = mqtt::Publish {
+        is_duplicate: false,
+        qos: Qos::AtMostOnce,
+        is_retained: false,
+        topic: "flood/will",
+        id: 0,
+        properties: Properties::from_encoded(&delay),
+        payload: &body,
+    };
+    for _ in 0..if shared.plan.scenario.is_some() { 40 } else { 2 } {
+        let mut link = Link::open(shared, 0, TransportKind::Plain, Version::V5).await?;
+        let token = token_of(shared, random.pick(&SUBJECTS));
+        let connect = Connect {
+            version: Version::V5,
+            client_id: &format!("h{}", random.number()),
+            username: token.as_ref().map(|_| "token"),
+            password: token.as_deref().map(str::as_bytes),
+            properties: Properties::from_encoded(&expiry),
+            will: Some(will),
+            ..Connect::default()
+        };
+        link.connect(connect).await?;
+        link.idle(Duration::from_millis(10)).await?;
+    }
+    Some(())
+}

@@ -1,0 +1,128 @@
+//! Downloads backups from running nodes, and restores each one to empty disks.
+//!
+//! The restored store has to have every message of the operator that was acknowledged before the backup began, at its offset, if the
+//! backup has that generation of its partition.
+
+use super::{Operator, Place};
+use crate::platform::SimPlatform;
+use multibeam_node::platform::Platform;
+use multibeam_node::restore::{BackupFile, restore};
+use multibeam_node::storage::Storage;
+use multibeam_store::backup::{Cursor, MAGIC, Manifest, Page, read_frame};
+use multibeam_testkit::core::PartitionId;
+use multibeam_testkit::core::store::{Clock, Context, Write};
+use multibeam_wire::{Generation, Offset};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::Arc;
+
+const TOPIC: &str = "operator.saved";
+
+/// Each backup is restored, which takes long.
+const BACKUPS_MAX: usize = 2;
+
+pub(super) async fn run(operator: &Operator) {
+    let plan = &operator.shared().plan;
+    if !plan.node.classes.iter().any(|class| class.is_on_disk) {
+        return;
+    }
+    let mut saved = BTreeMap::new();
+    let mut backups = 0;
+    while !operator.are_faults_over() {
+        let text = format!("saved at {}", operator.shared().time_us());
+        if let Ok(place) = operator.publish(operator.any_node(), TOPIC, &text).await {
+            saved.insert(place, text);
+        }
+        if backups < BACKUPS_MAX && operator.stage.draw(0..=9) == 0 {
+            backups += usize::from(back_up(operator, &saved).await.is_ok());
+        }
+        operator.stage.pause(100..=500).await;
+    }
+    // Only nodes with a replica on disk have a backup, so any of them will do.
+    operator.insist(async || back_up(operator, &saved).await).await;
+}
+
+/// Returns an error if the backup could not be downloaded.
+async fn back_up(operator: &Operator, saved: &BTreeMap<Place, String>) -> Result<(), String> {
+    let node = operator.any_node();
+    let (manifest, file) = download(operator, node).await?;
+    if let Err(error) = restore_and_compare(operator, &manifest, &file, saved) {
+        operator.fail(format!("the backup of {}: {error}", operator.shared().name(node)));
+    }
+    Ok(())
+}
+
+/// Gets a backup in the way of `multibeam backup`.
+async fn download(operator: &Operator, node: usize) -> Result<(Manifest, Vec<u8>), String> {
+    let frame = operator.call(node, "POST /backup", Value::Null).await?.body;
+    let manifest: Manifest = read_frame(&mut &frame[..]).map_err(|error| error.to_string())?;
+    let mut file = [MAGIC, &frame].concat();
+    for (partition, commit) in &manifest.partitions {
+        let mut next = Some(Cursor::default());
+        while let Some(Cursor { is_in_messages, after }) = next {
+            let target = format!(
+                "GET /backup/page?partition={}&generation={}&commit={}&is_in_messages={is_in_messages}&after={}",
+                partition.number(),
+                commit.generation.0,
+                commit.offset.0,
+                after.0
+            );
+            let frame = operator.call(node, &target, Value::Null).await?.body;
+            next = read_frame::<Page>(&mut &frame[..]).map_err(|error| error.to_string())?.next;
+            file.extend(frame);
+        }
+    }
+    Ok((manifest, file))
+}
+
+fn restore_and_compare(
+    operator: &Operator,
+    manifest: &Manifest,
+    file: &[u8],
+    saved: &BTreeMap<Place, String>,
+) -> Result<(), Box<dyn Error>> {
+    let platform = SimPlatform::on_spare_disks(&operator.shared().world);
+    let config = operator.shared().plan.node_config();
+    restore(&platform, &config, vec![BackupFile::open("backup".to_owned(), file)?], |_| {})?;
+    let (storage, replicas) = Storage::open(&platform, config.store)?;
+    // A store reads nothing until a shard has told it the classes.
+    let clock = Clock { now: platform.now(), wall_ms: platform.wall_ms() };
+    let context = Context { epoch: 0, origin: 0, classes: Arc::new(manifest.classes.clone()), clock };
+    storage.store.write(vec![Write { context, changes: Vec::new(), repairs: Vec::new() }])?;
+    for (partition, commit) in &manifest.partitions {
+        let generation = replicas.get(partition).ok_or("a partition was not restored")?.generation();
+        if generation <= commit.generation {
+            return Err(format!("{partition:?} was restored without a new generation").into());
+        }
+        let is_due = |((of, at), _): &(&Place, &String)| {
+            *of == partition.number() && at.generation == commit.generation
+        };
+        if !saved.iter().any(|message| is_due(&message)) {
+            continue;
+        }
+        let restored = read_bodies(&storage, *partition, generation)?;
+        for ((_, position), text) in saved.iter().filter(is_due) {
+            if restored.get(&position.offset).map(Vec::as_slice) != Some(text.as_bytes()) {
+                return Err(format!("it ends at {commit}, and lacks {text:?} at {position}").into());
+            }
+        }
+    }
+    Ok(())
+}
+
+fn read_bodies(
+    storage: &Storage,
+    partition: PartitionId,
+    generation: Generation,
+) -> Result<BTreeMap<Offset, Vec<u8>>, Box<dyn Error>> {
+    let mut bodies = BTreeMap::new();
+    let mut next = Some(Cursor::default());
+    while let Some(cursor) = next {
+        let page = storage.store.export(partition, generation, cursor)?;
+        let messages = page.chunks.iter().flat_map(|chunk| &chunk.retained);
+        bodies.extend(messages.map(|message| (message.offset, message.entry.body.to_vec())));
+        next = page.next;
+    }
+    Ok(bodies)
+}

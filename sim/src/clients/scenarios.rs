@@ -1,0 +1,120 @@
+//! Scenarios: stories with clients and an oracle of their own, on a further host beside the usual workload.
+//!
+//! A few stress plans have one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
+//! message, or no second refusal. With `is_rough` a node is killed meanwhile. Only the `neighbour` has hostile clients, which flood its node.
+//!
+//! The stories of the `journal` and the `devices` are different: they run in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
+
+mod broadcast;
+pub(crate) mod devices;
+pub(crate) mod groups;
+pub(crate) mod journal;
+
+pub(crate) mod neighbour;
+
+mod readiness;
+pub(super) mod reload;
+pub(crate) mod rooms;
+mod stations;
+mod storm;
+
+pub(crate) use rooms::configure as configure_rooms;
+
+use super::stage::{Attempts, Stage};
+use crate::clients::Awaited;
+use crate::clients::Shared;
+
+use crate::monitors::work;
+use crate::plan::{Scenario, Story};
+use multibeam_client::{Client, State};
+use multibeam_node::config::NodeConfig;
+
+use std::rc::Rc;
+
+use std::time::Duration;
+
+use tokio::task::spawn_local;
+
+/// Name of their host.
+pub(crate) const HOST: &str = "scenario";
+
+/// When the story begins: the cluster has formed.
+pub(crate) const BEGIN_MS: u64 = 3_000;
+
+/// Time for the nodes to complete what a story has begun.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Adds the settings that a scenario needs.
+pub(crate) fn configure(scenario: Scenario, config: &mut NodeConfig) {
+    // A client that is moved to another node connects once more, and leaves its group for a moment.
+    config.cluster.redirect_rate = 0;
+    match scenario.story {
+        Story::Storm => config.shard.admissions_per_second = storm::RATE,
+        Story::Reload => reload::add_source(config),
+        Story::Stations => config.shard.history_entries = 65_536,
+        Story::Neighbour => neighbour::configure(config),
+        Story::Groups | Story::Rooms | Story::Readiness | Story::Broadcast => {}
+    }
+}
+
+/// Runs the story of the plan's scenario, or else its rooms, its devices and its journal. The plan's recovery waits for them.
+pub(crate) async fn run_host(shared: Rc<Shared>) {
+    let stage = Stage::new(&shared, "story");
+    if let Some(scenario) = shared.plan.scenario {
+        run_scenario(scenario, stage).await;
+        return std::future::pending().await;
+    }
+    if shared.plan.has_rooms {
+        shared.set_awaited(rooms::ORACLE, Some(Awaited::unfinished()));
+        spawn_local(rooms::run(Rc::clone(&stage)));
+    }
+    if shared.plan.has_devices {
+        shared.set_awaited(devices::ORACLE, Some(Awaited::unfinished()));
+        spawn_local(devices::run(Rc::clone(&stage)));
+    }
+    if shared.plan.has_journal {
+        shared.set_awaited(journal::NAME, Some(Awaited::unfinished()));
+        spawn_local(journal::run(stage));
+    }
+    std::future::pending().await
+}
+
+async fn run_scenario(scenario: Scenario, stage: Rc<Stage>) {
+    const NAME: &str = "the scenario";
+    let shared = Rc::clone(&stage.shared);
+    shared.set_awaited(NAME, Some(Awaited::unfinished()));
+    tokio::time::sleep(Duration::from_millis(BEGIN_MS)).await;
+    let (oracle, result) = match scenario.story {
+        Story::Storm => ("storm", storm::run(stage).await),
+        Story::Groups => ("groups", groups::run(stage).await),
+        Story::Rooms => (rooms::ORACLE, rooms::run_scenario(stage).await),
+        Story::Reload => ("reload", reload::run(stage).await),
+        Story::Readiness => ("readiness", readiness::run(stage).await),
+        Story::Stations => ("stations", stations::run(stage).await),
+        Story::Neighbour => (work::ORACLE, neighbour::run(stage).await),
+        Story::Broadcast => (work::ORACLE, broadcast::run(stage).await),
+    };
+    if let Err(detail) = result {
+        shared.fail(oracle, detail);
+    }
+    shared.set_awaited(NAME, None::<Awaited>);
+}
+
+async fn connected(client: &Client) {
+    let mut status = client.status();
+    while status.state != State::Connected {
+        status = client.status_after(status.version).await;
+    }
+}
+
+/// Repeats a check until it passes, for at most [`PATIENCE`].
+async fn eventually(mut check: impl AsyncFnMut() -> Result<(), String>) -> Result<(), String> {
+    let deadline = tokio::time::Instant::now() + PATIENCE;
+    loop {
+        let result = check().await;
+        if result.is_ok() || tokio::time::Instant::now() >= deadline {
+            return result;
+        }
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+}

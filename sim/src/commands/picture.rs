@@ -1,0 +1,16 @@
+//! Writes the time-line of a run to a file.
+
+use crate::run::Outcome;
+use std::path::Path;
+
+/// Writes the picture if `svg` is set.
+///
+/// # Errors
+/// The file can't be written, or the run ended before anything was recorded.
+pub(super) fn write(outcome: &Outcome, svg: Option<&Path>) -> Result<(), String> {
+    let Some(path) = svg else { return Ok(()) };
+    let timeline = outcome.timeline.as_ref().ok_or("the run ended before anything was recorded")?;
+    std::fs::write(path, timeline.svg()).map_err(|error| format!("{}: {error}", path.display()))?;
+    eprintln!("drawn: {}", path.display());
+    Ok(())
+}

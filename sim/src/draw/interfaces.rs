@@ -1,0 +1,144 @@
+//! Lets some clients of the workload use HTTP or MQTT in place of the SDK.
+
+use super::hostile;
+use crate::plan::{
+    FaultEvent, HostileKind, HostilePlan, Interface, MqttKnobs, NodeFault, Plan, PlanKind, QUIET_MS,
+    StartPlan, SubscriptionPlan, Target,
+};
+use crate::random::Random;
+
+/// Memory for sequence numbers with which no producer of a run is evicted. A node cannot tell that a request with an
+/// `Idempotency-Key` is a retry, so it stores the messages again once it has evicted the key.
+const DEDUP_BYTES_MIN: usize = 1 << 20;
+/// The longest deadline of any publisher.
+const DEADLINE_MS: u64 = 4_000;
+/// Just longer than a publish waits for the leader of its partition.
+const OUTAGE_MS: u64 = 2_100;
+
+/// Lets some clients use HTTP, so that the faults of clients hit them too. The first publisher and the first two subscribers keep
+/// the client library, since the oracles rely on what they know.
+pub(super) fn add_http(plan: &mut Plan, random: &mut Random) {
+    let keeps_keys = plan.node.dedup_bytes_max >= DEDUP_BYTES_MIN;
+    for (index, publisher) in plan.workload.publishers.iter_mut().enumerate().skip(1) {
+        if keeps_keys && (index == 1 || random.chance(30)) {
+            publisher.client.interface = Interface::Http;
+            publisher.client.publish_deadline_ms.get_or_insert(DEADLINE_MS);
+        }
+    }
+    for index in 2..plan.workload.subscribers.len() {
+        let interface = match index {
+            2 => Interface::EventStream,
+            3 => Interface::Http,
+            _ => random.pick(&[Interface::Sdk, Interface::EventStream]),
+        };
+        if interface != Interface::Sdk {
+            subscribe_with_http(plan, index, interface, random);
+        }
+    }
+    if plan.node.tokens.is_some() {
+        hostile::add(plan, HostileKind::HttpTokenAbuse, 3, random);
+    }
+}
+
+fn subscribe_with_http(plan: &mut Plan, index: usize, interface: Interface, random: &mut Random) {
+    let subscriptions = distinct_subscriptions(plan, index, random);
+    let subscriber = &mut plan.workload.subscribers[index];
+    subscriber.client.interface = interface;
+    subscriber.subscriptions = subscriptions;
+}
+
+/// Subscriptions of a subscriber that can share a stream. An event does not name its subscription, so no two of them match the same
+/// topic. They have one start, which is `New` with a filter: a stream does not say where the replay of a filter ends.
+fn distinct_subscriptions(plan: &Plan, subscriber: usize, random: &mut Random) -> Vec<SubscriptionPlan> {
+    let all = &plan.workload.subscribers[subscriber].subscriptions;
+    let is_filter = |own: &&SubscriptionPlan| matches!(own.target, Target::Filter(_));
+    let filter = all.iter().find(is_filter).filter(|_| random.chance(70));
+    let is_distinct = |own: &&SubscriptionPlan| matches!(own.target, Target::Topic(topic) if filter.is_none_or(|it| !plan.wants(&it.target, topic)));
+    let start = if filter.is_some() { StartPlan::New } else { all[0].start };
+    let plain =
+        |plan: &SubscriptionPlan| SubscriptionPlan { target: plan.target.clone(), start, manual_acks: false };
+    filter.into_iter().chain(all.iter().filter(is_distinct)).map(plain).collect()
+}
+
+/// Lets some clients use MQTT, so that the faults of clients hit them too. The first publisher and the first two subscribers keep
+/// the client library, since the oracles rely on what they know.
+pub(super) fn add_mqtt(plan: &mut Plan, random: &mut Random) {
+    for index in 1..plan.workload.publishers.len() {
+        if index == 2 || (!plan.posts(index) && random.chance(40)) {
+            publish_with_mqtt(plan, index, random);
+        }
+    }
+    let count = plan.workload.subscribers.len();
+    for index in 2..count {
+        let uses_sdk = plan.workload.subscribers[index].client.interface == Interface::Sdk;
+        if index == count - 1 || (uses_sdk && random.chance(50)) {
+            subscribe_with_mqtt(plan, index, random);
+        }
+    }
+    for _ in 0..random.range(4..=8) {
+        let start_ms = random.range(plan.heal_at_ms / 10..=plan.heal_at_ms - 2_000);
+        plan.hostile.push(HostilePlan { start_ms, kind: HostileKind::Mqtt, seed: random.number() });
+    }
+    plan.has_devices = true;
+    plan.idle_devices = if random.chance(60) { random.length(10..=20) } else { 0 };
+    add_outage(plan);
+}
+
+/// Cuts off the node of a publisher that repeats its messages, so that the first ones time out and the later ones do not.
+fn add_outage(plan: &mut Plan) {
+    let mut clients = plan.workload.publishers.iter().map(|publisher| &publisher.client);
+    let repeating = clients.find(|client| client.interface.mqtt().is_some_and(MqttKnobs::is_durable));
+
+    if let Some(client) = repeating
+        && plan.cluster.nodes > 1
+    {
+        let outage = NodeFault::CutOff { node: client.server, for_ms: OUTAGE_MS };
+        plan.faults.push((QUIET_MS, FaultEvent::Node(outage)));
+    }
+}
+
+fn publish_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
+    let qos = random.pick(&[0, 1, 1, 1, 2, 2]);
+    let knobs = MqttKnobs {
+        is_version_5: random.chance(50),
+        qos,
+        is_persistent: random.chance(80),
+        retain_percent: if qos == 0 { 0 } else { random.pick(&[0, 10, 50]) },
+        receive_max: u16::MAX,
+        packet_bytes_max: None,
+    };
+    let publisher = &mut plan.workload.publishers[index];
+    publisher.client.interface = Interface::Mqtt(knobs);
+    // MQTT has neither deadlines nor publishes with keys, and only version 5.0 has a time to live.
+    publisher.client.publish_deadline_ms = None;
+    publisher.many_percent = 0;
+    if !knobs.is_version_5 {
+        publisher.ttl_percent = 0;
+    }
+}
+
+fn subscribe_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
+    let knobs = MqttKnobs {
+        is_version_5: random.chance(50),
+        qos: random.pick(&[0, 1, 1, 2, 2]),
+        is_persistent: random.chance(85),
+        retain_percent: 0,
+        receive_max: random.pick(&[4, 32, u16::MAX]),
+        // A longer message becomes a gap, which a production plan must not have.
+        packet_bytes_max: (random.chance(25) && plan.kind() == PlanKind::Stress).then_some(400),
+    };
+    // Those of a subscriber that was to use HTTP are distinct already.
+    if plan.workload.subscribers[index].client.interface == Interface::Sdk {
+        plan.workload.subscribers[index].subscriptions = distinct_subscriptions(plan, index, random);
+    }
+    plan.workload.subscribers[index].client.interface = Interface::Mqtt(knobs);
+}
+
+/// An event stream does not say where the replay of a topic on disk ends, as for a filter. So it has no replay in plans with a store.
+pub(super) fn start_streams_with_new_messages(plan: &mut Plan) {
+    for subscriber in
+        plan.workload.subscribers.iter_mut().filter(|it| it.client.interface == Interface::EventStream)
+    {
+        subscriber.subscriptions.iter_mut().for_each(|subscription| subscription.start = StartPlan::New);
+    }
+}

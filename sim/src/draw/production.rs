@@ -1,0 +1,168 @@
+//! Draws a production plan: the settings that users run, three replicas, and the faults that the guarantees promise to survive.
+
+use super::cluster::{self, failover_ms};
+use super::features::{self, Feature};
+use super::{Times, disasters, faults, hostile, interfaces, workload};
+use crate::plan::{
+    ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure, Settings, Target, Workload,
+};
+use crate::random::Random;
+
+/// The configurations in `deploy/`.
+const DEPLOYED: [(&str, &str); 3] = [
+    ("deploy/cluster.toml", include_str!("../../../deploy/cluster.toml")),
+    ("deploy/compose/multibeam.toml", include_str!("../../../deploy/compose/multibeam.toml")),
+    ("deploy/multibeam.toml", include_str!("../../../deploy/multibeam.toml")),
+];
+const KUBERNETES: &str = include_str!("../../../deploy/kubernetes.yaml");
+/// What a healthy Linux kernel does too.
+const ORDINARY_KERNEL_FAULTS: [&str; 8] = [
+    "ShortRead",
+    "ShortWrite",
+    "Preempted",
+    "LessCapacity",
+    "FewEdges",
+    "Interrupted",
+    "SpuriousEdge",
+    "StaleEdge",
+];
+/// The most messages of one burst. That is three times what a topic retains by its count.
+const BURST_MESSAGES_MAX: u64 = 3_000;
+
+pub(super) fn draw(seed: u64) -> Plan {
+    let random = &mut Random::new(seed, "production");
+    let nodes = random.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 9]);
+    let mut settings = settings(random);
+    let is_on_disk = random.chance(40);
+    if is_on_disk {
+        settings.set("the plan", "storage", "disk");
+    }
+    // The default is the number of cores.
+    let shards = if nodes == 3 { random.pick(&[1, 1, 2, 2, 2, 4, 4, 8]) } else { random.pick(&[1, 1, 2]) };
+    settings.set("the plan", "shards", &shards.to_string());
+    let mut plan = Plan::with_settings(seed, settings, nodes);
+    add_machines(&mut plan, random);
+    add_workload(&mut plan, random);
+    add_faults(&mut plan, is_on_disk, random);
+    plan
+}
+
+/// The defaults in half of the plans, and otherwise one of the files.
+fn settings(random: &mut Random) -> Settings {
+    if random.chance(50) {
+        return Settings::default();
+    }
+    let parsed = match DEPLOYED.get(random.length(0..=DEPLOYED.len())) {
+        Some((name, text)) => Settings::parse(name, text),
+        None => {
+            // The configuration is the only indented text in the first document of the manifest.
+            let lines = KUBERNETES
+                .lines()
+                .take_while(|line| *line != "---")
+                .filter_map(|line| line.strip_prefix("    "));
+            Settings::parse("deploy/kubernetes.yaml", &lines.collect::<Vec<_>>().join("\n"))
+        }
+    };
+    parsed.unwrap_or_else(|error| panic!("{error}"))
+}
+
+fn add_machines(plan: &mut Plan, random: &mut Random) {
+    plan.cluster = cluster::machines(plan.cluster.clone(), random);
+    plan.workload.extra_patience_ms = failover_ms(&plan.cluster);
+    if plan.cluster.sync_ms == 0 {
+        plan.cluster.sync_ms = random.pick(&[0, 2, 10]);
+    }
+    let latency_ms_max = random.pick(&[1, 2, 5, 10]);
+    plan.network = Network {
+        tick_ms: random.pick(&[1, 2, 2]),
+        latency_ms_min: random.range(0..=latency_ms_max / 2),
+        latency_ms_max,
+        refusal_ms: random.range(20..=400),
+        ..plan.network
+    };
+    plan.kernel = hostile::kernel(random);
+    plan.kernel.retain(|(name, _)| ORDINARY_KERNEL_FAULTS.contains(&name.as_str()));
+}
+
+fn add_workload(plan: &mut Plan, random: &mut Random) {
+    let nodes = plan.cluster.nodes;
+    plan.workload =
+        Workload { extra_patience_ms: plan.workload.extra_patience_ms, ..workload::workload(random, false) };
+    for client in plan.workload.clients_mut() {
+        *client = ClientKnobs::with_defaults(random.length(0..=nodes - 1));
+    }
+    plan.workload.publishers.iter_mut().for_each(|publisher| publisher.pause_ms *= 4);
+    // By default, only the operator's notices reach the system subscription, and the operator checks those itself.
+    for subscriber in &mut plan.workload.subscribers {
+        subscriber.subscriptions.retain(|subscription| subscription.target != Target::System);
+    }
+    let times = Times::of(&plan.cluster);
+    plan.heal_at_ms = times.quiet_ms + times.faults_ms;
+    plan.hostile = hostile::clients(plan.seed, times);
+    plan.faults = faults::faults(random, &plan.workload, &plan.cluster, times);
+    features::add_clients(plan);
+    interfaces::start_streams_with_new_messages(plan);
+    // Those clients wait a random time up to this limit after each failure, whereas the SDK begins with short pauses.
+    plan.workload
+        .clients_mut()
+        .filter(|client| client.interface != Interface::Sdk)
+        .for_each(|client| client.backoff_ms_max = 1_000);
+    if random.chance(15) {
+        add_bursts(plan);
+    }
+}
+
+/// Lets the last publisher with the SDK send thousands of small messages at once to one topic.
+fn add_bursts(plan: &mut Plan) {
+    let mut publishers = plan.workload.publishers.iter_mut().skip(1);
+    let Some(bursty) = publishers.rfind(|publisher| publisher.client.interface == Interface::Sdk) else {
+        return;
+    };
+    bursty.topics.truncate(1);
+    bursty.burst = BURST_MESSAGES_MAX;
+    bursty.pause_ms = 10_000;
+    bursty.body_bytes = 100;
+    bursty.large_percent = 0;
+    bursty.many_percent = 0;
+    bursty.ttl_percent = 0;
+    // The application has to let its client queue the bursts of an outage.
+    bursty.client.publish_queue_messages_max = 20 * BURST_MESSAGES_MAX as usize;
+    bursty.client.publish_deadline_ms = Some(60_000);
+    plan.workload
+        .subscribers
+        .iter_mut()
+        .for_each(|subscriber| subscriber.handle_ms = subscriber.handle_ms.min(2));
+}
+
+fn add_faults(plan: &mut Plan, is_on_disk: bool, random: &mut Random) {
+    // A change of the classes discards messages, so production plans have none.
+    plan.faults.retain(|(_, fault)| !matches!(fault, FaultEvent::Node(NodeFault::Classes { .. })));
+    faults::add_closes_of_all(plan, random, Times::of(&plan.cluster));
+    if let Some(mut random) = Feature::Disaster.draw(plan.seed, 20) {
+        disasters::add_survivable(plan, &mut random);
+    }
+    if let Some(mut random) = Feature::LastingFaults.draw(plan.seed, 50) {
+        features::add_lasting_faults(plan, &mut random);
+    } else if plan.cluster.nodes == 3 && random.chance(50) {
+        plan.routine = (0..2).map(|_| procedure(is_on_disk, random)).collect();
+        // The host of the stranger runs only the duplicate.
+        plan.cluster.stranger = plan.routine.iter().any(|it| matches!(it, Procedure::Duplicate { .. }));
+    }
+    faults::add_disk_faults(plan, random);
+}
+
+/// A procedure for a cluster of three nodes.
+fn procedure(is_on_disk: bool, random: &mut Random) -> Procedure {
+    let node = random.length(0..=2);
+    match random.range(0..=6) {
+        0 if is_on_disk => {
+            Procedure::StopAll { first: node, in_turn: random.chance(60), missing: random.length(0..=2) }
+        }
+        0 | 1 => Procedure::RollingRestart { first: node },
+        2 => Procedure::ReplaceAll { first: node, is_orderly: random.chance(50) },
+        3 => Procedure::Drain { node },
+        4 => Procedure::Duplicate { node, with_disk: random.chance(50) },
+        5 => Procedure::FillDisk { node },
+        _ => Procedure::StallDisk { node, only_messages: false },
+    }
+}

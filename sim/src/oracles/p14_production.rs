@@ -1,0 +1,100 @@
+//! P14: in a production plan, no subscriber loses a message, and a publish fails only while the cluster recovers from a fault.
+//!
+//! The other oracles accept a gap if it is true, and a loss if a fact explains it. A production plan has only faults that the
+//! guarantees promise to survive, so this oracle accepts neither.
+
+use super::Excuse;
+use super::p3_gaps::{Known, MessageId};
+use crate::history::{DeviceEvent, End, Entry, Facts, Failure, MqttEvent, Period, What};
+use crate::plan::{Interface, OverflowPlan, Plan, PlanKind};
+use multibeam_wire::GapReason;
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included};
+
+pub(crate) const ORACLE: &str = "P14";
+
+#[must_use]
+pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
+    if plan.kind() != PlanKind::Production {
+        return Vec::new();
+    }
+    let detail = find_loss(plan, history, facts)
+        .or_else(|| find_failed_publish(plan, history, facts))
+        .or_else(|| find_excuse(facts));
+    detail.map(|detail| Failure::new(ORACLE, detail)).into_iter().collect()
+}
+
+/// A publisher asks for expiry, and an operator for conflation or a purge. P3 checks that the reasons of gaps are true.
+fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
+    let known = Known::of(plan, history, facts);
+    let loss = history.iter().find(|entry| is_loss(&known, entry))?;
+    Some(format!("at {} us: {:?}", loss.time_us, loss.what))
+}
+
+fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
+    let (What::Gap { subscription, partition, from, to, reason: Some(reason) }
+    | What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason })) = entry.what
+    else {
+        return matches!(entry.what, What::Gap { reason: None, .. } | What::Device(DeviceEvent::Gap { .. }));
+    };
+    match reason {
+        GapReason::Expired | GapReason::Conflated => false,
+        // A purge has this reason too, and so may an expired or conflated message in a page of history.
+        GapReason::Overflow | GapReason::Uncertain => {
+            let range = (Excluded((partition, from)), Included((partition, to.max(from))));
+            let mut skipped = known.by_position.range(range).map(|(_, message)| *message);
+            skipped.any(|message| was_due(known, subscription, message, entry.time_us))
+        }
+        GapReason::Generation => true,
+    }
+}
+
+/// Whether a subscription has asked for a message of the workload, which was still meant to be delivered at this time.
+fn was_due(known: &Known<'_>, subscription: usize, (publish, topic): MessageId, at_us: u64) -> bool {
+    let is_wanted =
+        known.subscription(subscription).is_none_or(|(_, target)| known.plan.wants(target, topic));
+    let info = known.publishes.get(&publish);
+    is_wanted
+        && known.plan.class(topic).overflow != OverflowPlan::Conflate
+        && !info.is_some_and(|info| may_have_expired(info.ttl_ms, info.invoked_us, at_us))
+}
+
+/// The SDK counts whole milliseconds, and the clock of a node may run 5 % fast.
+fn may_have_expired(ttl_ms: Option<u64>, invoked_us: u64, at_us: u64) -> bool {
+    ttl_ms.is_some_and(|ttl_ms| at_us - invoked_us + 1_000 >= ttl_ms * 950)
+}
+
+/// Only the SDK repeats each publish until it has a result. The other clients of the workload give some up on purpose.
+fn find_failed_publish(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
+    let classes = plan.node.class_set();
+    let mut invoked = BTreeMap::new();
+    for Entry { time_us, what } in history {
+        if let What::Invoke { publish, topics, ttl_ms, .. } = what {
+            invoked.insert(*publish, (*time_us, topics, ttl_ms));
+        } else if let What::Ended { publish, end: end @ (End::NotStored | End::Unknown), .. } = what
+            && plan.workload.publishers[publish.publisher].client.interface == Interface::Sdk
+        {
+            let (invoked_us, topics, ttl_ms) = invoked[publish];
+            if may_have_expired(*ttl_ms, invoked_us, *time_us) {
+                continue;
+            }
+            let period = Period::new(invoked_us, *time_us);
+            let is_excused = |topic: &usize| {
+                let partition = classes.partition_of(&plan.workload.topics[*topic]).number();
+                Excuse::TooFewReplicas { partition, period }.applies(facts)
+            };
+            if !topics.iter().any(is_excused) && !(Excuse::Failover { period }).applies(facts) {
+                return Some(format!(
+                    "at {time_us} us: {publish:?} of {invoked_us} us has failed as {end:?}"
+                ));
+            }
+        }
+    }
+    None
+}
+
+fn find_excuse(facts: &Facts) -> Option<String> {
+    let uses = facts.uses();
+    let kind = Excuse::KINDS.iter().find(|kind| !kind.in_production && uses.contains_key(kind.name))?;
+    Some(format!("a production plan has needed the excuse {}. {}", kind.name, kind.description()))
+}

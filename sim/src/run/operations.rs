@@ -1,0 +1,87 @@
+//! Commands that an operator runs at a node when the schedule asks for them: a change of the classes, and the recovery from a lost quorum.
+
+use crate::history::{Fact, Period};
+use crate::monitors::Monitors;
+use crate::platform::{SimPlatform, World};
+use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
+use multibeam_testkit::core::{Class, NotRecoverable, Pattern};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// Interval of the operator's attempts.
+const RETRY: Duration = Duration::from_millis(200);
+
+/// Moves a topic to another partition whenever the node is asked to. Other topics of its class may move too.
+pub(super) async fn change_classes(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
+    let (requested, splits) = &*world.nodes[node].class_change;
+    let topics = &world.plan.workload.topics;
+    // The topics that every session receives have to stay in their class.
+    let topic =
+        &topics[(0..topics.len()).find(|topic| !world.plan.class(*topic).on_connect).unwrap_or_default()];
+    loop {
+        requested.notified().await;
+        let Some(classes) = cluster.metadata().classes().cloned() else { continue };
+        let current = classes.class(classes.partition_of(topic).class).clone();
+        let mut classes: Vec<Class> = classes.iter().map(|(_, class)| class.clone()).collect();
+        let at = classes.iter().position(|class| *class == current).unwrap_or_default();
+        if !splits.get() {
+            classes[at].partitions = classes[at].partitions % 3 + 1;
+        } else if current.pattern.as_str() == topic {
+            classes.remove(at);
+        } else if let Ok(pattern) = Pattern::new(topic) {
+            classes.insert(0, Class { pattern, ..current });
+        }
+        world.history.note(Fact::ClassChangeRequested);
+        // It may fail because of other faults.
+        let _ = cluster.operator().apply_classes(classes, true).await;
+    }
+}
+
+/// Waits until the node is asked to recover the cluster, and does what the command says.
+pub(super) async fn recover(
+    world: Rc<World>,
+    monitors: Rc<Monitors>,
+    node: usize,
+    cluster: Cluster<SimPlatform>,
+) {
+    world.nodes[node].recovery.notified().await;
+    world.history.facts.record(Fact::RecoveryRequested, Period::since(world.time_us()));
+    let before = loop {
+        let before = cluster.metadata();
+        match cluster.operator().recover(RecoverOptions::default()).await {
+            Ok(_) => break before,
+            Err(RecoverError::NotRecoverable(NotRecoverable::QuorumReachable)) => {
+                tokio::time::sleep(RETRY).await
+            }
+            Err(RecoverError::NotRecoverable(NotRecoverable::BetterSurvivor(address))) => {
+                let better = (0..world.nodes.len()).find(|other| world.link_address(*other) == address);
+                if let Some(other) = better {
+                    world.nodes[other].recovery.notify_one();
+                }
+                return;
+            }
+            Err(error) => return world.fail_command("recovery", error.to_string()),
+        }
+    };
+    world.history.facts.end(Fact::RecoveryRequested, world.time_us());
+    world.log(world.time_us() / 1000, &format!("{} has recovered the cluster", world.name(node)));
+    while cluster.metadata().records().values().any(|record| record.leader.is_none()) {
+        tokio::time::sleep(RETRY).await;
+    }
+    let Some(own) = world.nodes[node].process() else { return };
+    let after = cluster.metadata();
+    for (id, record) in before.records().iter().filter(|(_, record)| record.in_sync.contains(&own)) {
+        let Some(now) = after.records().get(id) else { continue };
+        if now.generation == record.generation {
+            world.fail("recovery", format!("{id:?} may use offsets of the lost nodes again"));
+        }
+        // An empty log on disk is not kept as a copy.
+        let must_be_kept = !after.is_on_disk(*id) || monitors.has_messages(*id, record.generation);
+        if must_be_kept && now.first_generation != record.first_generation {
+            world.fail(
+                "recovery",
+                format!("{} had the messages of {id:?}, and they are lost", world.name(node)),
+            );
+        }
+    }
+}

@@ -1,0 +1,43 @@
+//! The table of excuses in the documents is the one in the code, and each excuse cites a sentence that the guarantees have.
+
+use multibeam_sim::oracles::Excuse;
+use std::fmt::Write as _;
+
+const SIMULATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/simulation.md");
+const GUARANTEES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees.md");
+const HEAD: &str = "| Excuse | Oracles | In production plans | Anomaly and fact | Permitted by |\n| --- | --- | --- | --- | --- |\n";
+
+#[test]
+fn each_excuse_cites_the_guarantees() {
+    let guarantees = std::fs::read_to_string(GUARANTEES).unwrap();
+    let guarantees = guarantees.split_whitespace().collect::<Vec<_>>().join(" ");
+    for kind in Excuse::KINDS {
+        assert!(guarantees.contains(kind.permitted_by), "the guarantees lack the sentence of {}", kind.name);
+    }
+}
+
+/// With the environment variable `UPDATE_DOCUMENTS`, it writes the table.
+#[test]
+fn table_of_excuses_matches_the_code() {
+    let mut rows = String::new();
+    for kind in Excuse::KINDS {
+        let in_production = if kind.in_production { "yes" } else { "no" };
+        writeln!(
+            rows,
+            "| `{}` | {} | {in_production} | {} | \"{}\" |",
+            kind.name,
+            kind.oracles,
+            kind.description(),
+            kind.permitted_by
+        )
+        .unwrap();
+    }
+    let document = std::fs::read_to_string(SIMULATION).unwrap();
+    let (before, rest) = document.split_once(HEAD).expect("the head of the table");
+    let (written, after) = rest.split_at(rest.find("\n\n").expect("the end of the table") + 1);
+    if std::env::var_os("UPDATE_DOCUMENTS").is_some() {
+        std::fs::write(SIMULATION, [before, HEAD, &rows, after].concat()).unwrap();
+    } else {
+        assert!(written == rows, "the table of excuses is out of date; run `just docs`");
+    }
+}
