@@ -295,7 +295,7 @@ const REQUESTS: &[(ErrorCode, Request)] = &[
             node.client().send(node, &publish(number, "a", &[0; 60_000]));
         }
         peer.send(node, &publish(19, "a", b""));
-        node.advance(Duration::from_millis(2100));
+        node.advance(Duration::from_millis(4100));
     }),
 ];
 

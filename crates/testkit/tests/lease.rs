@@ -59,6 +59,24 @@ fn publish_times_out_with_unknown_outcome_without_lease() {
 }
 
 #[test]
+fn publish_without_a_leader_waits_until_its_client_could_have_left_an_isolated_node() {
+    let mut node = node();
+    node.lease.set(NEVER);
+    // With a full tail, the node can take a publish as little as one that cannot reach the leader.
+    for number in 1..=18 {
+        node.client().send(&mut node, &publish(number, "a", &[0; 60_000]));
+    }
+    let mut client = node.client();
+    client.send(&mut node, &publish(19, "a", b""));
+    let mut is_refused_after = |ms| {
+        node.advance(Duration::from_millis(ms));
+        client.receive(&mut node).iter().any(|frame| frame.starts_with("Error"))
+    };
+    assert!(!is_refused_after(3_900));
+    assert!(is_refused_after(200));
+}
+
+#[test]
 fn nothing_is_committed_when_lease_ends_within_a_turn() {
     let mut node = node();
     let mut subscriber = node.client();
@@ -98,17 +116,12 @@ fn isolated_node_redirects_each_client_once() {
     node.command(ShardCommand::Routes(Arc::new(routes.with_others(others))));
     node.command(ShardCommand::Redirect(Redirect::Isolated));
     node.command(ShardCommand::Redirect(Redirect::Isolated));
-    let mut slots = Vec::new();
     for client in &mut old {
         let received = client.receive(&mut node);
         let [(reason, deadline, slot)] = redirects(&received)[..] else { panic!("{received:?}") };
-        assert!(reason == 2 && deadline == 10_000 && slot < deadline, "{received:?}");
+        assert!(reason == 2 && deadline == 5_000 && slot < deadline, "{received:?}");
         assert!(received[0].contains("n2:7400"));
-        slots.push(slot);
     }
-    // The slots are spread over the whole time.
-    assert!((0..4).all(|part| slots.iter().any(|slot| slot / 2500 == part)), "{slots:?}");
-
     let mut new = node.connect();
     new.send(&mut node, &support::hello());
     let received = new.receive(&mut node);
@@ -120,6 +133,43 @@ fn isolated_node_redirects_each_client_once() {
     }
     let mut late = node.client();
     assert_eq!(late.receive(&mut node), Vec::<String>::new());
+}
+
+/// The retry-after times of 40 clients of a node that becomes isolated. With `are_waiting`, each has published in vain.
+fn retry_after_times_ms(admissions_per_second: u32, are_waiting: bool) -> Vec<u32> {
+    let config =
+        ShardConfig { admissions_per_second, heartbeat_interval: Duration::from_secs(600), ..shard_config() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let connect = |_| {
+        node.advance(Duration::from_secs(1));
+        node.client()
+    };
+    let mut clients: Vec<Peer> = (0..40).map(connect).collect();
+    node.lease.set(NEVER);
+    for client in clients.iter_mut().filter(|_| are_waiting) {
+        client.send(&mut node, &publish(1, "alarm.fire", b"smoke"));
+    }
+    node.command(ShardCommand::Redirect(Redirect::Isolated));
+    clients.iter_mut().map(|client| redirects(&client.receive(&mut node))[0].2).collect()
+}
+
+#[test]
+fn few_clients_leave_an_isolated_node_at_once() {
+    let times_ms = retry_after_times_ms(10_000, false);
+    assert!(times_ms.iter().all(|time_ms| *time_ms < 200), "{times_ms:?}");
+}
+
+#[test]
+fn more_clients_than_a_node_admits_are_spread_over_the_whole_period() {
+    let times_ms = retry_after_times_ms(2, false);
+    assert!(times_ms.iter().all(|time_ms| *time_ms < 5_000), "{times_ms:?}");
+    assert!((0..4).all(|part| times_ms.iter().any(|time_ms| time_ms / 1_250 == part)), "{times_ms:?}");
+}
+
+#[test]
+fn clients_that_wait_for_an_answer_leave_before_their_publishes_fail() {
+    let times_ms = retry_after_times_ms(2, true);
+    assert!(times_ms.iter().all(|time_ms| *time_ms < 1_000), "{times_ms:?}");
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub struct ShardConfig {
     pub ack_timeout: Duration,
     /// Time to complete a publish; afterwards it ends with outcome *unknown*.
     pub publish_deadline: Duration,
-    /// Period over which an isolated node spreads the retry-after times of its redirected clients.
+    /// Longest period over which an isolated node spreads the retry-after times of its redirected clients.
     pub goaway_spread: Duration,
     /// Credit for unanswered publishes per client, see [`multibeam_wire::flow::credit`]. At the limit the input
     /// of the client is not read.
@@ -132,7 +132,8 @@ impl Default for ShardConfig {
             hello_timeout: Duration::from_secs(30),
             ack_timeout: Duration::from_secs(30),
             publish_deadline: Duration::from_secs(5),
-            goaway_spread: Duration::from_secs(10),
+            // A node is isolated after 2.4 s, and its clients have to be at another one after 10 s (P8).
+            goaway_spread: Duration::from_secs(5),
             publish_window_bytes: 64 * 1024,
             requests_in_flight_max: multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX,
             subscriptions_max: 4096,

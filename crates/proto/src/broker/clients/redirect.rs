@@ -5,7 +5,9 @@
 //! queued, and a slow client only gets the latest change. An *announcement* goes over all clients after such a change, or when the node
 //! stops. It visits only as many in each turn as the event loop can send to.
 
+use super::admission::returning_interval_ns;
 use super::{Client, ClientsState, Phase};
+use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::mail::command::Redirect;
 use crate::ids::ConnectionId;
@@ -27,6 +29,9 @@ const BALANCED: u8 = u8::MAX;
 
 /// Clients that move for the sake of balance do so within this time, after which others are asked.
 const BALANCE_SPREAD: Duration = Duration::from_secs(1);
+/// A client that waits for an answer leaves an isolated node within this time. The node has had no lease for 2 s by then, and
+/// a publish fails after 4 s.
+const WAITING_SPREAD_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Redirects {
@@ -34,6 +39,7 @@ pub(crate) struct Redirects {
     /// Number of the latest change of `all`, or 0 if there was none. It wraps around, so a client that accepts no output during 254
     /// changes misses the next one.
     number: u8,
+
     /// The announcement has not visited the slots below this.
     unannounced: ClientSlot,
     /// Nodes with fewer clients than their share.
@@ -89,7 +95,7 @@ impl Redirects {
             Redirect::Isolated | Redirect::Closed => (
                 GoAwayReason::Isolated,
                 turn.config.goaway_spread,
-                turn.config.goaway_spread,
+                isolated_spread(client, turn),
                 turn.routes().others(),
             ),
             Redirect::Drain { until, within } => {
@@ -108,6 +114,15 @@ impl Redirects {
     }
 }
 
+/// The period within which a client should leave an isolated node.
+///
+/// The node serves no client meanwhile, so the period is only as long as another node needs to admit them all.
+fn isolated_spread(client: &Client, turn: &Turn) -> Duration {
+    let admission = Duration::from_nanos(returning_interval_ns(turn) * turn.stats.load(Stat::Connections));
+    let spread = admission.min(turn.config.goaway_spread);
+    if client.requests.is_empty() { spread } else { spread.min(WAITING_SPREAD_MAX) }
+}
+
 impl ClientsState {
     /// Redirects all clients to other nodes, or withdraws that.
     pub(crate) fn set_redirect(&mut self, redirect: Redirect) {
@@ -115,6 +130,7 @@ impl ClientsState {
         if std::mem::replace(&mut redirects.all, redirect) == redirect {
             return;
         }
+
         // Clients begin with 0. The number is never 0 again, so that new clients are told too.
         redirects.number = if redirects.number + 1 < BALANCED { redirects.number + 1 } else { 1 };
         self.begin_announcement();
