@@ -28,7 +28,7 @@ use std::time::Duration;
 /// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Time without a lease does not count towards [`LEADER_WAIT_MAX`], but no publish waits for longer than this. By default, a node that is
+/// [`LEADER_WAIT_MAX`] starts again when the node regains its lease, but no publish waits for longer than this. By default, a node that is
 /// cut off has sent its waiting clients away after 3.4 s, and they repeat their publishes at a node that can take them.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(4);
 
