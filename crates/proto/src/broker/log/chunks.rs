@@ -57,10 +57,14 @@ impl Logs {
         found
     }
 
-    /// Lets the log of a topic begin where it does on the leader, unless it has messages or knows of later ones. `listed_at` must not
-    /// be before any message of the partition. Returns whether the log has changed.
+    /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message of the partition.
+    /// Returns whether the log has changed.
+    ///
+    /// A log with messages changes only if this replica has missed later ones that the leader has evicted. The leader has then evicted
+    /// these messages too. Keeping them would leave a hole in the log, and a hole gives all filters of the partition an uncertain gap.
     pub(crate) fn adopt_start(&mut self, slot: LogSlot, listed_at: Offset, losses: &Losses) -> bool {
-        let is_adopted = self[slot].len() == 0 && self[slot].head().offset <= losses.to;
+        let head = self[slot].head().offset;
+        let is_adopted = if self[slot].len() == 0 { head <= losses.to } else { head < losses.known_to };
         if is_adopted {
             self.index_block(slot, Block::of(listed_at));
             self.clear(slot, |log| log.adopt(losses));

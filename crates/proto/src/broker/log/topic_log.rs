@@ -280,7 +280,7 @@ impl TopicLog {
         Position { generation: self.generation, offset: self.uncertain_to }
     }
 
-    /// Lets a log without messages begin where the same log of another replica does.
+    /// Discards all messages, and begins where the same log of another replica does.
     pub(super) fn adopt(&mut self, losses: &Losses) {
         self.begin_after(losses.to);
         self.uncertain_to = losses.uncertain_to.min(losses.to);

@@ -1,6 +1,7 @@
 //! Replicas that catch up from a snapshot.
 
 use super::*;
+use crate::broker::base::entry::Properties;
 use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
 use std::collections::BTreeSet;
 
@@ -154,6 +155,26 @@ fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
         shard.commit_partition(partition, false, NOW);
     }
     assert_eq!(read_page(&mut shard, "a.>", 5), (vec![1, 5], 4));
+}
+
+#[test]
+fn purge_that_a_replica_has_missed_is_no_loss_for_filters_of_other_topics() {
+    let mut nodes = Nodes::new(2);
+    let (partition, mut topics) = partition();
+    let [purged, other] = [(); 2].map(|()| topics.next().unwrap());
+    nodes.set_replicas(1, 1, &[1, 2]);
+    nodes.store(1, entry(&purged, 1));
+    nodes.run();
+    nodes.set_in_sync(2, 1, &[1], &[1]);
+    nodes.store(1, entry(&other, 2));
+    nodes.store(1, entry(&purged, 3));
+    nodes.store(1, Entry { properties: Properties::of_purge(), ..entry(&purged, 4) });
+    nodes.run();
+    nodes.set_in_sync(3, 1, &[1], &[1, 2]);
+
+    let filter = other.replacen('a', "*", 1);
+    assert_eq!(read_page(nodes.shard(2), &filter, 4), (vec![2], 0));
+    assert_eq!(read_page(nodes.shard(2), "a.>", 4), (vec![2, 4], 3));
 }
 
 /// The messages of a topic have QoS 0, and the leader frees them before the replica catches up.
