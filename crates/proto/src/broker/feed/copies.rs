@@ -93,7 +93,10 @@ impl Feeds<'_> {
         self.state.unreachable.remove(&(name.partition, id));
         self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
-        self.queue_request(home, Request::Unfollow(id, name));
+        // A home shard answers a request for a topic that has moved only when it gets this. If this waited behind a request that needs
+        // one of the occupied reply slots, neither would ever be sent.
+        self.state.requests[usize::from(home.0)].push_front(Request::Unfollow(id, name));
+        self.send_requests(home);
     }
 
     fn queue_request(&mut self, to: ShardId, request: Request) {

@@ -208,3 +208,28 @@ fn requests_for_pages_are_answered_while_the_disk_hangs() {
     );
     assert_eq!((refused(Vec::new(), 600), refused(vec![read(8)], 600)), (vec![7], vec![8]));
 }
+
+/// A home shard keeps a request to follow while it has other topic classes, until the reader gives that request up.
+#[test]
+fn unfollow_passes_requests_that_wait_for_a_reply_slot() {
+    let mut shard = alone(ShardConfig { ring_replies: 4, ..config() });
+    let classes = classes();
+    let names =
+        (0..).map(|number| format!("a.{number}")).map(|topic| name(&topic, classes.partition_of(&topic)));
+    turn(&mut shard, Vec::new(), 100, NOW);
+    let slots: Vec<_> = names
+        .filter(|name| name.partition.home(2) == READER)
+        .take(4)
+        .map(|name| shard.feeds().open(&name, crate::broker::feed::Opener::SMALL))
+        .collect();
+    for slot in &slots {
+        shard.feeds().follow(*slot, None);
+    }
+    shard.feeds().release(slots[0]);
+
+    let sent = turn(&mut shard, Vec::new(), 100, NOW);
+    let count =
+        |is_wanted: fn(&Command) -> bool| sent.iter().filter(|(_, command)| is_wanted(command)).count();
+    assert_eq!(count(|command| matches!(command, Command::Shard(ShardCommand::Follow { .. }))), 3);
+    assert_eq!(count(|command| matches!(command, Command::Shard(ShardCommand::Unfollow { .. }))), 1);
+}
