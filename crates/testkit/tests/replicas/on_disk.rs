@@ -4,7 +4,7 @@ use super::disk::Disk;
 use super::network::{Network, index, node};
 use multibeam_proto::Time;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::replication::{Entry, PartitionInfo, SlowReplicas};
+use multibeam_proto::replication::{Entry, PROBE_STEP, PartitionInfo, SlowReplicas};
 use multibeam_proto::store::{Space, StoreStatus, WriteFault};
 use multibeam_testkit::detects;
 use multibeam_wire::{Generation, Offset};
@@ -275,6 +275,32 @@ fn with_leaving_replica(is_wanted: bool) -> Cluster {
     cluster.send(A, B);
     cluster.sync(B);
     cluster
+}
+
+/// The two of them are in sync, so there is no other replica to compare the follower with.
+#[test]
+fn only_follower_is_not_slow_because_its_syncs_take_long() {
+    let mut cluster = Cluster::new(&[A, B]);
+    let mut slow = SlowReplicas::default();
+    let mut wait = |cluster: &mut Cluster| {
+        for _ in 0..20 {
+            cluster.network.wait(PROBE_STEP);
+            let now = cluster.network.now;
+            cluster.network.replication(A).poll_proposal(false, &mut slow, now);
+        }
+    };
+    for number in 1..=10 {
+        let now = cluster.network.now;
+        cluster.network.replication(A).append(Arc::new(Entry { number, ..Entry::default() }), now).unwrap();
+        cluster.sync(A);
+        cluster.send(A, B);
+        wait(&mut cluster);
+        cluster.sync(B);
+        cluster.send(B, A);
+        wait(&mut cluster);
+    }
+    assert_eq!(cluster.committed(), Offset(10));
+    assert!(!slow.has_news());
 }
 
 #[test]

@@ -417,8 +417,9 @@ impl Leader {
         for at in 0..self.followers.len() {
             let replica = self.followers[at].replica;
             if let Some(probe) = self.followers[at].probe.take_if(|probe| matches(replica, probe.offset)) {
-                let has_others = self.others_have(replica, probe.offset).is_some();
-                self.followers[at].sample = Some(probe.end(is_answered, has_others));
+                // A sync may take longer than any round trip, so a replica on disk can only be judged against other replicas.
+                let is_relative = self.is_on_disk || self.others_have(replica, probe.offset).is_some();
+                self.followers[at].sample = Some(probe.end(is_answered, is_relative));
             }
         }
     }

@@ -76,9 +76,9 @@ impl Probe {
         self.others.get_or_insert(self.waited);
     }
 
-    /// `has_others`: there are other replicas to compare this one with.
-    pub(super) fn end(self, is_answered: bool, has_others: bool) -> Sample {
-        let others = self.others.unwrap_or(if has_others { self.waited } else { Duration::ZERO });
+    /// With `is_relative`, the sample is late only if other replicas had the entry first.
+    pub(super) fn end(self, is_answered: bool, is_relative: bool) -> Sample {
+        let others = self.others.unwrap_or(if is_relative { self.waited } else { Duration::ZERO });
         Sample { began: self.began, took: self.waited, others, is_answered }
     }
 }
