@@ -110,8 +110,6 @@ pub(crate) struct Turn {
     pub(crate) now: Time,
     /// Whether this node had a lease when the shard last committed.
     pub(crate) has_lease: bool,
-    /// The latest time at which this node may have had no lease.
-    pub(crate) lease_missed_at: Time,
     /// Turns since the invariants were checked.
     unchecked: usize,
 }
@@ -128,7 +126,6 @@ impl Turn {
             output_capacity: usize::MAX,
             now: Time::default(),
             has_lease: false,
-            lease_missed_at: Time::default(),
             unchecked: 0,
         }
     }

@@ -215,9 +215,6 @@ impl Shard {
         self.subscriptions().prefetch_expected(1);
         let had_lease = std::mem::replace(&mut self.turn.has_lease, has_lease);
         self.turn.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
-        if !had_lease || !has_lease {
-            self.turn.lease_missed_at = now;
-        }
         if self.inbox.is_cut() && !self.cut.commits {
             self.handle_peer_input(now);
         }

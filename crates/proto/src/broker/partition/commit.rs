@@ -25,12 +25,11 @@ use multibeam_wire::{ErrorCode, Offset, Position};
 use smol_str::SmolStr;
 use std::time::Duration;
 
-/// A publish waits this long for a leader that can take it, as during a takeover. Then it is refused.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
-
-/// [`LEADER_WAIT_MAX`] starts again when the node regains its lease, but no publish waits for longer than this. By default, a node that is
-/// cut off has sent its waiting clients away after 3.4 s, and they repeat their publishes at a node that can take them.
-const LEASE_WAIT_MAX: Duration = Duration::from_secs(4);
+/// A publish waits this long for a leader that can take it, and is then refused.
+///
+/// That covers a hand-over with the slowest supported disks. By default, a node that is cut off has also sent its waiting clients away
+/// by then, and they repeat their publishes at a node that can take them.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// A user with at most this many bytes waiting in a partition is not refused when memory is short.
 const SPARED_BYTES: usize = 128 << 10;
@@ -53,11 +52,6 @@ pub(crate) enum Advance {
     },
 }
 
-/// When a publish that no leader has taken is refused.
-fn end_of_wait(received_at: Time, lease_missed_at: Time) -> Time {
-    (received_at.max(lease_missed_at) + LEADER_WAIT_MAX).min(received_at + LEASE_WAIT_MAX)
-}
-
 impl Partitions<'_> {
     /// Number of partitions that may have something to commit.
     pub(crate) fn queued(&self) -> usize {
@@ -78,10 +72,10 @@ impl Partitions<'_> {
         let Some(publish) = known.next_waiting() else { return Advance::Idle };
         let attempt = publish.attempt;
         let waited = now.since(publish.received_at);
-        let waits_until = end_of_wait(publish.received_at, self.turn.lease_missed_at);
+
         self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
-        let is_late = known.is_offline || now >= waits_until;
+        let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
         // Those for another node that leads are sent at the end of the turn.
         let is_full = self.has_too_many_publishes()
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition))
@@ -433,8 +427,7 @@ impl Partitions<'_> {
             state.proposals.push((partition, proposal));
         }
         let are_commits_due = known.replication.take_due_commits();
-        let waits =
-            known.next_waiting().map(|publish| end_of_wait(publish.received_at, self.turn.lease_missed_at));
+        let waits = known.next_waiting().map(|publish| publish.received_at + LEADER_WAIT_MAX);
         let waits = Time::earliest(waits, known.paused_until.filter(|until| *until > now));
         let waits = Time::earliest(waits, known.restored_tail.and_then(RestoredTail::deadline));
         // What is overdue can't be done now: a silent replica has to stay while too few others are in sync.
