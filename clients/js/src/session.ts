@@ -36,6 +36,8 @@ export class Session {
   readonly publishes: Publishes;
   readonly subscriptions: Subscriptions;
   readonly #backoff: Backoff;
+  /** Whether a node has refused the token since the last WELCOME. */
+  #wasTokenRefused = false;
   readonly #redirectBackoff: Backoff;
   #current: Connection | undefined;
   #redirect: Redirect | undefined;
@@ -194,6 +196,9 @@ export class Session {
   /** Handles the deadlines that have passed, and returns what the driver has to do. */
   poll(nowMs: number): Output[] {
     this.publishes.expire(nowMs);
+    // A token with a short lifetime would otherwise expire during each pause, and the client would never get back in.
+    if (this.#wasTokenRefused && !this.#current && nowMs >= this.#dialAtMs)
+      this.credentials.demandFresh(nowMs);
     this.credentials.poll(nowMs);
     this.rights.poll(nowMs);
     if (this.#current) this.#pollCurrent(this.#current, nowMs);
@@ -234,6 +239,8 @@ export class Session {
   #handleWelcome(connection: Connection): void {
     this.stats.connects++;
     this.#retryAfter.handleWelcome();
+    this.#backoff.shorten();
+    this.#wasTokenRefused = false;
     this.#setStatus({ state: "connected", server: connection.server, failuresInRow: 0 });
   }
 
@@ -245,6 +252,11 @@ export class Session {
     current.close(nowMs);
     this.#current = undefined;
     if (wasStable) this.#backoff.reset();
+    if (isTokenRefusal(ending.error.number) && !this.#wasTokenRefused) {
+      // The node is reachable, and the token may only have expired during an outage.
+      this.#wasTokenRefused = true;
+      this.#backoff.shorten();
+    }
     const pauseMs = this.#backoff.nextMs();
     this.#dialAtMs = this.#retryAfter.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
     const hasFailed =

@@ -18,6 +18,26 @@ test("backoff grows to its limit and is reset only after a stable connection", (
   ]);
 });
 
+test("long outage does not delay the return from the next connection", () => {
+  run(new Runner("script", () => 1 - Number.EPSILON, 15_000), [
+    ...["dial a node:1", "drop a", "wait 300", "dial b node:1", "drop b", "wait 900"],
+    ...["dial c node:1", "drop c", "wait 2700", "dial d node:1", "drop d", "wait 8100"],
+    ...["connect e node:1", "drop e", "wait 2100"],
+    "dial f node:1",
+  ]);
+});
+
+test("token that has expired during an outage costs only a short pause", () => {
+  run(new Runner("script token_function=yes", () => 1 - Number.EPSILON, 15_000), [
+    ...["fetch", "token value=one"],
+    ...["dial a node:1", "drop a", "wait 300", "dial b node:1", "drop b", "wait 900"],
+    ...["dial c node:1", "drop c", "wait 2700", "dial d node:1", "drop d", "wait 8100"],
+    ...["dial e node:1", "open e", "e > HELLO", "e < BYE code=602", "closed e"],
+    ...["fetch", "token value=two", "wait 2100"],
+    "dial f node:1",
+  ]);
+});
+
 test("subscription ends if a message stays unacknowledged while too many events follow", () => {
   // The limit is 65,536 + 1,024 / 8 events.
   const deliver = (name: string, count: number, generation: number) => [

@@ -81,6 +81,8 @@ pub struct Session {
     echo: Echo,
     link: Link,
     backoff: Backoff,
+    /// Whether a node has refused the token since the last WELCOME.
+    was_token_refused: bool,
     status: Status,
     closed: bool,
     /// Number of connections opened so far; also the number of the newest one.
@@ -126,6 +128,7 @@ impl Session {
             echo: Echo::default(),
             link: Link::Waiting { retry_at_ms: 0 },
             backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
+            was_token_refused: false,
             status: Status::default(),
             closed: false,
             connections: 0,
@@ -146,6 +149,12 @@ impl Session {
     /// Returns whether to open a connection.
     pub fn poll_dial(&mut self, now_ms: u64) -> Dial {
         self.state.credentials.expire(now_ms);
+        // A token with a short lifetime would otherwise expire during each pause, and the client would never get back in.
+        if self.was_token_refused
+            && matches!(self.link, Link::Waiting { retry_at_ms } if retry_at_ms <= now_ms)
+        {
+            self.state.credentials.demand_fresh(now_ms, &mut self.state.notices);
+        }
         match self.link {
             Link::Waiting { retry_at_ms } if retry_at_ms <= now_ms && self.state.credentials.is_usable() => {}
             Link::Closed => return Dial::Never,
@@ -246,6 +255,8 @@ impl Session {
             self.status.failures_in_row = 0;
             self.status.session = Some(established.session);
             self.retry_after.handle_welcome();
+            self.backoff.shorten();
+            self.was_token_refused = false;
         }
         self.check_node_state(now_ms);
         // AUTHORIZED may have removed a subscription with queued events.
@@ -357,6 +368,10 @@ impl Session {
         }
         if error.is_token_refusal() && !self.state.credentials.is_renewable() {
             return self.close_with(error);
+        }
+        // The node is reachable, and the token may only have expired during an outage.
+        if error.is_token_refusal() && !std::mem::replace(&mut self.was_token_refused, true) {
+            self.backoff.shorten();
         }
         self.status.last_error = Some(error);
         let pause_ms = self.backoff.next_ms(&mut self.state.random);

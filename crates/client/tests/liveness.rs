@@ -2,7 +2,7 @@
 
 use crate::support::{ClientFrame, Rig, config};
 use multibeam_client::session::Dial;
-use multibeam_client::{CloseClass, Config, ConnectionError, Session, Start, State};
+use multibeam_client::{CloseClass, Config, ConnectionError, Session, Start, State, TokenSource};
 use multibeam_wire::{CloseCode, Payload, Seq};
 use std::io;
 use std::time::Duration;
@@ -138,7 +138,7 @@ fn backoff_is_limited_and_depends_on_seed_only() {
 }
 
 #[test]
-fn backoff_is_reset_only_after_stable_connection() {
+fn backoff_is_shortened_by_a_welcome_and_reset_by_a_stable_connection() {
     for (held_ms, short) in [(10, false), (10_000, true)] {
         // A long backoff, so that a reset shows.
         let config = Config { backoff_max: Duration::from_secs(3600), simulation_seed: Some(11), ..config() };
@@ -158,6 +158,7 @@ fn backoff_is_reset_only_after_stable_connection() {
         rig.lose();
         let pause_ms = rig.session.next_deadline_ms().unwrap() - rig.now_ms;
         assert_eq!(pause_ms <= 300, short, "{pause_ms} ms after {held_ms} ms");
+        assert!(pause_ms <= 2_100, "{pause_ms} ms after {held_ms} ms");
     }
 }
 
@@ -204,4 +205,26 @@ fn server_with_other_protocol_is_reported() {
     let error = rig.session.status().last_error.clone().unwrap().to_string();
     assert_eq!(error, "node:1 violated the protocol: frame does not begin with \"MB\" (BAD_MAGIC)");
     assert_eq!(rig.session.status().failures_in_row, 1);
+}
+
+#[test]
+fn token_that_has_expired_during_an_outage_costs_only_a_short_pause() {
+    let token = Some(TokenSource::from_fn(|| async { Ok::<_, String>(String::new()) }));
+    let mut rig = Rig::new(Config { token, backoff_max: Duration::from_secs(3600), ..config() });
+    let supply_token = |rig: &mut Rig| {
+        assert!(rig.session.poll_token_fetch(rig.now_ms));
+        rig.session.handle_token(Ok("token".to_owned()), rig.now_ms);
+    };
+    supply_token(&mut rig);
+    let pause_ms = |rig: &Rig| rig.session.next_deadline_ms().unwrap() - rig.now_ms;
+    while rig.now_ms < 1_000_000 {
+        rig.open();
+        rig.lose();
+    }
+    rig.open();
+    let bye = rig.node.frame(&Payload::bye(CloseCode::TokenExpired));
+    rig.input(&bye);
+    rig.lose();
+    supply_token(&mut rig);
+    assert!(pause_ms(&rig) <= 2_100, "{} ms", pause_ms(&rig));
 }

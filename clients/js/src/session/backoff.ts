@@ -3,6 +3,9 @@
 
 import type { Context } from "./context.js";
 
+/** After `shorten`, the previous pause counts as at most this multiple of the minimum. */
+const SHORTENED_FACTOR = 7;
+
 export class Backoff {
   readonly #context: Context;
   #previousMs: number;
@@ -17,6 +20,15 @@ export class Backoff {
     const { backoffMsMin, backoffMsMax } = this.#context.config;
     this.#previousMs = this.#context.between(backoffMsMin, Math.min(3 * this.#previousMs, backoffMsMax));
     return this.#previousMs;
+  }
+
+  /**
+   * Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a node: an
+   * earlier outage must not delay its next move, but a node that keeps closing new connections should not get them
+   * back at once.
+   */
+  shorten(): void {
+    this.#previousMs = Math.min(this.#previousMs, SHORTENED_FACTOR * this.#context.config.backoffMsMin);
   }
 
   reset(): void {

@@ -13,6 +13,9 @@ import { type Context, OutputKind } from "./context.js";
  */
 const RENEWAL_MS_MIN = 1000;
 
+/** A token that was fetched longer ago may have expired, if its lifetime is very short. */
+const FRESH_MS = 3000;
+
 export class Credentials {
   token: string | undefined;
   /** Counts the tokens, so that a connection can tell whether it has sent the newest. */
@@ -42,6 +45,8 @@ export class Credentials {
   #isCallOutdated = false;
   /** When the last call began. */
   #calledMs = 0;
+  /** When the present token arrived. */
+  #fetchedMs = 0;
   #usableUntilMs = Infinity;
 
   /** `report` gets the failures of the function. The credentials of the connection have no `subscription`. */
@@ -110,6 +115,7 @@ export class Credentials {
     if (!isToken(token)) return this.handleFailure(TOKEN_RULE, nowMs);
     this.token = token;
     this.tokenNumber++;
+    this.#fetchedMs = nowMs;
     this.onToken?.(token, this.tokenRefresh, this.#callRefresh, !!this.failure);
     this.tokenRefresh = this.#callRefresh;
     this.isUsable = true;
@@ -148,6 +154,11 @@ export class Credentials {
     if (!this.isRenewable || tokenNumber !== this.tokenNumber) return;
     this.isUsable = false;
     this.refreshBy(0);
+  }
+
+  /** Replaces a token that is not fresh, and uses it no more. */
+  demandFresh(nowMs: number): void {
+    if (this.isUsable && nowMs > this.#fetchedMs + FRESH_MS) this.handleRefused(this.tokenNumber);
   }
 
   close(): void {

@@ -3,6 +3,9 @@
 
 use multibeam_random::Random;
 
+/// After [`Backoff::shorten`], the previous pause counts as at most this multiple of the minimum.
+const SHORTENED_FACTOR: u64 = 7;
+
 #[derive(Debug)]
 pub(super) struct Backoff {
     min_ms: u64,
@@ -21,6 +24,12 @@ impl Backoff {
         let high = self.previous_ms.saturating_mul(3).min(self.max_ms);
         self.previous_ms = random.between(self.min_ms, high);
         self.previous_ms
+    }
+
+    /// Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a node: an earlier outage
+    /// must not delay its next move, but a node that keeps closing new connections should not get them back at once.
+    pub(super) fn shorten(&mut self) {
+        self.previous_ms = self.previous_ms.min(self.min_ms.saturating_mul(SHORTENED_FACTOR));
     }
 
     /// Begins again with short pauses.

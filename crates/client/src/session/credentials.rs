@@ -20,6 +20,9 @@ use std::fmt;
 /// otherwise be called ever faster towards the end of that token.
 const RENEWAL_MS_MIN: u64 = 1000;
 
+/// A token that was fetched longer ago may have expired, if its lifetime is very short.
+const FRESH_MS: u64 = 3000;
+
 /// Counts the tokens of a session, so that a connection can tell whether it has sent the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct TokenNumber(u64);
@@ -63,6 +66,8 @@ pub(super) struct Credentials {
     token_refresh: Refresh,
     /// When the last call began.
     called_ms: u64,
+    /// When the present token arrived.
+    fetched_ms: u64,
     /// Why the last call has failed, if it has.
     failure: Option<ConnectionError>,
     timeout_ms: u64,
@@ -89,6 +94,7 @@ impl Credentials {
             call_refresh: Refresh(0),
             token_refresh: Refresh(0),
             called_ms: 0,
+            fetched_ms: 0,
             failure: None,
             timeout_ms: millis(config.token_timeout),
             backoff: Backoff::new(millis(config.backoff_min), millis(config.backoff_max)),
@@ -206,6 +212,7 @@ impl Credentials {
         match fetched {
             Ok(token) => {
                 self.token = Some(Secret(token));
+                self.fetched_ms = now_ms;
                 self.number = TokenNumber(self.number.0 + 1);
                 self.token_refresh = self.call_refresh;
                 self.is_usable = true;
@@ -250,6 +257,13 @@ impl Credentials {
         if matches!(self.fetch, Fetch::Idle { .. }) {
             self.fetch = Fetch::Wanted;
             notices.push_back(Notice::TokenFetch);
+        }
+    }
+
+    /// Replaces a token that is not fresh, and uses it no more.
+    pub(super) fn demand_fresh(&mut self, now_ms: u64, notices: &mut VecDeque<Notice>) {
+        if self.is_usable && now_ms > self.fetched_ms + FRESH_MS {
+            self.handle_refused(self.number, notices);
         }
     }
 
