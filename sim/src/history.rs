@@ -33,12 +33,14 @@ pub struct History {
     pub external_trace: ExternalTrace,
     /// The simulated time at which the present step began.
     pub step_us: Cell<u64>,
+    /// The duration of a step.
+    tick_us: u64,
 }
 
 impl History {
     /// With `keep_trace`, the trace keeps its lines and not only their hash.
     #[must_use]
-    pub fn new(keep_trace: bool) -> Self {
+    pub fn new(tick_ms: u64, keep_trace: bool) -> Self {
         Self {
             entries: RefCell::default(),
             facts: Facts::default(),
@@ -46,6 +48,7 @@ impl History {
             trace: RefCell::new(Trace::new(keep_trace)),
             external_trace: ExternalTrace::default(),
             step_us: Cell::new(0),
+            tick_us: tick_ms * 1000,
         }
     }
 
@@ -70,9 +73,11 @@ impl History {
         self.entries.borrow_mut().push(Entry { time_us, what });
     }
 
-    /// Records a fact that holds at this moment.
+    /// Records a fact that holds during the present step. The hosts take each step one after the other, so their times within it
+    /// say nothing about what came first.
     pub fn note(&self, fact: Fact) {
-        self.facts.record(fact, Period::at(self.time_us()));
+        let step_us = self.step_us.get();
+        self.facts.record(fact, Period::new(step_us, step_us + self.tick_us));
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::sweep::in_parallel;
 use crate::draw::{self, Feature};
-use crate::plan::Plan;
+use crate::plan::{Disaster, LastingFault, LastingKind, NodeFault, Plan, PlanKind};
 use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,8 +66,7 @@ const TOKENS: Table = &[
     Mutation::SkewNotRevoked,
 ];
 
-const JOURNAL: Table =
-    &[Mutation::ValuesNotInSnapshot, Mutation::TimeGoesBack, Mutation::LostProgressLooksNew];
+const JOURNAL: Table = &[Mutation::ValuesNotInSnapshot, Mutation::LostProgressLooksNew];
 
 const CLUSTERS: Table = &[
     Mutation::FenceEffectiveAtOnce,
@@ -75,38 +74,29 @@ const CLUSTERS: Table = &[
     Mutation::HeartbeatNeverFires,
     Mutation::SilenceNeverNoticed,
     Mutation::WipedDiskKeepsItsVote,
-    Mutation::EpochIgnoresTime,
-    Mutation::OwnClockBelieved,
-    Mutation::RollbackUnnoticed,
-    Mutation::ClustersJoined,
-    Mutation::VoteBeforeFsync,
     Mutation::OneAckEnough,
     Mutation::TailKeptByLength,
     Mutation::TailDelivered,
     Mutation::OldGenerationKept,
     Mutation::AbandonedAtOnce,
-    Mutation::LaterClassIgnored,
-    Mutation::ClassIdKept,
     Mutation::EvictedOnAppend,
     Mutation::TailNotDeduplicated,
     Mutation::GenerationWithoutGap,
     Mutation::RetryRefusedAsDefinite,
     Mutation::AttemptForgotten,
-    Mutation::ProxyChainIgnored,
-    Mutation::OldMessagePassedOn,
     Mutation::PageLossesHidden,
     Mutation::CaughtUpTooEarly,
+];
+
+const PROXIES: Table = &[
+    Mutation::ProxyChainIgnored,
+    Mutation::OldMessagePassedOn,
     Mutation::InterestNotRepeated,
     Mutation::ReadersMovedToStart,
     Mutation::OtherMessageShared,
-    Mutation::LevelIgnored,
 ];
 
-const LASTING_FAULTS: Table = &[Mutation::ExcludedReturnsAtOnce, Mutation::AppendTimesOutEarly];
-
-const STORE: Table = &[Mutation::NumbersNotRestored, Mutation::DamageNotRepaired];
-
-const HTTP: Table = &[Mutation::PredecessorIgnored];
+const CLASS_CHANGES: Table = &[Mutation::LaterClassIgnored, Mutation::ClassIdKept];
 
 const DEVICES: Table = &[
     Mutation::WillNotDeduplicated,
@@ -118,38 +108,76 @@ const DEVICES: Table = &[
     Mutation::MqttPublishOvertakes,
 ];
 
-/// A mutation, and the features without which a plan cannot show it.
+/// A mutation, and the plans on which it is searched.
 #[derive(Clone, Copy)]
 struct Listed {
     mutation: Mutation,
-    needs: &'static [Feature],
+    is_suitable: fn(&Plan) -> bool,
 }
 
-impl Listed {
-    /// A mutation that needs no cluster is searched on single nodes, which take much less time.
-    fn is_suitable(self, plan: &Plan) -> bool {
-        let needs_cluster = self.needs.contains(&Feature::Cluster);
-        self.needs.iter().all(|feature| feature.is_in(plan)) && Feature::Cluster.is_in(plan) == needs_cluster
-    }
+/// A mutation that needs no cluster is searched on single nodes, which take much less time.
+fn is_single_node(plan: &Plan) -> bool {
+    !Feature::Cluster.is_in(plan)
+}
+
+/// Stress plans take less time than production plans, and reach rare states more often.
+fn is_stressed_cluster(plan: &Plan) -> bool {
+    Feature::Cluster.is_in(plan) && plan.kind() == PlanKind::Stress
+}
+
+fn has_disaster(plan: &Plan, is_wanted: fn(&Disaster) -> bool) -> bool {
+    plan.has_fault(|fault| matches!(fault, NodeFault::Disaster(disaster) if is_wanted(disaster)))
+}
+
+fn loses_power(fault: &NodeFault) -> bool {
+    matches!(fault, NodeFault::PowerLoss { .. } | NodeFault::RestartAll { power: true, .. })
+}
+
+fn breaks_link(fault: &LastingFault) -> bool {
+    matches!(fault.kind, LastingKind::BrokenLink | LastingKind::BrokenLinks | LastingKind::OneWayLink)
 }
 
 fn listed() -> Vec<Listed> {
-    use Feature::{Cluster, Disk, Http, Journal, LastingFaults, Mqtt, Tokens, Transports};
-    let tables: [(Table, &[Feature]); 9] = [
-        (SINGLE_NODES, &[]),
-        (TRANSPORTS, &[Transports]),
-        (TOKENS, &[Tokens]),
-        (CLUSTERS, &[Cluster]),
-        (STORE, &[Cluster, Disk]),
-        (HTTP, &[Cluster, Http]),
-        (DEVICES, &[Cluster, Mqtt]),
-        (JOURNAL, &[Cluster, Journal]),
-        (LASTING_FAULTS, &[Cluster, LastingFaults]),
-    ];
-    tables
-        .into_iter()
-        .flat_map(|(table, needs)| table.iter().map(move |&mutation| Listed { mutation, needs }))
-        .collect()
+    let mut listed = Vec::new();
+    let mut add = |table: Table, is_suitable: fn(&Plan) -> bool| {
+        listed.extend(table.iter().map(|&mutation| Listed { mutation, is_suitable }));
+    };
+    add(SINGLE_NODES, is_single_node);
+    add(TRANSPORTS, |plan| is_single_node(plan) && Feature::Transports.is_in(plan));
+    add(TOKENS, |plan| is_single_node(plan) && Feature::Tokens.is_in(plan));
+
+    add(CLUSTERS, is_stressed_cluster);
+    add(PROXIES, |plan| is_stressed_cluster(plan) && plan.cluster.nodes > plan.cluster.replicas);
+    add(DEVICES, |plan| is_stressed_cluster(plan) && Feature::Mqtt.is_in(plan));
+    add(JOURNAL, |plan| is_stressed_cluster(plan) && Feature::Journal.is_in(plan));
+    add(CLASS_CHANGES, |plan| {
+        Feature::Cluster.is_in(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))
+    });
+
+    add(&[Mutation::EpochIgnoresTime], |plan| {
+        has_disaster(plan, |disaster| matches!(disaster, Disaster::RestoreAll { .. }))
+    });
+    add(&[Mutation::OwnClockBelieved], |plan| {
+        has_disaster(plan, |disaster| matches!(disaster, Disaster::ClockJump { .. }))
+    });
+    add(&[Mutation::RollbackUnnoticed], |plan| {
+        has_disaster(plan, |disaster| matches!(disaster, Disaster::RollBack { .. }))
+    });
+    add(&[Mutation::ClustersJoined], |plan| is_stressed_cluster(plan) && plan.cluster.stranger);
+    add(&[Mutation::VoteBeforeFsync], |plan| is_stressed_cluster(plan) && plan.has_fault(loses_power));
+    add(&[Mutation::LevelIgnored], |plan| is_stressed_cluster(plan) && plan.cluster.upgrades);
+    add(&[Mutation::TimeGoesBack], |plan| plan.cluster.clocks_differ() && Feature::Journal.is_in(plan));
+    add(&[Mutation::PredecessorIgnored], |plan| is_stressed_cluster(plan) && Feature::Http.is_in(plan));
+    add(&[Mutation::NumbersNotRestored], |plan| is_stressed_cluster(plan) && Feature::Disk.is_in(plan));
+    add(&[Mutation::DamageNotRepaired], |plan| {
+        plan.cluster.replicas > 1 && plan.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. }))
+    });
+    add(&[Mutation::ExcludedReturnsAtOnce], |plan| plan.lasting.iter().any(breaks_link));
+    add(&[Mutation::AppendTimesOutEarly], |plan| {
+        Feature::LastingFaults.is_in(plan)
+            && plan.cluster.round_trip_ms + plan.cluster.sync_ms > plan.cluster.heartbeat_ms
+    });
+    listed
 }
 
 /// The result of the search for one mutation.
@@ -164,7 +192,7 @@ struct Search {
 fn search(listed: Listed, cached: &[u64], seeds: &Range<u64>, catches: usize) -> Search {
     let mut search = Search { mutation: listed.mutation, runs: 0, detected: Vec::new() };
     let others = seeds.clone().filter(|seed| !cached.contains(seed));
-    for plan in cached.iter().copied().chain(others).map(draw::plan).filter(|plan| listed.is_suitable(plan)) {
+    for plan in cached.iter().copied().chain(others).map(draw::plan).filter(listed.is_suitable) {
         search.runs += 1;
         let outcome = run_plan(&plan, Options { mutation: Some(listed.mutation), ..Options::default() });
         // A seed that also fails without the mutation shows nothing.

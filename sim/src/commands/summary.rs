@@ -17,8 +17,9 @@ pub struct Summary {
     pub clean: u64,
     pub simulated_ms: u64,
     pub deliveries: u64,
-    /// The part of `deliveries` in plans with several nodes.
+    /// The part of `deliveries` in plans with more nodes than replicas.
     pub cluster_deliveries: u64,
+    /// The part of those that came from a node without a replica.
     pub proxied: u64,
     pub events: u64,
     /// Sum of all trace hashes. It does not depend on the order of the runs.
@@ -50,8 +51,10 @@ impl Summary {
         self.clean += u64::from(outcome.failures.is_empty());
         self.simulated_ms += outcome.simulated_ms;
         self.deliveries += outcome.deliveries;
-        self.cluster_deliveries += if plan.cluster.nodes > 1 { outcome.deliveries } else { 0 };
-        self.proxied += outcome.proxied;
+        if plan.cluster.nodes > plan.cluster.replicas {
+            self.cluster_deliveries += outcome.deliveries;
+            self.proxied += outcome.proxied;
+        }
         self.events += outcome.events;
         let hash = u64::from_str_radix(&outcome.hash, 16).unwrap_or_default();
         self.fingerprint = self.fingerprint.wrapping_add(hash);
@@ -67,7 +70,7 @@ impl Summary {
         sum(&mut self.counts, &outcome.counts);
     }
 
-    /// The percentage of the deliveries in clusters that came from a node without a replica.
+    /// The percentage of the deliveries that came from a node without a replica, in the clusters that have such nodes.
     #[must_use]
     pub fn proxied_percent(&self) -> u64 {
         100 * self.proxied / self.cluster_deliveries.max(1)

@@ -13,7 +13,7 @@ use std::sync::{Mutex, PoisonError, mpsc};
 /// Shorter sweeps need not reach every rare state.
 const RARE_SEEDS_MIN: u64 = 300;
 
-/// Part of the deliveries in clusters by nodes without a replica, in percent. With fewer, a sweep tests proxies too little.
+/// With a lower [`Summary::proxied_percent`], a sweep tests proxies too little.
 const PROXIED_MIN: u64 = 30;
 
 /// Without a terminal, a line of progress is printed after this many seeds: about one a minute.
@@ -109,7 +109,7 @@ pub(super) fn sweep(
         }
         if !tests_proxies {
             println!(
-                "FAILED: only {proxied} % of the deliveries in clusters were by nodes without a replica"
+                "FAILED: only {proxied} % of the deliveries in clusters with more nodes than replicas went through a proxy"
             );
         }
         let seeds: Vec<String> = failed.iter().map(|outcome| outcome.seed.to_string()).collect();
@@ -129,7 +129,7 @@ fn totals(summary: &Summary, cpu: Option<f64>) -> String {
     let simulated = summary.simulated_ms as f64 / 1000.0;
     let speed = speed(simulated, cpu);
     format!(
-        "{} of {} seeds clean: {} deliveries, {} % of those in clusters by nodes without a replica, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
+        "{} of {} seeds clean: {} deliveries, {} % through a proxy where there are more nodes than replicas, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
         summary.clean,
         summary.seeds,
         summary.deliveries,

@@ -86,8 +86,13 @@ fn add_machines(plan: &mut Plan, random: &mut Random) {
 
 fn add_workload(plan: &mut Plan, random: &mut Random) {
     let nodes = plan.cluster.nodes;
-    plan.workload =
-        Workload { extra_patience_ms: plan.workload.extra_patience_ms, ..workload::workload(random, false) };
+    // Otherwise the default settings would write nothing to the disks.
+    let has_inbox = |workload: &Workload| workload.topics.iter().any(|topic| topic.starts_with("user."));
+    let workload = std::iter::repeat_with(|| workload::workload(random, false)).find(has_inbox);
+    plan.workload = Workload {
+        extra_patience_ms: plan.workload.extra_patience_ms,
+        ..workload.expect("the draws do not end")
+    };
     for client in plan.workload.clients_mut() {
         *client = ClientKnobs::with_defaults(random.length(0..=nodes - 1));
     }

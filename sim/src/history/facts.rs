@@ -39,7 +39,9 @@ impl Period {
         Self::new(from_us, u64::MAX)
     }
 
-    const fn overlaps(self, other: Self) -> bool {
+    /// Whether the two periods have a moment in common.
+    #[must_use]
+    pub const fn overlaps(self, other: Self) -> bool {
         self.from_us <= other.until_us && other.from_us <= self.until_us
     }
 }
@@ -76,8 +78,8 @@ pub enum Fact {
     StopRequested { process: Replica },
     /// A process has ended, or has left its cluster in order to end.
     ProcessEnded { process: Replica },
-    /// The wall clock of a node was wrong.
-    ClockWrong { node: usize },
+    /// The wall clock of a node was ahead by this many seconds, or behind if the number is negative.
+    ClockWrong { node: usize, by_s: i64 },
     /// The kernel of a node has failed to accept or to register a socket.
     SocketRefused { node: usize },
     /// The volume of a node had no free space.
@@ -98,8 +100,8 @@ pub enum Fact {
     RevocationRequested { number: usize },
     /// A fault has delayed a link between two nodes.
     LinkDelayed,
-    /// A fault other than an orderly stop began or lasted. A node that is down does not count as a lasting fault.
-    FaultActive,
+    /// A fault of nodes, other than an orderly stop, began or lasted. A node that is down does not count as a lasting fault.
+    FaultOfNodesActive,
     /// A fault of nodes, other than an orderly stop, began or ended.
     FaultOfNodesChanged,
     /// A fault may have closed or delayed the connections of the hostile clients.

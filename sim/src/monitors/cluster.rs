@@ -510,9 +510,10 @@ impl ClusterMonitor {
     /// A voter whose disk no member has.
     fn unknown_voter(&self) -> Option<String> {
         (0..self.world.plan.cluster.nodes).find_map(|node| {
-            let status = self.world.nodes[node].cluster.borrow().as_ref()?.status();
-            let lost = status.voters.iter().find(|voter| voter.node.is_empty())?;
-            Some(format!("{} has a voter with the unknown disk {}", self.world.name(node), lost.disk))
+            let cluster = self.world.nodes[node].cluster.borrow().clone()?;
+            let metadata = cluster.metadata();
+            let lost = cluster.voters().all().find(|disk| metadata.member_with(*disk).is_none())?;
+            Some(format!("{} has a voter with the unknown disk {:016x}", self.world.name(node), lost.0))
         })
     }
 

@@ -19,6 +19,8 @@ pub(super) struct Copies {
     formed_ms: Option<u64>,
     /// The number of voters at the last check.
     voters: usize,
+    /// How often that number has dropped.
+    drops: usize,
 
     /// How far each leader has allowed acknowledgements.
     acked: BTreeMap<(PartitionId, Replica), (Generation, u64, Offset)>,
@@ -36,10 +38,13 @@ impl Copies {
             self.formed_ms = Some(world.time_us() / 1000);
         }
 
-        // The vote of a lost disk may be dropped long after the loss, and before the new disk gets one.
-        let excuse = Excuse::VoterLost { period: Period::until(world.time_us()) };
-        if voters < self.voters && !excuse.applies(&world.history.facts) {
-            world.fail("R11", format!("the cluster has gone from {} voters to {voters}", self.voters));
+        if voters < self.voters {
+            self.drops += 1;
+            // The vote of a lost disk may be dropped long after the loss, and before the new disk gets one.
+            let excuse = Excuse::VoterLost { drops: self.drops, period: Period::until(world.time_us()) };
+            if !excuse.applies(&world.history.facts) {
+                world.fail("R11", format!("the cluster has gone from {} voters to {voters}", self.voters));
+            }
         }
         self.voters = voters;
     }

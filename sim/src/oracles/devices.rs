@@ -38,7 +38,8 @@ pub fn missing(plan: &Plan, history: &[Entry], facts: &Facts) -> Result<Vec<Stri
 struct Message<'a> {
     sent: &'a DeviceMessage,
     sent_us: u64,
-    is_due: bool,
+    /// Since when its receivers may expect it.
+    due_us: Option<u64>,
     is_abandoned: bool,
     /// It may be stored several times.
     positions: Vec<Position>,
@@ -101,7 +102,8 @@ impl<'a> Ledger<'a> {
     fn add(&mut self, event: &'a DeviceEvent, now_us: u64) -> Result<(), String> {
         match event {
             DeviceEvent::Sent(sent) => self.add_message(sent, now_us),
-            DeviceEvent::Due { payload } => self.message(payload)?.is_due |= !self.is_finished,
+            DeviceEvent::Due { .. } if self.is_finished => {}
+            DeviceEvent::Due { payload } => _ = self.message(payload)?.due_us.get_or_insert(now_us),
             DeviceEvent::Finished => self.is_finished = true,
             DeviceEvent::Abandoned { payload } => self.message(payload)?.is_abandoned = true,
             DeviceEvent::Stored { payload, position } => self.message(payload)?.positions.push(*position),
@@ -148,7 +150,7 @@ impl<'a> Ledger<'a> {
         let message = Message {
             sent,
             sent_us,
-            is_due: false,
+            due_us: None,
             is_abandoned: false,
             positions: Vec::new(),
             owed_to: subscribed.collect(),
@@ -206,7 +208,7 @@ impl<'a> Ledger<'a> {
 
     fn missing(&self) -> Vec<String> {
         let mut missing = Vec::new();
-        for (payload, message) in self.messages.iter().filter(|(_, message)| message.is_due) {
+        for (payload, message) in self.messages.iter().filter(|(_, message)| message.due_us.is_some()) {
             for (receiver, subscription) in &message.owed_to {
                 if !message.received_by.contains(receiver)
                     && !self.has_true_gap(message, *receiver)
@@ -252,7 +254,8 @@ impl<'a> Ledger<'a> {
             MessageKind::AtLeastOnce | MessageKind::Online { .. } => false,
             // The session may take the message for a repeat of the last one with its packet id.
             MessageKind::ExactlyOnce { id_used_us } => {
-                Excuse::SessionWentBack { partition, period: Period::since(id_used_us) }.applies(self.facts)
+                let period = Period::new(id_used_us, message.due_us.unwrap_or(u64::MAX));
+                Excuse::SessionWentBack { partition, period }.applies(self.facts)
             }
             MessageKind::DeviceWill { .. } | MessageKind::Will => {
                 Excuse::SessionLost { partition, period: Period::since(message.sent_us) }.applies(self.facts)
@@ -316,7 +319,7 @@ mod tests {
     #[test]
     fn wrong_clock_does_not_excuse_a_missing_message() {
         assert!(passes([received()], None));
-        assert!(!passes([], Some(Fact::ClockWrong { node: 0 })));
+        assert!(!passes([], Some(Fact::ClockWrong { node: 0, by_s: 3_600 })));
     }
 
     #[test]

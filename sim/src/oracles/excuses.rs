@@ -150,8 +150,8 @@ excuses! {
     oracles: "P3, P4", in_production: false,
     permitted_by: "After all in-sync replicas on disk were lost, given up or restored from snapshots, subscribers get a gap, and then the retained messages again.";
 
-    /// A message on disk expires early or late, because a wall clock has been wrong before then.
-    WrongClock { period: Period },
+    /// A message on disk expires early or late, because wall clocks have been wrong by at least as much before then.
+    WrongClock { period: Period, error_us: u64 },
     oracles: "P3", in_production: true,
     permitted_by: "For a class on disk, ages are only as exact as the wall clocks of the nodes.";
 
@@ -180,13 +180,13 @@ excuses! {
     oracles: "P8", in_production: true,
     permitted_by: "If two nodes cannot reach each other, either may be excluded from the cluster until the network is repaired.";
 
-    /// A node stops before its partitions have moved, because another fault has happened since it was asked to stop.
+    /// A node stops before its partitions have moved, because another stop or a fault of nodes has happened since it was asked to stop.
     StopDisturbed { process: Replica, at_us: u64 },
     oracles: "P10", in_production: true,
     permitted_by: "A drain also waits if too few replicas would be left while another node is away, until that node is back or removed.";
 
-    /// The cluster has fewer voters, because an operator has since removed a node, or a disk was emptied or set back.
-    VoterLost { period: Period },
+    /// The number of voters has dropped, because for each drop an operator has removed a node, or a disk was emptied or set back.
+    VoterLost { drops: usize, period: Period },
     oracles: "P14", in_production: true,
     permitted_by: "The guarantees assume that a majority of the voting nodes keep their disks.";
 
@@ -257,7 +257,9 @@ impl Excuse {
             Self::RepeatedByCopy { partition, period } | Self::SessionWentBack { partition, period } => {
                 facts.any(period, |fact| copy_of(fact, partition).is_some())
             }
-            Self::WrongClock { period } => facts.any(period, |fact| matches!(fact, Fact::ClockWrong { .. })),
+            Self::WrongClock { period, error_us } => {
+                clock_spread_us(facts, period).is_some_and(|spread_us| spread_us >= error_us)
+            }
             Self::HeldBetweenNodes { period, late_us } => held_us(facts, period) >= late_us,
             Self::RefusedByFullDisk { period } => {
                 facts.any(period, |fact| matches!(fact, Fact::DiskFull { .. }))
@@ -271,9 +273,13 @@ impl Excuse {
             }
             Self::NodeDisturbed { node, at_us } => is_disturbed(facts, node, at_us),
             Self::StopDisturbed { process, at_us } => is_stop_disturbed(facts, process, at_us),
-            Self::VoterLost { period } => facts.any(period, is_loss_of_vote) || was_rebuilt(facts, period),
+            Self::VoterLost { drops, period } => {
+                let losses = facts.find(|fact| is_loss_of_vote(fact).then_some(()));
+                losses.iter().filter(|(_, own)| own.overlaps(period)).count() >= drops
+                    || was_rebuilt(facts, period)
+            }
             Self::IdentityOutdated { node, period } => {
-                facts.holds(Fact::ClockWrong { node }, period)
+                facts.any(period, |fact| matches!(fact, Fact::ClockWrong { node: of, .. } if of == node))
                     || facts.holds(Fact::DiskRolledBack { node }, period)
                     || was_rebuilt(facts, period)
             }
@@ -320,6 +326,15 @@ fn was_rebuilt(facts: &Facts, period: Period) -> bool {
     facts.holds(Fact::DisksRestored, period) || facts.holds(Fact::RecoveryRequested, period)
 }
 
+/// The greatest difference between two wall clocks during a period, if any clock was wrong.
+fn clock_spread_us(facts: &Facts, period: Period) -> Option<u64> {
+    let errors = facts.find(|fact| if let Fact::ClockWrong { by_s, .. } = fact { Some(by_s) } else { None });
+    let errors_s = || errors.iter().filter(|(_, own)| own.overlaps(period)).map(|(by_s, _)| *by_s);
+    let ahead_s = errors_s().max()?.max(0);
+    let behind_s = errors_s().min()?.min(0);
+    Some(ahead_s.abs_diff(behind_s) * 1_000_000)
+}
+
 /// How much of a period a message can have spent at suspended nodes and on delayed links.
 fn held_us(facts: &Facts, period: Period) -> u64 {
     let delays =
@@ -335,7 +350,8 @@ fn is_stop_disturbed(facts: &Facts, process: Replica, at_us: u64) -> bool {
     let Some((_, requested)) = facts.find(|fact| (fact == own).then_some(())).first().copied() else {
         return false;
     };
-    let is_other = |fact| fact != own && matches!(fact, Fact::FaultActive | Fact::StopRequested { .. });
+    let is_other =
+        |fact| fact != own && matches!(fact, Fact::FaultOfNodesActive | Fact::StopRequested { .. });
     facts.any(Period::new(requested.from_us, at_us), is_other)
 }
 
@@ -353,6 +369,15 @@ mod tests {
         assert!(facts.uses().is_empty());
         assert!(applies(1, Period::new(50, 150)));
         assert_eq!(facts.uses(), [("BudgetFull", 1)].into());
+    }
+
+    #[test]
+    fn wrong_clock_explains_only_an_error_of_its_size() {
+        let facts = Facts::default();
+        let applies = |error_us| Excuse::WrongClock { period: Period::until(100), error_us }.applies(&facts);
+        assert!(!applies(0));
+        facts.record(Fact::ClockWrong { node: 0, by_s: -2 }, Period::at(50));
+        assert!(applies(2_000_000) && !applies(2_000_001));
     }
 
     #[test]

@@ -27,6 +27,8 @@ struct Faults {
     delay_ms: RangeInclusive<u64>,
     /// Whether jobs wait.
     stalled: watch::Sender<bool>,
+    /// Whether a job has been waiting since the disk has stalled.
+    has_waiting_job: bool,
 }
 
 impl SimDisk {
@@ -39,6 +41,7 @@ impl SimDisk {
             sync_time: Duration::ZERO,
             delay_ms: 0..=0,
             stalled,
+            has_waiting_job: false,
         }));
         let file = MemoryDisk::default();
         let shared = Arc::clone(&faults);
@@ -68,6 +71,7 @@ impl SimDisk {
                 if let Some(delay_ms) = delay_ms {
                     tokio::time::sleep(Duration::from_millis(delay_ms)).await;
                 }
+                disk.faults().has_waiting_job = *stalled.borrow();
                 if stalled.wait_for(|stalled| !stalled).await.is_ok() {
                     let before = disk.file.syncs();
                     job();
@@ -111,7 +115,9 @@ impl SimDisk {
 
     /// Lets writes of a running node wait, or continue.
     pub fn stall(&self, stalled: bool) {
-        self.faults().stalled.send_replace(stalled);
+        let faults = &mut *self.faults();
+        faults.stalled.send_replace(stalled);
+        faults.has_waiting_job &= stalled;
     }
 
     /// The machine loses power: each unsynced write survives or is lost.
@@ -132,6 +138,12 @@ impl SimDisk {
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         *self.faults().stalled.borrow()
+    }
+
+    /// Whether the disk is stalled and a job is waiting for it. Until then, its node cannot know of the stall.
+    #[must_use]
+    pub fn has_waiting_job(&self) -> bool {
+        self.faults().has_waiting_job
     }
 }
 

@@ -44,7 +44,7 @@ impl World {
     #[must_use]
     pub fn new(plan: Plan, keep_trace: bool, observer: Rc<dyn Observer>) -> Rc<Self> {
         Rc::new(Self {
-            history: History::new(keep_trace),
+            history: History::new(plan.network.tick_ms, keep_trace),
             phase: Cell::new(Phase::Faults),
             nodes: Node::all(&plan),
             proxy: Proxy::default(),

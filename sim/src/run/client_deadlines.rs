@@ -90,7 +90,7 @@ impl ClientDeadlines {
         if let Some(node) = schedule.cut_off_node()
             && self.world.nodes[node].is_up()
         {
-            self.check_redirected(monitor, node, lasted_ms, now_ms);
+            self.check_redirected(monitor, schedule, node, now_ms);
         }
         self.check_moved(monitor, schedule, now_ms);
         if schedule.is_quiet() && lasted_ms >= SERVED_WITHIN_MS {
@@ -119,7 +119,8 @@ impl ClientDeadlines {
         }
     }
 
-    fn check_redirected(&self, monitor: &mut ClusterMonitor, node: usize, lasted_ms: u64, now_ms: u64) {
+    fn check_redirected(&self, monitor: &mut ClusterMonitor, schedule: &Schedule, node: usize, now_ms: u64) {
+        let lasted_ms = now_ms - schedule.changed_ms;
         if lasted_ms < ISOLATED_WITHIN_MS + REDIRECTED_WITHIN_MS {
             return;
         }
@@ -127,7 +128,11 @@ impl ClientDeadlines {
         let name = self.world.name(node);
         for (index, observed) in self.clients.iter().enumerate() {
             let is_served = observed.server == name && observed.state == State::Connected;
-            if is_served && now_ms - observed.since_ms >= REDIRECTED_WITHIN_MS {
+            // A connection from before a fault of the clients' network may be dead, which an idle client notices only later.
+            let is_alive = schedule.reachable_since_ms(node).is_some_and(|since_ms| {
+                since_ms <= observed.since_ms || now_ms - since_ms > IDLE_MOVED_WITHIN_MS
+            });
+            if is_served && is_alive && now_ms - observed.since_ms >= REDIRECTED_WITHIN_MS {
                 let detail = format!(
                     "{name} has been cut off for {lasted_ms} ms and has not redirected client {index}"
                 );
@@ -186,7 +191,7 @@ impl ClientDeadlines {
                 let waited_ms = now_ms - since_ms;
                 let detail =
                     format!("client {index} has waited {waited_ms} ms for the result of {publish:?}");
-                self.world.fail("P10", format!("{detail} on {}, which is healthy", observed.server));
+                self.world.fail("P12", format!("{detail} on {}, which is healthy", observed.server));
             }
         }
     }

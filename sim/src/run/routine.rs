@@ -11,7 +11,7 @@ use crate::plan::{ClientFault, FaultEvent, NodeFault, Procedure};
 use crate::platform::SimPlatform;
 use crate::platform::World;
 use multibeam_node::control::{Cluster, DrainState, MayStop};
-use multibeam_node::storage::MESSAGES_FILE;
+use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_testkit::core::metadata::{ClusterMetadata, Departure, PartitionRecord};
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -22,14 +22,20 @@ use turmoil::Sim;
 /// Longer than any run: the operator ends the fault.
 pub(crate) const FOR_GOOD_MS: u64 = 1_000_000;
 
-/// Time for a node to stop, to become ready, or to get its replicas back.
+/// Time for a node to become ready, or to get its replicas back.
 const STEP_MAX_MS: u64 = 20_000;
 
-/// Time in which the other nodes take over from a disk that cannot write.
+/// Time that the files in `deploy/` give a node to stop. A client that ignores GOAWAY keeps the node for all of `drain_ms`.
+const STOPPED_MAX_MS: u64 = 30_000;
+
+/// Time within which the workload publishes to a topic on disk.
+const WRITTEN_MAX_MS: u64 = 60_000;
+
+/// Time in which the other nodes take over from a disk that is full, or for which a write is waiting.
 const TAKEN_OVER_MAX_MS: u64 = 5_000;
 
-/// Longer than a stopping node waits for its partitions to move.
-const SLOW_COPY_MS: u64 = 7_000;
+/// How long a drain has to wait for a node whose disk hangs.
+const SLOW_COPY_MS: u64 = 5_000;
 
 /// How often the operator asks for the progress of a drain.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -75,6 +81,8 @@ pub(crate) enum Step {
     AwaitMayStop(usize),
     /// Waits until every partition on disk has a leader and enough in-sync replicas.
     AwaitService,
+    /// Waits until the node has tried to write messages to its stalled disk.
+    AwaitWrite(usize),
     /// Waits until no partition on disk uses the node.
     AwaitTakeover {
         from: usize,
@@ -82,6 +90,21 @@ pub(crate) enum Step {
     },
     /// Waits until all partitions have all their replicas.
     AwaitReplicas,
+}
+
+impl Step {
+    /// The longest time that the step may take.
+    const fn limit_ms(self) -> u64 {
+        if let Self::AwaitTakeover { within_ms, .. } = self {
+            within_ms
+        } else if let Self::AwaitExit(_) = self {
+            STOPPED_MAX_MS
+        } else if let Self::AwaitWrite(_) = self {
+            WRITTEN_MAX_MS
+        } else {
+            STEP_MAX_MS
+        }
+    }
 }
 
 fn steps_of(procedure: Procedure) -> Vec<Step> {
@@ -125,10 +148,12 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
                 // Otherwise the disk may be out of use already, and the drain would begin before its stall is known.
                 Step::AwaitReplicas,
                 Step::AwaitMayStop(node),
-                Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: SLOW_COPY_MS }),
+                Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: FOR_GOOD_MS }),
+                Step::AwaitWrite(slow),
             ]);
             steps.extend([Step::AwaitTakeover { from: slow, within_ms: TAKEN_OVER_MAX_MS }]);
             steps.extend([Step::Drain(node), Step::FollowDrain(node)]);
+            steps.extend([Step::Sleep { for_ms: SLOW_COPY_MS }, Step::RepairDisk(slow)]);
             steps.extend([Step::AwaitDrained(node), Step::AwaitDrainReport, Step::AwaitExit(node)]);
             steps.extend([Step::Replace(node), Step::AwaitReady(node)]);
         }
@@ -140,31 +165,26 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
             ]);
         }
         Procedure::FillDisk { node } => {
-            steps = bad_disk(
-                node,
-                Step::Fault(NodeFault::DiskFull { node, for_ms: FOR_GOOD_MS }),
-                TAKEN_OVER_MAX_MS,
-            );
+            steps.push(Step::Fault(NodeFault::DiskFull { node, for_ms: FOR_GOOD_MS }));
+            steps.extend(takeover_and_repair(node, TAKEN_OVER_MAX_MS));
         }
         Procedure::StallDisk { node, only_messages: false } => {
-            steps = bad_disk(
-                node,
-                Step::Fault(NodeFault::DiskStalls { node, for_ms: FOR_GOOD_MS }),
-                TAKEN_OVER_MAX_MS,
-            );
+            steps.push(Step::Fault(NodeFault::DiskStalls { node, for_ms: FOR_GOOD_MS }));
+            steps.push(Step::AwaitWrite(node));
+            steps.extend(takeover_and_repair(node, TAKEN_OVER_MAX_MS));
         }
         // Writes go on until too many wait for the flush.
         Procedure::StallDisk { node, only_messages: true } => {
-            steps = bad_disk(node, Step::StallMessages(node), 3 * STEP_MAX_MS);
+            steps.push(Step::StallMessages(node));
+            steps.extend(takeover_and_repair(node, 3 * STEP_MAX_MS));
         }
     }
     steps
 }
 
 /// The other nodes take over within this time, and the node gets its replicas back once its disk is repaired.
-fn bad_disk(node: usize, fault: Step, within_ms: u64) -> Vec<Step> {
-    vec![
-        fault,
+const fn takeover_and_repair(node: usize, within_ms: u64) -> [Step; 4] {
+    [
         Step::AwaitTakeover { from: node, within_ms },
         Step::Sleep { for_ms: 3_000 },
         Step::RepairDisk(node),
@@ -201,8 +221,7 @@ impl Routine {
     pub(super) fn advance(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> bool {
         let is_done = self.take_steps(sim, schedule, now_ms);
         if let Some(&step) = self.steps.front() {
-            let within_ms =
-                if let Step::AwaitTakeover { within_ms, .. } = step { within_ms } else { STEP_MAX_MS };
+            let within_ms = step.limit_ms();
             if self.waited_ms(now_ms) > within_ms {
                 self.world
                     .fail(ORACLE, format!("at {now_ms} ms, {step:?} has taken more than {within_ms} ms"));
@@ -242,7 +261,7 @@ impl Routine {
             Step::Burst { messages } => schedule.begin_bursts(messages),
             Step::SetSyncTime { node, ms } => world.nodes[node].set_sync_time(ms),
             Step::StallMessages(node) => world.nodes[node].disk(MESSAGES_FILE).stall(true),
-            Step::RepairDisk(node) => world.repair_disks(node),
+            Step::RepairDisk(node) => schedule.repair_disks(sim, node, now_ms),
             Step::Start(node) => schedule.start(node, now_ms),
             Step::Replace(node) => schedule.replace(node, now_ms),
             Step::Drain(node) => self.drain(schedule, node, now_ms),
@@ -266,6 +285,7 @@ impl Routine {
             Step::AwaitDrainReport => return self.has_drain_report.take(),
             Step::AwaitMayStop(node) => return self.may_stop(node).is_some_and(|answer| answer.may_stop),
             Step::AwaitService => return self.on_disk(is_available),
+            Step::AwaitWrite(node) => return world.nodes[node].disk(JOURNAL_FILE).has_waiting_job(),
             Step::AwaitTakeover { from, .. } => {
                 let Some(from) = self.cluster(from).map(|cluster| cluster.own().node) else { return false };
                 return self.on_disk(|_, record| record.in_sync.iter().all(|replica| replica.node != from));

@@ -66,6 +66,13 @@ enum Undo {
     GiveUp(usize),
 }
 
+impl Undo {
+    /// A node that is down does not count as a lasting fault.
+    const fn ends_fault_of_nodes(&self) -> bool {
+        !matches!(self, Self::Host(_) | Self::Start { .. })
+    }
+}
+
 /// Begins and ends the faults of a plan.
 pub(crate) struct Schedule {
     world: Rc<World>,
@@ -206,6 +213,15 @@ impl Schedule {
         }
     }
 
+    /// Ends all faults of a node's disks.
+    pub(super) fn repair_disks(&mut self, sim: &mut Sim<'_>, node: usize, now_ms: u64) {
+        self.undo.retain(|_, undo| !matches!(undo, Undo::RepairDisk(of) if *of == node));
+        for fact in [Fact::NodeDisturbed { node }, Fact::DiskFull { node }] {
+            self.world.history.facts.end(fact, now_ms * 1000);
+        }
+        self.end(sim, Undo::RepairDisk(node), now_ms);
+    }
+
     /// Ends the process on the stranger's host, and starts the next one.
     pub(super) fn restart_stranger(&mut self, sim: &mut Sim<'_>, now_ms: u64) {
         self.kill(sim, self.world.plan.cluster.nodes, false, now_ms);
@@ -213,12 +229,6 @@ impl Schedule {
 
     pub(super) fn begin_event(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
         self.changed_ms = now_ms;
-        if !matches!(fault, FaultEvent::Node(NodeFault::Stop { .. })) {
-            self.world.history.note(Fact::FaultActive);
-            if matches!(fault, FaultEvent::Node(_)) {
-                self.world.history.note(Fact::FaultOfNodesChanged);
-            }
-        }
         self.world.log(now_ms, &format!("fault: {fault:?}"));
         let hit = match fault {
             FaultEvent::Client(fault) => self.begin_client_fault(sim, fault, now_ms),
@@ -234,6 +244,10 @@ impl Schedule {
         };
         if hit {
             self.count_hit(&fault);
+            if matches!(fault, FaultEvent::Node(fault) if !matches!(fault, NodeFault::Stop { .. })) {
+                self.world.history.note(Fact::FaultOfNodesActive);
+                self.world.history.note(Fact::FaultOfNodesChanged);
+            }
         }
         self.note_lasting_faults(now_ms);
         self.begun.push((fault, hit));
@@ -276,7 +290,7 @@ impl Schedule {
                 facts.end(fact, now_ms * 1000)
             }
         };
-        set(Fact::FaultActive, self.undo.values().any(|undo| !matches!(undo, Undo::Start { .. })));
+        set(Fact::FaultOfNodesActive, self.undo.values().any(Undo::ends_fault_of_nodes));
         set(Fact::HostileClientsDisturbed, self.hostile_faults > 0);
         for node in 0..self.world.nodes.len() {
             set(Fact::NodeInMinority { node }, self.is_in_minority(node));
@@ -573,7 +587,7 @@ impl Schedule {
 
     fn end(&mut self, sim: &mut Sim<'_>, undo: Undo, now_ms: u64) {
         self.changed_ms = now_ms;
-        if !matches!(undo, Undo::Host(_) | Undo::Start { .. }) {
+        if undo.ends_fault_of_nodes() {
             self.world.history.note(Fact::FaultOfNodesChanged);
         }
         let world = Rc::clone(&self.world);
@@ -598,8 +612,8 @@ impl Schedule {
                 sim.bounce(world.name(node));
             }
             Undo::SetClock(node) => {
-                world.nodes[node].wall_error_s.set(0);
-                world.history.facts.end(Fact::ClockWrong { node }, now_ms * 1000);
+                let by_s = world.nodes[node].wall_error_s.replace(0);
+                world.history.facts.end(Fact::ClockWrong { node, by_s }, now_ms * 1000);
             }
             Undo::GiveUp(node) => self.give_up(sim, node, now_ms),
             Undo::RestoreLatency(a, b) => {

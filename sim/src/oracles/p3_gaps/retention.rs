@@ -23,9 +23,10 @@ impl Known<'_> {
         }
         let class = self.plan.class(message.1);
         if class.is_on_disk {
-            let depends_on_age =
-                class.age_ms.is_some() || class.effective_burst_ms() > 0 || own.ttl_ms.is_some();
-            return !(depends_on_age && self.had_wrong_clock(now_us));
+            let (_, fits_limits) = self.fits_burst_and_limits(message, own, now_us);
+            let burst_ms = (!fits_limits).then(|| class.effective_burst_ms());
+            let shortest_ms = [class.age_ms, own.ttl_ms, burst_ms].into_iter().flatten().min();
+            return !shortest_ms.is_some_and(|age_ms| self.has_age_by_wrong_clock(own, age_ms, now_us));
         }
         let period = Period::new(own.invoked_us, now_us + COARSE_US);
         !Excuse::BudgetFull { partition: self.partition_of(message), period }.applies(self.facts)
@@ -38,11 +39,19 @@ impl Known<'_> {
         if class.age_ms.is_some_and(may_have_age) || self.is_spent(message, now_us) {
             return false;
         }
+        let (fits_burst, fits_limits) = self.fits_burst_and_limits(message, own, now_us);
+        fits_limits || (fits_burst && !may_have_age(class.effective_burst_ms()))
+    }
+
+    /// Whether a message and the later ones of its topic fit into the bytes of a burst, and into the limits of their class.
+    fn fits_burst_and_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> (bool, bool) {
+        let class = self.plan.class(message.1);
         let sizes: Vec<usize> =
             self.later(message, now_us).chain([own]).map(|asked| size(self, message.1, asked)).collect();
-        sizes.len() == 1
-            || (!may_have_age(class.effective_burst_ms()) && sizes.iter().sum::<usize>() <= BURST_BYTES)
-            || (sizes.len() <= class.messages as usize && sizes.iter().sum::<usize>() <= class.bytes as usize)
+        let bytes: usize = sizes.iter().sum();
+        let fits_limits =
+            sizes.len() == 1 || (sizes.len() <= class.messages as usize && bytes <= class.bytes as usize);
+        (bytes <= BURST_BYTES, fits_limits)
     }
 
     /// Whether a node with a correct wall clock may take a message to be `age_ms` old at that time.
@@ -50,9 +59,16 @@ impl Known<'_> {
         own.invoked_us + earliest_us(self.plan, is_on_disk, age_ms) <= now_us + COARSE_US
     }
 
+    /// Whether a wrong wall clock can have made a message on disk `age_ms` old by that time.
+    pub(super) fn has_age_by_wrong_clock(&self, own: &PublishInfo, age_ms: u64, now_us: u64) -> bool {
+        let error_us =
+            (own.invoked_us + earliest_us(self.plan, true, age_ms)).saturating_sub(now_us + COARSE_US);
+        self.had_wrong_clock(error_us, now_us)
+    }
+
     /// The times of a partition never decrease, so a clock that was ahead still affects the ages on disk after it is corrected.
-    pub(super) fn had_wrong_clock(&self, now_us: u64) -> bool {
-        Excuse::WrongClock { period: Period::until(now_us) }.applies(self.facts)
+    pub(super) fn had_wrong_clock(&self, error_us: u64, now_us: u64) -> bool {
+        Excuse::WrongClock { period: Period::until(now_us), error_us }.applies(self.facts)
     }
 
     /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one that has expired. In memory,
