@@ -196,7 +196,7 @@ export class Session {
   /** Handles the deadlines that have passed, and returns what the driver has to do. */
   poll(nowMs: number): Output[] {
     this.publishes.expire(nowMs);
-    // A token with a short lifetime would otherwise expire during each pause, and the client would never get back in.
+    // A token with a short lifetime would otherwise expire during each pause, and the client would never reconnect.
     if (this.#wasTokenRefused && !this.#current && nowMs >= this.#dialAtMs)
       this.credentials.demandFresh(nowMs);
     this.credentials.poll(nowMs);

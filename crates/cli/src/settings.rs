@@ -101,8 +101,8 @@ fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
             "there are more shards than processors, so shards compete for CPU time; reduce the setting 'shards'",
         ),
         (
-            shard.publish_deadline < Duration::from_secs(3),
-            "publishes will time out during a failover, which can take 2 s; raise limits.publish_deadline_ms to 3000",
+            shard.publish_deadline < Duration::from_secs(5),
+            "publishes may time out during a failover, which can take 4 s; raise limits.publish_deadline_ms to 5000",
         ),
         (
             shard.ack_timeout < Duration::from_secs(3),

@@ -37,7 +37,7 @@ pub struct Config {
     /// Time limit for the node's answer to HELLO.
     pub handshake_timeout: Duration,
     /// If a node answers no request for this time while some are open, the client looks for another node, with a random
-    /// delay of up to a third of it. A healthy node may take 2 s while a partition gets another leader. It is also the
+    /// delay of up to a third of it. A healthy node usually takes up to 2 s while a partition gets another leader. It is also the
     /// time limit for the answer to a PING, unless the heartbeat interval is shorter. Default 3 s.
     pub answer_timeout: Duration,
     /// Whether to ask for the position of each stored message; see [`Published`](crate::Published).

@@ -149,7 +149,7 @@ impl Session {
     /// Returns whether to open a connection.
     pub fn poll_dial(&mut self, now_ms: u64) -> Dial {
         self.state.credentials.expire(now_ms);
-        // A token with a short lifetime would otherwise expire during each pause, and the client would never get back in.
+        // A token with a short lifetime would otherwise expire during each pause, and the client would never reconnect.
         if self.was_token_refused
             && matches!(self.link, Link::Waiting { retry_at_ms } if retry_at_ms <= now_ms)
         {

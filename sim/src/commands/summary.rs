@@ -18,7 +18,7 @@ pub struct Summary {
     pub simulated_ms: u64,
     pub deliveries: u64,
     /// The part of `deliveries` in plans with more nodes than replicas.
-    pub cluster_deliveries: u64,
+    pub deliveries_with_proxies: u64,
     /// The part of those that came from a node without a replica.
     pub proxied: u64,
     pub events: u64,
@@ -52,7 +52,7 @@ impl Summary {
         self.simulated_ms += outcome.simulated_ms;
         self.deliveries += outcome.deliveries;
         if plan.cluster.nodes > plan.cluster.replicas {
-            self.cluster_deliveries += outcome.deliveries;
+            self.deliveries_with_proxies += outcome.deliveries;
             self.proxied += outcome.proxied;
         }
         self.events += outcome.events;
@@ -73,7 +73,7 @@ impl Summary {
     /// The percentage of the deliveries that came from a node without a replica, in the clusters that have such nodes.
     #[must_use]
     pub fn proxied_percent(&self) -> u64 {
-        100 * self.proxied / self.cluster_deliveries.max(1)
+        100 * self.proxied / self.deliveries_with_proxies.max(1)
     }
 
     /// Rare states and faults that no run reached.

@@ -86,7 +86,7 @@ fn add_machines(plan: &mut Plan, random: &mut Random) {
 
 fn add_workload(plan: &mut Plan, random: &mut Random) {
     let nodes = plan.cluster.nodes;
-    // Otherwise the default settings would write nothing to the disks.
+    // With the default settings, only the inboxes of users are on disk, so the workload needs one.
     let has_inbox = |workload: &Workload| workload.topics.iter().any(|topic| topic.starts_with("user."));
     let workload = std::iter::repeat_with(|| workload::workload(random, false)).find(has_inbox);
     plan.workload = Workload {

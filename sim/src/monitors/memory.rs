@@ -22,7 +22,8 @@ const OVERHEAD_BYTES: u64 = 1 << 20;
 /// With MQTT clients also the first chunks of the tables for their connections and client ids.
 const MQTT_OVERHEAD_BYTES: u64 = 256 << 10;
 
-/// In a cluster also the first chunks of further tables, and the buffers in which it encodes messages and snapshots for other nodes.
+/// In a cluster also the buffers in which it encodes messages and snapshots for other nodes, and the first chunks of the tables that only
+/// some workloads use, such as those of consumer groups.
 const CLUSTER_OVERHEAD_BYTES: u64 = 2_560 << 10;
 
 /// The state of a replica and of its followers. A leader takes about 2.6 KB more than a follower, and keeps that when it hands over.

@@ -128,10 +128,9 @@ impl ClientDeadlines {
         let name = self.world.name(node);
         for (index, observed) in self.clients.iter().enumerate() {
             let is_served = observed.server == name && observed.state == State::Connected;
-            // A connection from before a fault of the clients' network may be dead, which an idle client notices only later.
-            let is_alive = schedule.reachable_since_ms(node).is_some_and(|since_ms| {
-                since_ms <= observed.since_ms || now_ms - since_ms > IDLE_MOVED_WITHIN_MS
-            });
+            // A connection from before a partition of the clients may be dead, which an idle client notices only later.
+            let is_alive = schedule.repaired_ms() <= observed.since_ms
+                || now_ms - schedule.repaired_ms() > IDLE_MOVED_WITHIN_MS;
             if is_served && is_alive && now_ms - observed.since_ms >= REDIRECTED_WITHIN_MS {
                 let detail = format!(
                     "{name} has been cut off for {lasted_ms} ms and has not redirected client {index}"

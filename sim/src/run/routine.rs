@@ -7,7 +7,7 @@ use super::Schedule;
 
 use crate::monitors::is_available;
 use crate::oracles::p14_production::ORACLE;
-use crate::plan::{ClientFault, FaultEvent, NodeFault, Procedure};
+use crate::plan::{ClientFault, FaultEvent, NodeFault, Plan, Procedure};
 use crate::platform::SimPlatform;
 use crate::platform::World;
 use multibeam_node::control::{Cluster, DrainState, MayStop};
@@ -22,11 +22,11 @@ use turmoil::Sim;
 /// Longer than any run: the operator ends the fault.
 pub(crate) const FOR_GOOD_MS: u64 = 1_000_000;
 
-/// Time for a node to become ready, or to get its replicas back.
+/// Time for a node to stop, to become ready, or to get its replicas back.
 const STEP_MAX_MS: u64 = 20_000;
 
-/// Time that the files in `deploy/` give a node to stop. A client that ignores GOAWAY keeps the node for all of `drain_ms`.
-const STOPPED_MAX_MS: u64 = 30_000;
+/// Time for a node to stop if a client ignores GOAWAY: the defaults of `drain_ms` and `stop_deadline_ms`, and a second to sign off.
+const HELD_STOP_MAX_MS: u64 = 24_000;
 
 /// Time within which the workload publishes to a topic on disk.
 const WRITTEN_MAX_MS: u64 = 60_000;
@@ -94,11 +94,11 @@ pub(crate) enum Step {
 
 impl Step {
     /// The longest time that the step may take.
-    const fn limit_ms(self) -> u64 {
+    fn limit_ms(self, plan: &Plan) -> u64 {
         if let Self::AwaitTakeover { within_ms, .. } = self {
             within_ms
-        } else if let Self::AwaitExit(_) = self {
-            STOPPED_MAX_MS
+        } else if matches!(self, Self::AwaitExit(_)) && !plan.hostile.is_empty() {
+            HELD_STOP_MAX_MS
         } else if let Self::AwaitWrite(_) = self {
             WRITTEN_MAX_MS
         } else {
@@ -221,7 +221,7 @@ impl Routine {
     pub(super) fn advance(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> bool {
         let is_done = self.take_steps(sim, schedule, now_ms);
         if let Some(&step) = self.steps.front() {
-            let within_ms = step.limit_ms();
+            let within_ms = step.limit_ms(&self.world.plan);
             if self.waited_ms(now_ms) > within_ms {
                 self.world
                     .fail(ORACLE, format!("at {now_ms} ms, {step:?} has taken more than {within_ms} ms"));

@@ -67,7 +67,7 @@ enum Undo {
 }
 
 impl Undo {
-    /// A node that is down does not count as a lasting fault.
+    /// Whether this ends a fault of nodes. Starting a node that is down does not count.
     const fn ends_fault_of_nodes(&self) -> bool {
         !matches!(self, Self::Host(_) | Self::Start { .. })
     }
@@ -99,6 +99,8 @@ pub(crate) struct Schedule {
     reachable_ms: Vec<Option<u64>>,
     /// When a fault of a client or its host last ended.
     clients_ms: u64,
+    /// See [`Schedule::repaired_ms`].
+    repaired_ms: u64,
     /// Faults begun since the last [`Self::take_begun`], each with whether it had an effect.
     begun: Vec<(FaultEvent, bool)>,
 }
@@ -124,6 +126,7 @@ impl Schedule {
             hostile_faults: 0,
             reachable_ms: vec![Some(0); nodes],
             clients_ms: 0,
+            repaired_ms: 0,
             begun: Vec::new(),
         }
     }
@@ -398,6 +401,11 @@ impl Schedule {
         Some(self.reachable_ms[node]?.max(self.clients_ms))
     }
 
+    /// When a partition between clients and nodes last ended.
+    pub(crate) const fn repaired_ms(&self) -> u64 {
+        self.repaired_ms
+    }
+
     /// Whether no fault is active.
     pub(crate) fn is_quiet(&self) -> bool {
         self.undo.is_empty()
@@ -630,9 +638,13 @@ impl Schedule {
             Undo::Reachable(node) => {
                 CLIENT_HOSTS.iter().for_each(|host| self.network.repair(sim, world.name(node), host));
                 self.reachable_ms[node] = Some(now_ms);
+                self.repaired_ms = now_ms;
                 self.disturb_hostile(HOSTILE_HOST, false);
             }
             Undo::Host(fault) => {
+                if matches!(fault, HostFault::Network { .. }) {
+                    self.repaired_ms = now_ms;
+                }
                 self.end_clients(sim, fault);
                 self.clients_ms = now_ms;
             }

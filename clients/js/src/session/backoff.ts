@@ -24,7 +24,7 @@ export class Backoff {
 
   /**
    * Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a node: an
-   * earlier outage must not delay its next move, but a node that keeps closing new connections should not get them
+   * earlier outage must not delay its next attempt, but a node that keeps closing new connections should not get them
    * back at once.
    */
   shorten(): void {

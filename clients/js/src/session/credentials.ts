@@ -47,6 +47,8 @@ export class Credentials {
   #calledMs = 0;
   /** When the present token arrived. */
   #fetchedMs = 0;
+  /** The token is unusable only because of `demandFresh`. */
+  #isSetAside = false;
   #usableUntilMs = Infinity;
 
   /** `report` gets the failures of the function. The credentials of the connection have no `subscription`. */
@@ -119,6 +121,7 @@ export class Credentials {
     this.onToken?.(token, this.tokenRefresh, this.#callRefresh, !!this.failure);
     this.tokenRefresh = this.#callRefresh;
     this.isUsable = true;
+    this.#isSetAside = false;
     this.#isFetching = false;
     this.isRefreshing &&= this.#isCallOutdated;
     this.failure = undefined;
@@ -133,6 +136,8 @@ export class Credentials {
     if (!this.#isFetching) return;
     this.#isFetching = false;
     this.isRefreshing = false;
+    this.isUsable ||= this.#isSetAside;
+    this.#isSetAside = false;
     this.nextDeadlineMs = nowMs + this.#backoff.nextMs();
     this.failure = new ConnectionError("token", `token function failed: ${cause}`, { cause });
     this.report(this.failure);
@@ -156,9 +161,11 @@ export class Credentials {
     this.refreshBy(0);
   }
 
-  /** Replaces a token that is not fresh, and uses it no more. */
+  /** Sets a token aside if it is not fresh, and asks for another one. It is used again if that call fails. */
   demandFresh(nowMs: number): void {
-    if (this.isUsable && nowMs > this.#fetchedMs + FRESH_MS) this.handleRefused(this.tokenNumber);
+    if (!this.isUsable || this.failure || nowMs <= this.#fetchedMs + FRESH_MS) return;
+    this.handleRefused(this.tokenNumber);
+    this.#isSetAside = true;
   }
 
   close(): void {

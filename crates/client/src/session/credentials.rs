@@ -56,6 +56,8 @@ pub(super) struct Credentials {
     /// From this time on no connection is opened before there is another token.
     usable_until_ms: u64,
     is_usable: bool,
+    /// The token is unusable only because of [`Self::demand_fresh`].
+    is_set_aside: bool,
     fetch: Fetch,
     /// The rights may have changed since the running call began, so another call follows it.
     is_call_outdated: bool,
@@ -87,6 +89,7 @@ impl Credentials {
             number: TokenNumber::default(),
             usable_until_ms: u64::MAX,
             is_usable: !is_renewable,
+            is_set_aside: false,
             fetch: if is_renewable { Fetch::Wanted } else { Fetch::Idle { next_at_ms: None } },
             is_call_outdated: false,
             // Asking for the first token counts too.
@@ -209,6 +212,7 @@ impl Credentials {
         let fetched = fetched.and_then(|token| check_length(&token).map(|()| token));
         let is_outdated = std::mem::take(&mut self.is_call_outdated);
         self.failure = fetched.as_ref().err().cloned();
+        self.is_usable |= std::mem::take(&mut self.is_set_aside);
         match fetched {
             Ok(token) => {
                 self.token = Some(Secret(token));
@@ -260,10 +264,11 @@ impl Credentials {
         }
     }
 
-    /// Replaces a token that is not fresh, and uses it no more.
+    /// Sets a token aside if it is not fresh, and asks for another one. It is used again if that call fails.
     pub(super) fn demand_fresh(&mut self, now_ms: u64, notices: &mut VecDeque<Notice>) {
-        if self.is_usable && now_ms > self.fetched_ms + FRESH_MS {
+        if self.is_usable && self.failure.is_none() && now_ms > self.fetched_ms + FRESH_MS {
             self.handle_refused(self.number, notices);
+            self.is_set_aside = true;
         }
     }
 

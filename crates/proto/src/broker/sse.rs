@@ -41,7 +41,7 @@ use response::StreamError;
 use std::ops::Index;
 use std::time::Duration;
 
-/// Time for the subscriptions of a stream to start. It includes a failover of a partition, which takes up to 2 s.
+/// Time for the subscriptions of a stream to start. It includes a failover of a partition, which takes up to 4 s.
 const START_MAX: Duration = Duration::from_secs(8);
 
 /// What the transport has concluded from the origin and the host of a request.

@@ -1,5 +1,6 @@
 //! Tells whether a fault would destroy the last copy of a partition. No guarantee covers that, so production plans skip such a fault.
 
+use crate::history::{Fact, Period};
 use crate::plan::{Disaster, NodeFault};
 use crate::platform::{Node, World};
 use multibeam_testkit::core::metadata::ClusterMetadata;
@@ -10,6 +11,10 @@ const TRANSIENT: [&str; 3] = [LIVE_PATTERN, "$presence.>", "$connections.>"];
 
 pub(super) fn is_destroyed_by(world: &World, fault: NodeFault) -> bool {
     let nodes = &world.nodes[..world.plan.cluster.nodes];
+    let is_staying = |node: &Node| node.incarnation().is_some_and(|process| !process.exit_expected.get());
+    // Until a node that is about to exit has done so, it may still drop a disturbed node from the in-sync replicas.
+    let is_exit_pending = matches!(fault, NodeFault::Stop { .. } | NodeFault::DiskFails { .. })
+        || nodes.iter().any(|node| node.is_up() && !is_staying(node));
     let (ends_processes, loses_disk) = match fault {
         NodeFault::Kill { .. }
         | NodeFault::PowerLoss { .. }
@@ -18,32 +23,38 @@ pub(super) fn is_destroyed_by(world: &World, fault: NodeFault) -> bool {
         | NodeFault::RestartAll { .. } => (true, false),
         NodeFault::Wipe { .. } | NodeFault::Disaster(Disaster::RollBack { .. }) => (true, true),
         NodeFault::BitsFlip { .. } => (false, true),
-        NodeFault::NoDescriptors { .. }
-        | NodeFault::Pause { .. }
+        NodeFault::Pause { .. }
         | NodeFault::Stutter { .. }
-        | NodeFault::NameLookups { .. }
-        | NodeFault::StaleName { .. }
-        | NodeFault::DiskStalls { .. }
-        | NodeFault::DiskFull { .. }
         | NodeFault::CutOff { .. }
         | NodeFault::LinkPartition { .. }
         | NodeFault::LinkOneWay { .. }
         | NodeFault::LinkHold { .. }
         | NodeFault::SlowLink { .. }
-        | NodeFault::Split { .. }
+        | NodeFault::Split { .. } => (is_exit_pending, false),
+        NodeFault::NoDescriptors { .. }
+        | NodeFault::NameLookups { .. }
+        | NodeFault::StaleName { .. }
+        | NodeFault::DiskStalls { .. }
+        | NodeFault::DiskFull { .. }
         | NodeFault::Unreachable { .. }
         | NodeFault::Classes { .. }
-        | NodeFault::Disaster(_) => return false,
+        | NodeFault::Disaster(_) => (false, false),
     };
+    if !ends_processes && !loses_disk {
+        return false;
+    }
     let victims =
         if let NodeFault::BitsFlip { node, .. } = fault { vec![node] } else { fault.affected(nodes.len()).0 };
     let running = nodes.iter().filter_map(|node| Some(node.cluster.borrow().as_ref()?.metadata()));
     // If all nodes are down, none can tell which disks are in sync.
     let Some(metadata) = running.max_by_key(|metadata| metadata.epoch()) else { return true };
-    let is_staying = |node: &Node| node.incarnation().is_some_and(|process| !process.exit_expected.get());
+    let is_disturbed =
+        |node| world.history.facts.holds(Fact::NodeDisturbed { node }, Period::at(world.time_us()));
     let others = || nodes.iter().enumerate().filter(|(index, _)| !victims.contains(index));
-    let survivors: Vec<Replica> =
-        others().filter(|(_, node)| is_staying(node)).filter_map(|(_, node)| node.process()).collect();
+    let survivors: Vec<Replica> = others()
+        .filter(|(index, node)| is_staying(node) && !(is_exit_pending && is_disturbed(*index)))
+        .filter_map(|(_, node)| node.process())
+        .collect();
     let addresses: Vec<String> = others().map(|(index, _)| world.link_address(index)).collect();
     metadata.records().iter().filter(|(id, _)| !is_transient(&metadata, **id)).any(|(id, record)| {
         if metadata.is_on_disk(*id) {

@@ -93,8 +93,8 @@ impl Feeds<'_> {
         self.state.unreachable.remove(&(name.partition, id));
         self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
-        // A home shard answers a request for a topic that has moved only when it gets this. If this waited behind a request that needs
-        // one of the occupied reply slots, neither would ever be sent.
+        // A request to follow a topic that has moved keeps its reply slot until the unfollow arrives. So the unfollow must not wait
+        // behind other requests, which may need that slot.
         self.state.requests[usize::from(home.0)].push_front(Request::Unfollow(id, name));
         self.send_requests(home);
     }

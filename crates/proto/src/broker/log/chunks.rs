@@ -64,7 +64,8 @@ impl Logs {
     /// these messages too. Keeping them would leave a hole in the log, and a hole gives all filters of the partition an uncertain gap.
     pub(crate) fn adopt_start(&mut self, slot: LogSlot, listed_at: Offset, losses: &Losses) -> bool {
         let head = self[slot].head().offset;
-        let is_adopted = if self[slot].len() == 0 { head <= losses.to } else { head < losses.known_to };
+        let is_adopted =
+            if self[slot].len() == 0 { head <= losses.to } else { head < losses.known_to.min(losses.to) };
         if is_adopted {
             self.index_block(slot, Block::of(listed_at));
             self.clear(slot, |log| log.adopt(losses));

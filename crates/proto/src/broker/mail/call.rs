@@ -8,7 +8,7 @@ use multibeam_wire::{CloseCode, ErrorCode, SavedCursor};
 use smol_str::SmolStr;
 use std::time::Duration;
 
-/// A shard answers each call within this time. It includes the failover of a partition, which takes up to 2 s.
+/// A shard answers each call within this time. It includes the failover of a partition, which takes up to 4 s.
 pub const CALL_MAX: Duration = Duration::from_secs(8);
 
 /// A page of history takes no further message once its messages have this many bytes of JSON.

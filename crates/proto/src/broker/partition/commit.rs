@@ -72,7 +72,6 @@ impl Partitions<'_> {
         let Some(publish) = known.next_waiting() else { return Advance::Idle };
         let attempt = publish.attempt;
         let waited = now.since(publish.received_at);
-
         self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
         let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
