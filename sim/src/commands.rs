@@ -12,7 +12,7 @@ mod sweep;
 pub use summary::Summary;
 pub use sweep::in_parallel;
 
-use crate::plan::Plan;
+use crate::plan::{FaultEvent, Plan, PlanKind};
 use crate::run::{Options, Outcome, run_plan};
 use clap::{Parser, Subcommand};
 use multibeam_testkit::core::mutations::Mutation;
@@ -197,7 +197,27 @@ fn load(seed: Option<u64>, path: Option<PathBuf>) -> Result<Plan, String> {
 
 fn read_plan(path: &Path) -> Result<Plan, String> {
     let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+    let plan = serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+    match find_mistake(&plan) {
+        Some(mistake) => Err(format!("{}: {mistake}", path.display())),
+        None => Ok(plan),
+    }
+}
+
+/// Finds the mistakes in an edited plan that would hang a run, or look like a failure of the server.
+fn find_mistake(plan: &Plan) -> Option<String> {
+    if plan.network.tick_ms == 0 {
+        return Some("network.tick_ms must be at least 1".to_owned());
+    }
+    if plan.network.latency_ms_min > plan.network.latency_ms_max {
+        return Some("network.latency_ms_min must not exceed network.latency_ms_max".to_owned());
+    }
+    let nodes = plan.cluster.nodes + usize::from(plan.cluster.stranger);
+    plan.faults.iter().find_map(|(at_ms, event)| {
+        let FaultEvent::Node(fault) = event else { return None };
+        let node = fault.affected(nodes).0.into_iter().find(|node| *node >= nodes)?;
+        Some(format!("the fault at {at_ms} ms names node {node}; use a number below {nodes}"))
+    })
 }
 
 fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
@@ -225,10 +245,44 @@ fn print(plan: &Plan) -> Result<bool, String> {
 
 fn run(plan: &Plan, options: Options, json: bool, svg: Option<&Path>) -> Result<bool, String> {
     let outcome = run_plan(plan, options);
-    let result = if json { to_json(&outcome)? } else { outcome.line() };
+    let result =
+        if json { to_json(&outcome)? } else { format!("{}\n{}", describe(plan, &outcome), outcome.line()) };
     for line in outcome.log.iter().chain(&outcome.trace).chain([&result]) {
         print_text(&format!("{line}\n"))?;
     }
     picture::write(&outcome, svg)?;
     Ok(outcome.failures.is_empty())
+}
+
+/// Says how a run was judged: the kind of its plan, and the excuses that it has used.
+fn describe(plan: &Plan, outcome: &Outcome) -> String {
+    let kind = match plan.kind() {
+        PlanKind::Production => "production plan",
+        PlanKind::Stress => "stress plan",
+        PlanKind::Rehearsal => "rehearsal",
+    };
+    let excuses: Vec<String> = outcome.excuses.iter().map(|(name, uses)| format!("{name} {uses}")).collect();
+    let excuses = if excuses.is_empty() { "none".to_owned() } else { excuses.join(", ") };
+    format!("{kind}; excuses used: {excuses}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::NodeFault;
+
+    #[test]
+    fn edited_plan_that_cannot_run_is_refused() {
+        let edits: [fn(&mut Plan); 3] = [
+            |plan| plan.network.tick_ms = 0,
+            |plan| plan.network.latency_ms_min = 1_000,
+            |plan| plan.faults.push((0, FaultEvent::Node(NodeFault::Pause { node: 99, for_ms: 1 }))),
+        ];
+        for edit in edits {
+            let mut plan = crate::draw::plan(13);
+            assert_eq!(find_mistake(&plan), None);
+            edit(&mut plan);
+            assert!(find_mistake(&plan).is_some());
+        }
+    }
 }

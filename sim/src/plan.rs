@@ -44,6 +44,7 @@ pub use tokens::TokenKnobs;
 pub use transports::{TlsKnobs, TransportKind};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Plan {
     /// Seed of all random numbers drawn during the run.
     pub seed: u64,

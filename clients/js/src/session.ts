@@ -257,11 +257,13 @@ export class Session {
       this.#wasTokenRefused = true;
       this.#backoff.shorten();
     }
-    const pauseMs = this.#backoff.nextMs();
-    this.#dialAtMs = this.#retryAfter.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
     const hasFailed =
       !current.welcome && ending.error.kind !== "replaced" && nowMs >= this.#retryAfter.othersAtMs;
     const failuresInRow = ending.error.kind === "rejected" ? 0 : this.status.failuresInRow + +hasFailed;
+    // A server that is down says nothing about those that the client has not tried yet.
+    const isFirstRound = failuresInRow > 0 && failuresInRow < this.#servers.length;
+    const pauseMs = isFirstRound ? this.#backoff.shortMs() : this.#backoff.nextMs();
+    this.#dialAtMs = this.#retryAfter.schedule(hint, hint && wasStable ? 0 : pauseMs, nowMs);
     const change = { failuresInRow, lastError: ending.error };
     if (this.credentials.isRenewable || !isTokenRefusal(ending.error.number)) {
       return this.#setStatus({ state: "waiting", ...change });
@@ -276,8 +278,13 @@ export class Session {
     this.#setStatus({ state: "waiting", failuresInRow: this.status.failuresInRow + 1, lastError });
   }
 
+  /** The configured servers, followed by those that the last WELCOME has named. */
+  get #servers(): string[] {
+    return [...new Set([...this.context.config.servers, ...this.context.others])];
+  }
+
   #nextServer(): string {
-    const servers = [...new Set([...this.context.config.servers, ...this.context.others])];
+    const servers = this.#servers;
     const { server, lastError } = this.status;
     let index = this.#nextServerIndex % servers.length;
     // Skip the next server if it has just been silent; a redirect may have led the client to it.

@@ -18,6 +18,14 @@ test("backoff grows to its limit and is reset only after a stable connection", (
   ]);
 });
 
+test("pause grows only after all servers were tried", () => {
+  run(new Runner("script server=a:1 server=b:1 server=c:1", () => 1 - Number.EPSILON, 15_000), [
+    ...["dial a a:1", "drop a", "wait 300", "dial b b:1", "drop b", "wait 300"],
+    ...["dial c c:1", "drop c", "wait 300", "dial d a:1", "drop d", "wait 900"],
+    "dial e b:1",
+  ]);
+});
+
 test("long outage does not delay the return from the next connection", () => {
   run(new Runner("script", () => 1 - Number.EPSILON, 15_000), [
     ...["dial a node:1", "drop a", "wait 300", "dial b node:1", "drop b", "wait 900"],

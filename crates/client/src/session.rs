@@ -176,17 +176,23 @@ impl Session {
         if let Some(named) = self.retry_after.begin_attempt() {
             return Some(named);
         }
-        let configured = &self.config.servers;
-        let others = self.state.others.iter().filter(|server| !configured.contains(server));
-        let servers: Vec<&String> = configured.iter().chain(others).collect();
+        let servers = self.known_servers();
         let mut index = self.dials.checked_rem(servers.len())?;
         // Skip the next server in the rotation if it has just been silent; a redirect may have led the client to it.
         if matches!(&self.status.last_error, Some(ConnectionError::Silent { server, .. }) if server == servers[index])
         {
             index = (index + 1) % servers.len();
         }
+        let server = servers[index].clone();
         self.dials = index + 1;
-        Some(servers[index].clone())
+        Some(server)
+    }
+
+    /// The configured servers, followed by those that the last WELCOME has named.
+    fn known_servers(&self) -> Vec<&String> {
+        let configured = &self.config.servers;
+        let others = self.state.others.iter().filter(|server| !configured.contains(server));
+        configured.iter().chain(others).collect()
     }
 
     /// Whether the session still wants the connection that it asked for.
@@ -374,7 +380,12 @@ impl Session {
             self.backoff.shorten();
         }
         self.status.last_error = Some(error);
-        let pause_ms = self.backoff.next_ms(&mut self.state.random);
+        // A server that is down says nothing about those that the client has not tried yet.
+        let pause_ms = if (1..self.known_servers().len()).contains(&(self.status.failures_in_row as usize)) {
+            self.backoff.short_ms(&mut self.state.random)
+        } else {
+            self.backoff.next_ms(&mut self.state.random)
+        };
         self.link = Link::Waiting { retry_at_ms: self.retry_after.schedule(hint, pause_ms, now_ms) };
         self.set_state(State::Waiting);
     }

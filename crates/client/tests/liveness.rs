@@ -163,6 +163,19 @@ fn backoff_is_shortened_by_a_welcome_and_reset_by_a_stable_connection() {
 }
 
 #[test]
+fn pauses_grow_only_after_all_servers_were_tried() {
+    let servers = (0..20).map(|number| format!("node-{number}:1")).collect();
+    let mut rig = Rig::new(Config { servers, backoff_max: Duration::from_secs(15), ..config() });
+    let mut fail = || {
+        rig.open();
+        rig.lose();
+        rig.session.next_deadline_ms().unwrap() - rig.now_ms
+    };
+    assert!((0..20).all(|_| fail() <= 300));
+    assert!((0..20).any(|_| fail() > 1_000));
+}
+
+#[test]
 fn servers_are_tried_round_robin() {
     let servers = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
     let mut session = Session::new(Config { servers, ..config() });

@@ -27,6 +27,9 @@ pub(crate) const HOST: &str = "availability";
 /// Time to connect, subscribe, publish and receive, with retries as an application would make them.
 const DELIVERY_MAX: Duration = Duration::from_secs(3);
 
+/// The same with slow links or disks. The hand-over of a partition may then use most of the default deadline of a publish.
+const SLOW_DELIVERY_MAX: Duration = Duration::from_secs(6);
+
 const RETRY: Duration = Duration::from_millis(100);
 
 /// Connects the phase, which runs between the steps of the simulation, with the host.
@@ -48,13 +51,14 @@ pub(crate) struct Request {
 
 /// Runs each check when it is due.
 pub(crate) async fn run_host(shared: Rc<Shared>) {
-    let mut patience = DELIVERY_MAX;
+    let delivery_max = if shared.plan.cluster.is_slow() { SLOW_DELIVERY_MAX } else { DELIVERY_MAX };
+    let mut patience = delivery_max;
     loop {
         sleep(RETRY).await;
         let Some(request) = shared.service_check.request.take() else { continue };
         match check(&shared, &request.untouched, patience).await {
             Ok(served) => {
-                patience = DELIVERY_MAX;
+                patience = delivery_max;
                 shared.service_check.served.set(Some(served));
             }
             Err(detail) if shared.time_us() / 1000 >= request.until_ms => shared.fail(ORACLE, detail),

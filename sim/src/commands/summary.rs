@@ -137,7 +137,7 @@ fn properties(plan: &Plan) -> Vec<(String, bool)> {
         ("one replica in a cluster", cluster.nodes > 1 && cluster.replicas == 1),
         ("four or more shards", plan.node.shards >= 4),
         ("nine nodes", cluster.nodes == 9),
-        ("slow links or disks", cluster.round_trip_ms > 0 || cluster.sync_ms >= 50),
+        ("slow links or disks", cluster.is_slow()),
         ("routine operation", !plan.routine.is_empty()),
         ("a scenario", plan.scenario.is_some()),
     ];

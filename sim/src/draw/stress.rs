@@ -102,6 +102,10 @@ fn adapt_to_cluster(plan: &mut Plan, random: &mut Random) {
         client.server = random.length(0..=plan.cluster.nodes - 1);
     }
     plan.workload.extra_patience_ms = failover_ms(&plan.cluster);
+    if plan.cluster.is_slow() {
+        // All MQTT sessions of a shard share this limit. With one slow request at a time, their work would grow faster than it is done.
+        plan.node.requests_in_flight_max = plan.node.requests_in_flight_max.max(16);
+    }
     if keeps && random.chance(40) {
         // A topic gets a class of its own, and comes back.
         for half in 0..2 {

@@ -149,6 +149,12 @@ impl ClusterPlan {
         self.rates_ppm.iter().any(|rate| *rate != 1_000_000)
     }
 
+    /// Whether the links or the disks are much slower than those in one data centre.
+    #[must_use]
+    pub const fn is_slow(&self) -> bool {
+        self.round_trip_ms > 0 || self.sync_ms >= 50
+    }
+
     /// Simulated time in which the fastest clock advances by `span_ms`.
     #[must_use]
     pub fn shortest_us(&self, span_ms: u64) -> u64 {

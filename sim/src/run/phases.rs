@@ -108,6 +108,7 @@ impl Stage {
             }
             Self::Faults if !world.plan.lasting.is_empty() => {
                 schedule.heal(sim, now_ms);
+                world.log(now_ms, "the availability phase begins");
                 world.phase.set(Phase::Availability);
                 Some(Self::Availability(Availability::new(shared, now_ms)))
             }
@@ -131,6 +132,7 @@ impl Stage {
     /// Ends the last fault.
     fn heal(sim: &mut Sim<'_>, shared: &Shared, schedule: &mut Schedule, now_ms: u64) -> Self {
         schedule.heal(sim, now_ms);
+        shared.world.log(now_ms, "the recovery phase begins");
         shared.world.history.record(What::Healed);
         shared.world.phase.set(Phase::Healing);
         Self::Recovery { recovery: Recovery::default(), healed_ms: now_ms }

@@ -22,6 +22,11 @@ export class Backoff {
     return this.#previousMs;
   }
 
+  /** Draws a pause as short as the first one, and leaves the later ones as they are. */
+  shortMs(): number {
+    return new Backoff(this.#context).nextMs();
+  }
+
   /**
    * Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a node: an
    * earlier outage must not delay its next attempt, but a node that keeps closing new connections should not get them

@@ -26,6 +26,11 @@ impl Backoff {
         self.previous_ms
     }
 
+    /// Draws a pause as short as the first one, and leaves the later ones as they are.
+    pub(super) fn short_ms(&self, random: &mut Random) -> u64 {
+        Self::new(self.min_ms, self.max_ms).next_ms(random)
+    }
+
     /// Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a node: an earlier outage
     /// must not delay its next attempt, but a node that keeps closing new connections should not get them back at once.
     pub(super) fn shorten(&mut self) {
