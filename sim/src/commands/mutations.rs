@@ -105,7 +105,6 @@ const DEVICES: Table = &[
     Mutation::InFlightForgotten,
     Mutation::RepeatedPublishStored,
     Mutation::AnnouncementIgnored,
-    Mutation::MqttPublishOvertakes,
 ];
 
 /// A mutation, and the plans on which it is searched.
@@ -131,6 +130,10 @@ fn has_disaster(plan: &Plan, is_wanted: fn(&Disaster) -> bool) -> bool {
 
 fn loses_power(fault: &NodeFault) -> bool {
     matches!(fault, NodeFault::PowerLoss { .. } | NodeFault::RestartAll { power: true, .. })
+}
+
+fn stalls_disk_for_long(plan: &Plan) -> bool {
+    plan.has_fault(|fault| matches!(fault, NodeFault::DiskStalls { for_ms: 6_000.., .. }))
 }
 
 fn breaks_link(fault: &LastingFault) -> bool {
@@ -168,9 +171,12 @@ fn listed() -> Vec<Listed> {
     add(&[Mutation::LevelIgnored], |plan| is_stressed_cluster(plan) && plan.cluster.upgrades);
     add(&[Mutation::TimeGoesBack], |plan| plan.cluster.clocks_differ() && Feature::Journal.is_in(plan));
     add(&[Mutation::PredecessorIgnored], |plan| is_stressed_cluster(plan) && Feature::Http.is_in(plan));
+    add(&[Mutation::MqttPublishOvertakes], |plan| {
+        Feature::Mqtt.is_in(plan) && Feature::Disk.is_in(plan) && stalls_disk_for_long(plan)
+    });
     add(&[Mutation::NumbersNotRestored], |plan| is_stressed_cluster(plan) && Feature::Disk.is_in(plan));
     add(&[Mutation::DamageNotRepaired], |plan| {
-        plan.cluster.replicas > 1 && plan.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. }))
+        is_stressed_cluster(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. }))
     });
     add(&[Mutation::ExcludedReturnsAtOnce], |plan| plan.lasting.iter().any(breaks_link));
     add(&[Mutation::AppendTimesOutEarly], |plan| {

@@ -12,8 +12,11 @@ use crate::random::Random;
 const DEDUP_BYTES_MIN: usize = 1 << 20;
 /// The longest deadline of any publisher.
 const DEADLINE_MS: u64 = 4_000;
-/// Just longer than a publish waits for the leader of its partition.
+/// Longer than some deadlines of publishes, but too short for the node to count as isolated and close its connections.
 const OUTAGE_MS: u64 = 2_100;
+
+/// A little longer than a disk needs to count as stalled, and a publish then waits for it.
+const STALL_MS: u64 = 6_500;
 
 /// Lets some clients use HTTP, so that the faults of clients hit them too. The first publisher and the first two subscribers keep
 /// the client library, since the oracles rely on what they know.
@@ -81,20 +84,20 @@ pub(super) fn add_mqtt(plan: &mut Plan, random: &mut Random) {
     }
     plan.has_devices = true;
     plan.idle_devices = if random.chance(60) { random.length(10..=20) } else { 0 };
-    add_outage(plan);
+    add_outage(plan, random);
 }
 
-/// Cuts off the node of a publisher that repeats its messages, so that the first ones time out and the later ones do not.
-fn add_outage(plan: &mut Plan) {
+/// Holds up a publisher that repeats its messages, so that some of them fail and later ones do not.
+fn add_outage(plan: &mut Plan, random: &mut Random) {
     let mut clients = plan.workload.publishers.iter().map(|publisher| &publisher.client);
     let repeating = clients.find(|client| client.interface.mqtt().is_some_and(MqttKnobs::is_durable));
-
-    if let Some(client) = repeating
-        && plan.cluster.nodes > 1
-    {
-        let outage = NodeFault::CutOff { node: client.server, for_ms: OUTAGE_MS };
-        plan.faults.push((QUIET_MS, FaultEvent::Node(outage)));
-    }
+    let Some(node) = repeating.map(|client| client.server).filter(|_| plan.cluster.nodes > 1) else { return };
+    let faults = if plan.kind() == PlanKind::Stress && random.chance(30) {
+        (0..plan.cluster.nodes).map(|node| NodeFault::DiskStalls { node, for_ms: STALL_MS }).collect()
+    } else {
+        vec![NodeFault::CutOff { node, for_ms: OUTAGE_MS }]
+    };
+    plan.faults.extend(faults.into_iter().map(|fault| (QUIET_MS, FaultEvent::Node(fault))));
 }
 
 fn publish_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
