@@ -40,6 +40,7 @@ use crate::time::Time;
 use claim::{Claim, Event, Operation};
 use evictions::{Eviction, Evictions, Received};
 use multibeam_wire::SubscriptionId;
+use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
@@ -114,6 +115,8 @@ pub(crate) struct Records<H: Holder> {
     /// Writes and messages without a result.
     sending: BTreeMap<SendId, ClaimId>,
     reads: BTreeMap<SubscriptionId, Read<H::Content>>,
+    /// The last read that has got a second [`READ_MAX`].
+    extended_read: Option<SubscriptionId>,
     timers: BTreeSet<(Time, ClaimId, Timer)>,
     evictions: Evictions,
     news: VecDeque<(ClaimId, News)>,
@@ -145,6 +148,7 @@ impl<H: Holder> Records<H> {
             served: 0,
             sending: BTreeMap::new(),
             reads: BTreeMap::new(),
+            extended_read: None,
             timers: BTreeSet::new(),
             evictions: Evictions::new(H::NAME, mailbox),
             news: VecDeque::new(),
@@ -390,11 +394,33 @@ impl<H: Holder> Records<H> {
         claimed.repeats = claimed.repeats.saturating_add(1);
     }
 
+    fn begin_read(&mut self, id: ClaimId, topic: SmolStr, topics: &mut ServiceTopics, now: Time) {
+        let watch = topics.watch(self.mailbox, topic, WatchStart::Values);
+        let deadline = now + READ_MAX;
+        self.reads.insert(watch, Read { claim: id, deadline, found: None });
+        self.timers.insert((deadline, id, Timer::Read(watch)));
+    }
+
     fn end_read(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) -> Read<H::Content> {
         let read = self.reads.remove(&watch).expect("the read is in progress");
         topics.unwatch(watch);
         self.timers.remove(&(read.deadline, read.claim, Timer::Read(watch)));
         read
+    }
+
+    /// Gives a read that has timed out a second period, unless another one is in its second period. Returns whether it has done so.
+    ///
+    /// Reads are served in order. If they queue for longer than [`READ_MAX`], each would otherwise be given up just before its answer
+    /// and be repeated at the end of the queue, so that none would ever complete.
+    fn extend_read(&mut self, watch: SubscriptionId, now: Time) -> bool {
+        if self.extended_read.is_some_and(|extended| self.reads.contains_key(&extended)) {
+            return false;
+        }
+        let read = self.reads.get_mut(&watch).expect("a read with a timer is in progress");
+        read.deadline = now + READ_MAX;
+        self.timers.insert((read.deadline, read.claim, Timer::Read(watch)));
+        self.extended_read = Some(watch);
+        true
     }
 
     fn run_timer(&mut self, topics: &mut ServiceTopics, now: Time) -> bool {
@@ -403,6 +429,9 @@ impl<H: Holder> Records<H> {
         };
         self.timers.remove(&(at, id, timer));
         if let Timer::Read(watch) = timer {
+            if self.extend_read(watch, now) {
+                return true;
+            }
             self.end_read(watch, topics);
         }
         if let Some(claimed) = self.all.get_mut(&id) {
@@ -494,10 +523,8 @@ impl<H: Holder> Records<H> {
         let holder = claim.holder();
         match operation {
             Operation::Read => {
-                let watch = topics.watch(self.mailbox, holder.topic(), WatchStart::Values);
-                let deadline = turn.now + READ_MAX;
-                self.reads.insert(watch, Read { claim: id, deadline, found: None });
-                self.timers.insert((deadline, id, Timer::Read(watch)));
+                let topic = holder.topic();
+                self.begin_read(id, topic, topics, turn.now);
             }
             Operation::Write(write) => {
                 let ttl = write.record.as_ref().and_then(|record| holder.ttl(record, turn));

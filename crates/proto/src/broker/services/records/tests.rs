@@ -3,17 +3,19 @@
 //! [`Application`].
 
 use super::claim::{Claim, Event, Operation};
-use super::{Holder, News, Record, Write};
+use super::{ClaimId, Holder, News, Record, Records, Write};
 use crate::broker::base::routes::Membership;
 use crate::broker::mail::command::PublishRefusal;
-use crate::broker::services::topics::SendResult;
+use crate::broker::services::topics::{SendResult, ServiceTopics};
 use crate::mutations::{self, Mutation};
+use crate::time::Time;
 use multibeam_random::{Random, mix};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::hash::{Hash, Hasher};
+use std::time::Duration;
 
 /// Two users, each on a node of its own, and then the node that adopts records.
 pub(crate) const USERS: usize = 2;
@@ -392,4 +394,27 @@ pub(crate) fn after_close<H: Holder>(
         .into_iter()
         .filter_map(|event| if let Event::News(news) = event { Some(news) } else { None })
         .collect()
+}
+
+/// Checks that reads go on completing when their queue is so long that each reaches its deadline before its answer.
+pub(crate) fn check_long_queue_of_reads_makes_progress<H: Holder>() {
+    const INTERVAL: Duration = Duration::from_millis(20);
+    const ANSWER_TIME: Duration = Duration::from_millis(200);
+    let mut topics = ServiceTopics::default();
+    let mut records = Records::<H>::new(&mut topics);
+    let mut served_since = None;
+    let mut completed = 0;
+    for step in 0..1_000 {
+        let now = Time(0) + step * INTERVAL;
+        records.begin_read(ClaimId(step.into()), "a".into(), &mut topics, now);
+        while records.run_timer(&mut topics, now) {}
+        // Once the queue has reached its full length, its first read gets an answer if it lasts long enough.
+        let first = *records.reads.keys().next().unwrap();
+        served_since = served_since.filter(|(served, _)| *served == first).or(Some((first, now)));
+        if step > 200 && served_since.is_some_and(|(_, since)| now.since(since) >= ANSWER_TIME) {
+            records.end_read(first, &mut topics);
+            completed += 1;
+        }
+    }
+    assert!(completed > 50, "{completed}");
 }

@@ -160,7 +160,7 @@ fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
 #[test]
 fn purge_that_a_replica_has_missed_is_no_loss_for_filters_of_other_topics() {
     let mut nodes = Nodes::new(2);
-    let (partition, mut topics) = partition();
+    let (_, mut topics) = partition();
     let [purged, other] = [(); 2].map(|()| topics.next().unwrap());
     nodes.set_replicas(1, 1, &[1, 2]);
     nodes.store(1, entry(&purged, 1));

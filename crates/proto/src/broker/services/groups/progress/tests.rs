@@ -139,3 +139,8 @@ fn record_has_the_same_length_whatever_its_owner_and_its_position() {
         assert_eq!(Record::decode(&record.encode()), Some(record));
     }
 }
+
+#[test]
+fn long_queue_of_reads_makes_progress() {
+    crate::broker::services::records::tests::check_long_queue_of_reads_makes_progress::<HeldProgress>();
+}
