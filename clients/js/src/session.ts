@@ -331,7 +331,9 @@ export class Session {
 
   #startRedirect(request: RedirectRequest, current: Connection, nowMs: number): void {
     const isStable = current.isStable(nowMs);
+    // An earlier search for a node must not delay this one.
     if (isStable) this.#redirectBackoff.reset();
+    else this.#redirectBackoff.shorten();
     const pauseMs = isStable ? 0 : this.#redirectBackoff.nextMs();
     // The empty hint replaces the servers of an earlier GOAWAY.
     const earliestMs = this.#retryAfter.schedule({ addresses: [] }, pauseMs, nowMs);

@@ -72,6 +72,16 @@ test("pause of a redirect grows only after all servers were tried", () => {
   ]);
 });
 
+test("long search for a node does not delay the next redirect", () => {
+  run(new Runner("script", () => 1 - Number.EPSILON, 15_000), [
+    ...["connect a node:1", "wait 10000", "a < GOAWAY reason=2"],
+    ...["dial b node:1", "drop b", "wait 300", "dial c node:1", "drop c", "wait 900"],
+    ...["dial d node:1", "drop d", "wait 2700", "connect e node:1", "a > BYE code=0", "closed a"],
+    ...["e < GOAWAY reason=2", "wait 2100"],
+    "dial f node:1",
+  ]);
+});
+
 test("probe replaces a connection that does not answer within a second", () => {
   run(new Runner("script answer_pings=no", () => 0), [
     ...["connect a node:1", "wait 10000"],

@@ -3,6 +3,7 @@
 use crate::support::{ClientFrame, Rig, accept, after, client, config, stored};
 use multibeam_client::{Config, ConnectionError, Start, State};
 use multibeam_wire::{Addresses, CloseCode, GoAway, GoAwayReason, Payload, Seq};
+use std::time::Duration;
 
 const BYE: ClientFrame = ClientFrame::Bye(CloseCode::Normal as u16);
 
@@ -112,6 +113,26 @@ fn client_of_single_isolated_server_stays_connected_and_retries_with_backoff() {
     let pauses: Vec<u64> = rig.replacement_dials.windows(2).map(|two| two[1].0 - two[0].0).collect();
     assert!(pauses.iter().all(|ms| (100..=15_000).contains(ms)), "{pauses:?}");
     assert!(pauses.iter().max().unwrap() > &2_000, "{pauses:?}");
+}
+
+#[test]
+fn long_search_for_a_node_does_not_delay_the_next_redirect() {
+    let config = Config { backoff_max: Duration::from_secs(3600), ..config() };
+    let mut rig = isolated(config, &[]);
+    while rig.now_ms < 200_000 {
+        next_attempt(&mut rig);
+        rig.fail_replacement();
+    }
+    next_attempt(&mut rig);
+    rig.open_replacement();
+    rig.welcome_replacement(true);
+
+    let redirected_ms = rig.now_ms;
+    let bytes = rig.node.frame(&go_away(GoAwayReason::Isolated, 0, &["b:9"]));
+    rig.input(&bytes);
+    next_attempt(&mut rig);
+    let pause_ms = rig.now_ms - redirected_ms;
+    assert!(pause_ms <= 2_100, "{pause_ms} ms");
 }
 
 #[tokio::test(start_paused = true)]

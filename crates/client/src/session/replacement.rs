@@ -177,6 +177,8 @@ impl Session {
             self.redirect_backoff.reset();
             0
         } else {
+            // An earlier search for a node must not delay this one.
+            self.redirect_backoff.shorten();
             self.redirect_backoff.next_ms(&mut self.state.random)
         };
         // The current server name may lead to another node (DNS, load balancer). It is tried last if the node is isolated, and
