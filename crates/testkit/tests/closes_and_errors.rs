@@ -381,6 +381,19 @@ fn half_closed_connection_is_answered_and_closed_without_a_timer() {
 }
 
 #[test]
+fn half_closed_connection_gets_the_rest_of_an_answer_that_began_before_the_deadline() {
+    let config = shard_config();
+    let deadline = config.publish_deadline;
+    let mut node = Node::new(config, LoopLimits::default(), Caps { tx_bytes: 32, ..Caps::default() });
+    let mut peer = client_sending(&mut node, &publish(1, "a..b", b"x"));
+    node.sockets.borrow_mut().end(peer.socket);
+    node.advance(deadline + Duration::from_millis(100));
+    let received = peer.receive(&mut node);
+    assert!(received.first().is_some_and(|frame| frame.starts_with("Error")), "{received:?}");
+    assert_eq!(node.sockets.borrow().held(), 0);
+}
+
+#[test]
 fn stop_sends_bye_to_all_clients_and_ends() {
     let mut node = small();
     let mut peers: Vec<Peer> = (0..3).map(|_| node.client()).collect();

@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
-/// Time to send the answer to a publish that has reached its deadline, if the client has already closed its sending direction.
+/// Time to send the last answers after the deadline for publishes, if the client has closed its sending direction.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// The state that [`Native`] works on. Indexing by the slot of a client gives its session.
@@ -136,14 +136,13 @@ impl SocketProtocol for Native<'_> {
 
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
-        let has_late_request = self.session(id).1.request_deadline().is_some_and(|at| at <= now);
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
-        // On a shard that was held up, the result of a publish can come in the same turn as its deadline.
+        // The last answer may have come just now, and the socket may have taken only a part of it.
         let is_extended = session.heartbeat_at > session.received_at + client.config().publish_deadline;
-        if phase == Phase::Ending && (has_late_request || (client.has_answers() && !is_extended)) {
-            session.heartbeat_at = session.heartbeat_at.max(now + LAST_ANSWER_MAX);
+        if phase == Phase::Ending && now >= session.heartbeat_at && !is_extended {
+            session.heartbeat_at = now + LAST_ANSWER_MAX;
         }
         if is_unread && !matches!(phase, Phase::Connecting | Phase::Ending) {
             session.postpone_silence(client.config(), now);
