@@ -7,15 +7,19 @@ use multibeam_proto::{NodeId, PartitionId, Replica, Routes, ShardCommand};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::link::Incarnation;
-use multibeam_wire::{Generation, Start};
+use multibeam_wire::{CloseCode, Cursor, Cursors, Generation, Position, Start};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const OWN: Replica = Replica { node: NodeId(1), incarnation: Incarnation(1) };
 const OTHER: Replica = Replica { node: NodeId(2), incarnation: Incarnation(1) };
 
-/// Sets the metadata: the only replica of `away` is on another node, all others are here.
 fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
+    node.command(ShardCommand::Routes(Arc::new(routes(epoch, away))));
+}
+
+/// Routes in which the only replica of `away` is on another node, and all others are here.
+fn routes(epoch: u64, away: Option<PartitionId>) -> Routes {
     let classes = example_class_set(Vec::new());
     let facts = |partition| {
         let replica = if Some(partition) == away { OTHER } else { OWN };
@@ -32,8 +36,7 @@ fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
     };
     let partitions = classes.partitions_of_filter(">");
     let records: BTreeMap<_, _> = partitions.map(|partition| (partition, facts(partition))).collect();
-    let routes = Routes::new(OWN, epoch, Some(Arc::new(classes)), records);
-    node.command(ShardCommand::Routes(Arc::new(routes)));
+    Routes::new(OWN, epoch, Some(Arc::new(classes)), records)
 }
 
 /// Two topics of the same class in different partitions.
@@ -70,4 +73,20 @@ fn filter_begins_without_a_partition_out_of_reach() {
     client.send(&mut node, &publish(2, &far, b"smoke"));
     let received = client.receive(&mut node);
     assert_eq!(received.iter().filter(|frame| frame.starts_with("Delivery")).count(), 2, "{received:?}");
+}
+
+#[test]
+fn node_with_old_classes_refuses_a_cursor_in_a_later_partition() {
+    // In the second case, the node knows that it has been removed from a cluster of two.
+    for members in [vec![OWN, OTHER], vec![OTHER]] {
+        let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
+        let mut routes = routes(5, None);
+        routes.members.clone_from(&members);
+        node.command(ShardCommand::Routes(Arc::new(routes)));
+
+        let later = [Cursor { partition: 99 << 16, position: Position::new(6, 1), replay_to: None }];
+        let mut client = node.client();
+        client.send(&mut node, &subscribe(1, "many.*", Start::AfterEach(Cursors::new(&later))));
+        assert_eq!(client.bye(&mut node), Some(CloseCode::TopicsMoved as u16), "{members:?}");
+    }
 }

@@ -14,7 +14,7 @@ use multibeam_wire::link::NodeId;
 use smol_str::{SmolStr, format_smolstr};
 use std::time::Duration;
 
-/// Time for the message of a probe to arrive. A publish waits as long during a failover.
+/// Time for the message of a probe to arrive. This covers an ordinary failover.
 pub const PROBE_MAX: Duration = Duration::from_secs(2);
 
 /// Other leaders that a probe tries. One of them is enough, so that the loss of a node does not make all others unready.

@@ -107,7 +107,8 @@ fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool 
 fn is_from_later_classes(cursor: &Cursor, turn: &Turn) -> bool {
     let began_ms = cursor.position.generation.0;
     let routes = turn.routes();
-    routes.members.len() > 1
+    let is_only_member = routes.members == [routes.own];
+    !is_only_member
         && began_ms > routes.epoch
         && began_ms.abs_diff(turn.wall_ms(turn.now)) < CLASSES_DELAY_MAX_MS
 }
