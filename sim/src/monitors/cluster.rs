@@ -51,6 +51,8 @@ pub struct ClusterMonitor {
     before_restore: Option<Arc<ClusterMetadata>>,
     /// Newest metadata seen on any node.
     newest: Option<Arc<ClusterMetadata>>,
+    /// When that metadata last got a revocation.
+    revoked_ms: u64,
     /// Digest of the metadata of each epoch, with the first node that had it. The flag marks the stranger's
     /// cluster apart.
     metadata: BTreeMap<(bool, u64), (u64, usize)>,
@@ -105,6 +107,7 @@ impl ClusterMonitor {
             restores: 0,
             before_restore: None,
             newest: None,
+            revoked_ms: 0,
             metadata: BTreeMap::new(),
             fenced: BTreeMap::new(),
             handed_over: BTreeSet::new(),
@@ -209,6 +212,7 @@ impl ClusterMonitor {
         self.check_metadata(node, before.as_deref(), &metadata, now_ms);
         let is_news = self.newest.as_ref().is_none_or(|newest| newest.epoch() < metadata.epoch());
         if is_news && !self.world.is_stranger(node) {
+            self.check_revocations(node, &metadata, now_ms);
             self.observe_newest(&metadata, now_ms);
         }
         let own = cluster.own();
@@ -218,6 +222,28 @@ impl ClusterMonitor {
         let leads = metadata.records().iter().filter(|(_, record)| leads(record));
         self.states[node].leads = Rc::new(leads.map(|(id, record)| (*id, record.leader_epoch)).collect());
         self.states[node].metadata = Some(metadata);
+    }
+
+    /// P13: the next metadata, which `node` is the first to have, keeps all revocations. No run lasts as long as a token may.
+    fn check_revocations(&mut self, node: usize, metadata: &ClusterMetadata, now_ms: u64) {
+        let Some(before) = &self.newest else { return };
+        let keeps_all = |earlier: &ClusterMetadata, later: &ClusterMetadata| {
+            earlier.revoked().iter().all(|revocation| later.revoked().has(&revocation))
+        };
+        let facts = &self.world.history.facts;
+        let last_step = Period::since(now_ms.saturating_sub(self.world.plan.network.tick_ms) * 1000);
+        // A recovery can keep only the revocations that have reached the survivor.
+        let was_missed_by_survivor = || {
+            self.states[node].metadata.as_ref().is_some_and(|own| keeps_all(own, metadata))
+                && facts.holds(Fact::NodeDisturbed { node }, Period::at(self.revoked_ms * 1000))
+                && Excuse::ClusterRebuilt { period: last_step }.applies(facts)
+        };
+        if !keeps_all(before, metadata) && !was_missed_by_survivor() {
+            self.world.fail("revocations", format!("epoch {} has forgotten a revocation", metadata.epoch()));
+        }
+        if !keeps_all(metadata, before) {
+            self.revoked_ms = now_ms;
+        }
     }
 
     /// Checks metadata that no node has had before.
@@ -237,7 +263,7 @@ impl ClusterMonitor {
         self.note_hand_overs(&before, metadata);
         self.processes.check_generations(&self.world, &before, metadata);
         partitions::note_changes(&self.world, &before, metadata);
-        disasters::check(&self.world, &before, metadata, now_ms);
+        disasters::check(&self.world, metadata, now_ms);
     }
 
     /// P6, R3, and the separation of clusters.

@@ -1,4 +1,4 @@
-//! What users expect of the metadata whatever happens to clocks and disks: revocations hold and cover the right tokens, no epoch lies
+//! What users expect of the metadata whatever happens to clocks and disks: revocations cover the right tokens, no epoch lies
 //! in the future, and a disk that went back does not return.
 
 use crate::history::Fact;
@@ -12,7 +12,7 @@ use multibeam_token::Policy;
 const TIME_ERROR_MS: u64 = 6_000;
 
 /// Checks the next metadata of the cluster.
-pub(super) fn check(world: &World, before: &ClusterMetadata, metadata: &ClusterMetadata, now_ms: u64) {
+pub(super) fn check(world: &World, metadata: &ClusterMetadata, now_ms: u64) {
     let latest_ms = START_S * 1000 + now_ms + TIME_ERROR_MS;
     if metadata.epoch() > latest_ms {
         let ahead_s = (metadata.epoch() - latest_ms) / 1000;
@@ -31,10 +31,6 @@ pub(super) fn check(world: &World, before: &ClusterMetadata, metadata: &ClusterM
             "rollback",
             format!("{} has joined with a disk that has forgotten entries", member.address),
         );
-    }
-    // No run lasts as long as a token may.
-    if before.revoked().iter().any(|revocation| !metadata.revoked().has(&revocation)) {
-        world.fail("revocations", format!("epoch {} has forgotten a revocation", metadata.epoch()));
     }
     for (number, asked) in
         facts.find(|fact| if let Fact::RevocationRequested { number } = fact { Some(number) } else { None })
