@@ -35,10 +35,25 @@ export interface SignOptions {
   kid?: string;
 }
 
+const OPTION_NAMES: readonly (keyof SignOptions)[] = [
+  "lifetimeSeconds",
+  "publish",
+  "subscribe",
+  "topics",
+  "manage",
+  "subscription",
+  "info",
+  "limits",
+  "issuedAt",
+  "issuer",
+  "audience",
+  "kid",
+];
+
 /**
  * Returns a token for the user `sub`, signed with HS256. `secret` is the content of a key file that the nodes use, so
- * never call this in a browser. Throws a `RangeError` if the secret is too short or is a PEM key. Import it from
- * `multibeam/server`.
+ * never call this in a browser. Throws a `RangeError` if the secret is too short or is a PEM key, and a `TypeError`
+ * for an unknown option or a user that is neither a string nor an integer. Import it from `multibeam/server`.
  */
 export function signToken(secret: string, sub: string | number, options: SignOptions = {}): string {
   const key = secret.trim();
@@ -48,14 +63,24 @@ export function signToken(secret: string, sub: string | number, options: SignOpt
     );
   }
   // Otherwise all visitors who are not logged in could become the user "undefined".
-  if (!Number.isInteger(sub) && !(typeof sub === "string" && sub))
-    throw new TypeError(`the user is ${sub}; pass a non-empty string or an integer`);
+  if (!Number.isSafeInteger(sub) && !(typeof sub === "string" && sub))
+    throw new TypeError(`the user is ${sub}; pass a non-empty string or an integer below 2^53`);
+  checkOptions(options);
   const { lifetimeSeconds = 3600, issuedAt = new Date(), issuer, audience, kid, ...rest } = options;
   const iat = Math.floor(issuedAt.getTime() / 1000);
   const exp = iat + Math.floor(lifetimeSeconds);
   const claims = { ...rest, sub: String(sub), iat, exp, iss: issuer, aud: audience };
   const signed = `${encode({ alg: "HS256", typ: "JWT", kid })}.${encode(claims)}`;
   return `${signed}.${createHmac("sha256", key).update(signed).digest("base64url")}`;
+}
+
+/** A node ignores unknown claims, so a misspelled `lifetimeSeconds` or `subscription` would widen the token. */
+function checkOptions(options: SignOptions): void {
+  const unknown = Object.keys(options).find((name) => !OPTION_NAMES.includes(name as keyof SignOptions));
+  if (unknown !== undefined)
+    throw new TypeError(`"${unknown}" is not an option of signToken; use ${OPTION_NAMES.join(", ")}`);
+  if (options.lifetimeSeconds !== undefined && !Number.isFinite(options.lifetimeSeconds))
+    throw new TypeError(`lifetimeSeconds is ${options.lifetimeSeconds}; pass a number`);
 }
 
 function encode(fields: object): string {

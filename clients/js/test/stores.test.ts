@@ -66,6 +66,8 @@ test("signed token has its rights, and stores report a refusal", OPTIONS, async 
   assert.match((await refusal).message, /FORBIDDEN/);
   assert.throws(() => signToken("short", 42), RangeError);
   assert.throws(() => signToken("x".repeat(32), undefined as never), TypeError);
+  assert.throws(() => signToken("x".repeat(32), 2 ** 53), TypeError);
+  assert.throws(() => signToken("x".repeat(32), 42, { expiresIn: 60 } as never), /expiresIn/);
 });
 
 test("stores try again with new rights, and forget the messages of a former user", OPTIONS, async (t) => {

@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any
+from uuid import UUID
 
 Token = str | Callable[[], str | Awaitable[str]]
 
@@ -20,7 +21,7 @@ _ESCAPED = re.compile(r"\A\$|[.*>~\s\x00-\x1f\x7f-\x9f]")
 
 def sign_token(
     secret: str | bytes,
-    sub: str | int,
+    sub: str | int | UUID,
     *,
     lifetime: float = 3600,
     publish: Iterable[str] = (),
@@ -36,6 +37,8 @@ def sign_token(
     kid: str | None = None,
 ) -> str:
     """Returns a token for the user `sub`, signed with HS256. Call it in your back end.
+
+    Raises TypeError if `sub` is not a string, an integer or a UUID.
 
     `secret` is the content of a key file that the nodes use. Raises ValueError if it is too short or is a PEM key.
     `lifetime` is the time until the token expires, in seconds. `issued_at` is a Unix time, by default now.
@@ -54,6 +57,9 @@ def sign_token(
     # Otherwise all visitors who are not logged in could become the user "None".
     if sub is None or sub == "":
         raise ValueError(f"the user is {sub!r}; pass a non-empty string or an integer")
+    # The text of another object, such as Django's "AnonymousUser", may be the same for many users.
+    if isinstance(sub, bool) or not isinstance(sub, (str, int, UUID)):
+        raise TypeError(f"the user has the type {type(sub).__name__}; pass its id as a string, an integer or a UUID")
     iat = int(time.time() if issued_at is None else issued_at)
     claims = {"sub": str(sub), "iat": iat, "exp": iat + int(lifetime), "iss": issuer, "aud": audience}
     claims |= {"subscription": subscription, "info": info}

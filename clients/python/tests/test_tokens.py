@@ -38,6 +38,12 @@ def test_unsuitable_secret_is_refused(secret: str) -> None:
         sign_token(secret, "42")
 
 
+@pytest.mark.parametrize("user", [False, 4.2, b"42", {"id": 42}, object()])
+def test_user_of_a_wrong_type_is_refused(user: object) -> None:
+    with pytest.raises(TypeError):
+        sign_token(SECRET, user)  # type: ignore[arg-type]
+
+
 async def test_refused_token_closes_the_client(node: Node) -> None:
     expired = sign_token(SECRET, "42", issued_at=time.time() - 600, lifetime=60)
     for token, code in [(sign_token("x" * 32, "42"), "TOKEN_INVALID"), (expired, "TOKEN_EXPIRED")]:
