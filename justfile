@@ -94,8 +94,8 @@ dist:
     objcopy --only-keep-debug target/dist/multibeam target/dist/multibeam.debug
     objcopy --strip-debug --add-gnu-debuglink=target/dist/multibeam.debug target/dist/multibeam
 
-# Build release packages into target/packages: `archive`, `deb`, `image`, `npm`, `wheel`, `crates` or `checksums`
-package *kinds="archive deb image npm wheel crates checksums":
+# Build release packages into target/packages: `archive`, `deb`, `image`, `npm`, `wheel`, `crates`, `sbom` or `checksums`
+package *kinds="archive deb image npm wheel crates sbom checksums":
     packaging/build {{kinds}}
 
 # Install the built packages in fresh places and deliver a message through each; `deb` needs root

@@ -161,3 +161,25 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests: {storage: 10Gi}
+---
+# Only the ports for clients and for the HTTP API are open to all pods. The kubelet's probes and `kubectl port-forward`
+# are not affected.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: multibeam
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: multibeam}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: clients}, {port: api}]
+    - ports: [{port: links}, {port: admin}]
+      from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: multibeam}
+    # Name the namespace of your Prometheus here.
+    - ports: [{port: admin}]
+      from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}

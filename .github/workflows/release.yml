@@ -46,7 +46,7 @@ jobs:
         with: { persist-credentials: false }
       # The checkout belongs to another user than the one in the container.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: packaging/build archive deb wheel
+      - run: packaging/build archive deb wheel sbom
       # Both architectures build the pure wheel and the source distributions, and a release needs them only once.
       - if: runner.arch != 'X64'
         run: rm target/packages/multibeam{,_native}-"$(packaging/version)".tar.gz target/packages/*-none-any.whl
