@@ -22,9 +22,10 @@ mod pem;
 mod reload;
 mod self_signed;
 mod transports;
+mod unsafe_settings;
 mod users;
 
-pub use auth::Auth;
+pub use auth::{Auth, LimitedKey};
 pub use backend::Backend;
 pub use cgroup::{Cgroup, installed_bytes};
 pub use classes::{class_settings, overflow_word};
@@ -45,7 +46,6 @@ pub use reload::{Change, Reload};
 pub use self_signed::self_signed;
 pub use transports::{CertificateSource, TlsSettings};
 pub use users::UserFiles;
-pub(crate) use users::Users;
 
 use multibeam_proto::ShardConfig;
 use multibeam_proto::monitoring::WatchdogSettings;

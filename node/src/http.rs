@@ -147,6 +147,7 @@ pub struct Admin {
     pub lease: LeaseCell,
     pub monotonic_clock: Arc<dyn MonotonicClock>,
     pub(crate) refusals: Arc<Mutex<RefusalLog>>,
+    pub(crate) refused_actions: Arc<Mutex<audit::RefusedActions>>,
 }
 
 /// When the last check of health began, and its result.
@@ -287,9 +288,9 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record));
     // Only the beginning of a backup is audited.
-    let backup_pages = Router::new()
-        .route("/backup/page", get(backup::page))
-        .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), caller::require));
+    let backup_pages = Router::new().route("/backup/page", get(backup::page)).route_layer(
+        middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record_refusal),
+    );
     let limits = server::Limits {
         connections: settings.load().config.http_connections_max,
         bytes: crate::config::capacity::api_bytes(&settings.load().config),

@@ -116,7 +116,7 @@ pub async fn run<P: Platform>(
     // Before anything else, so that no shutdown request is missed.
     let mut shutdown = pin!(platform.shutdown());
     let certificates = Certificates::load(&config, platform.certificate_clock()).map_err(RunError::Keys)?;
-    let policy = config.auth.load().map_err(RunError::Keys)?;
+    let policy = certificates.complete(config.auth.load().map_err(RunError::Keys)?);
     config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
     let (current, settings) = Current::cell(config.clone(), certificates.transports(&config));
     let mut secret = [0; 16];
@@ -194,6 +194,7 @@ pub async fn run<P: Platform>(
         lease,
         monotonic_clock: platform.monotonic_clock(),
         refusals: Arc::default(),
+        refused_actions: Arc::default(),
     };
     let (stop_admin, admin_stopped) = oneshot::channel();
     let (end_admin, admin_ended) = oneshot::channel();

@@ -107,13 +107,17 @@ impl ServeArgs {
             .map_err(|error| error.to_string())
     }
 
-    /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created.
+    /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created. It logs unsafe
+    /// settings, at the start and at each reload.
     fn node_config(&self) -> Result<NodeConfig, String> {
         let mut config = self.settings()?;
         config.cluster.discards = self.discard;
         if self.tls_self_signed {
             let source = self_signed(&config.data_dir, config.listen.ip())?;
             config.tls = Some(TlsSettings { is_required: false, ..TlsSettings::new(source) });
+        }
+        for warning in config.unsafe_settings() {
+            tracing::warn!("{warning}");
         }
         Ok(config)
     }

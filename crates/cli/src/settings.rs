@@ -38,7 +38,8 @@ pub(super) fn check_config(args: &CheckConfigArgs) -> Result<(), Failure> {
     config.auth.load()?;
     let certificates = Certificates::load(&config, Arc::new(DefaultTimeProvider))?;
     let cores = std::thread::available_parallelism().map_or(usize::MAX, std::num::NonZero::get);
-    let mut warnings = warnings(&config, cores);
+    let mut warnings = config.unsafe_settings();
+    warnings.extend(tuning_warnings(&config, cores));
     warnings.extend(certificates.warnings());
     warnings.extend(unknown_variables(std::env::vars_os().map(|(name, _)| name)));
     let setting = |key: multibeam_node::config::Key| {
@@ -70,28 +71,9 @@ fn short(value: &Value) -> String {
     text.char_indices().nth(VALUE_CHARS_MAX).map_or(text.clone(), |(end, _)| format!("{}…", &text[..end]))
 }
 
-fn warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
-    let NodeConfig { shard, cluster, auth, .. } = config;
-    let is_public = config.public_client_address().is_some();
-    let is_open = auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"));
-    let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
+fn tuning_warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
+    let NodeConfig { shard, cluster, .. } = config;
     let all = [
-        (
-            is_public && is_open,
-            "anybody who can reach this node may publish to all topics; require tokens with auth.keys, or restrict auth.anonymous",
-        ),
-        (
-            is_public && auth.has_keys() && !requires_tls && config.limits.trusted_proxies.is_empty(),
-            "tokens may cross the network unencrypted; set tls.certificate and tls.key, and do not turn off tls.required",
-        ),
-        (
-            auth.jwks.is_some() && (auth.policy.issuer.is_none() || auth.policy.audience.is_none()),
-            "tokens that the identity provider has issued for other applications may be accepted; set auth.issuer and auth.audience",
-        ),
-        (
-            auth.jwks.as_ref().is_some_and(|jwks| jwks.url.starts_with("http://")),
-            "anybody on the network path to auth.jwks_url can replace its keys and then sign tokens; use https://",
-        ),
         (
             cluster.initial_voters.len() == 2,
             "a cluster with two voters stops when either of them fails; name three in cluster.initial_voters",
@@ -131,7 +113,7 @@ pub(super) fn reload(args: &ReloadArgs) -> Result<(), Failure> {
         };
         let lines: String = answer["changes"].as_array().into_iter().flatten().map(line).collect();
         if lines.is_empty() {
-            "no setting has changed; the token keys and TLS certificates were read again\n".to_owned()
+            "no setting has changed; the files with keys, users and certificates were read again\n".to_owned()
         } else {
             lines
         }

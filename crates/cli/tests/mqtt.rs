@@ -15,23 +15,35 @@ use std::process::Command;
 use std::time::Duration;
 
 /// `mosquitto_passwd` has written this line for the password `secret`.
-const PASSWORDS: &str = "ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
+pub(crate) const PASSWORDS: &str = "ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
 
 /// A client of MQTT 3.1.1.
-pub(crate) struct Device(TcpStream);
+pub(crate) struct Device<S = TcpStream>(S);
 
 impl Device {
     /// Returns the device, the return code of CONNACK, and whether the session was present.
     pub(crate) fn connect(server: SocketAddr, connect: Connect<'_>) -> (Self, u8, bool) {
-        let mut device = Self(TcpStream::connect(server).unwrap());
-        device.0.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        device.send(&Packet::Connect(connect));
-        let [0x20, 2, is_present, code] = device.receive()[..] else { panic!("no CONNACK") };
-        (device, code, is_present == 1)
+        Self::connect_through(server, |socket| socket, connect)
     }
 
     pub(crate) fn persistent(server: SocketAddr, client_id: &str) -> Self {
         Self::connect(server, Connect { client_id, ..Connect::default() }).0
+    }
+}
+
+impl<S: Read + Write> Device<S> {
+    /// As [`Device::connect`], with a transport around the socket.
+    pub(crate) fn connect_through(
+        server: SocketAddr,
+        wrap: impl FnOnce(TcpStream) -> S,
+        connect: Connect<'_>,
+    ) -> (Self, u8, bool) {
+        let socket = TcpStream::connect(server).unwrap();
+        socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let mut device = Self(wrap(socket));
+        device.send(&Packet::Connect(connect));
+        let [0x20, 2, is_present, code] = device.receive()[..] else { panic!("no CONNACK") };
+        (device, code, is_present == 1)
     }
 
     fn send(&mut self, packet: &Packet<'_>) {
@@ -47,7 +59,7 @@ impl Device {
             decode(&bytes, Version::V3, Direction::ToClient, usize::MAX).unwrap()
         {
             let missing = (needed - bytes.len()) as u64;
-            if (&self.0).take(missing).read_to_end(&mut bytes).unwrap() == 0 {
+            if (&mut self.0).take(missing).read_to_end(&mut bytes).unwrap() == 0 {
                 return Vec::new();
             }
         }

@@ -9,6 +9,7 @@ use multibeam_node::config::{LimitsFile, NodeConfig, keys};
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::mpsc;
 
@@ -53,6 +54,26 @@ fn check_config_prints_values_sources_and_warnings() {
     fails(&["check-config", "--token-key", "missing.pem"], 1, &["missing.pem"]);
 }
 
+#[test]
+fn check_config_warns_of_unsafe_files_and_prints_no_password() {
+    let file = scratch("unsafe-files").join("acl");
+    std::fs::write(&file, "user ann\npattern readwrite #").unwrap();
+    std::fs::set_permissions(&file, PermissionsExt::from_mode(0o666)).unwrap();
+    let mut command = multibeam(&[
+        "check-config",
+        "--json",
+        "--set",
+        "auth.url=https://node:hunter2@a.example/?key=hunter2",
+    ]);
+    command.env("MULTIBEAM_AUTH_ACL_FILE", &file).env("MULTIBEAM_AUTH_PASSWORD_FILE", "/dev/null");
+    let printed = output(command).good().stdout;
+    assert!(
+        printed.contains("pattern in line 2") && printed.contains(&format!("may change {}", file.display())),
+        "{printed}"
+    );
+    assert!(printed.contains("a.example") && !printed.contains("hunter2"), "{printed}");
+}
+
 /// A line of the file that changes this key.
 fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
     let limit = LimitsFile::ALL.iter().find(|limit| key.strip_prefix("limits.") == Some(limit.key));
@@ -65,6 +86,7 @@ fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
         "auth.password_file" | "auth.acl_file" => format!("'{}'", secret.replace("secret.key", "empty")),
         "presence" => "['load']".to_owned(),
         "auth.keys" => format!("['{secret}']"),
+        "auth.limited_key" => format!("[{{ file = '{}' }}]", secret.replace("secret.key", "limited.key")),
         "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
         "auth.issuer" | "auth.audience" => "'x'".to_owned(),
         "auth.lifetime_max_ms" | "auth.clock_skew_max_ms" => "60000".to_owned(),
@@ -81,6 +103,7 @@ fn each_setting_that_can_change_is_changed_under_load() {
     output(multibeam(&["token", "--key", secret.to_str().unwrap(), "anybody"])).good();
     crate::tls::issue(secret.parent().unwrap(), 3);
     std::fs::write(secret.with_file_name("empty"), "").unwrap();
+    std::fs::write(secret.with_file_name("limited.key"), "x".repeat(32)).unwrap();
     let provider = Provider::start(new_key("jwks-reload").0);
     let node = NodeProcess::start(Command::new(PROGRAM), "");
     let user = User::start(&node.clients().to_string(), "load");
@@ -89,6 +112,7 @@ fn each_setting_that_can_change_is_changed_under_load() {
     // With keys, the admin server needs the right that it has for anonymous callers.
     let last = [
         "auth.keys",
+        "auth.limited_key",
         "auth.jwks_url",
         "auth.jwks_ca",
         "auth.authenticated",

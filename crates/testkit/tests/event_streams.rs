@@ -321,7 +321,10 @@ fn request_that_would_fail_again_gets_a_status() {
     }
     assert_eq!(Stream::open(&mut node, "topic=a&after=9:9", "").refusal(&mut node).0, 409);
     assert_eq!(node.stat(Stat::Subscriptions), 0);
-    let mut node = node.with_transports(Settings { requires_tls: true, ..Settings::default() });
+    let mut node = node.with_transports(Settings {
+        requires_tls: multibeam_transport::ByListener::new(true, []),
+        ..Settings::default()
+    });
     assert_eq!(Stream::open(&mut node, "topic=a", "").refusal(&mut node), (403, 204));
 }
 

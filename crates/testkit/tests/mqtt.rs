@@ -1,5 +1,6 @@
 //! MQTT clients of one shard, packet by packet.
 
+mod access;
 mod large_messages;
 mod like_mosquitto;
 mod shared_subscriptions;

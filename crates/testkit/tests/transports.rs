@@ -203,7 +203,8 @@ fn close_frame_has_the_code_of_the_bye() {
 
 #[test]
 fn refused_client_learns_the_reason() {
-    let only_tls = || Settings { requires_tls: true, ..with_tickets() };
+    let only_tls =
+        || Settings { requires_tls: multibeam_transport::ByListener::new(true, []), ..with_tickets() };
     let origin = REQUEST.replace("Host:", "Origin: https://evil.example\r\nHost:");
     for (settings, request, answer) in [
         (Settings::default(), origin.as_str(), ["403", "206 ORIGIN_REFUSED: pages of https://evil.example"]),

@@ -2,40 +2,75 @@
 //!
 //! ```text
 //! user ann                      the following lines with `topic` are for this user
-//! topic read sensors/#          `read`, `write` or `readwrite`, which is the default
+//! topic read sensors/#          `read`, `write`, `deny` or `readwrite`, which is the default
 //! pattern write devices/%u/#    for all users; %u is the user name, and %c the client id
 //! ```
+//!
+//! The list is consulted for each request, so a new list applies to connected clients at once. As in mosquitto, the
+//! rules of a user come before the patterns, and within each of the two groups `deny` comes first.
 
-use crate::claims::Claims;
 use crate::passwords::{LineError, lines};
-use crate::rights::Filters;
+use crate::rights::{Action, covers, overlap_by};
+use multibeam_wire::TopicFilter;
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::mqtt::names;
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 use std::collections::BTreeMap;
+
+/// Maximum number of rules of one user, and of patterns. Each request is compared with all of them.
+const RULES_MAX: usize = 256;
+
+const USER_MARK: &str = "%u";
+const CLIENT_MARK: &str = "%c";
 
 #[derive(Clone, Debug, Default)]
 pub struct AccessList {
-    of_users: BTreeMap<String, Vec<Rule>>,
-    patterns: Vec<Rule>,
+    of_users: BTreeMap<String, Rules>,
+    patterns: Rules,
+    misplaced_pattern: Option<usize>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Rules {
+    rules: Vec<Rule>,
+    /// The total length of their filters.
+    bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 struct Rule {
-    may_read: bool,
-    may_write: bool,
-    /// As MQTT writes it.
+    access: Access,
+    /// In the native spelling.
     filter: String,
 }
 
-impl AccessList {
-    /// The list that gives every user all topics.
-    #[must_use]
-    pub fn of_all_topics() -> Self {
-        Self {
-            patterns: vec![Rule { may_read: true, may_write: true, filter: "#".to_owned() }],
-            ..Self::default()
-        }
-    }
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+    ReadWrite,
+    Deny,
+}
 
+/// What a list says about a topic or filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Allowed,
+    /// A rule denies at least one of the topics. No other setting can allow it.
+    Denied,
+    Unlisted,
+}
+
+/// The values of `%u` and `%c` for one client, in the native spelling. A value is `None` if it would add levels or
+/// wildcards to a pattern.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct PatternValues {
+    user: Option<SmolStr>,
+    client_id: Option<SmolStr>,
+}
+
+impl AccessList {
     /// # Errors
     /// The first line that is not valid, or has a rule that a node can't follow.
     pub fn parse(text: &str) -> Result<Self, LineError> {
@@ -44,112 +79,232 @@ impl AccessList {
         for (line, text) in lines(text) {
             let error = |detail: &str| LineError { line, detail: detail.to_owned() };
             let (keyword, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-            let rule = || Rule::parse(rest.trim_start()).map_err(|detail| error(&detail));
-            match (keyword, user) {
-                ("user", _) => user = Some(rest.trim_start()),
-                ("pattern", _) => list.patterns.push(rule()?),
-                ("topic", Some(user)) => list.of_users.entry(user.to_owned()).or_default().push(rule()?),
+            let rest = rest.trim_start();
+            let rules = match (keyword, user) {
+                ("user", _) if rest.is_empty() => return Err(error("expected a name after user")),
+                ("user", _) => {
+                    user = Some(rest);
+                    continue;
+                }
+                ("pattern", _) => &mut list.patterns,
+                ("topic", Some(user)) => list.of_users.entry(user.to_owned()).or_default(),
                 ("topic", None) => {
                     return Err(error(
                         "this rule is for clients without a name; move it to the setting auth.anonymous",
                     ));
                 }
                 _ => return Err(error("expected a line that begins with user, topic or pattern")),
+            };
+            let rule = Rule::parse(rest).map_err(|detail| error(&detail))?;
+            if keyword == "pattern" && user.is_some() && rule.allows_the_same_to_all() {
+                list.misplaced_pattern.get_or_insert(line);
             }
+            rules.push(rule).map_err(|detail| error(&detail))?;
         }
         Ok(list)
     }
 
-    /// The claims for a user who has logged in with a client id.
+    /// The line of a pattern that stands below a user and has neither `%u` nor `%c`. It gives a right to all users,
+    /// but was probably meant for one.
     #[must_use]
-    pub fn claims(&self, user: &str, client_id: &str) -> Claims {
-        // A name must not add levels or wildcards to a pattern.
-        let may_expand = |filter: &str, mark: &str, name: &str| {
-            !(filter.contains(mark) && (name.is_empty() || name.contains(['+', '#', '/', '%'])))
-        };
-        let patterns = self
-            .patterns
-            .iter()
-            .filter(|rule| may_expand(&rule.filter, "%u", user) && may_expand(&rule.filter, "%c", client_id));
-        let patterns = patterns.map(|rule| (rule, rule.filter.replace("%u", user).replace("%c", client_id)));
-        let own = self.of_users.get(user).into_iter().flatten().map(|rule| (rule, rule.filter.clone()));
-        let mut claims = Claims { sub: user.to_owned(), exp: u32::MAX.into(), ..Claims::default() };
-        for (rule, filter) in own.chain(patterns) {
-            let natives = native_filters(&filter);
-            // A name that begins with `$` must not reach the topics of the node.
-            if !filter.starts_with('$') || rule.filter.starts_with('$') {
-                claims.subscribe.extend(natives.iter().filter(|_| rule.may_read).cloned());
-                claims.publish.extend(natives.into_iter().filter(|_| rule.may_write));
-            }
-        }
-        // Shared subscriptions need no right of their own in mosquitto.
-        claims.subscribe.extend((!claims.subscribe.is_empty()).then(|| "$group.*".to_owned()));
-        claims
+    pub const fn misplaced_pattern(&self) -> Option<usize> {
+        self.misplaced_pattern
     }
 
-    /// Checks that the rights of a user fit into a token.
-    ///
-    /// # Errors
-    /// They have too many filters.
-    pub fn check_user(&self, user: &str) -> Result<(), String> {
-        let Claims { publish, subscribe, .. } = self.claims(user, "client");
-        let check = |filters: &[String]| Filters::new(filters.iter().map(String::as_str), Some(user));
-        check(&publish).and(check(&subscribe)).map(drop).map_err(|error| format!("user {user}: {error}"))
+    /// Decides whether a user may use all topics that `wanted`, a native topic or filter, matches.
+    pub(crate) fn check(&self, user: &str, values: &PatternValues, action: Action, wanted: &str) -> Verdict {
+        let own = self.of_users.get(user).map(|own| own.check(action, wanted, |one, other| one == other));
+        if let Some(verdict @ (Verdict::Allowed | Verdict::Denied)) = own {
+            return verdict;
+        }
+        // A client could otherwise escape a denial by its choice of a client id.
+        if self.patterns.denials().any(|rule| !values.can_fill(&rule.filter)) {
+            return Verdict::Denied;
+        }
+        self.patterns.check(action, wanted, |pattern, segment| values.matches(pattern, segment))
+    }
+
+    /// The total length of the filters that apply to a user, on which the time of [`AccessList::check`] depends.
+    pub(crate) fn bytes_for(&self, user: &str) -> usize {
+        self.patterns.bytes + self.of_users.get(user).map_or(0, |own| own.bytes)
+    }
+}
+
+impl Rules {
+    fn push(&mut self, rule: Rule) -> Result<(), String> {
+        if self.rules.len() == RULES_MAX {
+            return Err(format!(
+                "the limit is {RULES_MAX} rules for each user, and as many patterns; use wildcards"
+            ));
+        }
+        self.bytes += rule.filter.len();
+        self.rules.push(rule);
+        Ok(())
+    }
+
+    fn denials(&self) -> impl Iterator<Item = &Rule> {
+        self.rules.iter().filter(|rule| rule.access == Access::Deny)
+    }
+
+    /// `is_same` compares a segment of a rule with one of `wanted`.
+    fn check(&self, action: Action, wanted: &str, is_same: impl Fn(&str, &str) -> bool) -> Verdict {
+        let mut denied = self.denials().flat_map(|rule| rule.filters_for(wanted));
+        let allowing = self.rules.iter().filter(|rule| rule.access.allows(action));
+        let mut allowed = allowing.flat_map(|rule| rule.filters_for(wanted));
+        if denied.any(|filter| overlap_by(filter, wanted, &is_same)) {
+            Verdict::Denied
+        } else if allowed.any(|filter| covers(filter, wanted, &is_same)) {
+            Verdict::Allowed
+        } else {
+            Verdict::Unlisted
+        }
     }
 }
 
 impl Rule {
     fn parse(text: &str) -> Result<Self, String> {
-        let (access, filter) = text.split_once(char::is_whitespace).unwrap_or(("readwrite", text));
-        let (may_read, may_write) = match access {
-            "read" => (true, false),
-            "write" => (false, true),
-            "readwrite" => (true, true),
-            "deny" => {
-                return Err("deny is not supported; list the topics that are allowed instead".to_owned());
+        let (access, written) = text.split_once(char::is_whitespace).unwrap_or(("readwrite", text));
+        let access = match access {
+            "read" => Access::Read,
+            "write" => Access::Write,
+            "readwrite" => Access::ReadWrite,
+            "deny" => Access::Deny,
+            _ => {
+                return Err(format!(
+                    "{access:?} is not an access type; expected read, write, readwrite or deny"
+                ));
             }
-            _ => return Err(format!("{access:?} is not an access type; expected read, write or readwrite")),
         };
-        let filter = filter.trim_start().to_owned();
-        Filters::new(native_filters(&filter).iter().map(String::as_str), None)
-            .map_err(|error| error.to_string())?;
-        Ok(Self { may_read, may_write, filter })
+        let written = written.trim_start();
+        if !names::is_filter(written) {
+            return Err(format!("{written:?} is not a topic filter; + and # must each be a whole level"));
+        }
+        let mut filter = String::new();
+        names::to_native(written, &mut filter);
+        TopicFilter::check(&filter).map_err(|error| format!("{written:?} is not a topic filter: {error}"))?;
+        Ok(Self { access, filter })
+    }
+
+    fn allows_the_same_to_all(&self) -> bool {
+        self.access != Access::Deny && !self.filter.contains(USER_MARK) && !self.filter.contains(CLIENT_MARK)
+    }
+
+    /// The native filters to compare with `wanted`. In MQTT, `a/#` also matches `a`, and a name that begins with `$`
+    /// is matched only by a filter that spells that sign.
+    fn filters_for(&self, wanted: &str) -> impl Iterator<Item = &str> {
+        let applies = self.filter.starts_with('$') == wanted.starts_with('$');
+        std::iter::once(self.filter.as_str()).chain(self.filter.strip_suffix(".>")).filter(move |_| applies)
     }
 }
 
-/// The native filters for one of MQTT. `a/#` also matches `a`.
-fn native_filters(filter: &str) -> Vec<String> {
-    let mut native = String::new();
-    names::to_native(filter, &mut native);
-    let parent = native.strip_suffix(".>").map(str::to_owned);
-    std::iter::once(native).chain(parent).collect()
+impl Access {
+    const fn allows(self, action: Action) -> bool {
+        matches!(
+            (self, action),
+            (Self::ReadWrite, _) | (Self::Read, Action::Subscribe) | (Self::Write, Action::Publish)
+        )
+    }
+}
+
+impl PatternValues {
+    pub(crate) fn new(user: &str, client_id: &str) -> Self {
+        let value = |name: &str| {
+            if !(1..=TOPIC_BYTES_MAX).contains(&name.len()) || name.contains(['+', '#', '/']) {
+                return None;
+            }
+            let mut native = String::new();
+            names::to_native(name, &mut native);
+            Some(native.into())
+        };
+        Self { user: value(user), client_id: value(client_id) }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.user.iter().chain(&self.client_id).map(SmolStr::len).sum()
+    }
+
+    fn can_fill(&self, pattern: &str) -> bool {
+        (self.user.is_some() || !pattern.contains(USER_MARK))
+            && (self.client_id.is_some() || !pattern.contains(CLIENT_MARK))
+    }
+
+    /// Whether a segment of a pattern equals `segment` once the values are filled in.
+    fn matches(&self, mut pattern: &str, mut segment: &str) -> bool {
+        while let Some(first) = pattern.chars().next() {
+            let (expected, length) = match pattern.get(..2) {
+                Some(USER_MARK) => (self.user.as_deref(), 2),
+                Some(CLIENT_MARK) => (self.client_id.as_deref(), 2),
+                Some(_) | None => (Some(&pattern[..first.len_utf8()]), first.len_utf8()),
+            };
+            let Some(rest) = expected.and_then(|expected| segment.strip_prefix(expected)) else {
+                return false;
+            };
+            segment = rest;
+            pattern = &pattern[length..];
+        }
+        segment.is_empty()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::Verdict::{Allowed, Denied, Unlisted};
     use super::*;
 
-    const FILE: &str =
-        "pattern write devices/%u/%c\nuser ann\ntopic read news/#\ntopic chat/+\nuser bob\ntopic other";
-
-    #[test]
-    fn user_gets_its_own_rules_and_the_patterns() {
-        let claims = AccessList::parse(FILE).unwrap().claims("ann", "phone");
-        assert_eq!(claims.subscribe, ["news.>", "news", "chat.*", "$group.*"]);
-        assert_eq!(claims.publish, ["chat.*", "devices.ann.phone"]);
+    /// The verdicts for reading and for writing by the user `ann`.
+    fn verdicts(file: &str, client_id: &str, wanted: &str) -> [Verdict; 2] {
+        let list = AccessList::parse(file).unwrap();
+        let values = PatternValues::new("ann", client_id);
+        [Action::Subscribe, Action::Publish].map(|action| list.check("ann", &values, action, wanted))
     }
 
     #[test]
-    fn client_id_cannot_widen_a_pattern() {
-        let list = AccessList::parse("pattern %c/#").unwrap();
-        for client_id in ["+", "#", "a/b", "$connections", ""] {
-            assert_eq!(list.claims("ann", client_id).subscribe, [""; 0], "{client_id}");
+    fn user_gets_its_own_rules_and_the_patterns() {
+        let file =
+            "pattern write devices/%u/x-%c\nuser ann\ntopic read news/#\ntopic chat/+\nuser bob\ntopic other";
+        for (wanted, expected) in [
+            ("news", [Allowed, Unlisted]),
+            ("news.*.a", [Allowed, Unlisted]),
+            ("chat.7", [Allowed; 2]),
+            ("chat.>", [Unlisted; 2]),
+            ("devices.ann.x-v1~2E0", [Unlisted, Allowed]),
+            ("devices.ann.x-v1", [Unlisted; 2]),
+            ("devices.%u.x-%c", [Unlisted; 2]),
+            ("other", [Unlisted; 2]),
+        ] {
+            assert_eq!(verdicts(file, "v1.0", wanted), expected, "{wanted}");
         }
     }
 
     #[test]
+    fn denial_comes_first_and_rules_of_a_user_come_before_patterns() {
+        let file = "pattern #\npattern deny keys/#\nuser ann\ntopic home/#\ntopic deny home/safe/#\ntopic read keys/ann";
+        for (wanted, expected) in [
+            ("home.door", [Allowed; 2]),
+            ("home.safe", [Denied; 2]),
+            ("home.*.code", [Denied; 2]),
+            ("keys.ann", [Allowed, Denied]),
+            ("keys.bob", [Denied; 2]),
+            ("other.>", [Allowed; 2]),
+            ("$SYS.broker", [Unlisted; 2]),
+        ] {
+            assert_eq!(verdicts(file, "phone", wanted), expected, "{wanted}");
+        }
+    }
+
+    #[test]
+    fn client_id_cannot_widen_a_pattern_or_escape_a_denial() {
+        for (client_id, wanted) in
+            [("+", "*.a"), ("*", "*.a"), ("#", ">"), ("a/b", "a.b"), ("$a", "$a.b"), ("", "~")]
+        {
+            assert_eq!(verdicts("pattern %c/#", client_id, wanted), [Unlisted; 2], "{client_id}");
+        }
+        assert_eq!(verdicts("pattern #\npattern deny %c/key", "a/b", "a.b.key"), [Denied; 2]);
+    }
+
+    #[test]
     fn rule_that_would_be_ignored_is_an_error() {
-        for text in ["topic a", "user ann\ntopic deny a", "user ann\ntopic reed a", "group a"] {
+        for text in ["topic a", "user", "user ann\ntopic deny a#", "user ann\ntopic reed a", "group a"] {
             assert!(AccessList::parse(text).is_err(), "{text}");
         }
     }

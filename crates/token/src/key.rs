@@ -1,5 +1,6 @@
 //! Keys that verify tokens, from a public key in PEM form, a JSON Web Key Set (RFC 7517) or a shared secret.
 
+use crate::key_scope::KeyScope;
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
 use ring::{hmac, signature};
@@ -49,6 +50,8 @@ pub struct Key {
     pub(crate) id: KeyId,
     /// Its tokens only say who the user is; see [`Key::for_identity_only`].
     pub(crate) is_identity_only: bool,
+    /// `None` if its tokens may claim anything.
+    pub(crate) scope: Option<KeyScope>,
     /// The secret, the point, or the modulus of RSA.
     bytes: Vec<u8>,
     /// The public exponent, for RSA only.
@@ -143,7 +146,15 @@ impl Key {
             Algorithm::Hs256 => bytes.len() >= SECRET_BYTES_MIN,
         };
         let id = KeyId(crate::fingerprint(&bytes));
-        fits.then(|| Self { name: name.to_owned(), algorithm, id, is_identity_only: false, bytes, exponent })
+        fits.then(|| Self {
+            name: name.to_owned(),
+            algorithm,
+            id,
+            is_identity_only: false,
+            scope: None,
+            bytes,
+            exponent,
+        })
     }
 
     /// Reads a SubjectPublicKeyInfo (RFC 5280, section 4.1).
@@ -196,6 +207,18 @@ impl Key {
     pub fn for_identity_only(self) -> Self {
         // It counts as another key, so that tokens which it has verified with their rights do not stay valid.
         Self { is_identity_only: true, id: KeyId(!self.id.0), ..self }
+    }
+
+    /// Limits what the tokens of this key may claim.
+    #[must_use]
+    pub fn limited_to(self, scope: KeyScope) -> Self {
+        Self { scope: Some(scope), ..self }
+    }
+
+    /// Whether both are the same key, but have different limits.
+    #[must_use]
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.id == other.id && self.scope != other.scope
     }
 
     pub(crate) fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {

@@ -12,22 +12,30 @@
 #![forbid(unsafe_code)]
 
 mod access_list;
+mod certificates;
 mod claims;
 mod key;
+mod key_scope;
 mod passwords;
 mod policy;
+mod proofs;
 mod revocations;
 mod rights;
 mod signing;
+mod users;
 
 pub use access_list::AccessList;
+pub use certificates::{CertificateChain, CertificateTrust};
 pub use claims::{Audience, Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX, subject_of};
 pub use key::{Key, KeyError, KeyId};
-pub use passwords::{LineError, Passwords};
-pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError};
+pub use key_scope::{KeyScope, ScopeError};
+pub use passwords::{LineError, PasswordVersion, Passwords};
+pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError, UserLogin};
+pub use proofs::{Proof, Proofs};
 pub use revocations::{MERGED_REVOCATIONS_MAX, REMOVALS_BYTES_MAX, REVOCATIONS_MAX, Revocation, Revocations};
 pub use rights::{Action, Filters, Manage, Rights, RightsError};
 pub use signing::SigningKey;
+pub use users::Users;
 
 /// The first 128 bits of the SHA-256 of `parts`, each with its length. An attacker can't find other parts with the same result, so it
 /// can identify something that is derived from the input of users.

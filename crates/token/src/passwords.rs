@@ -6,6 +6,9 @@
 //! | `NAME:$6$SALT$HASH` | SHA-512 of the password and the salt |
 //!
 //! Salts and hashes are in Base64.
+//!
+//! Tools that generate the file give each password a new salt every time. A reload must not disconnect those users, so
+//! like mosquitto the node remembers each password that it has accepted, and verifies it against the new hash.
 
 use crate::claims::SUBJECT_BYTES_MAX;
 use base64::Engine;
@@ -14,9 +17,17 @@ use ring::{digest, pbkdf2};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
+use std::sync::OnceLock;
 
 /// More iterations would take seconds for each login.
 const ITERATIONS_MAX: u32 = 1_000_000;
+
+/// The iterations that a reload spends on remembered passwords, which take a few seconds. With the hashes of
+/// `mosquitto_passwd`, that is enough for 50,000 users. Any others have to log in again.
+const RELOAD_ITERATIONS_MAX: u32 = 5_000_000;
+
+/// A login outlasts this many new hashes of its password.
+const EARLIER_VERSIONS_MAX: usize = 64;
 
 /// A line of a file of mosquitto that can't be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,8 +40,17 @@ pub struct LineError {
 #[derive(Clone, Default)]
 pub struct Passwords(BTreeMap<String, Hashed>);
 
+/// A fingerprint of a salted hash. It changes whenever the password is set, and is of no use for guessing it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct PasswordVersion(u64);
+
 #[derive(Clone)]
 struct Hashed {
+    version: PasswordVersion,
+    /// Earlier hashes of the same password, newest first.
+    earlier: Vec<PasswordVersion>,
+    /// Set once the user has logged in.
+    password: OnceLock<Box<[u8]>>,
     /// `None` for a single SHA-512.
     iterations: Option<NonZeroU32>,
     salt: Vec<u8>,
@@ -60,21 +80,45 @@ impl Passwords {
         lines(text).map(entry).collect::<Result<_, _>>().map(Self)
     }
 
-    pub fn users(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
-    }
-
     #[must_use]
     pub fn has_user(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
-    /// Whether a user has this password. It takes as long as the hash demands, also for an unknown user.
+    /// Returns the version of a user's password, if `password` is right. It takes as long as the hash demands, also for
+    /// an unknown user.
     #[must_use]
-    pub fn verify(&self, name: &str, password: &[u8]) -> bool {
-        let known = self.0.get(name);
-        known.or_else(|| self.0.values().next()).is_some_and(|hashed| hashed.verify(password))
-            && known.is_some()
+    pub fn verify(&self, name: &str, password: &[u8]) -> Option<PasswordVersion> {
+        let own = self.0.get(name);
+        let is_right = own.or_else(|| self.0.values().next())?.verify(password);
+        let own = own.filter(|_| is_right)?;
+        own.password.get_or_init(|| password.into());
+        Some(own.version)
+    }
+
+    /// Whether a user still has the password for which [`Passwords::verify`] has returned this version.
+    pub(crate) fn is_current(&self, name: &str, version: PasswordVersion) -> bool {
+        self.0.get(name).is_some_and(|own| own.version == version || own.earlier.contains(&version))
+    }
+
+    /// See [`crate::Users::succeeding`].
+    pub(crate) fn keep_logins_of(&mut self, before: &Self) {
+        let mut iterations_left = RELOAD_ITERATIONS_MAX;
+        for (name, new) in &mut self.0 {
+            let Some(old) = before.0.get(name) else { continue };
+            if old.version == new.version {
+                new.clone_from(old);
+            } else if let Some(password) = old.password.get()
+                && let Some(left) = iterations_left.checked_sub(new.iterations.map_or(1, NonZeroU32::get))
+            {
+                iterations_left = left;
+                if new.verify(password) {
+                    let earlier = std::iter::once(old.version).chain(old.earlier.iter().copied());
+                    new.earlier = earlier.take(EARLIER_VERSIONS_MAX).collect();
+                    new.password.clone_from(&old.password);
+                }
+            }
+        }
     }
 }
 
@@ -96,7 +140,15 @@ impl Hashed {
             _ => return None,
         };
         let hash = STANDARD.decode(hash).ok().filter(|hash| hash.len() == digest::SHA512_OUTPUT_LEN)?;
-        Some(Self { iterations, salt: STANDARD.decode(salt).ok()?, hash })
+        let version = PasswordVersion(crate::fingerprint(text.as_bytes()));
+        Some(Self {
+            version,
+            earlier: Vec::new(),
+            password: OnceLock::new(),
+            iterations,
+            salt: STANDARD.decode(salt).ok()?,
+            hash,
+        })
     }
 
     fn verify(&self, password: &[u8]) -> bool {
@@ -124,9 +176,12 @@ bob:$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KX
     fn passwords_of_mosquitto_are_verified() {
         let passwords = Passwords::parse(FILE).unwrap();
         for name in ["ann", "bob"] {
-            assert!(passwords.verify(name, b"secret") && !passwords.verify(name, b"Secret"), "{name}");
+            assert!(
+                passwords.verify(name, b"secret").is_some() && passwords.verify(name, b"Secret").is_none(),
+                "{name}"
+            );
         }
-        assert!(!passwords.verify("eve", b"secret"));
+        assert!(passwords.verify("eve", b"secret").is_none());
     }
 
     #[test]

@@ -1,19 +1,27 @@
 //! Policy: which tokens a node accepts, and what clients without one may do.
 
+mod basis;
 mod deferred;
 
+pub use basis::UserLogin;
 pub use deferred::DeferredRight;
 
+use crate::access_list::Verdict;
+use crate::certificates::CertificateTrust;
 use crate::claims::{Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX};
-use crate::key::{Algorithm, Key, KeyId};
+use crate::key::{Algorithm, Key};
+use crate::proofs::Proof;
 use crate::revocations::Revocations;
 use crate::rights::{Action, Filters, Manage, Rights};
+use crate::users::Users;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use basis::Basis;
 use multibeam_wire::limits::{TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, TOKEN_TOPICS_MAX};
 use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Keys of a node. A token without `kid` is tried with all that have its algorithm, which takes up to 2 ms.
@@ -24,7 +32,7 @@ pub const KEYS_MAX: usize = 16;
 pub struct Policy {
     /// Without keys, tokens are ignored.
     pub keys: Vec<Key>,
-    /// What anybody may do, with or without a token. `None`: clients need a token.
+    /// What every client may do, unless its rights come from an access list. `None`: clients need a token.
     pub anonymous: Option<Rights>,
     /// What every client with a valid token may do, besides what its token says. The filters may have `${sub}`.
     pub authenticated: Rights,
@@ -32,6 +40,9 @@ pub struct Policy {
     pub asks_backend: bool,
     /// A client may present a certificate.
     pub accepts_certificates: bool,
+    /// Which of the certificates that TLS has verified are still valid.
+    pub certificates: CertificateTrust,
+    pub users: Arc<Users>,
     /// If set, `iss` must be this.
     pub issuer: Option<String>,
     /// If set, `aud` must contain this; otherwise a token must have no `aud`.
@@ -50,6 +61,8 @@ impl Default for Policy {
             authenticated: Rights::default(),
             asks_backend: false,
             accepts_certificates: false,
+            certificates: CertificateTrust::default(),
+            users: Arc::default(),
             issuer: None,
             audience: None,
             lifetime_max: Duration::from_hours(24),
@@ -76,8 +89,7 @@ pub struct Authorization {
     /// The issuer and the audience that were required when it was verified, see [`Policy::parties`].
     parties: u32,
     subject_id: u64,
-    /// `None` if it does not come from a token.
-    key: Option<KeyId>,
+    basis: Basis,
 }
 
 /// Why a client is not accepted. The text is for the client and for the log.
@@ -99,8 +111,16 @@ pub enum TokenError {
     KeyRemoved(SmolStr),
     #[error("the node now requires a different issuer or audience; reconnect with a new token")]
     PartiesChanged,
-    #[error("the user name, password or cookie was refused")]
-    Denied,
+    #[error("the cookie was refused")]
+    CookieDenied,
+    #[error("the user name {0:?} or its password is wrong")]
+    PasswordDenied(SmolStr),
+    #[error("this listener requires {0}; see the setting 'require' of the node")]
+    ProofMissing(Proof),
+    #[error("the user {0:?} was removed, or its password was changed")]
+    LoginEnded(SmolStr),
+    #[error("the certificate of {0:?} was revoked, or its authority is no longer trusted")]
+    CertificateRevoked(SmolStr),
     /// The credentials themselves may be good.
     #[error("the back end at auth.url did not check the credentials: {0}")]
     Unchecked(String),
@@ -116,10 +136,16 @@ impl TokenError {
     #[must_use]
     pub const fn close_code(&self) -> CloseCode {
         match self {
-            Self::Missing => CloseCode::TokenMissing,
-            Self::Invalid(_) | Self::UnknownKey(_) | Self::Denied => CloseCode::TokenInvalid,
+            Self::Missing | Self::ProofMissing(_) => CloseCode::TokenMissing,
+            Self::Invalid(_) | Self::UnknownKey(_) | Self::CookieDenied | Self::PasswordDenied(_) => {
+                CloseCode::TokenInvalid
+            }
             Self::Expired { .. } => CloseCode::TokenExpired,
-            Self::Revoked { .. } | Self::Removed { .. } | Self::KeyRemoved(_) => CloseCode::TokenRevoked,
+            Self::Revoked { .. }
+            | Self::Removed { .. }
+            | Self::KeyRemoved(_)
+            | Self::LoginEnded(_)
+            | Self::CertificateRevoked(_) => CloseCode::TokenRevoked,
             Self::PartiesChanged => CloseCode::RightsReduced,
             Self::NotReady | Self::Unchecked(_) => CloseCode::NotReady,
         }
@@ -132,13 +158,18 @@ impl TokenError {
             Self::Missing
             | Self::Invalid(_)
             | Self::UnknownKey(_)
-            | Self::Denied
+            | Self::CookieDenied
+            | Self::PasswordDenied(_)
+            | Self::ProofMissing(_)
             | Self::Unchecked(_)
             | Self::NotReady => ErrorCode::TokenInvalid,
             Self::Expired { .. } => ErrorCode::TokenExpired,
-            Self::Revoked { .. } | Self::Removed { .. } | Self::KeyRemoved(_) | Self::PartiesChanged => {
-                ErrorCode::TokenRevoked
-            }
+            Self::Revoked { .. }
+            | Self::Removed { .. }
+            | Self::KeyRemoved(_)
+            | Self::LoginEnded(_)
+            | Self::CertificateRevoked(_)
+            | Self::PartiesChanged => ErrorCode::TokenRevoked,
         }
     }
 }
@@ -215,13 +246,24 @@ impl Policy {
         Ok(authorization)
     }
 
-    /// The authorization for claims that need no signature, because they come from a client certificate or from the back end. They count
-    /// as a token that was issued at `issued_s`, and that ends at `exp` or after the longest lifetime of a token.
+    /// The authorization for claims that need no signature, because they come from the back end. They count as a
+    /// token that was issued at `issued_s`, and that ends at `exp` or after the longest lifetime of a token.
     ///
     /// # Errors
     /// The claims are invalid, expired or revoked.
     pub fn grant(
         &self,
+        claims: Claims,
+        issued_s: u64,
+        revoked: &Revocations,
+        wall_ms: u64,
+    ) -> Result<Authorization, TokenError> {
+        self.grant_on(Basis::Backend, claims, issued_s, revoked, wall_ms)
+    }
+
+    fn grant_on(
+        &self,
+        basis: Basis,
         mut claims: Claims,
         issued_s: u64,
         revoked: &Revocations,
@@ -229,7 +271,7 @@ impl Policy {
     ) -> Result<Authorization, TokenError> {
         claims.exp = claims.exp.min(issued_s + self.lifetime_max.as_secs());
         let lifetime_s = u32::try_from(claims.exp.saturating_sub(issued_s)).unwrap_or(u32::MAX);
-        let authorization = authorization(&claims, None, self.parties(), lifetime_s)?;
+        let authorization = authorization(&claims, basis, self.parties(), lifetime_s)?;
         authorization.check_expiry(wall_ms)?;
         self.check_revocation(&authorization, revoked)?;
         Ok(authorization)
@@ -239,7 +281,7 @@ impl Policy {
     /// clients have another way to log in, those rights only count if they include topics.
     #[must_use]
     pub fn admits_anonymous(&self) -> bool {
-        let has_logins = self.asks_backend || self.accepts_certificates;
+        let has_logins = self.takes_passwords() || self.accepts_certificates;
         self.anonymous.as_ref().is_some_and(|rights| !has_logins || rights.has_topics())
     }
 
@@ -298,7 +340,7 @@ impl Policy {
         let claims = parse(&token.claims).map_err(|error| invalid(format_args!("claims: {error}")))?;
         self.check_recipient(&claims)?;
         let authorization =
-            authorization(&claims, Some(key.id), self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
+            authorization(&claims, Basis::Key(key.id), self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
         authorization.check_expiry(wall_ms)?;
         self.check_revocation(&authorization, revoked)?;
         Ok((authorization, claims))
@@ -371,15 +413,13 @@ impl Policy {
             revoked.time_of(authorization.subject_id).filter(|at_s| authorization.issued_s() <= *at_s)
         {
             Err(TokenError::Revoked { subject: subject.clone(), issued_up_to_s })
-        } else if authorization.key.is_some_and(|id| self.keys.iter().all(|key| key.id != id)) {
-            Err(TokenError::KeyRemoved(subject.clone()))
         } else if lifetime_s > self.lifetime_max.as_secs() {
             Err(invalid(
                 "it is valid for longer than auth.lifetime_max_ms now allows; get a token with an earlier \
                  exp",
             ))
         } else if authorization.parties == self.parties() {
-            Ok(())
+            self.check_basis(authorization)
         } else {
             Err(TokenError::PartiesChanged)
         }
@@ -398,7 +438,7 @@ impl Policy {
         text: &str,
         revoked: &Revocations,
     ) -> Result<(), ErrorCode> {
-        if self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text)) {
+        if self.allows_anybody(authorization, action, text) {
             return Ok(());
         }
         let token = authorization
@@ -413,14 +453,27 @@ impl Policy {
 
     /// Like [`Policy::check`], but ignores removals.
     pub fn has_right(&self, authorization: Option<&Authorization>, action: Action, text: &str) -> bool {
-        self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text))
+        self.allows_anybody(authorization, action, text)
             || authorization.is_some_and(|token| self.token_allows(token, action, text))
+    }
+
+    /// As in mosquitto, a user of the access list does not get the rights of anonymous clients.
+    #[inline]
+    fn allows_anybody(&self, token: Option<&Authorization>, action: Action, text: &str) -> bool {
+        self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text))
+            && !token.is_some_and(|token| self.is_on_access_list(token))
     }
 
     #[inline]
     fn token_allows(&self, token: &Authorization, action: Action, text: &str) -> bool {
-        token.rights.filters(action).allow(text)
-            || self.authenticated.filters(action).allow_subject(text, &token.subject)
+        match self.verdict(token, action, text) {
+            Verdict::Allowed => true,
+            Verdict::Denied => false,
+            Verdict::Unlisted => {
+                token.rights.filters(action).allow(text)
+                    || self.authenticated.filters(action).allow_subject(text, &token.subject)
+            }
+        }
     }
 
     /// Whether a client has a management right. The rights in `authenticated` never grant one.
@@ -434,7 +487,9 @@ impl Policy {
     #[must_use]
     pub fn may_use_topics(&self, authorization: Option<&Authorization>) -> bool {
         self.anonymous.as_ref().is_some_and(Rights::has_topics)
-            || authorization.is_some_and(|token| token.rights.has_topics() || self.authenticated.has_topics())
+            || authorization.is_some_and(|token| {
+                token.rights.has_topics() || self.authenticated.has_topics() || self.has_rights_as_user(token)
+            })
     }
 
     /// Whether there is any topic that a client may publish to.
@@ -448,7 +503,7 @@ impl Policy {
 
 fn authorization(
     claims: &Claims,
-    key: Option<KeyId>,
+    basis: Basis,
     parties: u32,
     lifetime_s: u32,
 ) -> Result<Authorization, TokenError> {
@@ -484,7 +539,7 @@ fn authorization(
         lifetime_s,
         parties,
         subject_id: crate::fingerprint(claims.sub.as_bytes()),
-        key,
+        basis,
     })
 }
 
@@ -493,6 +548,14 @@ impl Authorization {
     #[must_use]
     pub fn issued_s(&self) -> u64 {
         self.expires_ms / 1000 - u64::from(self.lifetime_s)
+    }
+
+    /// Its memory.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let filters = self.rights.publish.bytes() + self.rights.subscribe.bytes() + self.topics.bytes();
+        let info = self.info.as_deref().map_or(0, str::len);
+        size_of::<Self>() + self.subject.len() + filters + info + self.basis.bytes()
     }
 
     /// A cryptographic hash of the subject.

@@ -14,6 +14,9 @@ const FILTERS_MAX: usize = 64;
 /// Stands for the subject in the filters of a token.
 const SUBJECT: &str = "${sub}";
 
+/// The right to join a consumer group is that to subscribe to this prefix with the name of the group.
+pub(crate) const GROUP_PREFIX: &str = "$group.";
+
 /// What a client may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Rights {
@@ -42,7 +45,7 @@ impl Action {
 }
 
 /// A right that does not concern single topics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Manage {
     /// Reads metrics, the status of the cluster and the topic classes.
@@ -79,6 +82,12 @@ impl Rights {
     #[must_use]
     pub const fn all_topics() -> Self {
         let subscribe = Filters(SmolStr::new_static("> $group.* $presence.> $connections.>"));
+        Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
+    }
+
+    /// The rights of a user with a password, on a node without an access list.
+    pub(crate) const fn of_unlisted_user() -> Self {
+        let subscribe = Filters(SmolStr::new_static("> $group.*"));
         Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
     }
 
@@ -241,12 +250,17 @@ pub(crate) fn covers(allowed: &str, wanted: &str, is_same: impl Fn(&str, &str) -
 
 /// Whether some topic matches both filters.
 pub(crate) fn overlap(one: &str, other: &str) -> bool {
+    overlap_by(one, other, |one, other| one == other)
+}
+
+/// As [`overlap`], with a function that compares two segments.
+pub(crate) fn overlap_by(one: &str, other: &str, is_same: impl Fn(&str, &str) -> bool) -> bool {
     let mut one = one.split('.');
     let mut other = other.split('.');
     loop {
         match (one.next(), other.next()) {
             (None, None) | (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
-            (Some(one), Some(other)) if one == other || one == "*" || other == "*" => {}
+            (Some(one), Some(other)) if is_same(one, other) || one == "*" || other == "*" => {}
             _ => return false,
         }
     }

@@ -5,8 +5,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use multibeam_token::{
-    Audience, Authorization, Claims, Key, KeyError, Manage, Policy, Revocation, Revocations, SigningKey,
-    Token, TokenError,
+    Action, Audience, Authorization, Claims, Key, KeyError, KeyScope, Manage, Policy, Revocation,
+    Revocations, SigningKey, Token, TokenError,
 };
 use proptest::prelude::*;
 use ring::hmac;
@@ -287,4 +287,42 @@ proptest! {
         token.replace_range(at..=at, &other);
         prop_assert_eq!(verify(&policy("a", SECRET), &token).is_ok(), token == before);
     }
+}
+
+fn limited_to_shop() -> Policy {
+    let scope = KeyScope {
+        topic_prefixes: Some(vec!["shop.".to_owned(), "user.shop-".to_owned()]),
+        subject_prefix: Some("shop-".to_owned()),
+        manage: vec![Manage::Backend],
+    };
+    let mut policy = policy("shop", SECRET);
+    policy.keys = vec![policy.keys.remove(0).limited_to(scope)];
+    policy
+}
+
+#[test]
+fn limits_of_a_key_also_apply_to_tokens_that_were_verified_before() {
+    let subscribe = [">", "$presence.>", "$connections.>"].map(str::to_owned).into();
+    let signed = SigningKey::parse(SECRET)
+        .unwrap()
+        .sign(None, &Claims { sub: "shop-1".to_owned(), subscribe, ..claims() });
+    let token = verify(&policy("shop", SECRET), &signed).unwrap();
+    let allows = |text| limited_to_shop().has_right(Some(&token), Action::Subscribe, text);
+    for text in ["shop.>", "user.shop-2.msg", "$presence.shop.a"] {
+        assert!(allows(text), "{text}");
+    }
+    for text in [">", "*.a", "shopping.a", "user.*.msg", "$presence.game.a", "$connections.>"] {
+        assert!(!allows(text), "{text}");
+    }
+}
+
+#[test]
+fn limited_key_cannot_sign_for_other_subjects_or_for_operators() {
+    let is_valid = |sub: &str, right| {
+        let claims = Claims { sub: sub.to_owned(), manage: vec![right], ..claims() };
+        verify(&limited_to_shop(), &SigningKey::parse(SECRET).unwrap().sign(None, &claims)).is_ok()
+    };
+    assert!(is_valid("shop-1", Manage::Backend));
+    assert!(!is_valid("game-1", Manage::Backend));
+    assert!(!is_valid("shop-1", Manage::Admin) && !is_valid("shop-1", Manage::Revoke));
 }

@@ -18,6 +18,7 @@
 pub mod client;
 mod events;
 mod forwarded;
+mod listeners;
 mod network;
 pub mod tls;
 mod transport;
@@ -25,11 +26,11 @@ pub mod websocket;
 
 pub use events::EventRequest;
 pub use forwarded::forwarded_for;
+pub use listeners::ByListener;
 pub use network::{Network, NetworkError};
 pub use transport::{Decoded, End, HELD_BYTES_MAX, Output, Transport};
 
 use multibeam_wire::mqtt;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// What the client port accepts.
@@ -37,29 +38,16 @@ use std::sync::Arc;
 pub struct Settings {
     /// See [`tls::server_config`]; `None` if the node has no certificate.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    /// Connections without TLS are refused.
-    pub requires_tls: bool,
-    /// The addresses of listeners that differ from that, each with whether it refuses them.
-    pub tls_by_listener: Vec<(SocketAddr, bool)>,
+    /// The authorities whose client certificates `tls` accepts.
+    pub client_authorities: Option<Arc<tls::ClientAuthorities>>,
+    /// Whether connections without TLS are refused.
+    pub requires_tls: ByListener<bool>,
     /// Web pages that may connect.
     pub origins: websocket::Origins,
     /// The proxies that are skipped in the search for the address of a client, see [`forwarded_for`].
     pub trusted_proxies: Vec<Network>,
     /// The port has a loopback address, so clients may have rights without a token.
     pub is_local: bool,
-}
-
-impl Settings {
-    /// Whether a connection without TLS is refused. `local` returns the address at which it has arrived.
-    pub fn requires_tls_at(&self, local: impl FnOnce() -> Option<SocketAddr>) -> bool {
-        let local = (!self.tls_by_listener.is_empty()).then(local).flatten();
-        let is_listener = |address: &SocketAddr, local: SocketAddr| {
-            address.port() == local.port() && (address.ip().is_unspecified() || address.ip() == local.ip())
-        };
-        let listener = local
-            .and_then(|local| self.tls_by_listener.iter().find(|(address, _)| is_listener(address, local)));
-        listener.map_or(self.requires_tls, |(_, requires_tls)| *requires_tls)
-    }
 }
 
 /// What a stream begins with.

@@ -1,10 +1,12 @@
 //! TLS on the side of a server, by the unbuffered interface of rustls: settings, certificate, tickets and records.
 
 mod certificate;
+mod client_certificates;
 mod records;
 mod tickets;
 
-pub use certificate::{Certificate, CertificateError, ClientCertificate, Validity};
+pub use certificate::{Certificate, CertificateError, Validity};
+pub use client_certificates::{ClientAuthorities, ClientCertificate};
 pub(crate) use records::{HELD_BYTES_MAX, Records};
 pub use tickets::Tickets;
 
@@ -42,7 +44,7 @@ pub fn server_config(
     clock: Arc<dyn TimeProvider>,
 ) -> Arc<ServerConfig> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
-    let verifier = certificate.client_verifier.clone();
+    let verifier = certificate.client_authorities().map(|authorities| authorities.verifier());
     let mut config =
         ServerConfig::builder_with_details(Arc::new(rustls::crypto::ring::default_provider()), clock)
             .with_protocol_versions(&versions[..1 + usize::from(certificate.allows_tls12)])

@@ -120,18 +120,20 @@ impl Transport {
     pub fn new(kind: Kind, settings: &Settings) -> Self {
         let config = settings.tls.as_ref().filter(|_| kind == Kind::Tls);
         // It fails only for settings that `tls::server_config` does not make.
-        let tls = config.and_then(|config| Records::new(Arc::clone(config)).ok()).map(Box::new);
+        let tls = config
+            .and_then(|config| Records::new(Arc::clone(config), settings.client_authorities.clone()).ok())
+            .map(Box::new);
         Self {
             tls,
             framing: Framing::Unknown,
             held: 0,
             pongs: 0,
-            requires_tls: settings.requires_tls,
+            requires_tls: settings.requires_tls.main(),
             end: None,
         }
     }
 
-    /// The same transport for a listener with its own rule, see [`Settings::requires_tls_at`].
+    /// The same transport for a listener with its own rule, see [`Settings::requires_tls`].
     #[must_use]
     pub fn requiring_tls(self, requires_tls: bool) -> Self {
         Self { requires_tls, ..self }

@@ -1,9 +1,9 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{Backend, ConfigError, Jwks, NodeConfig, UserFiles, Users, read_pem};
-use multibeam_token::{KEYS_MAX, Key, Manage, Policy, Rights};
-use serde::{Deserialize, Deserializer};
+use super::{Backend, ConfigError, Jwks, NodeConfig, UserFiles, read_pem};
+use multibeam_token::{KEYS_MAX, Key, KeyScope, Manage, Policy, Rights, Users};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -26,22 +26,48 @@ const PUBLIC_EXTENSIONS: [&str; 5] = ["pub", "pem", "der", "crt", "cer"];
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Auth {
     pub key_files: Vec<PathBuf>,
+    pub limited_keys: Vec<LimitedKey>,
     /// The keys of an identity provider.
     pub jwks: Option<Jwks>,
     /// The tokens of that provider may have claims with rights, like those of the other keys.
     pub jwks_grants_rights: bool,
     /// The back end that checks passwords and cookies.
     pub backend: Option<Backend>,
-    /// The users whose passwords the node checks itself.
-    pub user_files: Option<UserFiles>,
-    /// Programs that embed a node may set keys here. The keys of the files are added to them.
+    pub user_files: UserFiles,
+    /// Programs that embed a node may set keys and users here. The files add to the keys, and replace the users.
     pub policy: Policy,
+}
+
+/// A table `[[auth.limited_key]]`: a file with keys whose tokens may not claim everything. See [`KeyScope`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LimitedKey {
+    pub file: PathBuf,
+    pub topic_prefixes: Option<Vec<String>>,
+    pub subject_prefix: Option<String>,
+    #[serde(default)]
+    pub manage: Vec<Manage>,
+}
+
+impl LimitedKey {
+    fn scope(&self) -> KeyScope {
+        let Self { file: _, topic_prefixes, subject_prefix, manage } = self.clone();
+        KeyScope { topic_prefixes, subject_prefix, manage }
+    }
 }
 
 impl Auth {
     #[must_use]
     pub const fn has_keys(&self) -> bool {
-        !self.key_files.is_empty() || self.jwks.is_some() || !self.policy.keys.is_empty()
+        !self.key_files.is_empty()
+            || !self.limited_keys.is_empty()
+            || self.jwks.is_some()
+            || !self.policy.keys.is_empty()
+    }
+
+    /// Whether the password file or the back end checks passwords.
+    pub(super) const fn takes_passwords(&self) -> bool {
+        self.backend.is_some() || self.user_files.passwords.is_some()
     }
 
     /// Only callers on this machine may revoke tokens or change the cluster without a token.
@@ -58,28 +84,43 @@ impl Auth {
             .map_or(Ok(()), |api| Err(ConfigError::ApiOpen(api)))
     }
 
-    /// The policy with the present keys. It blocks on the file system, and on the network if the keys of the identity provider are
-    /// not cached yet. It also checks the files of the users.
+    /// The policy with the present keys and users. It blocks on the file system, and on the network if the keys of the
+    /// identity provider are not cached yet.
     ///
     /// # Errors
     /// Names the unusable file, the reason and the remedy.
-    pub fn load(&self) -> Result<Arc<Policy>, String> {
-        self.load_users()?;
-        self.load_keys()
+    pub fn load(&self) -> Result<Policy, String> {
+        self.load_after(&Users::default())
     }
 
-    /// The users of the password file, if there is one. It blocks on the file system.
-    pub(crate) fn load_users(&self) -> Result<Option<Arc<Users>>, String> {
-        self.user_files.as_ref().map(|files| files.read().map(Arc::new)).transpose()
+    /// As [`Auth::load`], for a node that has had these users until now.
+    pub(crate) fn load_after(&self, before: &Users) -> Result<Policy, String> {
+        let users = self.user_files.read()?.map(|users| Arc::new(users.succeeding(before)));
+        self.load_keys(users.unwrap_or_else(|| Arc::clone(&self.policy.users)))
     }
 
-    /// As [`Auth::load`], without the files of the users.
-    pub(crate) fn load_keys(&self) -> Result<Arc<Policy>, String> {
-        let mut policy = self.policy.clone();
+    /// As [`Auth::load`], with users that were read before.
+    pub(crate) fn load_keys(&self, users: Arc<Users>) -> Result<Policy, String> {
+        let mut policy = Policy { users, ..self.policy.clone() };
+        let read = |path: &Path, setting: &str| {
+            read_keys(path)
+                .map_err(|error| format!("can't use the key file {} ({setting}): {error}", path.display()))
+        };
         for path in &self.key_files {
-            let keys = read_keys(path)
-                .map_err(|error| format!("can't use the key file {} (auth.keys): {error}", path.display()));
-            policy.keys.extend(keys?);
+            policy.keys.extend(read(path, "auth.keys")?);
+        }
+        for limited in &self.limited_keys {
+            for key in read(&limited.file, "auth.limited_key")? {
+                let key = key.limited_to(limited.scope());
+                if policy.keys.iter().any(|other| other.contradicts(&key)) {
+                    return Err(format!(
+                        "the key in {} (auth.limited_key) is also listed with other limits or none; give each \
+                         application a key of its own",
+                        limited.file.display()
+                    ));
+                }
+                policy.keys.push(key);
+            }
         }
         if policy.keys.len() > KEYS_MAX {
             return Err(format!(
@@ -92,12 +133,12 @@ impl Auth {
         policy.keys.extend(
             of_provider.map(|key| if self.jwks_grants_rights { key } else { key.for_identity_only() }),
         );
-        Ok(Arc::new(policy))
+        Ok(policy)
     }
 }
 
 /// The name of the file without its extension is the `kid` of a single key.
-fn read_keys(path: &Path) -> Result<Vec<Key>, String> {
+pub(super) fn read_keys(path: &Path) -> Result<Vec<Key>, String> {
     let content = read_pem(path).map_err(|error| error.to_string())?;
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     let keys = Key::parse(&name, &content).map_err(|error| error.to_string())?;
@@ -124,6 +165,7 @@ fn is_named_public(path: &Path) -> bool {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct AuthFile {
     keys: Vec<PathBuf>,
+    limited_key: Vec<LimitedKey>,
     #[serde(deserialize_with = "rights")]
     anonymous: Option<Rights>,
     #[serde(deserialize_with = "rights_of_subjects")]
@@ -162,6 +204,14 @@ impl AuthFile {
         source.check_range("auth.lifetime_max_ms", self.lifetime_max_ms, LIFETIME_MS)?;
         source.check_range("auth.clock_skew_max_ms", self.clock_skew_max_ms, CLOCK_SKEW_MS)?;
         config.auth.key_files = self.keys;
+        for key in &self.limited_key {
+            if let Err(error) = key.scope().validate() {
+                return Err(
+                    source.invalid("auth.limited_key", format!("the key {}: {error}", key.file.display()))
+                );
+            }
+        }
+        config.auth.limited_keys = self.limited_key;
         source.check_range("auth.url_cache_ms", self.url_cache_ms, URL_CACHE_MS)?;
         for (key, url, example) in [
             ("auth.jwks_url", &self.jwks_url, "https://login.example.org/.well-known/jwks.json"),
@@ -173,22 +223,18 @@ impl AuthFile {
         }
         let cache = self.url_cache_ms.map_or(Backend::CACHE_DEFAULT, Duration::from_millis);
         config.auth.backend = self.url.map(|url| Backend { url, ca: self.url_ca, cache });
-        if self.acl_file.is_some() && self.password_file.is_none() {
-            return Err(source.invalid("auth.acl_file", "auth.acl_file needs auth.password_file".to_owned()));
-        }
-        if self.acl_file.is_some() && self.anonymous == Some(Rights::all_topics()) {
-            let error = "auth.acl_file has no effect with anonymous = \"all\", because each user also has the \
-                         rights of anonymous clients; list fewer rights in auth.anonymous";
+        let accepts_certificates = config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
+        if self.acl_file.is_some() && self.password_file.is_none() && !accepts_certificates {
+            let error = "auth.acl_file needs auth.password_file or tls.client_ca";
             return Err(source.invalid("auth.acl_file", error.to_owned()));
         }
-        config.auth.user_files =
-            self.password_file.map(|passwords| UserFiles { passwords, access_list: self.acl_file });
+        config.auth.user_files = UserFiles { passwords: self.password_file, access_list: self.acl_file };
         config.auth.jwks = self.jwks_url.map(|url| Jwks::new(url, self.jwks_ca, &config.data_dir));
         config.auth.jwks_grants_rights = self.jwks_grants_rights;
         let policy = &mut config.auth.policy;
         policy.authenticated = self.authenticated;
-        policy.asks_backend = config.auth.backend.is_some() || config.auth.user_files.is_some();
-        policy.accepts_certificates = config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());
+        policy.asks_backend = config.auth.backend.is_some();
+        policy.accepts_certificates = accepts_certificates;
         policy.anonymous = self.anonymous;
         policy.issuer = self.issuer;
         policy.audience = self.audience;
@@ -208,7 +254,7 @@ pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if !config.admin.ip().is_loopback() {
         return Err(ConfigError::AdminNotLoopback(config.admin));
     }
-    let has_logins = config.auth.policy.asks_backend || config.auth.policy.accepts_certificates;
+    let has_logins = config.auth.takes_passwords() || config.auth.policy.accepts_certificates;
     let public = config.public_client_address();
     let anonymous = &mut config.auth.policy.anonymous;
     let rights = anonymous.take().or(has_logins.then(Rights::default));

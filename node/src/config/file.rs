@@ -43,6 +43,7 @@ pub(super) struct ConfigFile {
     /// Topic classes, which take precedence over the built-in ones.
     class: Vec<ClassTable>,
     listener: Vec<super::Listener>,
+    require: multibeam_token::Proofs,
 }
 
 pub(super) fn address<'de, D: Deserializer<'de>>(deserializer: D) -> Result<SocketAddr, D::Error> {
@@ -106,10 +107,10 @@ impl ConfigFile {
         config.shard.presence = self.presence.into();
         config.shard.connection_events = self.connection_events;
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
-        super::listeners::apply(self.listener, source, config)?;
         config.origins = self.websocket.origins;
         config.shard.classes = Arc::new(class_set(&self.class, self.storage, source)?);
         self.auth.apply(source, config)?;
+        super::listeners::apply(self.listener, self.require, source, config)?;
         self.cluster.apply(source, &mut config.cluster)?;
         self.limits.apply(source, config)
     }

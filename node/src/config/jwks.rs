@@ -3,6 +3,7 @@
 //! The last valid set is cached in the data directory, and is read from there like any file with keys. So an outage of the provider
 //! changes nothing, even across a restart of the node.
 
+use super::keys::without_secrets;
 use super::read_pem;
 use multibeam_token::{KEYS_MAX, Key, digest};
 use std::fs::{self, DirBuilder, File};
@@ -50,7 +51,9 @@ impl Jwks {
             self.store(&set).map_err(|error| format!("can't write {}: {error}", self.cache.display()))?;
             Ok(keys)
         });
-        fetched.map_err(|error| format!("can't get the keys from {} (auth.jwks_url): {error}", self.url))
+        fetched.map_err(|error| {
+            format!("can't get the keys from {} (auth.jwks_url): {error}", without_secrets(&self.url))
+        })
     }
 
     fn fetch(&self) -> Result<Vec<u8>, String> {

@@ -40,8 +40,14 @@ pub fn general_settings() -> Vec<KeyHelp> {
         key(
             "listener",
             "none",
-            "tables with `address` and `tls`",
-            "Further addresses for clients. With `tls = true` a listener requires TLS, and with `tls = false` it does not.",
+            "tables with `address`, `tls` and `require`",
+            "Further addresses for clients. With `tls = true` a listener requires TLS, and with `tls = false` it does not. Its key `require` replaces the setting of that name.",
+        ),
+        key(
+            "require",
+            "none",
+            "a list of `certificate`, `password`, `token`",
+            "The [proofs](../guide/authentication.md#say-what-each-listener-requires) that each client has to present, at `listen` and at the further listeners.",
         ),
         key(
             "api",
@@ -101,6 +107,12 @@ pub fn auth_settings() -> Vec<KeyHelp> {
     vec![
         key("keys", "none", "a list of paths", "Files with the keys that verify tokens."),
         key(
+            "limited_key",
+            "none",
+            "tables with `file`, `topic_prefixes`, `subject_prefix` and `manage`",
+            "Further key files, whose tokens are [limited to one application](../guide/shared-cluster.md).",
+        ),
+        key(
             "jwks_url",
             "none",
             "a URL",
@@ -146,7 +158,7 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             "acl_file",
             "all topics",
             "a path",
-            "The rights of the users in `password_file`, in the format of mosquitto's `acl_file`.",
+            "The rights of the users in `password_file` and of clients with a certificate, in the format of mosquitto's `acl_file`.",
         ),
         key(
             "authenticated",
@@ -158,7 +170,7 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             "anonymous",
             "see below",
             "rights, or `all`",
-            "What every client may do, with or without a token.",
+            "What every client may do, with or without a token. Users whose rights come from `acl_file` do not get these rights.",
         ),
         key("issuer", "none", "a string", "If set, the claim `iss` of a token must have this value."),
         key(

@@ -79,6 +79,7 @@ pub fn keys() -> Vec<Key> {
     let mut keys = vec![
         key("listen", Text, BOUND, |it| json!(it.listen)),
         key("listener", Toml, BOUND, |it| json!(it.listeners)),
+        key("require", List, LISTENER, |it| json!(it.limits.required_proofs.main())),
         key("admin", Text, BOUND, |it| json!(it.admin)),
         key("api", Text, BOUND, |it| json!(it.api)),
         key("shards", Toml, RINGS, |it| json!(it.shards)),
@@ -94,24 +95,25 @@ pub fn keys() -> Vec<Key> {
         }),
         key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
         key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
-        key("auth.jwks_url", Text, None, |it| json!(it.auth.jwks.as_ref().map(|jwks| &jwks.url))),
+        key("auth.limited_key", Toml, None, |it| json!(it.auth.limited_keys)),
+        key("auth.jwks_url", Text, None, |it| {
+            json!(it.auth.jwks.as_ref().map(|jwks| without_secrets(&jwks.url)))
+        }),
         key("auth.jwks_ca", Text, None, |it| {
             json!(it.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path))
         }),
         key("auth.jwks_grants_rights", Toml, None, |it| json!(it.auth.jwks_grants_rights)),
-        key("auth.url", Text, None, |it| json!(it.auth.backend.as_ref().map(|backend| &backend.url))),
+        key("auth.url", Text, None, |it| {
+            json!(it.auth.backend.as_ref().map(|backend| without_secrets(&backend.url)))
+        }),
         key("auth.url_ca", Text, None, |it| {
             json!(it.auth.backend.as_ref().and_then(|backend| backend.ca.as_deref()).map(path))
         }),
         key("auth.url_cache_ms", Toml, None, |it| {
             json!(it.auth.backend.as_ref().map(|backend| backend.cache.as_millis()))
         }),
-        key("auth.password_file", Text, None, |it| {
-            json!(it.auth.user_files.as_ref().map(|files| path(&files.passwords)))
-        }),
-        key("auth.acl_file", Text, None, |it| {
-            json!(it.auth.user_files.as_ref().and_then(|files| files.access_list.as_deref()).map(path))
-        }),
+        key("auth.password_file", Text, None, |it| json!(it.auth.user_files.passwords.as_deref().map(path))),
+        key("auth.acl_file", Text, None, |it| json!(it.auth.user_files.access_list.as_deref().map(path))),
         key("auth.authenticated", Text, None, |it| {
             json!(Some(rights(&it.auth.policy.authenticated)).filter(|it| !it.is_empty()))
         }),
@@ -176,6 +178,14 @@ pub fn keys() -> Vec<Key> {
 pub(super) fn nearest(wrong: &str, spell: impl Fn(&Key) -> String) -> String {
     let similarity = |name: &String| strsim::sorensen_dice(wrong, name);
     keys().iter().map(spell).max_by(|a, b| similarity(a).total_cmp(&similarity(b))).unwrap_or_default()
+}
+
+/// A URL for logs and reports. Its user information and its query may contain a password.
+pub(super) fn without_secrets(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    let (rest, query) = rest.split_once('?').map_or((rest, ""), |(before, _)| (before, "?***"));
+    let (user, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, after)| ("***@", after));
+    format!("{scheme}://{user}{rest}{query}")
 }
 
 fn path(path: &Path) -> Value {

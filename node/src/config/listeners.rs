@@ -1,8 +1,10 @@
-//! The tables `[[listener]]` of the configuration file: further addresses for clients.
+//! The tables `[[listener]]` of the configuration file: further addresses for clients, and what each requires.
 
 use super::file::address;
 use super::layers::Source;
 use super::{ConfigError, NodeConfig};
+use multibeam_token::{Proof, Proofs, Rights};
+use multibeam_transport::ByListener;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -17,11 +19,22 @@ pub struct Listener {
     pub address: SocketAddr,
     /// Whether connections without TLS are refused. `None` for the setting `tls.required`.
     pub tls: Option<bool>,
+    /// The credentials without which a client is refused. `None` for the top-level setting `require`.
+    pub require: Option<Proofs>,
 }
 
-/// Checks the listeners against the other settings, and sets them.
+/// The settings in force for `listen` or for a further listener.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ListenerRules {
+    pub(crate) address: SocketAddr,
+    pub(crate) requires_tls: bool,
+    pub(crate) required: Proofs,
+}
+
+/// Checks the listeners against the sections `[tls]` and `[auth]`, and sets them. `required` is their default.
 pub(super) fn apply(
     listeners: Vec<Listener>,
+    required: Proofs,
     source: Source<'_>,
     config: &mut NodeConfig,
 ) -> Result<(), ConfigError> {
@@ -32,7 +45,7 @@ pub(super) fn apply(
             listeners.len()
         ));
     }
-    for (index, Listener { address, tls }) in listeners.iter().enumerate() {
+    for (index, Listener { address, tls, .. }) in listeners.iter().enumerate() {
         if address.port() == 0 {
             return invalid(format!("the listener {address} needs a port other than 0"));
         } else if *address == config.listen
@@ -46,15 +59,69 @@ pub(super) fn apply(
         }
     }
     config.listeners = listeners;
+    config.limits.required_proofs = ByListener::new(required, []);
+    config.limits.required_proofs = config.by_listener(|listener| listener.required);
+    check_proofs(source, config)
+}
+
+/// Refuses a requirement that no client could meet, and an access list that any client could avoid.
+fn check_proofs(source: Source<'_>, config: &NodeConfig) -> Result<(), ConfigError> {
+    let auth = &config.auth;
+    for ListenerRules { address, required, .. } in config.listener_rules() {
+        let problem = if required.has(Proof::Password) && required.has(Proof::Token) {
+            "a password and a token, but a client can send only one of them; remove one"
+        } else if required.has(Proof::Certificate) && !auth.policy.accepts_certificates {
+            "a certificate; set tls.client_ca"
+        } else if required.has(Proof::Password) && !auth.takes_passwords() {
+            "a password; set auth.password_file or auth.url"
+        } else if required.has(Proof::Token) && !auth.has_keys() {
+            "a token; set auth.keys"
+        } else {
+            continue;
+        };
+        let key = if address == config.listen { "require" } else { "listener" };
+        return Err(source.invalid(key, format!("the listener {address} requires {problem}")));
+    }
+    let is_open = auth.policy.anonymous == Some(Rights::all_topics())
+        && config.listener_rules().all(|listener| listener.required.is_empty());
+    if is_open && auth.user_files.access_list.is_some() {
+        let error = "auth.acl_file has no effect with anonymous = \"all\", because a user could connect without a \
+                     name; list fewer rights in auth.anonymous, or set require = [\"password\"] for a listener";
+        return Err(source.invalid("auth.acl_file", error.to_owned()));
+    }
     Ok(())
 }
 
 impl NodeConfig {
+    fn main_listener(&self) -> ListenerRules {
+        ListenerRules {
+            address: self.listen,
+            requires_tls: self.tls.as_ref().is_some_and(|tls| tls.is_required),
+            required: self.limits.required_proofs.main(),
+        }
+    }
+
+    /// All addresses for clients, beginning with `listen`.
+    pub(super) fn listener_rules(&self) -> impl Iterator<Item = ListenerRules> {
+        let main = self.main_listener();
+        let further = self.listeners.iter().map(move |listener| ListenerRules {
+            address: listener.address,
+            requires_tls: listener.tls.unwrap_or(main.requires_tls),
+            required: listener.require.unwrap_or(main.required),
+        });
+        std::iter::once(main).chain(further)
+    }
+
+    /// One setting of all listeners, in the form in which a shard looks it up.
+    pub(crate) fn by_listener<T: Copy + PartialEq>(&self, setting: fn(ListenerRules) -> T) -> ByListener<T> {
+        let all = self.listener_rules().map(|listener| (listener.address, setting(listener)));
+        ByListener::new(setting(self.main_listener()), all)
+    }
+
     /// One of the addresses for clients that other machines can reach, if there is any.
     #[must_use]
     pub fn public_client_address(&self) -> Option<SocketAddr> {
-        let further = self.listeners.iter().map(|listener| listener.address);
-        std::iter::once(self.listen).chain(further).find(|address| !address.ip().is_loopback())
+        self.listener_rules().map(|listener| listener.address).find(|address| !address.ip().is_loopback())
     }
 }
 
@@ -68,6 +135,9 @@ mod tests {
             ("address = '0.0.0.0:8883'\ntls = true", "needs a certificate"),
             ("address = '127.0.0.1:7400'", "already listens"),
             ("address = '0.0.0.0:0'", "other than 0"),
+            ("address = '0.0.0.0:1'\nrequire = ['certificate']", "0.0.0.0:1 requires a certificate"),
+            ("address = '0.0.0.0:1'\nrequire = ['password', 'token']", "only one of them"),
+            ("address = '0.0.0.0:1'\nrequire = ['pasword']", "`password`"),
         ] {
             let error = parse(&format!("[[listener]]\n{table}")).unwrap_err();
             assert!(error.contains(part), "{error}");

@@ -1,6 +1,8 @@
 //! Budgets and limits of an event loop.
 
 use super::Network;
+use multibeam_token::Proofs;
+use multibeam_transport::ByListener;
 use std::time::Duration;
 
 /// Budgets and limits of one event loop. The simulator also runs with values down to 2.
@@ -28,6 +30,8 @@ pub struct LoopLimits {
     pub handshakes_max: usize,
     /// Load balancers. Their connections begin with a PROXY header.
     pub trusted_proxies: Vec<Network>,
+    /// The credentials without which a client is refused.
+    pub required_proofs: ByListener<Proofs>,
     /// Bytes read and discarded after BYE.
     pub linger_bytes_max: usize,
     /// A shard without sockets frees memory once this many of its connections or topics are gone, or all of them.
@@ -60,6 +64,7 @@ impl Default for LoopLimits {
             // Handling this many takes about a second, which is well within the time for a HELLO.
             handshakes_max: 4096,
             trusted_proxies: Vec::new(),
+            required_proofs: ByListener::default(),
             linger_bytes_max: 64 * 1024,
             peak_items_min: 1024,
             linger: Duration::from_secs(1),

@@ -48,6 +48,11 @@ impl NodeConfig {
                     .to_owned(),
             );
         }
+        // The new rights may be safe only with the new requirements.
+        if new.limits.required_proofs != self.limits.required_proofs {
+            return Err("the proofs that listeners require can change only with a restart; restart the node"
+                .to_owned());
+        }
         // A program that embeds a node may have started it with an open admin server.
         if self.auth.check_admin_address(self.admin).is_ok() {
             new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;

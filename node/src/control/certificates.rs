@@ -3,7 +3,10 @@
 
 use crate::config::{NodeConfig, Pem};
 use crate::peer::link_tls::LinkTls;
-use multibeam_transport::tls::{Certificate, Resumption, Tickets, Validity, server_config};
+use multibeam_token::{CertificateTrust, Policy};
+use multibeam_transport::tls::{
+    Certificate, ClientAuthorities, Resumption, Tickets, Validity, server_config,
+};
 use rustls::time_provider::TimeProvider;
 use std::sync::Arc;
 
@@ -182,6 +185,19 @@ impl Certificates {
         self.links.as_ref().map(|loaded| &loaded.tls)
     }
 
+    fn client_authorities(&self) -> Option<&Arc<ClientAuthorities>> {
+        self.clients()?.client_authorities()
+    }
+
+    /// Completes a policy with the authorities and revocation lists for client certificates.
+    pub(crate) fn complete(&self, policy: Policy) -> Arc<Policy> {
+        let trust = self.client_authorities().map(|authorities| CertificateTrust {
+            authorities: Arc::clone(&authorities.trusted),
+            revoked_serials: Arc::clone(&authorities.revoked_serials),
+        });
+        Arc::new(Policy { certificates: trust.unwrap_or_default(), ..policy })
+    }
+
     /// TLS and WebSocket for clients at the start of a node, which has no keys for session tickets yet.
     pub(crate) fn transports(&self, config: &NodeConfig) -> multibeam_transport::Settings {
         let tls = config.tls.as_ref().zip(self.clients()).map(|(tls, certificate)| {
@@ -189,16 +205,15 @@ impl Certificates {
             let resumption = if tls.early_data { Resumption::EarlyData } else { tickets };
             server_config(Arc::clone(certificate), resumption, Arc::clone(&self.clock))
         });
-        let requires_tls = config.tls.as_ref().is_some_and(|tls| tls.is_required);
+        let requires_tls = config.by_listener(|listener| listener.requires_tls);
         let origins = config.origins.clone();
         let trusted_proxies = config.limits.trusted_proxies.clone();
         let is_local = config.public_client_address().is_none();
-        let tls_by_listener =
-            config.listeners.iter().filter_map(|listener| Some((listener.address, listener.tls?))).collect();
+        let client_authorities = self.client_authorities().cloned();
         multibeam_transport::Settings {
             tls,
             requires_tls,
-            tls_by_listener,
+            client_authorities,
             origins,
             trusted_proxies,
             is_local,

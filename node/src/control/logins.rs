@@ -1,13 +1,13 @@
 //! Checks the credentials that clients present in place of a token, by the password file or by asking the application's back end. Positive
 //! answers of the back end are cached.
 
-use crate::config::{Backend, Users};
+use crate::config::Backend;
 use crate::control::base::Base;
 use crate::control::reload::Reloader;
 use crate::control::runtime::ShardLogin;
 use crate::platform::Platform;
 use multibeam_proto::{Login, LoginResult, Time};
-use multibeam_token::digest;
+use multibeam_token::{Passwords, Users, digest};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -84,15 +84,12 @@ impl<P: Platform> Logins<P> {
         let calls = Rc::new(Semaphore::new(CALLS_MAX));
         let hashes = Rc::new(Semaphore::new(HASHES_MAX));
         while let Some((shard, login)) = logins.recv().await {
-            let users = match self.reloader.users().await {
-                Ok(users) => users,
-                Err(error) => {
-                    self.base.control.end_login(shard, login.0, LoginResult::Failed(error));
-                    continue;
-                }
+            let policy = Arc::clone(self.reloader.current().policy());
+            let is_listed = |passwords: &Passwords| {
+                login.1.username.as_ref().is_some_and(|name| passwords.has_user(name))
             };
-            let has_backend = self.reloader.current().config.auth.backend.is_some();
-            if let Some(users) = users.filter(|users| !has_backend || users.knows(&login.1)) {
+            if !policy.asks_backend || policy.users.passwords().is_some_and(is_listed) {
+                let users = Arc::clone(&policy.users);
                 let (owner, hashes) = (Rc::clone(&self), Rc::clone(&hashes));
                 self.base.platform.spawn(async move {
                     let result = owner.check_password(users, &hashes, login.1).await;
@@ -115,10 +112,12 @@ impl<P: Platform> Logins<P> {
 
     async fn check_password(&self, users: Arc<Users>, hashes: &Semaphore, login: Login) -> LoginResult {
         let _hash = hashes.acquire().await;
-        let issued_s = self.base.platform.wall_ms() / 1000;
-        let checked =
-            self.base.platform.run_blocking("passwords", move || users.check(&login, issued_s)).await;
-        checked.unwrap_or_else(|error| LoginResult::Failed(error.to_string()))
+        let verify = move || users.passwords()?.verify(&login.username?, &login.password?);
+        match self.base.platform.run_blocking("passwords", verify).await {
+            Ok(Some(version)) => LoginResult::InPasswordFile(version),
+            Ok(None) => LoginResult::Denied,
+            Err(error) => LoginResult::Failed(error.to_string()),
+        }
     }
 
     /// Returns the checker for the present settings.

@@ -5,7 +5,7 @@
 
 mod jwks;
 
-use crate::config::{Change, Current, CurrentPublisher, NodeConfig, Users};
+use crate::config::{Change, Current, CurrentPublisher, NodeConfig};
 use crate::control::base::Base;
 use crate::control::certificates::Certificates;
 use crate::platform::Platform;
@@ -31,8 +31,6 @@ pub(super) struct Reloader<P: Platform> {
     current: RefCell<CurrentPublisher>,
     certificates: RefCell<Certificates>,
     messages: Weak<MessageStore>,
-    /// The users of the password file as of the last reload, or else of the first login.
-    users: RefCell<Option<Arc<Users>>>,
     /// Locked from the reading of files until their contents are in force.
     reloading: Arc<Mutex<()>>,
     /// Requests of the HTTP API whose tokens have named a key that this node does not have.
@@ -51,7 +49,6 @@ impl<P: Platform> Reloader<P> {
             current: RefCell::new(current),
             certificates: RefCell::new(certificates),
             messages,
-            users: RefCell::default(),
             reloading: Arc::default(),
             unknown_keys_over_http: Cell::default(),
         }
@@ -82,29 +79,18 @@ impl<P: Platform> Reloader<P> {
                      that it can read again",
             )?;
             let (config, changes) = present.reloaded(&(source.load)()?)?;
-            let users = config.auth.load_users()?;
-            let policy = config.auth.load_keys()?;
+            let policy = config.auth.load_after(&present.shard.access.policy.users)?;
             let certificates = certificates.reloaded(&config);
             let error = certificates.errors().find_map(|(_, error)| error.cloned());
-            error.map_or(Ok((config, changes, users, policy, certificates)), Err)
+            error.map_or(Ok((config, changes, policy, certificates)), Err)
         });
         let (read, _reloading) = read.await?;
-        let (config, changes, users, policy, certificates) = read?;
-        self.users.replace(users);
+        let (config, changes, policy, certificates) = read?;
         if let Some(messages) = self.messages.upgrade() {
             messages.set_limits(&config.store);
         }
         self.install(Some(config), policy, certificates).await;
         Ok(changes)
-    }
-
-    /// The users of the password file, if there is one.
-    pub(super) async fn users(&self) -> Result<Option<Arc<Users>>, String> {
-        if self.users.borrow().is_none() && self.current().config.auth.user_files.is_some() {
-            let (users, _reloading) = self.read_files(|config, _| config.auth.load_users()).await?;
-            self.users.replace(users?);
-        }
-        Ok(self.users.borrow().clone())
     }
 
     /// Reads the wall clock and the files of keys and certificates periodically. Runs as long as the node.
@@ -119,12 +105,15 @@ impl<P: Platform> Reloader<P> {
                 // There is no file to read, but the shards still have to follow the wall clock. A reload in progress does that itself.
                 if let Ok(_reloading) = self.reloading.try_lock() {
                     let certificates = self.certificates.borrow().clone();
-                    self.install(None, Arc::clone(self.current().policy()), certificates).await;
+                    self.install(None, Policy::clone(self.current().policy()), certificates).await;
                 }
                 continue;
             }
-            let read = self
-                .read_files(|config, certificates| (config.auth.load_keys(), certificates.reloaded(config)));
+            // The users are read only on request. A file that is half written would disconnect the rest of them.
+            let read = self.read_files(|config, certificates| {
+                let users = Arc::clone(&config.shard.access.policy.users);
+                (config.auth.load_keys(users), certificates.reloaded(config))
+            });
             // If no thread could be started, the next round tries again.
             let Ok(((policy, certificates), _reloading)) = read.await else { continue };
             let error = policy.as_ref().err();
@@ -136,8 +125,12 @@ impl<P: Platform> Reloader<P> {
                 );
             }
             key_error = error.cloned();
-            self.install(None, policy.unwrap_or_else(|_| Arc::clone(self.current().policy())), certificates)
-                .await;
+            self.install(
+                None,
+                policy.unwrap_or_else(|_| Policy::clone(self.current().policy())),
+                certificates,
+            )
+            .await;
         }
     }
 
@@ -156,8 +149,9 @@ impl<P: Platform> Reloader<P> {
     }
 
     /// Puts what was read in force. The shards are woken only if something has changed for them.
-    async fn install(&self, config: Option<NodeConfig>, policy: Arc<Policy>, certificates: Certificates) {
-        let access = Access::new(policy, self.base.platform.wall_ms(), self.base.now());
+    async fn install(&self, config: Option<NodeConfig>, policy: Policy, certificates: Certificates) {
+        let access =
+            Access::new(certificates.complete(policy), self.base.platform.wall_ms(), self.base.now());
         let before = self.current().config.shard.access.clone();
         let has_new_policy = access.policy != before.policy;
         let is_clock_set = access.wall_offset_ms.abs_diff(before.wall_offset_ms) > CLOCK_STEP_MS;
@@ -174,13 +168,18 @@ impl<P: Platform> Reloader<P> {
                     Arc::make_mut(tls).cert_resolver = Arc::clone(certificate) as _;
                     // rustls can't replace the authorities. Such a node resumes no sessions, so new settings lose nothing.
                     if next.config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) {
-                        next.transports.tls = certificates.transports(&next.config).tls;
+                        let transports = certificates.transports(&next.config);
+                        next.transports.tls = transports.tls;
+                        next.transports.client_authorities = transports.client_authorities;
                     }
                 }
             };
             self.publish(change).await;
         }
-        if has_new_policy {
+        if access.policy.users != before.policy.users {
+            tracing::info!("password file and access list loaded");
+        }
+        if access.policy.keys != before.policy.keys {
             tracing::info!(keys = ?access.policy.keys, "keys for tokens loaded");
         }
         self.base.links.tls.replace(certificates.links().cloned());

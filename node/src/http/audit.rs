@@ -1,20 +1,29 @@
 //! Audit log: one line for each request that may change the node or the cluster, with its caller and its result.
 //!
-//! A caller without the right is logged as a refusal instead, at a limited rate.
+//! Refused requests are logged too. Their rate is limited for each caller, so that one caller can neither fill the disk
+//! nor hide the attempts of another.
 
 use super::caller::{Caller, Restricted};
 use super::change::CLASSES_BYTES_MAX;
 use super::problem::Problem;
-use super::receive_in_time;
 use super::server::Peer;
+use super::{Admin, lock, receive_in_time};
+use crate::shard::refusal_log::RefusalLog;
 use axum::body::to_bytes;
 use axum::extract::{FromRequestParts, Request, State};
+use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
+use multibeam_proto::{Time, User};
+use multibeam_token::Manage;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Target of these lines in the log.
 pub const TARGET: &str = "audit";
+
+/// Subjects, and as many addresses, that have a rate limit of their own at one time.
+const CALLERS_MAX: usize = 64;
 
 /// Logs when it is dropped, so that a caller that disconnects during its command also leaves a line.
 pub(super) struct Line {
@@ -41,15 +50,14 @@ pub(super) async fn record(
     next: Next,
 ) -> Result<Response, Problem> {
     let (mut parts, body) = request.into_parts();
-    Caller::from_request_parts(&mut parts, &admin).await?.require(&admin, right)?;
+    authorize(&mut parts, &admin, right).await?;
     // If the body is too long, the handler gets an empty one and answers with what it expects.
     let body = receive_in_time(to_bytes(body, BODY_BYTES_MAX)).await?.unwrap_or_default();
     // The caller may have lost its right while it held the body back.
     if let Some(peer) = parts.extensions.get_mut::<Peer>() {
         peer.current = Arc::clone(&admin.settings.register().load());
     }
-    let caller = Caller::from_request_parts(&mut parts, &admin).await?;
-    caller.require(&admin, right)?;
+    let caller = authorize(&mut parts, &admin, right).await?;
     let mut line = Line {
         subject: caller.authorization().map(|authorization| authorization.subject.to_string()),
         from: caller.address.to_string(),
@@ -60,6 +68,75 @@ pub(super) async fn record(
     let response = next.run(Request::from_parts(parts, body.into())).await;
     line.status = Some(response.status().as_u16());
     Ok(response)
+}
+
+/// Middleware for routes that continue an action which [`record`] has logged. It logs only refusals.
+pub(super) async fn record_refusal(
+    State(Restricted { admin, right }): State<Restricted>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (mut parts, body) = request.into_parts();
+    authorize(&mut parts, &admin, right).await?;
+    Ok(next.run(Request::from_parts(parts, body)).await)
+}
+
+/// Returns the caller if it has the right, and otherwise logs the refusal.
+async fn authorize(parts: &mut Parts, admin: &Admin, right: Manage) -> Result<Caller, Problem> {
+    let (subject, problem) = match Caller::from_request_parts(parts, admin).await {
+        Ok(caller) => match caller.require(admin, right) {
+            Ok(()) => return Ok(caller),
+            Err(problem) => (caller.authorization().map(|token| token.subject.clone()), problem),
+        },
+        Err(problem) => (None, problem),
+    };
+    let Some(from) = parts.extensions.get::<Peer>().map(|peer| peer.address) else { return Err(problem) };
+    let user = subject.clone().map_or(User::Address(from.into()), User::Subject);
+    if let Some(omitted) = lock(&admin.refused_actions).count(user, admin.monotonic_clock.now()) {
+        tracing::info!(
+            target: TARGET,
+            sub = subject.as_deref(),
+            %from,
+            action = %parts.uri.path(),
+            status = problem.status.as_u16(),
+            refused = problem.body.error,
+            omitted,
+            "audit"
+        );
+    }
+    Err(problem)
+}
+
+/// Limits the lines about refused requests. Callers without a valid token can't use up the lines of those with one.
+#[derive(Debug, Default)]
+pub(crate) struct RefusedActions {
+    subjects: Callers,
+    addresses: Callers,
+}
+
+#[derive(Debug, Default)]
+struct Callers {
+    own: BTreeMap<User, RefusalLog>,
+    /// For all callers beyond [`CALLERS_MAX`].
+    shared: RefusalLog,
+}
+
+impl RefusedActions {
+    /// See [`RefusalLog::count`].
+    fn count(&mut self, user: User, now: Time) -> Option<u64> {
+        let Callers { own, shared } = match user {
+            User::Subject(_) => &mut self.subjects,
+            User::Address(_) => &mut self.addresses,
+        };
+        if own.len() == CALLERS_MAX {
+            own.retain(|_, log| log.is_counting(now));
+        }
+        if own.len() < CALLERS_MAX || own.contains_key(&user) {
+            own.entry(user).or_default().count(now)
+        } else {
+            shared.count(now)
+        }
+    }
 }
 
 /// The largest backup.

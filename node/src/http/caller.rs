@@ -69,7 +69,7 @@ async fn authenticate(
     admin: &Admin,
     peer: &Peer,
 ) -> Result<Option<(String, Authorization)>, Problem> {
-    if peer.current.transports.requires_tls && !peer.has_tls && !peer.is_local {
+    if peer.current.transports.requires_tls.main() && !peer.has_tls && !peer.is_local {
         return Err(Problem::closed(
             CloseCode::TlsRequired,
             "this node accepts only TLS connections; use https://",

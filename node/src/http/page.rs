@@ -89,7 +89,7 @@ async fn sdk() -> impl IntoResponse {
 
 async fn settings(State(admin): State<Admin>, Extension(peer): Extension<Peer>) -> Response {
     // Optional TLS is not used: browsers reject a self-signed certificate without asking.
-    let scheme = if peer.current.transports.requires_tls { "wss" } else { "ws" };
+    let scheme = if peer.current.transports.requires_tls.main() { "wss" } else { "ws" };
     json(StatusCode::OK, &serde_json::json!({ "url": format!("{scheme}://{}", admin.clients) }))
 }
 

@@ -13,7 +13,7 @@ const MALFORMED_BYTES_MAX: usize = 1024;
 /// Why a request, or one message of it, failed.
 #[derive(Clone, Debug)]
 pub(super) struct Problem {
-    status: StatusCode,
+    pub(super) status: StatusCode,
     pub(super) body: ErrorBody,
     /// Seconds after which a caller that the surge control has refused may try again.
     retry_after_s: u64,

@@ -14,10 +14,15 @@ pub(crate) struct RefusalLog {
 }
 
 impl RefusalLog {
+    /// Whether earlier refusals still count against the limit.
+    pub(crate) fn is_counting(&self, now: Time) -> bool {
+        now < self.interval_end
+    }
+
     /// Counts a refusal. If it is to be logged, returns how many were left out before it.
     pub(crate) fn count(&mut self, now: Time) -> Option<u64> {
         let mut omitted = 0;
-        if self.interval_end <= now {
+        if !self.is_counting(now) {
             omitted = self.refused.saturating_sub(LOGGED_MAX);
             *self = Self { interval_end: now + LOG_INTERVAL, refused: 0 };
         }

@@ -297,6 +297,7 @@ impl Session {
             (_, _) if self.caller == CallSender::Node => {}
             (Phase::Connecting, None) => {
                 let credentials = Credentials {
+                    client_id: "",
                     token,
                     producer: own_producer(broker, id),
                     is_returning: false,

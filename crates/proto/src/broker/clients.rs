@@ -14,7 +14,9 @@
 //! | `ring_queue` | clients that wait for a slot in a ring, by user |
 //! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
-//! | `logins` | client certificates, and credentials that the back end checks |
+//! | `presented` | the credentials of a new client, and the authorization that they give it |
+//! | `logins` | the queue of passwords and cookies that wait to be checked |
+//! | `failed_logins` | the wait after wrong passwords |
 //! | `subscription_tokens` | the tokens of single subscriptions |
 //! | `redirect` | asks clients to use another node, and tells all of them that the node stops |
 //! | `dismissals` | clients that have to reconnect, and are closed at the rate of admission |
@@ -28,10 +30,12 @@ mod busiest;
 mod client;
 pub(crate) mod cursors;
 mod dismissals;
+mod failed_logins;
 pub(crate) mod large_bodies;
 pub(crate) mod ledger;
 mod logins;
 mod pending;
+mod presented;
 mod rates;
 mod redirect;
 pub(crate) mod requests;
@@ -76,6 +80,7 @@ use ledger::Ledger;
 use logins::Logins;
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId};
 use pending::Pending;
+use presented::Presented;
 use rates::Rates;
 use requests::Answer;
 use ring_queue::RingQueue;
@@ -113,6 +118,7 @@ pub(crate) struct ClientsState {
     memory_windows: UserWindows,
     checks: AccessChecks,
     subscription_tokens: SubscriptionTokens,
+    presented: BTreeMap<ClientSlot, Presented>,
     logins: Logins,
     /// Whether the node is stopping.
     is_stopping: bool,
@@ -348,6 +354,7 @@ impl ClientsState {
             Wake::now_if(!self.touched.is_empty() || !self.awaiting_turn.is_empty()),
             Wake::now_if(self.checks.has_backlog() || self.redirects.has_backlog()),
             Wake::at(self.next_admission(turn)),
+            Wake::at(self.logins.next_deadline()),
             Wake::at(self.disk_windows.next_deadline()),
             Wake::at(self.memory_windows.next_deadline()),
             // A turn closes only some of the clients whose time has come.
@@ -414,7 +421,7 @@ impl ClientsState {
         {
             self.check_queue("their user's window", is_stalled(Stall::UserWindow(storage)), windows.queued());
         }
-        let has_unsent_login = |id| is_stalled(Stall::Login)(id) && !self.logins.is_sent(id.slot);
+        let has_unsent_login = |id| is_stalled(Stall::Login)(id) && !self.logins.is_sent(id);
         self.check_queue("their login", has_unsent_login, self.logins.unsent());
         for (to, queue) in (0..).map(ShardId).zip(&self.awaiting_ring) {
             let waiting = self.check_queue("a ring", is_stalled(Stall::RingFull(to)), queue.queued());
@@ -467,7 +474,7 @@ impl Clients<'_> {
     /// Removes a client without subscriptions. Returns its row, unless it has neither been a session nor been refused.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
-        self.state.take_proof(id.slot);
+        self.state.take_presented(id.slot);
         self.state.large_bodies.remove(id.slot, &mut self.state.ledger);
         self.state.ledger.remove(id.slot);
         self.state.pending.remove(id.slot);

@@ -416,7 +416,7 @@ impl Shard {
         self.partitions.awaits_peers(&self.logs)
             || self.feeds.awaits_peers(&self.logs)
             || self.protocols.mqtt.has_setup()
-            || self.clients.awaits_backend()
+            || self.clients.has_waiting_logins()
     }
 
     /// Statistics, shared with the event loop. Those of the topic logs are updated by [`Shard::refresh_stats`].

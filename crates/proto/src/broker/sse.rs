@@ -257,6 +257,7 @@ impl Sse<'_> {
         let parameters = Parameters::parse(&head)?;
         let random = &mut self.broker.turn().random;
         let credentials = Credentials {
+            client_id: "",
             token: head.token,
             // It publishes nothing, but operators name a client by a hash of this.
             producer: ProducerId(random.next_u64().into()),

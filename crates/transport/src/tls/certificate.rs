@@ -1,10 +1,9 @@
-//! The certificate of the client port, and those of its clients.
+//! The certificate of the client port.
 
-use rustls::RootCertStore;
+use super::ClientAuthorities;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::sync::Arc;
 use yasna::tags::TAG_UTCTIME;
@@ -16,7 +15,7 @@ pub struct Certificate {
     key: Arc<CertifiedKey>,
     validity: Validity,
     pub(super) allows_tls12: bool,
-    pub(super) client_verifier: Option<Arc<dyn ClientCertVerifier>>,
+    client_authorities: Option<Arc<ClientAuthorities>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,7 +53,9 @@ impl Certificate {
         let key = rustls::crypto::ring::sign::any_supported_type(&key).map_err(|_| CertificateError::Key)?;
         let key = CertifiedKey::new(chain, key);
         match key.keys_match() {
-            Ok(()) => Ok(Self { key: Arc::new(key), validity, allows_tls12: false, client_verifier: None }),
+            Ok(()) => {
+                Ok(Self { key: Arc::new(key), validity, allows_tls12: false, client_authorities: None })
+            }
             Err(rustls::Error::InconsistentKeys(_)) => Err(CertificateError::Pair),
             Err(_) => Err(CertificateError::Certificate),
         }
@@ -71,25 +72,12 @@ impl Certificate {
     /// # Errors
     /// It has no certificate, or an invalid section.
     pub fn with_client_authorities(self, pem: &[u8]) -> Result<Self, CertificateError> {
-        fn unusable(error: impl ToString) -> CertificateError {
-            CertificateError::ClientAuthorities(error.to_string())
-        }
-        let mut roots = RootCertStore::empty();
-        for authority in CertificateDer::pem_slice_iter(pem) {
-            roots.add(authority.map_err(unusable)?).map_err(unusable)?;
-        }
-        let mut lists = CertificateRevocationListDer::pem_slice_iter(pem)
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(unusable)?;
-        // rustls uses the first list of each authority, and the newest is the one that was appended last.
-        lists.reverse();
-        let builder = WebPkiClientVerifier::builder_with_provider(
-            roots.into(),
-            rustls::crypto::ring::default_provider().into(),
-        );
-        let verifier =
-            builder.with_crls(lists).allow_unknown_revocation_status().allow_unauthenticated().build();
-        Ok(Self { client_verifier: Some(verifier.map_err(unusable)?), ..self })
+        Ok(Self { client_authorities: Some(Arc::new(ClientAuthorities::from_pem(pem)?)), ..self })
+    }
+
+    #[must_use]
+    pub const fn client_authorities(&self) -> Option<&Arc<ClientAuthorities>> {
+        self.client_authorities.as_ref()
     }
 
     #[must_use]
@@ -113,28 +101,11 @@ impl Validity {
     }
 }
 
-/// What a node uses of the certificate of a client.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientCertificate {
-    /// The common name (CN) of its subject. It is empty if there is none.
-    pub name: String,
-    pub validity: Validity,
-}
-
-impl ClientCertificate {
-    pub(super) fn of(certificate: &[u8]) -> Option<Self> {
-        Some(Self {
-            name: read_common_name(certificate).unwrap_or_default(),
-            validity: Validity::of(certificate)?,
-        })
-    }
-}
-
-fn fields(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
+pub(super) fn fields(sequence: &[u8]) -> ASN1Result<Vec<Vec<u8>>> {
     yasna::parse_der(sequence, |reader| reader.collect_sequence_of(|field| field.read_der()))
 }
 
-fn field(sequence: &[u8], index: usize) -> ASN1Result<Vec<u8>> {
+pub(super) fn field(sequence: &[u8], index: usize) -> ASN1Result<Vec<u8>> {
     // The version is optional, and does not count.
     let is_counted = |field: &Vec<u8>| {
         yasna::parse_der(field, |reader| reader.read_tagged_der())
@@ -142,25 +113,6 @@ fn field(sequence: &[u8], index: usize) -> ASN1Result<Vec<u8>> {
     };
     let found = fields(sequence)?.into_iter().filter(is_counted).nth(index);
     found.ok_or_else(|| yasna::ASN1Error::new(yasna::ASN1ErrorKind::Eof))
-}
-
-/// Reads the last common name of the subject, which is the most specific one (RFC 5280, section 4.1.2.6).
-fn read_common_name(certificate: &[u8]) -> ASN1Result<String> {
-    const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
-    let mut name = String::new();
-    for set in fields(&field(&field(certificate, 0)?, 4)?)? {
-        for attribute in
-            yasna::parse_der(&set, |reader| reader.collect_set_of(|attribute| attribute.read_der()))?
-        {
-            if yasna::parse_der(&field(&attribute, 0)?, |reader| reader.read_oid())?.components()
-                == &COMMON_NAME
-            {
-                let value = yasna::parse_der(&field(&attribute, 1)?, |reader| reader.read_tagged_der())?;
-                name = value.as_str().unwrap_or_default().to_owned();
-            }
-        }
-    }
-    Ok(name)
 }
 
 /// Reads the validity (RFC 5280, section 4.1), which rustls does not tell.

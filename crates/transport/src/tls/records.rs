@@ -1,6 +1,6 @@
 //! Records of one TLS connection: runs the handshake, decrypts in place, and encrypts.
 
-use super::ClientCertificate;
+use super::{ClientAuthorities, ClientCertificate};
 use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
 use rustls::unbuffered::{
     ConnectionState, EncodeError, EncodeTlsData, EncryptError, InsufficientSizeError, UnbufferedStatus,
@@ -20,6 +20,8 @@ const RECORD_OVERHEAD: usize = RECORD_HEADER_BYTES + 1 + 16;
 
 pub(crate) struct Records {
     connection: UnbufferedServerConnection,
+    /// The authorities as of the start of the handshake, which are those that verify the client.
+    authorities: Option<Arc<ClientAuthorities>>,
     /// The handshake has come far enough to send, and nothing has failed.
     may_send: bool,
 }
@@ -38,8 +40,11 @@ pub(crate) struct Decrypted {
 }
 
 impl Records {
-    pub(crate) fn new(config: Arc<ServerConfig>) -> Result<Self, Error> {
-        Ok(Self { connection: UnbufferedServerConnection::new(config)?, may_send: false })
+    pub(crate) fn new(
+        config: Arc<ServerConfig>,
+        authorities: Option<Arc<ClientAuthorities>>,
+    ) -> Result<Self, Error> {
+        Ok(Self { connection: UnbufferedServerConnection::new(config)?, authorities, may_send: false })
     }
 
     /// While this is true, all plain text is early data.
@@ -54,7 +59,7 @@ impl Records {
 
     /// The certificate of the client, which rustls has verified.
     pub(crate) fn client_certificate(&self) -> Option<ClientCertificate> {
-        ClientCertificate::of(self.connection.peer_certificates()?.first()?)
+        self.authorities.as_ref()?.describe(self.connection.peer_certificates()?)
     }
 
     /// Decrypts the whole records of `input`, which begins with what was held before. Appends answers to `out`.

@@ -1,5 +1,6 @@
 //! `POST /v1/disconnect` and `POST /v1/unsubscribe`: revoke the tokens of a user, as a whole or for some topics.
 
+use super::super::caller::Caller;
 use super::super::problem::Problem;
 use super::super::{Admin, json, read_json};
 use crate::control::{Request, RevokeError};
@@ -26,18 +27,26 @@ struct Fields {
     issued_up_to: Option<u64>,
 }
 
-pub(super) async fn disconnect(State(admin): State<Admin>, body: Body) -> Result<Response, Problem> {
+pub(super) async fn disconnect(
+    State(admin): State<Admin>,
+    caller: Caller,
+    body: Body,
+) -> Result<Response, Problem> {
     let Some((sub, None, issued_up_to)) = read(body).await else { return Err(malformed(r#"{"sub": "42"}"#)) };
-    let issued_up_to = revoke(&admin, &sub, None, issued_up_to).await?;
+    let issued_up_to = revoke(&admin, &caller, &sub, None, issued_up_to).await?;
     Ok(json(StatusCode::OK, &json!({ "sub": sub, "issued_up_to": issued_up_to })))
 }
 
-pub(super) async fn unsubscribe(State(admin): State<Admin>, body: Body) -> Result<Response, Problem> {
+pub(super) async fn unsubscribe(
+    State(admin): State<Admin>,
+    caller: Caller,
+    body: Body,
+) -> Result<Response, Problem> {
     let Some((sub, Some(topic), issued_up_to)) = read(body).await else {
         return Err(malformed(r#"{"sub": "42", "topic": "chat.7.>"}"#));
     };
     TopicFilter::check(&topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
-    let issued_up_to = revoke(&admin, &sub, Some(topic.clone()), issued_up_to).await?;
+    let issued_up_to = revoke(&admin, &caller, &sub, Some(topic.clone()), issued_up_to).await?;
     let confirmed = admin.cluster.ask(Request::AwaitEnforcement).await.unwrap_or(false);
     Ok(json(
         StatusCode::OK,
@@ -58,10 +67,16 @@ fn malformed(example: &str) -> Problem {
 
 async fn revoke(
     admin: &Admin,
+    caller: &Caller,
     sub: &str,
     topic: Option<SmolStr>,
     issued_up_to: Option<u64>,
 ) -> Result<u64, Problem> {
+    if caller.authorization().is_some_and(|token| !caller.policy.has_subject_in_scope(token, sub)) {
+        let detail =
+            format!("{sub:?} does not begin with the subject_prefix of the key that has signed the token");
+        return Err(Problem::refused(ErrorCode::Forbidden, detail));
+    }
     let revoked =
         admin.cluster.ask(|reply| Request::Revoke(sub.to_owned(), topic, issued_up_to, reply)).await;
     revoked.map_err(Problem::unavailable)?.map_err(|error| match error {

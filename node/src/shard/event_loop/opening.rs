@@ -41,8 +41,10 @@ impl<K: Kernel> Loop<K> {
                 Err(error) => self.refuse(slot, Rejection::from(error).close_code(), now),
             }
         }
-        let requires_tls =
-            self.transports.requires_tls_at(|| self.kernel.local_address(self.connections.sock(slot)?));
+        let local = || self.kernel.local_address(self.connections.sock(slot)?);
+        let requires_tls = self.transports.requires_tls.at(local);
+        let required = self.limits.required_proofs.at(local);
+        self.shard.set_required_proofs(self.connections.id(slot), required);
         match sniff(&self.scratch[header..end]) {
             _ if self.shard.closing(self.connections.id(slot)).is_some() => {}
             None => return ControlFlow::Break(Received { used: header, needed: end - header + 1 }),

@@ -8,6 +8,7 @@ use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Stat, StreamRules, Time};
+use multibeam_token::CertificateChain;
 use multibeam_transport::tls::ClientCertificate;
 use multibeam_transport::{Decoded, End, EventRequest, Output};
 use multibeam_wire::CloseCode;
@@ -51,12 +52,10 @@ impl<K: Kernel> Loop<K> {
         if let Some(cookie) = decoded.cookie.take() {
             self.shard.set_cookie(self.connections.id(slot), cookie);
         }
-        if let Some(ClientCertificate { name, validity }) = decoded.certificate.take() {
-            self.shard.set_certificate(
-                self.connections.id(slot),
-                name,
-                validity.until.try_into().unwrap_or(0),
-            );
+        if let Some(ClientCertificate { name, validity, authorities, serials }) = decoded.certificate.take() {
+            let chain =
+                CertificateChain { authorities, serials, expires_s: validity.until.try_into().unwrap_or(0) };
+            self.shard.set_certificate(self.connections.id(slot), name, chain);
         }
         if decoded.is_from_foreign_page {
             self.shard.discard_certificate(self.connections.id(slot));

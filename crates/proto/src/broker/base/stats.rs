@@ -121,8 +121,10 @@ stats! {
     MqttWills "mqtt_wills" Count,
     /// Wills that were not published, because the token was revoked or no space for the message became free in time.
     MqttWillsDropped "mqtt_wills_dropped" Count,
-    /// Logins that the node has passed on to auth.url or has answered from its cache.
+    /// Passwords and cookies that the node has checked, by auth.password_file or by auth.url.
     Logins "logins" Count,
+    /// Logins that had to wait, because their address had sent wrong passwords.
+    LoginsDelayed "logins_delayed" Count,
     /// TLS handshakes of clients that the node answered.
     TlsHandshakes "tls_handshakes" Count,
     /// TLS handshakes in which the client resumed an earlier TLS session.

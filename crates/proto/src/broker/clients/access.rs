@@ -3,7 +3,6 @@
 //! A revocation names a subject or a key, not a connection. So after each one the shard checks all its clients, some in each turn.
 //! It does the same when the policy changes, since that gives rights too.
 
-use super::ledger::token_bytes;
 use super::subscription_tokens::{INDEX_BYTES, PUBLISH_FILTERS_BYTES_MAX, TOKENS_PER_CLIENT_MAX};
 use super::{Clients, ClientsState, CloseDetail, Exceeded, Phase};
 use crate::broker::base::config::Access;
@@ -117,7 +116,7 @@ impl ClientsState {
         subscription: SubscriptionId,
     ) -> bool {
         let token = self.subscription_tokens.remove(slot, subscription);
-        token.map(|token| self.ledger.release(slot, token_bytes(&token) + INDEX_BYTES)).is_some()
+        token.map(|token| self.ledger.release(slot, token.bytes() + INDEX_BYTES)).is_some()
     }
 
     /// When the next token of a subscription expires.
@@ -163,27 +162,8 @@ impl Clients<'_> {
         self.turn.config.access = access;
     }
 
-    /// The authorization for the token of a new client, or `None` for an anonymous client.
-    pub(super) fn authenticate(
-        &mut self,
-        id: ConnectionId,
-        token: &str,
-        now: Time,
-    ) -> Result<Option<Authorization>, TokenError> {
-        if let Some(authorization) = self.end_login(id, now)? {
-            return Ok(Some(authorization));
-        }
-        let policy = &self.turn.config.access.policy;
-        if token.is_empty() || policy.keys.is_empty() {
-            let is_admitted =
-                if id.has_socket() { policy.admits_anonymous() } else { policy.anonymous.is_some() };
-            return if is_admitted { Ok(None) } else { Err(TokenError::Missing) };
-        }
-        self.verify(token, None, now).map(Some)
-    }
-
     /// `subscriber` is set for the token of a subscription.
-    fn verify(
+    pub(super) fn verify(
         &mut self,
         token: &str,
         subscriber: Option<ConnectionId>,
@@ -209,7 +189,10 @@ impl Clients<'_> {
 
     /// Replaces the token of a client. Returns whether its subscriptions have to be checked again.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) -> Result<bool, TokenError> {
-        let renewed = self.verify(token, None, now)?;
+        let mut renewed = self.verify(token, None, now)?;
+        if let Some(chain) = self.state[id.slot].authorization().and_then(Authorization::certificate) {
+            self.turn.config.access.policy.add_certificate(&mut renewed, chain.clone())?;
+        }
         let client = &mut self.state[id.slot];
         let Some(present) =
             client.authorization.as_deref_mut().filter(|present| present.subject == renewed.subject)
@@ -219,11 +202,11 @@ impl Clients<'_> {
             ));
         };
         // An older token may be covered by a removal from a topic.
-        let has_changed = present.rights != renewed.rights
+        let has_changed = !present.has_same_rights(&renewed)
             || present.info != renewed.info
             || renewed.issued_s() < present.issued_s();
-        let released = token_bytes(present);
-        let charged = token_bytes(&renewed);
+        let released = present.bytes();
+        let charged = renewed.bytes();
         *present = renewed;
         client.requests.answer_token();
         self.state.ledger.adjust(id.slot, released, charged);
@@ -236,8 +219,7 @@ impl Clients<'_> {
         let policy = &self.turn.config.access.policy;
         match self.state[id.slot].authorization() {
             Some(authorization) => policy.check_revocation(authorization, &self.turn.routes().revoked),
-            None if policy.anonymous.is_none() => Err(TokenError::Missing),
-            None => Ok(()),
+            None => self.check_anonymous(id),
         }
     }
 
@@ -270,8 +252,8 @@ impl Clients<'_> {
             return Ok(Err(ErrorCode::SubscriptionsMax));
         }
         // A renewal needs no free memory unless the new token is larger.
-        let bytes = token_bytes(&token) + INDEX_BYTES;
-        let replaced = tokens.get(id.slot, subscription).map_or(0, |known| token_bytes(known) + INDEX_BYTES);
+        let bytes = token.bytes() + INDEX_BYTES;
+        let replaced = tokens.get(id.slot, subscription).map_or(0, |known| known.bytes() + INDEX_BYTES);
         if bytes > replaced
             && let Err(limit) = self.state.charge(id.slot, bytes - replaced, &self.turn.config)
         {
@@ -312,8 +294,11 @@ impl Clients<'_> {
         let own = self.state[id.slot].authorization();
         let is_monitor = || policy.may_manage(own, Manage::Monitor);
         // On a node without keys, everybody has that right for the sake of the local admin server. It must not widen an access list.
-        let is_trusted =
-            || !policy.may_manage(None, Manage::Monitor) || policy.has_right(own, Action::Subscribe, ">");
+        let reads_all = || {
+            policy.has_right(own, Action::Subscribe, ">")
+                && !own.is_some_and(|own| policy.is_on_access_list(own))
+        };
+        let is_trusted = || !policy.may_manage(None, Manage::Monitor) || reads_all();
         let is_for_monitors = text.starts_with(CONSOLE_PREFIX) || (text.starts_with("$SYS.") && is_trusted());
         if id.is_internal() || needs_no_right(text) || (is_for_monitors && is_monitor()) {
             return Ok(());
@@ -396,9 +381,15 @@ impl Clients<'_> {
         self.turn.stats.add(Stat::Forbidden, 1);
         let subject = self.state[id.slot].info().subject;
         let right = action.label();
+        let policy = &self.turn.config.access.policy;
+        let is_listed =
+            self.state[id.slot].authorization().is_some_and(|user| policy.is_on_access_list(user));
         Err(self.report_once(id, code, || match subject {
             Some(subject) if code == ErrorCode::TokenRevoked => {
                 format!("{subject:?} was removed from {topic:?} after its token was issued")
+            }
+            Some(subject) if is_listed => {
+                format!("auth.acl_file gives {subject:?} no right to {right} to {topic:?}")
             }
             Some(subject) => format!("the token of {subject:?} has no right to {right} to {topic:?}"),
             None => format!("clients without a token have no right to {right} to {topic:?}"),
@@ -443,6 +434,7 @@ fn check(
     action: Action,
     text: &str,
 ) -> Result<(), ErrorCode> {
-    turn.work += work::of_parsed(token.map_or(0, |token| token.rights.filters(action).bytes()));
+    turn.work +=
+        work::of_parsed(token.map_or(0, |token| turn.config.access.policy.filter_bytes(token, action)));
     turn.config.access.policy.check(token, action, text, &turn.routes().revoked)
 }

@@ -57,6 +57,8 @@ const RETURNS_PART: u64 = 8;
 pub(crate) struct Credentials<'a> {
     /// Empty for an anonymous client.
     pub(crate) token: &'a str,
+    /// The client id of MQTT, for the patterns of an access list. It is empty in other protocols.
+    pub(crate) client_id: &'a str,
     /// Identifies its publishes for deduplication, together with its subject.
     pub(crate) producer: ProducerId,
     /// It was refused before, and has waited for its retry-after time.
@@ -263,10 +265,10 @@ impl Clients<'_> {
         if !is_surplus && !self.take_token(id, now) {
             return self.queue(id, credentials.is_returning, now);
         }
-        if self.begin_login(id, credentials.token) {
+        if self.begin_login(id, credentials.token, now) {
             return Admitted::Later(Stall::Login);
         }
-        let authorization = match self.authenticate(id, credentials.token, now) {
+        let authorization = match self.authenticate(id, credentials, now) {
             Ok(authorization) => authorization.map(Box::new),
             Err(error) => {
                 self.state.begin_close(id.slot, error.close_code());

@@ -165,15 +165,6 @@ fn rehash(secret: u64, accounts: &Table<Account>) -> impl Fn(&u32) -> u64 + '_ {
     move |slot| accounts.at(*slot).map_or(0, |account| user_hash(secret, &account.user))
 }
 
-/// Memory of a verified token.
-pub(super) fn token_bytes(token: &Authorization) -> usize {
-    let texts = [token.rights.publish.bytes(), token.rights.subscribe.bytes(), token.topics.bytes()];
-    size_of::<Authorization>()
-        + token.subject.len()
-        + token.info.as_deref().map_or(0, str::len)
-        + texts.iter().sum::<usize>()
-}
-
 impl Ledger {
     pub(super) fn new(secret: u64) -> Self {
         Self {
@@ -455,7 +446,8 @@ impl Ledger {
         if is_surplus && !self.can_free_slot_for(own) {
             return Err(Exceeded::Connections);
         }
-        let bytes = config.connection_bytes.saturating_sub(PENDING_BYTES) + token.map_or(0, token_bytes);
+        let bytes =
+            config.connection_bytes.saturating_sub(PENDING_BYTES) + token.map_or(0, Authorization::bytes);
         self.check(id, bytes, token, config)?;
         self.adjust(slot, 0, bytes);
         self.owed = is_surplus.then_some(Exceeded::Connections);

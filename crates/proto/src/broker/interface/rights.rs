@@ -11,7 +11,12 @@ use multibeam_wire::{CloseCode, ErrorCode, Outcome, SubscriptionId};
 use smol_str::SmolStr;
 
 impl Broker<'_> {
-    /// Lets the back end check these credentials in [`Broker::connect`], if the client then presents no token.
+    /// Whether a password is to be passed to [`Broker::connect`] as a token, instead of being offered as a login.
+    pub(crate) fn is_token(&mut self, id: ConnectionId, password: &str) -> bool {
+        self.0.clients().is_token(id, password)
+    }
+
+    /// Has these credentials checked in [`Broker::connect`], if the client then presents no token.
     pub(crate) fn offer_login(&mut self, id: ConnectionId, login: Login) {
         self.0.clients().offer_login(id, login);
     }

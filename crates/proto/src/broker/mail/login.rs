@@ -1,6 +1,8 @@
-//! Logins: credentials that a shard passes to the runtime thread, which asks the application's back end about them.
+//! Logins: credentials that a shard passes to the runtime thread, which checks them or asks the back end.
 
 use crate::broker::base::identity::ClientAddress;
+use multibeam_token::{PasswordVersion, SUBJECT_BYTES_MAX};
+use smol_str::SmolStr;
 use std::fmt;
 
 /// What a client has presented in place of a token.
@@ -17,6 +19,9 @@ pub struct Login {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LoginResult {
+    /// The password is that of the user in the password file.
+    InPasswordFile(PasswordVersion),
+    /// The back end has accepted the credentials.
     Accepted {
         /// The claims of a token as JSON, with `exp`.
         claims: String,
@@ -29,6 +34,12 @@ pub enum LoginResult {
 }
 
 impl Login {
+    /// The user name, cut to the length of a subject. `None` if the client has presented only a cookie.
+    pub(crate) fn name(&self) -> Option<SmolStr> {
+        let name = self.username.as_deref().or(self.password.as_ref().map(|_| ""))?;
+        Some(name[..name.floor_char_boundary(SUBJECT_BYTES_MAX)].into())
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         let texts = [&self.client_id, &self.username, &self.cookie].into_iter().flatten().map(String::len);
         size_of::<Self>() + texts.sum::<usize>() + self.password.as_ref().map_or(0, Vec::len)

@@ -18,7 +18,7 @@ use crate::broker::mail::login::Login;
 use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use multibeam_token::{Token, digest};
+use multibeam_token::digest;
 use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Version, Violation, reason};
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
 use smol_str::{SmolStr, format_smolstr};
@@ -70,8 +70,7 @@ impl Mqtt<'_> {
             return Err(self.reject(id, Violation { reason: reason::CLIENT_IDENTIFIER_NOT_VALID, detail }));
         }
         let password = String::from_utf8_lossy(connect.password.unwrap_or_default());
-        let policy = &self.broker.turn().config.access.policy;
-        let is_token = !policy.asks_backend || (!policy.keys.is_empty() && Token::parse(&password).is_ok());
+        let is_token = self.broker.is_token(id, &password);
         if !is_token && (connect.username.is_some() || connect.password.is_some()) {
             let login = Login {
                 client_id: Some(connect.client_id.to_owned()),
@@ -81,9 +80,11 @@ impl Mqtt<'_> {
             };
             self.broker.offer_login(id, login);
         }
+        let client_id = self.client_id(id, connect);
         let credentials = Credentials {
+            client_id: &client_id,
             token: if is_token { &password } else { "" },
-            producer: producer_of_mqtt_client(&self.client_id(id, connect)),
+            producer: producer_of_mqtt_client(&client_id),
             is_returning: false,
             wants_receipts: false,
             wants_nodes: false,

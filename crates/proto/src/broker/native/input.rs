@@ -225,6 +225,7 @@ impl Native<'_> {
         let checked = unit.and_then(|unit| check_header(self.session(id).1, header).map(|_| unit));
         let unit = checked.map_err(|rejection| self.reject(id, &rejection))?;
         let credentials = Credentials {
+            client_id: "",
             token: hello.token,
             producer: hello.producer,
             is_returning: hello.features.has(Features::RETURNING),

@@ -99,7 +99,7 @@ impl Shard {
             ShardCommand::SettingsChanged => {}
             ShardCommand::Query(id, query) => self.queries().handle_query(id, query),
             ShardCommand::Call(number, call) => self.api().handle_call(number, call, now),
-            ShardCommand::LoginResult(result) => self.clients.handle_login_result(result.0, result.1),
+            ShardCommand::LoginResult(result) => self.clients.handle_login_result(result.0, result.1, now),
             ShardCommand::Stop => {
                 self.clients.stop();
                 self.broker().announce_to_api();

@@ -14,6 +14,7 @@ use crate::broker::sse::StreamRules;
 use crate::broker::subscription::{Loss, SubscriptionsState};
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use multibeam_token::{CertificateChain, Proofs};
 use multibeam_wire::CloseCode;
 use std::time::Duration;
 
@@ -114,9 +115,14 @@ impl Shard {
         }
     }
 
-    /// The client has presented a valid certificate for this subject, which expires at `expires_s` seconds since 1970.
-    pub fn set_certificate(&mut self, id: ConnectionId, subject: String, expires_s: u64) {
-        self.clients.set_certificate(id, subject, expires_s);
+    /// The listener of the connection requires these proofs. This has to be called before its first input.
+    pub fn set_required_proofs(&mut self, id: ConnectionId, required: Proofs) {
+        self.clients.set_required_proofs(id, required);
+    }
+
+    /// The client has presented a valid certificate with this common name.
+    pub fn set_certificate(&mut self, id: ConnectionId, name: String, chain: CertificateChain) {
+        self.clients.set_certificate(id, name, chain);
     }
 
     /// The certificate of the client does not count, because a browser has presented it on behalf of any page.

@@ -93,12 +93,17 @@ impl Will {
         let Message { topic, properties, .. } = &self.message;
         let (access, classes) = (&turn.config.access, &turn.config.classes);
         let has_expired =
-            |right: DeferredRight| self.delay_s > 0 && right.expires_ms <= access.wall_ms(turn.now);
+            |right: &DeferredRight| self.delay_s > 0 && right.expires_ms <= access.wall_ms(turn.now);
         let is_open = classes.class(classes.partition_of(topic).class).clients_publish
-            || self.right.is_some_and(|right| right.is_backend);
+            || self.right.as_ref().is_some_and(|right| right.is_backend);
         is_open
-            && !self.right.is_some_and(has_expired)
-            && access.policy.allows_deferred(self.right, &properties.sender, topic, &turn.routes().revoked)
+            && !self.right.as_ref().is_some_and(has_expired)
+            && access.policy.allows_deferred(
+                self.right.as_ref(),
+                &properties.sender,
+                topic,
+                &turn.routes().revoked,
+            )
     }
 
     /// The message to publish, with the mark if the client is expected back. That header is not part of the record,
@@ -114,7 +119,8 @@ impl Will {
     /// Its memory.
     pub(crate) fn bytes(&self) -> usize {
         let Message { topic, properties, body, .. } = &self.message;
-        size_of::<Self>() + topic.len() + properties.borrowed().bytes() + body.len()
+        let right = self.right.as_ref().map_or(0, DeferredRight::bytes);
+        size_of::<Self>() + right + topic.len() + properties.borrowed().bytes() + body.len()
     }
 }
 

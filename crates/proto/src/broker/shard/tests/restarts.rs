@@ -49,6 +49,7 @@ fn subscription_to_new_messages_starts_after_the_restored_tail() {
     let shard = nodes.shard(1);
     shard.opened(id, now);
     let credentials = Credentials {
+        client_id: "",
         token: "",
         producer: ProducerId(1),
         is_returning: false,

@@ -1,0 +1,125 @@
+//! Passwords and access lists: reloads, and the wait after wrong passwords.
+
+use super::*;
+use multibeam_node::shard::kernel::Mailbox;
+use multibeam_proto::{LoginResult, RuntimeCommand, ShardCommand};
+use multibeam_token::Users;
+use std::sync::Arc;
+
+/// Two hashes that `mosquitto_passwd` has written for the password `secret`.
+const HASH: &str = "$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
+const OTHER_HASH: &str = "$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
+
+/// A node with the user `owner` and possibly `ann`. The test checks the passwords in place of the runtime thread.
+struct Site {
+    node: Node,
+    users: Arc<Users>,
+}
+
+impl Site {
+    fn new() -> Self {
+        let mut site = Self { node: node(), users: Arc::default() };
+        site.reload(Some(HASH), "topic door/#");
+        site
+    }
+
+    fn reload(&mut self, hash_of_ann: Option<&str>, rules_of_ann: &str) {
+        let ann = hash_of_ann.map(|hash| format!("ann:{hash}")).unwrap_or_default();
+        let users =
+            Users::default().with_passwords(&format!("owner:{HASH}\n{ann}")).unwrap().succeeding(&self.users);
+        self.users =
+            users.with_access_list(&format!("user owner\ntopic #\nuser ann\n{rules_of_ann}")).unwrap().into();
+        let policy = Policy { anonymous: None, users: Arc::clone(&self.users), ..Policy::default() };
+        self.node.set_access(Access { policy: policy.into(), ..Access::default() });
+    }
+
+    /// Returns the device, and what it has received with its CONNACK.
+    fn connect_from(&mut self, host: u8, connect: Connect<'_>) -> (Device, Vec<String>) {
+        let node = &mut self.node;
+        let mut device =
+            Device { peer: node.connect_from([10, 0, 0, host].into()), version: connect.version };
+        let mut received = device.ask(node, &Packet::Connect(connect));
+        while received.is_empty() && !device.peer.ended(node) {
+            while let Some((_, command)) = node.runtime.receive() {
+                node.runtime.drained();
+                let RuntimeCommand::Login(sent) = command else { continue };
+                let (id, login) = *sent;
+                let version = self
+                    .users
+                    .passwords()
+                    .unwrap()
+                    .verify(&login.username.unwrap(), &login.password.unwrap());
+                let result = version.map_or(LoginResult::Denied, LoginResult::InPasswordFile);
+                node.command(ShardCommand::LoginResult(Box::new((id, result))));
+            }
+            received = device.receive(node);
+        }
+        (device, received)
+    }
+
+    fn subscribed(&mut self, connect: Connect<'_>, filter: &str) -> Device {
+        let (mut device, _) = self.connect_from(1, connect);
+        assert_eq!(device.subscribe(&mut self.node, filter, Qos::AtLeastOnce), ["SUBACK [1]"]);
+        device
+    }
+}
+
+fn user(name: &str) -> Connect<'_> {
+    Connect { username: Some(name), password: Some(b"secret"), ..session(name) }
+}
+
+#[test]
+fn reload_applies_to_open_connections_and_their_wills() {
+    for (hash, rules, keeps_access) in [
+        (Some(HASH), "topic door/+", true),
+        (None, "topic door/#", false),
+        (Some(OTHER_HASH), "topic door/#", true),
+        (Some(&HASH.replace("2N1J", "AAAA")), "topic door/#", false),
+        (Some(HASH), "topic other", false),
+        (Some(HASH), "topic #\ntopic deny door/#", false),
+    ] {
+        let mut site = Site::new();
+        let mut owner = site.subscribed(user("owner"), "door/will");
+        let will = Some(message("door/will", "gone", Qos::AtMostOnce));
+        let mut ann = site.subscribed(Connect { will, ..user("ann") }, "door/code");
+        site.reload(hash, rules);
+
+        let node = &mut site.node;
+        assert_eq!(owner.publish(node, message("door/code", "1234", Qos::AtMostOnce)), NOTHING);
+        assert_eq!(ann.receive(node).len(), usize::from(keeps_access), "{hash:?} {rules}");
+        ann.vanish(node);
+        node.advance(Duration::from_secs(15));
+        assert_eq!(owner.receive(node).len(), usize::from(keeps_access), "{hash:?} {rules}");
+    }
+}
+
+#[test]
+fn reload_applies_to_a_stored_session() {
+    let mut site = Site::new();
+    let mut ann = site.subscribed(user("ann"), "door/code");
+    ann.subscribe(&mut site.node, "door/bell", Qos::AtLeastOnce);
+    ann.vanish(&mut site.node);
+    let (mut owner, _) = site.connect_from(1, user("owner"));
+    for topic in ["door/code", "door/bell"] {
+        owner.publish(&mut site.node, message(topic, "x", Qos::AtLeastOnce));
+    }
+    site.reload(Some(HASH), "topic door/bell");
+    assert_eq!(site.connect_from(1, user("ann")).1, ["CONNACK 0x0 present", "door/bell x q1 #1"]);
+}
+
+#[test]
+fn wrong_passwords_slow_down_the_guesser_and_lock_nobody_out() {
+    let mut site = Site::new();
+    let mut attempt = |host, name, password: &str| {
+        let began = site.node.now;
+        let connect = Connect { password: Some(password.as_bytes()), is_clean: true, ..user(name) };
+        let (_, received) = site.connect_from(host, connect);
+        format!("{} after {} s", received[0], site.node.now.since(began).as_secs())
+    };
+    let guesses: Vec<_> = (0..10).map(|_| attempt(1, "ann", "guess")).collect();
+    assert_eq!([&guesses[0], &guesses[9]], ["CONNACK 0x4 after 0 s", "CONNACK 0x4 after 2 s"]);
+    assert_eq!(attempt(2, "ann", "secret"), "CONNACK 0x0 after 0 s");
+    assert_eq!(attempt(1, "owner", "secret"), "CONNACK 0x0 after 0 s");
+    assert_eq!(attempt(1, "ann", "secret"), "CONNACK 0x0 after 2 s");
+    assert_eq!(attempt(1, "ann", "secret"), "CONNACK 0x0 after 0 s");
+}

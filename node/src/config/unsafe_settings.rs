@@ -1,0 +1,190 @@
+//! Warnings about valid settings that expose credentials or give away rights.
+
+use super::auth::read_keys;
+use super::listeners::ListenerRules;
+use super::{CertificateSource, NodeConfig};
+use multibeam_token::{Key, Manage, Proof};
+use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use ureq::http::Uri;
+
+const OTHERS_READ: u32 = 0o004;
+const OTHERS_WRITE: u32 = 0o002;
+
+impl NodeConfig {
+    /// One sentence for each unsafe setting, with its remedy. This blocks on the file system, and skips unusable files.
+    #[must_use]
+    pub fn unsafe_settings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for listener in self.listener_rules().filter(|listener| !listener.address.ip().is_loopback()) {
+            self.check_public_listener(listener, &mut warnings);
+        }
+        self.check_http_addresses(&mut warnings);
+        self.check_urls(&mut warnings);
+        self.check_rights(&mut warnings);
+        self.check_files(&mut warnings);
+        warnings
+    }
+
+    fn check_public_listener(&self, listener: ListenerRules, warnings: &mut Vec<String>) {
+        let ListenerRules { address, requires_tls, required } = listener;
+        let auth = &self.auth;
+        let is_open = auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"));
+        let takes_claims = auth.backend.is_some() || (auth.has_keys() && !required.has(Proof::Password));
+        if is_open && required.is_empty() {
+            warnings.push(format!(
+                "anybody who can reach {address} may publish to all topics; require tokens with auth.keys, or \
+                 restrict auth.anonymous"
+            ));
+        } else if is_open && (takes_claims || auth.user_files.access_list.is_none()) {
+            warnings.push(format!(
+                "clients that log in at {address} also get the rights in auth.anonymous, and so may publish to all \
+                 topics; restrict that setting"
+            ));
+        }
+
+        // A trusted proxy is expected to end TLS, and a certificate can't be presented without it.
+        let is_encrypted =
+            requires_tls || required.has(Proof::Certificate) || !self.limits.trusted_proxies.is_empty();
+        if !is_encrypted && (auth.has_keys() || auth.takes_passwords()) {
+            let secrets = if auth.takes_passwords() { "passwords" } else { "tokens" };
+            warnings.push(format!(
+                "{secrets} may cross the network to {address} unencrypted; set tls.certificate and tls.key, and \
+                 require TLS on that listener"
+            ));
+        }
+    }
+
+    fn check_http_addresses(&self, warnings: &mut Vec<String>) {
+        if self.tls.as_ref().is_some_and(|tls| tls.is_required) || !self.admin_proxies.is_empty() {
+            return;
+        }
+        for (key, address) in [("admin", Some(self.admin)), ("api", self.api)] {
+            if let Some(address) = address.filter(|address| !address.ip().is_loopback()) {
+                warnings.push(format!(
+                    "the tokens of operators and back ends may cross the network to {address} ({key}) unencrypted; \
+                     set tls.certificate and tls.key, and do not turn off tls.required"
+                ));
+            }
+        }
+    }
+
+    fn check_urls(&self, warnings: &mut Vec<String>) {
+        let auth = &self.auth;
+        if auth.backend.as_ref().is_some_and(|backend| is_exposed(&backend.url)) {
+            warnings.push(
+                "anybody on the network path to auth.url can read passwords and cookies, and forge the answers; \
+                 use https://".to_owned(),
+            );
+        }
+        if auth.jwks.as_ref().is_some_and(|jwks| is_exposed(&jwks.url)) {
+            warnings.push(
+                "anybody on the network path to auth.jwks_url can replace its keys and then sign tokens; use https://"
+                    .to_owned(),
+            );
+        }
+        if auth.jwks.is_some() && (auth.policy.issuer.is_none() || auth.policy.audience.is_none()) {
+            warnings.push(
+                "tokens that the identity provider has issued for other applications may be accepted; set \
+                 auth.issuer and auth.audience"
+                    .to_owned(),
+            );
+        }
+    }
+
+    fn check_rights(&self, warnings: &mut Vec<String>) {
+        let users = self.auth.user_files.read().ok().flatten();
+        if let Some(line) = users.and_then(|users| users.access_list()?.misplaced_pattern()) {
+            warnings.push(format!(
+                "the pattern in line {line} of auth.acl_file applies to all users, and not only to the one above it; \
+                 write 'topic' instead, or move the line to the top of the file"
+            ));
+        }
+        for key in self.auth.limited_keys.iter().filter(|key| key.topic_prefixes.is_some()) {
+            let file = key.file.display();
+            if key.subject_prefix.is_none() {
+                warnings.push(format!(
+                    "the key {file} can sign for any user, and so take over the sessions of other applications; \
+                     set its subject_prefix"
+                ));
+            }
+            if key.manage.contains(&Manage::Monitor) {
+                warnings.push(format!(
+                    "the right monitor lets the key {file} see the topics and clients of all applications; remove it"
+                ));
+            }
+        }
+    }
+
+    fn check_files(&self, warnings: &mut Vec<String>) {
+        let auth = &self.auth;
+        let mut check = |path: &Path, is_secret| warnings.extend(check_permissions(path, is_secret));
+        for path in auth.key_files.iter().chain(auth.limited_keys.iter().map(|key| &key.file)) {
+            check(path, read_keys(path).is_ok_and(|keys| keys.iter().any(Key::is_secret)));
+        }
+        let tls_key = self.tls.as_ref().and_then(|tls| match &tls.source {
+            CertificateSource::Files { key, .. } => Some(key),
+            CertificateSource::Text { .. } => None,
+        });
+        let link_tls = self.cluster.tls.as_ref();
+        for path in
+            [auth.user_files.passwords.as_ref(), tls_key, link_tls.map(|tls| &tls.key)].into_iter().flatten()
+        {
+            check(path, true);
+        }
+        let client_ca = self.tls.as_ref().and_then(|tls| tls.client_ca.as_ref());
+        for path in [auth.user_files.access_list.as_ref(), client_ca, link_tls.map(|tls| &tls.ca)]
+            .into_iter()
+            .flatten()
+        {
+            check(path, false);
+        }
+    }
+}
+
+fn check_permissions(path: &Path, is_secret: bool) -> Option<String> {
+    let mode = std::fs::metadata(path).ok()?.permissions().mode();
+    let action = if mode & OTHERS_WRITE != 0 {
+        "change"
+    } else if mode & OTHERS_READ != 0 && is_secret {
+        "read"
+    } else {
+        return None;
+    };
+    Some(format!("every user of this machine may {action} {0}; run 'chmod o-rw {0}'", path.display()))
+}
+
+/// Whether requests to a URL leave this machine without TLS.
+fn is_exposed(url: &str) -> bool {
+    let is_local = |host: &str| {
+        host == "localhost"
+            || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    };
+    url.starts_with("http://") && !url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::file::tests::parse;
+
+    #[test]
+    fn each_unsafe_setting_gets_one_warning_and_its_remedy_none() {
+        let tls = "tls = { certificate = 'a', key = 'b' }";
+        let public = "listen = '0.0.0.0:1'\nauth.password_file = 'a'";
+        let further = format!("{tls}\nauth.keys = ['a']\n[[listener]]\naddress = '0.0.0.0:1'");
+        let admin = "admin = '0.0.0.0:1'\nauth.keys = ['a']";
+        let key = "[[auth.limited_key]]\nfile = 'a'\ntopic_prefixes = ['a.']";
+        for (unsafe_text, part, safe_text) in [
+            (public, "passwords", &*format!("{public}\n{tls}")),
+            (&format!("{further}\ntls = false"), "tokens", &further),
+            (admin, "(admin)", &format!("{admin}\n{tls}")),
+            ("auth.url = 'http://localhost@example.org/'", "auth.url", "auth.url = 'http://[::1]:80/'"),
+            (key, "subject_prefix", &format!("{key}\nsubject_prefix = 'a-'")),
+        ] {
+            let warnings = parse(unsafe_text).unwrap().unsafe_settings();
+            assert!(matches!(&warnings[..], [one] if one.contains(part)), "{unsafe_text}: {warnings:?}");
+            assert_eq!(parse(safe_text).unwrap().unsafe_settings(), [""; 0], "{safe_text}");
+        }
+    }
+}
