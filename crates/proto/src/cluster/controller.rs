@@ -182,8 +182,10 @@ impl Controller {
         }
         // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
         let is_working = |voter| input.is_working(voter, now);
-        let is_unfit = self.has_stalled_disk(input, now) || self.observed.dropouts.is_repeated(now);
-        if is_unfit && input.raft.voters.all().any(is_working) {
+        let has_successor = input.raft.voters.all().any(is_working);
+        if has_successor && self.has_stalled_disk(input, now) {
+            self.resignation.resign_from_term(input, now);
+        } else if has_successor && self.observed.dropouts.is_repeated(now) {
             self.resignation.resign(input, now);
         }
         let Some(leadership) = &mut self.leadership else { return Vec::new() };

@@ -26,6 +26,13 @@ impl Resignation {
         self.is_under_way(input, now)
     }
 
+    /// Resigns once in each term, however recent the last time was. This is for a disk that hangs. The node has stored
+    /// its vote since it last resigned, so this is a new fault.
+    pub(super) fn resign_from_term(&mut self, input: &ControllerInput<'_>, now: Time) {
+        self.0.take_if(|(term, _)| *term != input.raft.term);
+        self.resign(input, now);
+    }
+
     /// Whether this controller waits for a successor.
     pub(super) fn is_under_way(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         self.0.is_some_and(|(term, at)| {

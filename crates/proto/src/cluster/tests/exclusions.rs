@@ -90,6 +90,16 @@ fn controller_whose_disk_hangs_resigns() {
     }
 }
 
+#[test]
+fn controller_that_was_elected_again_resigns_when_its_disk_hangs_again() {
+    let mut agent = controller_of(5, &[1, 2, 3], &[]);
+    for (term, write_ms, leader) in [(1, 60_000, None), (3, 0, Some(DiskId(101))), (3, 60_000, None)] {
+        agent.handle_raft_state(RaftState { term, write_ms, ..agent.raft_state().clone() }, ms(0));
+        run(&mut agent, &[], 0..100);
+        assert_eq!(agent.leader(ms(0)), leader, "in term {term}, with a write of {write_ms} ms");
+    }
+}
+
 /// Under overload, all links are unstable.
 #[test]
 fn unstable_links_exclude_one_node_and_no_second_one() {
