@@ -104,6 +104,8 @@ pub enum Fact {
     FaultOfNodesActive,
     /// A fault of nodes, other than an orderly stop, began or ended.
     FaultOfNodesChanged,
+    /// No majority of the voters was running, for example because the operator has stopped them.
+    MajorityDown,
     /// A fault may have closed or delayed the connections of the hostile clients.
     HostileClientsDisturbed,
 }

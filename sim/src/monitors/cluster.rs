@@ -157,6 +157,10 @@ impl ClusterMonitor {
         }
         self.check_one_leader(now_ms);
         if let Some(newest) = &self.newest {
+            // Without a majority, the metadata can't show that the partitions have lost their replicas.
+            if !self.world.has_majority(|node| self.world.nodes[node].is_up()) {
+                self.world.history.note(Fact::MajorityDown);
+            }
             let living: Vec<Replica> =
                 self.world.nodes.iter().filter(|node| node.is_up()).filter_map(Node::process).collect();
             if let Err(detail) = self.monitors.replicas.borrow().check_in_sync(newest, &living) {
@@ -184,7 +188,9 @@ impl ClusterMonitor {
         let now_us = now_ms * 1000;
         let next_step = Period::new(now_us, now_us + self.world.plan.network.tick_ms * 1000);
         facts.record(Fact::NodeWithoutLease { node }, next_step);
-        if now_ms == 0 || facts.holds(Fact::NodeDisturbed { node }, Period::at(now_us)) {
+        // The loss of a quorum takes the leases of all nodes, and not only of those that have failed.
+        let causes = [Fact::NodeDisturbed { node }, Fact::RecoveryRequested];
+        if now_ms == 0 || causes.into_iter().any(|cause| facts.holds(cause, Period::at(now_us))) {
             facts.record(Fact::NodeDisturbed { node }, next_step);
         }
     }

@@ -170,7 +170,8 @@ excuses! {
     oracles: "P12", in_production: true,
     permitted_by: "A publish to a partition with fewer replicas is refused with an error.";
 
-    /// A publish fails in a production plan, because a fault of nodes began or ended less than 10 s before it.
+    /// A publish fails in a production plan, because a fault of nodes began or ended, or no majority of the voters was
+    /// running, less than 10 s before it.
     Failover { period: Period },
     oracles: "P12", in_production: true,
     permitted_by: "As long as a majority of the voting nodes can reach each other, at least one node is ready to serve clients within 10 s of a fault.";
@@ -269,7 +270,8 @@ impl Excuse {
             }
             Self::Failover { period } => {
                 let from_us = period.from_us.saturating_sub(SERVED_WITHIN_MS * 1000);
-                facts.holds(Fact::FaultOfNodesChanged, Period::new(from_us, period.until_us))
+                let recent = Period::new(from_us, period.until_us);
+                facts.holds(Fact::FaultOfNodesChanged, recent) || facts.holds(Fact::MajorityDown, recent)
             }
             Self::NodeDisturbed { node, at_us } => is_disturbed(facts, node, at_us),
             Self::StopDisturbed { process, at_us } => is_stop_disturbed(facts, process, at_us),

@@ -6,6 +6,7 @@
 use super::Schedule;
 
 use crate::monitors::is_available;
+use crate::oracles::excuses::SERVED_WITHIN_MS;
 use crate::oracles::p14_production::ORACLE;
 use crate::plan::{ClientFault, FaultEvent, NodeFault, Plan, Procedure};
 use crate::platform::SimPlatform;
@@ -96,7 +97,9 @@ impl Step {
     /// The longest time that the step may take.
     fn limit_ms(self, plan: &Plan) -> u64 {
         if let Self::AwaitTakeover { within_ms, .. } = self {
-            within_ms
+            // The disk may be that of the controller. An election and each change then take several syncs and round trips.
+            let is_slow = plan.cluster.sync_ms + plan.cluster.round_trip_ms > plan.cluster.heartbeat_ms;
+            if is_slow { within_ms.max(SERVED_WITHIN_MS) } else { within_ms }
         } else if matches!(self, Self::AwaitExit(_)) && !plan.hostile.is_empty() {
             HELD_STOP_MAX_MS
         } else if let Self::AwaitWrite(_) = self {
