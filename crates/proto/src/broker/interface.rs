@@ -376,7 +376,14 @@ impl<'a> Broker<'a> {
     /// beyond what its user may have.
     pub(crate) fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
         self.0.clients.ledger.adjust(id.slot, released, charged);
-        if charged > released && self.0.clients[id.slot].close_code().is_none() {
+        if charged > released {
+            self.check_buffers(id);
+        }
+    }
+
+    /// Closes a client whose buffers have grown beyond what its user may have, or closes larger users to make space for it.
+    fn check_buffers(&mut self, id: ConnectionId) {
+        if self.0.clients[id.slot].close_code().is_none() {
             match self.0.clients.check_buffers(id.slot, &self.0.turn.config) {
                 Ok(()) => self.displace(),
                 Err(limit) => self.close_at_limit(id, limit),

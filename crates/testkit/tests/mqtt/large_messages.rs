@@ -2,9 +2,11 @@
 
 use super::{Device, NOTHING, clean, message, node, session};
 use crate::support::{Node, Peer, publish, subscribe};
+use crate::tokens;
 use multibeam_proto::Stat;
+use multibeam_token::{Claims, Limits};
 use multibeam_wire::limits::PIECE_BYTES;
-use multibeam_wire::mqtt::{Packet, Publish, Qos};
+use multibeam_wire::mqtt::{Connect, Packet, Publish, Qos};
 use multibeam_wire::{Payload, Start};
 use std::time::Duration;
 
@@ -135,4 +137,19 @@ fn unfinished_upload_is_charged() {
     peer.send(node, &publish(1, "a", b""));
     peer.receive(node);
     assert!(node.stat(Stat::UsersBytes) < before + MIB as u64 / 8);
+}
+
+#[test]
+fn large_message_of_another_user_does_not_count_against_the_limit_of_its_reader() {
+    let node = &mut tokens::node();
+    let limits = Limits { bytes: 200_000.try_into().ok(), ..Limits::default() };
+    let [of_reader, of_writer] = [Claims { limits, ..tokens::claims("ann") }, tokens::claims("bob")]
+        .map(|claims| tokens::sign(&claims));
+    let connect = |token| Connect { username: Some("any"), password: Some(token), ..clean("a") };
+    let mut reader = Device::subscribed(node, connect(of_reader.as_bytes()), "chat/bob/a", Qos::AtMostOnce);
+    let (mut writer, _) = Device::connect(node, connect(of_writer.as_bytes()));
+    for payload in [&*text(MIB), "small"] {
+        writer.publish(node, message("chat/bob/a", payload, Qos::AtLeastOnce));
+    }
+    assert!(reader.receive(node).last().is_some_and(|last| last == "chat/bob/a small q0 #0"));
 }

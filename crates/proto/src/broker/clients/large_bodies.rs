@@ -98,30 +98,30 @@ impl LargeBodies {
         }
     }
 
-    /// Records which body a connection is sending now. Returns the bytes that the caller has to charge to that connection, which are 0
-    /// unless it is the first to hold the body.
+    /// Records which body a connection is sending now. Returns whether it is the first to hold the body, so that the
+    /// memory in use has grown.
     #[inline]
     pub(crate) fn set_sending(
         &mut self,
         slot: ClientSlot,
         body: Option<&SharedBody>,
         ledger: &mut Ledger,
-    ) -> usize {
+    ) -> bool {
         if self.sending.get(&slot).map(address_of) == body.map(address_of) {
-            return 0;
+            return false;
         }
         self.end_sending(slot, ledger);
-        let Some(body) = body else { return 0 };
+        let Some(body) = body else { return false };
         self.sending.insert(slot, Arc::clone(body));
         let holders = self.holders.entry(address_of(body)).or_default();
         let payer = holders.first().copied();
         holders.insert(slot);
         match payer {
-            None => return body.len(),
+            None => ledger.adjust_delivery(slot, 0, body.len()),
             Some(payer) if slot < payer => move_charge(payer, Some(slot), body, ledger),
             Some(_) => {}
         }
-        0
+        payer.is_none()
     }
 
     fn end_sending(&mut self, slot: ClientSlot, ledger: &mut Ledger) {
@@ -151,8 +151,8 @@ impl LargeBodies {
 }
 
 fn move_charge(from: ClientSlot, to: Option<ClientSlot>, body: &SharedBody, ledger: &mut Ledger) {
-    ledger.release(from, body.len());
+    ledger.adjust_delivery(from, body.len(), 0);
     if let Some(to) = to {
-        ledger.adjust(to, 0, body.len());
+        ledger.adjust_delivery(to, 0, body.len());
     }
 }

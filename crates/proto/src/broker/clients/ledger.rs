@@ -134,6 +134,8 @@ pub(crate) struct Ledger {
     group_bytes: usize,
     /// The part of `bytes` in [`KeptCharge`]s.
     kept_bytes: usize,
+    /// The part of each account that is for large messages on their way to the user. Few accounts have an entry.
+    delivery_bytes: BTreeMap<AccountId, usize>,
     /// What is charged for the unacknowledged deliveries of each member of groups.
     members: BTreeMap<ClientSlot, usize>,
     by_bytes: Ranking<AccountId>,
@@ -177,6 +179,7 @@ impl Ledger {
             closing_bytes: 0,
             group_bytes: 0,
             kept_bytes: 0,
+            delivery_bytes: BTreeMap::new(),
             members: BTreeMap::new(),
             by_bytes: Ranking::new(RANKED_BYTES_MIN),
             by_connections: Ranking::new(RANKED_CONNECTIONS_MIN),
@@ -348,6 +351,17 @@ impl Ledger {
         self.adjust(slot, bytes, 0);
     }
 
+    /// As [`Ledger::adjust`], for the body of a large message that is being sent. Its publisher has chosen the size, so it counts
+    /// against the budget of the shard, but not against the limit in the reader's token.
+    pub(super) fn adjust_delivery(&mut self, slot: ClientSlot, released: usize, charged: usize) {
+        let Some(account) = self.account_of(slot) else { return };
+        let bytes = self.delivery_bytes.remove(&account).unwrap_or(0) + charged - released;
+        if bytes > 0 {
+            self.delivery_bytes.insert(account, bytes);
+        }
+        self.adjust(slot, released, charged);
+    }
+
     /// Charges the user of a closing connection for bytes that are in use already, and stay so after the connection has gone.
     pub(crate) fn keep(&mut self, slot: ClientSlot, bytes: usize) -> Option<KeptCharge> {
         let account = self.account_of(slot)?;
@@ -384,7 +398,8 @@ impl Ledger {
         config: &ShardConfig,
     ) -> Result<(), Exceeded> {
         let usage = self.usage(id).with(bytes);
-        if token.and_then(|token| token.limits.bytes).is_some_and(|max| usage.own as u64 > max.get()) {
+        let caused = || usage.own - self.delivery_bytes.get(&id).copied().unwrap_or(0);
+        if token.and_then(|token| token.limits.bytes).is_some_and(|max| caused() as u64 > max.get()) {
             return Err(Exceeded::Token);
         }
         if budget(config.users_bytes_max).admits(usage) { Ok(()) } else { Err(Exceeded::Bytes) }

@@ -66,9 +66,8 @@ impl Broker<'_> {
     #[inline]
     pub(crate) fn set_unsent_body(&mut self, id: ConnectionId, body: Option<&SharedBody>) {
         let clients = &mut *self.0.clients;
-        let charged = clients.large_bodies.set_sending(id.slot, body, &mut clients.ledger);
-        if charged > 0 {
-            self.charge_buffers(id, 0, charged);
+        if clients.large_bodies.set_sending(id.slot, body, &mut clients.ledger) {
+            self.check_buffers(id);
         }
     }
 }
