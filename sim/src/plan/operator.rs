@@ -20,7 +20,7 @@ pub enum Duty {
     Logins,
     /// Publishes faster than a token allows.
     Rates,
-    /// Changes settings, and has the nodes reload them.
+    /// Changes settings and users, and has the nodes reload them.
     Reloads,
     /// Publishes with a client whose user keeps changing.
     Users,

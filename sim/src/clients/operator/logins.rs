@@ -13,7 +13,8 @@ use turmoil::net::TcpStream;
 /// The back end answers each of these in another way.
 const PASSWORDS: &[&str] = &[RIGHT_PASSWORD, RIGHT_PASSWORD, "wrong", "overloaded", "garbled", "unreachable"];
 
-const CONNACK_MAX: Duration = Duration::from_secs(3);
+/// It includes the wait of 2 s after wrong passwords.
+const CONNACK_MAX: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(operator: &Operator) {
     while !operator.are_faults_over() {
@@ -30,18 +31,30 @@ pub(super) async fn run(operator: &Operator) {
 
 /// Returns an error unless the client is admitted.
 async fn log_in(operator: &Operator, node: usize, password: &str) -> Result<(), String> {
-    let name = operator.shared().name(node);
     // Few names, so that some answers come from the cache.
     let user = format!("user-{}", operator.stage.draw(1..=3));
+    connect(operator, node, &user, password).await.map(drop)
+}
+
+/// Returns the connection if the client is admitted.
+pub(super) async fn connect(
+    operator: &Operator,
+    node: usize,
+    user: &str,
+    password: &str,
+) -> Result<TcpStream, String> {
+    let name = operator.shared().name(node);
     let exchange = async {
         let mut stream = TcpStream::connect((name, CLIENT_PORT)).await?;
-        stream.write_all(&connect_packet(&user, password)).await?;
+        stream.write_all(&connect_packet(user, password)).await?;
         let mut connack = [0; 4];
-        stream.read_exact(&mut connack).await.map(|_| connack)
+        stream.read_exact(&mut connack).await.map(|_| (connack, stream))
     };
     match timeout(CONNACK_MAX, exchange).await {
-        Ok(Ok([0x20, 2, _, 0])) => Ok(()),
-        other => Err(format!("{name} answered the login of {user} with {other:?}")),
+        Ok(Ok(([0x20, 2, _, 0], stream))) => Ok(stream),
+        Ok(Ok((connack, _))) => Err(format!("{name} answered the login of {user} with {connack:?}")),
+        Ok(Err(error)) => Err(format!("the login of {user} at {name} has failed: {error}")),
+        Err(_) => Err(format!("{name} has not answered the login of {user}")),
     }
 }
 

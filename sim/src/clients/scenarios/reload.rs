@@ -30,7 +30,7 @@ pub(super) fn add_source(config: &mut NodeConfig) {
 }
 
 /// Makes each reload switch between the present settings and `changed`.
-pub(crate) fn alternate(config: &mut NodeConfig, changed: NodeConfig) {
+fn alternate(config: &mut NodeConfig, changed: NodeConfig) {
     let versions = Mutex::new([config.clone(), changed]);
     let load = move || {
         let mut versions = versions.lock().unwrap_or_else(PoisonError::into_inner);
