@@ -190,6 +190,15 @@ impl Ownership {
         self.required()
     }
 
+    /// As [`Ownership::require_save`], for a request that has changed nothing. It needs a save only if this connection has had
+    /// none, because a new session is not present until then, and a resumed one may have lost subscriptions.
+    pub(super) fn require_first_save(&mut self) -> u32 {
+        match self.required() {
+            0 => self.require_save(),
+            version => version,
+        }
+    }
+
     /// The version that has all changes for which a save was required.
     pub(super) fn required(&self) -> u32 {
         self.read(|owned| owned.begun + u32::from(owned.is_required))

@@ -165,7 +165,8 @@ impl Mqtt<'_> {
         }
         let connection = self.connection(id);
         let reasons: Vec<u8> = connection.setup().reasons.iter().map(|(reason, _)| *reason).collect();
-        self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons });
+        let has_changed = reasons.iter().any(|reason| *reason < reason::UNSPECIFIED_ERROR);
+        self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons }, has_changed);
         Ok(())
     }
 
@@ -179,13 +180,17 @@ impl Mqtt<'_> {
     }
 
     /// Ends the setup with a SUBACK or UNSUBACK, which waits until the session is saved.
-    fn reply(&mut self, id: ConnectionId, reply: &Packet<'_>) {
+    fn reply(&mut self, id: ConnectionId, reply: &Packet<'_>, has_changed: bool) {
         let connection = self.connection(id);
         let mut packet = Vec::new();
         reply.encode(connection.terms.version, &mut packet);
         let content =
             Content::Encoded { packet: packet.into(), is_barrier: matches!(reply, Packet::SubAck { .. }) };
-        let version = connection.ownership.require_save();
+        let version = if has_changed {
+            connection.ownership.require_save()
+        } else {
+            connection.ownership.require_first_save()
+        };
         connection.replies.push(content, None, version);
         connection.setup = None;
         connection.blocked_to = None;
@@ -317,7 +322,11 @@ impl Mqtt<'_> {
         }
         let reasons: Vec<u8> =
             self.connection(id).setup().reasons.iter().map(|(reason, _)| *reason).collect();
-        self.reply(id, &Packet::UnsubAck { id: packet_id, reasons: &reasons });
+        self.reply(
+            id,
+            &Packet::UnsubAck { id: packet_id, reasons: &reasons },
+            reasons.contains(&reason::SUCCESS),
+        );
         Ok(())
     }
 
