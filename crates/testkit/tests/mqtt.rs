@@ -496,3 +496,47 @@ fn address_that_guesses_passwords_has_one_login_at_a_time() {
     }
     assert_eq!(node.stat(Stat::Logins), 2);
 }
+
+#[test]
+fn request_that_changes_nothing_does_not_save_the_session() {
+    let node = &mut node();
+    let mut device = Device::subscribed(node, session("a"), "news", Qos::AtLeastOnce);
+    let writes = ["other", "news", "news"].map(|filter| {
+        let before = node.stat(Stat::MqttSessionWrites);
+        let mut buffer = Vec::new();
+        let filters = Filters::encode(&[(filter, None)], &mut buffer);
+        assert_eq!(device.ask(node, &Packet::Unsubscribe { id: 1, filters }).len(), 1);
+        node.stat(Stat::MqttSessionWrites) - before
+    });
+    assert_eq!(writes, [0, 1, 0]);
+}
+
+/// Lets the user at an address retain messages until one is refused. Returns how many were stored.
+fn retain_until_refused(node: &mut Node, host: u8, payload: &str) -> usize {
+    let mut device = Device { peer: node.connect_from([10, 0, 0, host].into()), version: Version::V5 };
+    device.ask(node, &Packet::Connect(clean("")));
+    let is_stored = |number: &usize| {
+        let topic = format!("a/{host}/{number}");
+        let retained = Publish { is_retained: true, ..message(&topic, payload, Qos::AtLeastOnce) };
+        device.publish(node, retained) == ["PubAck #1 0x0"]
+    };
+    (0..1000).take_while(is_stored).count()
+}
+
+#[test]
+fn each_user_gets_its_quota_of_last_values() {
+    let config = ShardConfig { values_bytes_per_user_max: 35_000, ..shard_config() };
+    let node = &mut Node::new(config, LoopLimits::default(), Caps::default());
+    assert_eq!([1, 2].map(|host| retain_until_refused(node, host, &"x".repeat(10_000))), [3, 3]);
+}
+
+#[test]
+fn handful_of_users_cannot_take_all_last_values() {
+    let config = ShardConfig { values_bytes_max: 1 << 20, ..shard_config() };
+    let node = &mut Node::new(config, LoopLimits::default(), Caps::default());
+    assert!(retain_until_refused(node, 1, &"x".repeat(10_000)) > 80);
+    for host in 2..10 {
+        retain_until_refused(node, host, "x");
+    }
+    assert!(retain_until_refused(node, 10, "x") > 0);
+}

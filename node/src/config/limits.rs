@@ -146,6 +146,9 @@ limits! {
     /// Memory in bytes for the last values of topics, including replicas, divided equally among the shards. Last values
     /// are never evicted. At the limit, a new or larger value is refused with the error VALUES_FULL.
     values_bytes_max: 1_048_576 to 1_099_511_627_776 => values_bytes_max;
+    /// Quota in bytes for the last values, stored MQTT sessions and consumer groups of one user, on each shard. Beyond
+    /// it, the user gets the error VALUES_FULL. By default, only the rules for fair shares limit a user.
+    values_bytes_per_user_max: 1_024 to 1_099_511_627_776 => shard.values_bytes_per_user_max;
     /// Maximum number of client connections per shard. At the limit, the node closes a connection of a user that has
     /// many in order to admit a new user.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
@@ -159,6 +162,9 @@ limits! {
     group_expiry_ms: 60_000 to 4_294_967_295 => shard.group_expiry;
     /// Longest time in milliseconds for which a persistent MQTT session is kept without a connection.
     mqtt_session_expiry_max_ms: 1_000 to 4_294_967_295 => shard.session_expiry_max;
+    /// Number of unacknowledged messages that the node sends to a client of MQTT 3.1.1. A mosquitto bridge drops
+    /// messages at QoS 2 if this exceeds its own `max_inflight_messages`. A change applies to new connections.
+    mqtt3_in_flight_max: 1 to 256 => shard.mqtt3_in_flight_max;
     /// Number of recent deliveries that each shard remembers for `multibeam why`. It also remembers a quarter as many
     /// messages and other events, and each entry takes 96 bytes. 0 turns off this history and the latency histograms.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;

@@ -39,7 +39,7 @@ fn qos_0_flows_while_the_window_is_full() {
     reader.subscribe(node, "readings", Qos::AtMostOnce);
     let (mut writer, _) = Device::connect(node, clean("writer"));
     writer.ask_all(node, &[message("commands", "x", Qos::AtLeastOnce); 40].map(Packet::Publish));
-    assert_eq!(reader.receive(node).len(), 32);
+    assert_eq!(reader.receive(node).len(), 20);
     writer.publish(node, message("readings", "21", Qos::AtMostOnce));
     assert_eq!(reader.receive(node), ["readings 21 q0 #0"]);
 }

@@ -18,6 +18,9 @@ use std::fmt::Debug;
 /// A user may keep this many times as much as is free in a lasting budget.
 const KEPT_PER_FREE: usize = 7;
 
+/// The last part of a lasting budget that is kept for the users that it spares.
+const SPARED_PART: usize = 32;
+
 /// A limit with the rule for sharing it. See the module's documentation.
 #[derive(Clone, Copy, Debug)]
 pub struct Budget {
@@ -80,7 +83,8 @@ impl Budget {
         Self { max, kind: Kind::Evictable, spared: 0 }
     }
 
-    /// The same budget, in which a user with at most one part in `part` of it never has to give way.
+    /// The same budget, in which a user with at most one part in `part` of it never has to give way. A lasting budget
+    /// keeps its last 32nd for such users, because a few large ones could otherwise leave nothing.
     #[must_use]
     pub const fn sparing(self, part: usize) -> Self {
         Self { spared: self.max / part, ..self }
@@ -92,6 +96,13 @@ impl Budget {
         match self.kind {
             Kind::Evictable => true,
             _ if usage.total > self.max => false,
+            Kind::Lasting
+                if self.spared > 0
+                    && self.is_large(usage.own)
+                    && self.max - usage.total < self.max / SPARED_PART =>
+            {
+                false
+            }
             Kind::Lasting => usage.own <= (self.max - usage.total).saturating_mul(KEPT_PER_FREE),
             Kind::Revocable { reserve } => usage.total <= self.max - reserve || self.favours(usage),
         }

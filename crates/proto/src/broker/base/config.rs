@@ -23,6 +23,8 @@ pub struct ShardConfig {
     /// Memory of this shard for last values and their indexes. At the limit, new ones are refused. The progress of groups may take an
     /// eighth more.
     pub values_bytes_max: usize,
+    /// Memory for the last values, stored sessions and groups of one user together.
+    pub values_bytes_per_user_max: usize,
     /// The longest body that a client may publish. Nothing else depends on it, so the nodes of a cluster may differ.
     pub message_bytes_max: usize,
     /// Each side of a connection sends at least one frame per interval.
@@ -79,6 +81,8 @@ pub struct ShardConfig {
     pub group_expiry: Duration,
     /// Longest time for which an MQTT session without a connection is kept; at most 49 days.
     pub session_expiry_max: Duration,
+    /// Unacknowledged packets to a client of MQTT 3, which can't state its own limit.
+    pub mqtt3_in_flight_max: u32,
     /// Number of sends that the delivery history keeps.
     pub history_entries: usize,
     /// Filters of the topics whose users are published.
@@ -155,8 +159,11 @@ impl Default for ShardConfig {
             // This is enough for a group on the widest filter.
             groups_bytes_max: 18 << 20,
             connection_bytes: 4608,
+            values_bytes_per_user_max: 1 << 40,
             group_expiry: Duration::from_secs(7 * 24 * 3600),
             session_expiry_max: Duration::from_secs(7 * 24 * 3600),
+            // A mosquitto bridge acknowledges and then drops whatever exceeds this number at QoS 2.
+            mqtt3_in_flight_max: 20,
             history_entries: 64 * 1024,
             presence: Arc::default(),
             connection_events: false,

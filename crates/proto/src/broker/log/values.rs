@@ -26,6 +26,9 @@ const INDEX_BYTES: usize = 192;
 /// The budgets for the values of clients, for MQTT sessions and for the progress of groups, as divisors of `values_bytes_max`.
 const BUDGET_PARTS: [usize; 3] = [1, 1, 8];
 
+/// A user with at most this part of a budget may use its reserve. It takes 64 such users to fill that.
+const SMALL_USER_PART: usize = 2048;
+
 /// Values that expire, or are freed, in one step.
 const REMOVED_MAX: usize = 1024;
 
@@ -70,14 +73,28 @@ impl Values {
         let values = self.partitions.get(&partition);
         let replaced = self.get(partition, &entry.topic);
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
-        let bytes = Budget::lasting(bytes_max / BUDGET_PARTS[budget_of(entry)]);
-        let count = Budget::lasting(PARTITION_VALUES_MAX);
+        let bytes = Budget::lasting(bytes_max / BUDGET_PARTS[budget_of(entry)]).sparing(SMALL_USER_PART);
+        let count = Budget::lasting(PARTITION_VALUES_MAX).sparing(SMALL_USER_PART);
         let user = entry.properties.user;
         let has_slot =
             replaced.is_some() || values.is_none_or(|values| count.admits(values.counts.usage(user).with(1)));
         entry.body.is_empty()
             || growth == 0
             || (has_slot && bytes.admits(self.bytes[budget_of(entry)].usage(user).with(growth)))
+    }
+
+    /// Whether the user of this value stays within a quota, in all budgets together. A user that is above it may still
+    /// delete values, and replace them without growing.
+    pub(crate) fn is_within_quota(&self, partition: PartitionId, entry: &Entry, quota: usize) -> bool {
+        let user = entry.properties.user;
+        let held: usize = self.bytes.iter().map(|shares| shares.of(user)).sum();
+        // A user that could take over values for free would empty the quota of an accomplice. But any member of a group
+        // must be able to save its progress.
+        let is_own = |value: &&Arc<Entry>| value.properties.user == user || is_internal(&entry.topic);
+        let replaced = self.get(partition, &entry.topic).filter(is_own);
+        let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
+        let is_of_node = user == UserId::default();
+        entry.body.is_empty() || growth == 0 || is_of_node || held + growth <= quota
     }
 
     pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Arc<Entry>> {

@@ -134,8 +134,9 @@ impl Mqtt<'_> {
             Some(subject) => format_smolstr!("{subject}/{short_id}"),
         };
         let request = Request { key, name, is_clean: connect.is_clean, expiry_s, will };
+        let terms = Terms::of(connect, &self.broker.turn().config);
         let connection = self.connection(id);
-        connection.terms = Terms::of(connect);
+        connection.terms = terms;
         connection.name = connect.client_id[..connect.client_id.floor_char_boundary(NAME_BYTES_MAX)].into();
         connection.received_at = now;
         let setup = connection.setup.insert(Setup::new(SetupStep::Restoring(0), now));

@@ -7,6 +7,7 @@ use super::shared::HOLD_BYTES;
 use super::store::Request;
 use crate::broker::base::SubIndex;
 use crate::broker::base::body::UnsentBody;
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::socket::SocketState;
@@ -25,10 +26,7 @@ use std::time::Duration;
 /// Time for a CONNECT or SUBSCRIBE. It includes the failover of a partition, and the takeover of a session.
 const SETUP_MAX: Duration = Duration::from_secs(8);
 
-/// Packets in flight to a client of MQTT 3, which can't state its own limit.
-const DEFAULT_IN_FLIGHT: u16 = 32;
-
-/// Packets in flight to a client of MQTT 5.0, however many it allows. They are all listed in the record of its session.
+/// Packets in flight to any client, however many it allows. They are all listed in the record of its session.
 const IN_FLIGHT_MAX: u32 = 256;
 
 /// The low bits of a sequence number count the publishes of a connection, and the others count the connections of its session.
@@ -174,16 +172,10 @@ impl Setup {
 impl Terms {
     /// The terms until the CONNECT is decoded.
     const fn new(version: Version) -> Self {
-        Self {
-            version,
-            is_bridge: false,
-            keep_alive_s: 0,
-            in_flight_max: DEFAULT_IN_FLIGHT,
-            packet_bytes_max: u32::MAX,
-        }
+        Self { version, is_bridge: false, keep_alive_s: 0, in_flight_max: 0, packet_bytes_max: u32::MAX }
     }
 
-    pub(super) fn of(connect: &Connect<'_>) -> Self {
+    pub(super) fn of(connect: &Connect<'_>, config: &ShardConfig) -> Self {
         let terms = Self {
             keep_alive_s: connect.keep_alive_s,
             is_bridge: connect.is_bridge,
@@ -191,7 +183,9 @@ impl Terms {
         };
         let number = |property| connect.properties.number(property).unwrap_or(u32::MAX);
         match connect.version {
-            Version::V3 => terms,
+            Version::V3 => {
+                Self { in_flight_max: config.mqtt3_in_flight_max.min(IN_FLIGHT_MAX) as u16, ..terms }
+            }
             Version::V5 => Self {
                 in_flight_max: number(Property::ReceiveMaximum).min(IN_FLIGHT_MAX) as u16,
                 packet_bytes_max: number(Property::MaximumPacketSize),

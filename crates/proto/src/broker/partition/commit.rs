@@ -240,9 +240,15 @@ impl Partitions<'_> {
                 || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
             self.state.storage.check_capacity(entry, is_disk_full, is_known)?;
         }
-        if entry.properties.is_last_value
-            && !self.logs.values.has_capacity(partition, entry, self.logs.budgets.values)
-        {
+        let fits = || {
+            self.logs.values.has_capacity(partition, entry, self.logs.budgets.values)
+                && self.logs.values.is_within_quota(
+                    partition,
+                    entry,
+                    self.turn.config.values_bytes_per_user_max,
+                )
+        };
+        if entry.properties.is_last_value && !fits() {
             return Err(ErrorCode::ValuesFull);
         }
         Ok(())
