@@ -126,6 +126,17 @@ fn each_listener_checks_the_proofs_that_it_requires() {
 }
 
 #[test]
+fn certificate_with_two_common_names_names_no_user() {
+    let site = Site::start("two-names", &["'certificate'"]);
+    issue(
+        &site.dir,
+        "both",
+        "-subj /CN=oven/CN=press -CA ca.pem -CAkey ca.key -addext extendedKeyUsage=clientAuth",
+    );
+    assert!(site.connect(0, Some("both"), None).is_none());
+}
+
+#[test]
 fn new_revocation_list_or_authority_closes_open_connections() {
     let site = Site::start("revocation-list", &["'certificate'"]);
     let [mut oven, mut press] = ["oven", "press"].map(|name| site.connect(0, Some(name), None).unwrap());
@@ -135,9 +146,11 @@ fn new_revocation_list_or_authority_closes_open_connections() {
     fs::write(dir.join("index"), "").unwrap();
     fs::write(dir.join("number"), "01\n").unwrap();
     let authority = "ca -config ca.cnf -name own -cert ca.pem -keyfile ca.key";
+    let older_list = openssl(dir, &format!("{authority} -gencrl -crldays 1"));
     openssl(dir, &format!("{authority} -revoke oven.pem"));
     let list = openssl(dir, &format!("{authority} -gencrl -crldays 1"));
-    fs::write(dir.join("ca.pem"), fs::read_to_string(dir.join("ca.pem")).unwrap() + &list).unwrap();
+    fs::write(dir.join("ca.pem"), fs::read_to_string(dir.join("ca.pem")).unwrap() + &list + &older_list)
+        .unwrap();
     site.reload();
     assert!(oven.receive().is_empty());
     press.publish("press", b"still here");

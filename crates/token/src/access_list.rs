@@ -118,7 +118,7 @@ impl AccessList {
             return verdict;
         }
         // A client could otherwise escape a denial by its choice of a client id.
-        if self.patterns.denials().any(|rule| !values.can_fill(&rule.filter)) {
+        if self.patterns.denials().any(|rule| values.cannot_rule_out(&rule.filter, wanted)) {
             return Verdict::Denied;
         }
         self.patterns.check(action, wanted, |pattern, segment| values.matches(pattern, segment))
@@ -223,6 +223,14 @@ impl PatternValues {
         self.user.iter().chain(&self.client_id).map(SmolStr::len).sum()
     }
 
+    /// Whether a pattern needs a value that is missing, and `wanted` matches it up to that place.
+    fn cannot_rule_out(&self, pattern: &str, wanted: &str) -> bool {
+        let filled = pattern.split('.').take_while(|segment| self.can_fill(segment));
+        let may_match =
+            |(own, other): (&str, &str)| own == "*" || matches!(other, "*" | ">") || self.matches(own, other);
+        !self.can_fill(pattern) && filled.zip(wanted.split('.')).all(may_match)
+    }
+
     fn can_fill(&self, pattern: &str) -> bool {
         (self.user.is_some() || !pattern.contains(USER_MARK))
             && (self.client_id.is_some() || !pattern.contains(CLIENT_MARK))
@@ -299,7 +307,9 @@ mod tests {
         {
             assert_eq!(verdicts("pattern %c/#", client_id, wanted), [Unlisted; 2], "{client_id}");
         }
-        assert_eq!(verdicts("pattern #\npattern deny %c/key", "a/b", "a.b.key"), [Denied; 2]);
+        let file = "pattern #\npattern deny keys/%c/own";
+        assert_eq!(verdicts(file, "a/b", "keys.a.b.own"), [Denied; 2]);
+        assert_eq!(verdicts(file, "", "news.a"), [Allowed; 2]);
     }
 
     #[test]

@@ -33,7 +33,7 @@ pub use passwords::{LineError, PasswordVersion, Passwords};
 pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError, UserLogin};
 pub use proofs::{Proof, Proofs};
 pub use revocations::{MERGED_REVOCATIONS_MAX, REMOVALS_BYTES_MAX, REVOCATIONS_MAX, Revocation, Revocations};
-pub use rights::{Action, Filters, Manage, Rights, RightsError};
+pub use rights::{Action, Filters, GROUP_PREFIX, Manage, Rights, RightsError};
 pub use signing::SigningKey;
 pub use users::Users;
 

@@ -111,6 +111,8 @@ pub enum TokenError {
     KeyRemoved(SmolStr),
     #[error("the node now requires a different issuer or audience; reconnect with a new token")]
     PartiesChanged,
+    #[error("the client certificate must have exactly one common name (CN), which names the user")]
+    NoCommonName,
     #[error("the cookie was refused")]
     CookieDenied,
     #[error("the user name {0:?} or its password is wrong")]
@@ -119,7 +121,7 @@ pub enum TokenError {
     ProofMissing(Proof),
     #[error("the user {0:?} was removed, or its password was changed")]
     LoginEnded(SmolStr),
-    #[error("the certificate of {0:?} was revoked, or its authority is no longer trusted")]
+    #[error("the certificate that {0:?} has presented was revoked, or its authority is no longer trusted")]
     CertificateRevoked(SmolStr),
     /// The credentials themselves may be good.
     #[error("the back end at auth.url did not check the credentials: {0}")]
@@ -137,9 +139,11 @@ impl TokenError {
     pub const fn close_code(&self) -> CloseCode {
         match self {
             Self::Missing | Self::ProofMissing(_) => CloseCode::TokenMissing,
-            Self::Invalid(_) | Self::UnknownKey(_) | Self::CookieDenied | Self::PasswordDenied(_) => {
-                CloseCode::TokenInvalid
-            }
+            Self::Invalid(_)
+            | Self::UnknownKey(_)
+            | Self::NoCommonName
+            | Self::CookieDenied
+            | Self::PasswordDenied(_) => CloseCode::TokenInvalid,
             Self::Expired { .. } => CloseCode::TokenExpired,
             Self::Revoked { .. }
             | Self::Removed { .. }
@@ -158,6 +162,7 @@ impl TokenError {
             Self::Missing
             | Self::Invalid(_)
             | Self::UnknownKey(_)
+            | Self::NoCommonName
             | Self::CookieDenied
             | Self::PasswordDenied(_)
             | Self::ProofMissing(_)
@@ -457,11 +462,11 @@ impl Policy {
             || authorization.is_some_and(|token| self.token_allows(token, action, text))
     }
 
-    /// As in mosquitto, a user of the access list does not get the rights of anonymous clients.
+    /// Whether the rights of anonymous clients allow a request, and apply to this client.
     #[inline]
     fn allows_anybody(&self, token: Option<&Authorization>, action: Action, text: &str) -> bool {
         self.anonymous.as_ref().is_some_and(|rights| rights.filters(action).allow(text))
-            && !token.is_some_and(|token| self.is_on_access_list(token))
+            && token.is_none_or(|token| self.has_anonymous_rights(token, action, text))
     }
 
     #[inline]

@@ -15,7 +15,7 @@ const FILTERS_MAX: usize = 64;
 const SUBJECT: &str = "${sub}";
 
 /// The right to join a consumer group is that to subscribe to this prefix with the name of the group.
-pub(crate) const GROUP_PREFIX: &str = "$group.";
+pub const GROUP_PREFIX: &str = "$group.";
 
 /// What a client may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]

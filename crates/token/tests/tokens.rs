@@ -326,3 +326,14 @@ fn limited_key_cannot_sign_for_other_subjects_or_for_operators() {
     assert!(!is_valid("game-1", Manage::Backend));
     assert!(!is_valid("shop-1", Manage::Admin) && !is_valid("shop-1", Manage::Revoke));
 }
+
+#[test]
+fn anonymous_rights_do_not_widen_the_scope_of_a_back_end() {
+    let policy = Policy { anonymous: "all".parse().ok(), ..limited_to_shop() };
+    let claims = Claims { sub: "shop-1".to_owned(), manage: vec![Manage::Backend], ..claims() };
+    let token = verify(&policy, &SigningKey::parse(SECRET).unwrap().sign(None, &claims)).unwrap();
+    assert_eq!(
+        ["shop.a", "game.a"].map(|topic| policy.has_right(Some(&token), Action::Publish, topic)),
+        [true, false]
+    );
+}

@@ -130,9 +130,12 @@ impl Auth {
         }
         // These have a limit of their own, so that the provider can't make the settings invalid.
         let of_provider = self.jwks.as_ref().map(Jwks::keys).transpose()?.into_iter().flatten();
-        policy.keys.extend(
-            of_provider.map(|key| if self.jwks_grants_rights { key } else { key.for_identity_only() }),
-        );
+        for key in of_provider {
+            // A second copy of a limited key would have no limits.
+            if !policy.keys.iter().any(|other| other.contradicts(&key)) {
+                policy.keys.push(if self.jwks_grants_rights { key } else { key.for_identity_only() });
+            }
+        }
         Ok(policy)
     }
 }
@@ -303,6 +306,9 @@ mod tests {
         assert!(open("[[listener]]\naddress = '0.0.0.0:1883'").unwrap_err().contains("0.0.0.0:1883"));
         let files = "[auth]\npassword_file = 'a'\nacl_file = 'b'\nanonymous = 'all'";
         assert!(open(files).unwrap_err().contains("has no effect"));
+        let required = format!("require = ['password']\n{files}\nkeys = ['a.pem']");
+        assert!(open(&required).is_ok());
+        assert!(open(&format!("api = '0.0.0.0:1'\n{required}")).unwrap_err().contains("has no effect"));
         assert!(open("api = '0.0.0.0:1'").unwrap_err().contains("api address"));
         assert_eq!(open("api = '0.0.0.0:1'\n[auth]\njwks_url = 'https://a/b'"), Ok((false, false)));
         assert!(open("[auth]\nauthenticated = 'manage monitor'").unwrap_err().contains("individual tokens"));

@@ -156,7 +156,7 @@ pub fn auth_settings() -> Vec<KeyHelp> {
         ),
         key(
             "acl_file",
-            "all topics",
+            "none",
             "a path",
             "The rights of the users in `password_file` and of clients with a certificate, in the format of mosquitto's `acl_file`.",
         ),

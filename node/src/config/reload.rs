@@ -53,6 +53,11 @@ impl NodeConfig {
             return Err("the proofs that listeners require can change only with a restart; restart the node"
                 .to_owned());
         }
+        if new.auth.policy.accepts_certificates != self.auth.policy.accepts_certificates {
+            return Err(
+                "tls.client_ca can be added or removed only with a restart; restart the node".to_owned()
+            );
+        }
         // A program that embeds a node may have started it with an open admin server.
         if self.auth.check_admin_address(self.admin).is_ok() {
             new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;
@@ -84,6 +89,15 @@ impl NodeConfig {
 #[cfg(test)]
 mod tests {
     use super::super::file::tests::parse;
+
+    #[test]
+    fn reload_that_would_apply_half_of_the_rules_for_access_is_refused() {
+        let text = "auth.password_file = 'a'\ntls.certificate = 'b'\ntls.key = 'c'";
+        for added in ["tls.client_ca = 'd'", "require = ['password']"] {
+            let new = parse(&format!("{text}\n{added}")).unwrap();
+            assert!(parse(text).unwrap().reloaded(&new).unwrap_err().contains("restart"), "{added}");
+        }
+    }
 
     #[test]
     fn public_admin_server_is_not_opened_by_settings_for_a_local_one() {

@@ -30,7 +30,7 @@ impl NodeConfig {
     fn check_public_listener(&self, listener: ListenerRules, warnings: &mut Vec<String>) {
         let ListenerRules { address, requires_tls, required } = listener;
         let auth = &self.auth;
-        let is_open = auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"));
+        let is_open = self.lets_anybody_publish();
         let takes_claims = auth.backend.is_some() || (auth.has_keys() && !required.has(Proof::Password));
         if is_open && required.is_empty() {
             warnings.push(format!(
@@ -56,12 +56,21 @@ impl NodeConfig {
         }
     }
 
+    fn lets_anybody_publish(&self) -> bool {
+        self.auth.policy.anonymous.as_ref().is_some_and(|rights| rights.publish.allow(">"))
+    }
+
     fn check_http_addresses(&self, warnings: &mut Vec<String>) {
-        if self.tls.as_ref().is_some_and(|tls| tls.is_required) || !self.admin_proxies.is_empty() {
-            return;
-        }
+        let is_encrypted =
+            self.tls.as_ref().is_some_and(|tls| tls.is_required) || !self.admin_proxies.is_empty();
         for (key, address) in [("admin", Some(self.admin)), ("api", self.api)] {
-            if let Some(address) = address.filter(|address| !address.ip().is_loopback()) {
+            let Some(address) = address.filter(|address| !address.ip().is_loopback()) else { continue };
+            if self.lets_anybody_publish() {
+                warnings.push(format!(
+                    "anybody who can reach {address} ({key}) may publish to all topics over HTTP; restrict auth.anonymous"
+                ));
+            }
+            if !is_encrypted {
                 warnings.push(format!(
                     "the tokens of operators and back ends may cross the network to {address} ({key}) unencrypted; \
                      set tls.certificate and tls.key, and do not turn off tls.required"

@@ -146,6 +146,9 @@ impl Caller {
     /// Logs that the caller lacks the right to publish or subscribe, and returns that problem.
     pub(super) fn forbidden(&self, admin: &Admin, right: &str, topic: &str) -> Problem {
         let error = match self.authorization() {
+            Some(token) if !self.policy.has_topics_in_scope(token, topic) => {
+                format!("{topic} is outside of the topic_prefixes of the key that has signed the token")
+            }
             Some(Authorization { subject, .. }) => {
                 format!(
                     "the token of {subject:?} has no right to {right} to {topic}; add the topic to the token's {right} claim"

@@ -12,7 +12,7 @@ use crate::key_scope::KeyScope;
 use crate::passwords::PasswordVersion;
 use crate::proofs::{Proof, Proofs};
 use crate::revocations::Revocations;
-use crate::rights::{Action, GROUP_PREFIX, Rights};
+use crate::rights::{Action, GROUP_PREFIX, Manage, Rights};
 use serde::{Deserialize, Serialize};
 
 /// The larger variants are boxed, because each connection with a token has one of these.
@@ -134,6 +134,9 @@ impl Policy {
         wall_ms: u64,
     ) -> Result<Authorization, TokenError> {
         let UserLogin { name, client_id, password, chain, required } = login;
+        if name.is_empty() {
+            return Err(TokenError::NoCommonName);
+        }
         let exp = chain.as_ref().map_or(u64::MAX, |chain| chain.expires_s);
         let claims = Claims { sub: name.to_owned(), exp, ..Claims::default() };
         let user = User { password, chain, required, values: PatternValues::new(name, client_id) };
@@ -161,6 +164,19 @@ impl Policy {
     #[must_use]
     pub fn has_subject_in_scope(&self, token: &Authorization, subject: &str) -> bool {
         self.scope_of(token).is_none_or(|scope| scope.has_subject(subject))
+    }
+
+    /// Whether the key of a token lets its holder use all topics of a topic or filter.
+    #[must_use]
+    pub fn has_topics_in_scope(&self, token: &Authorization, text: &str) -> bool {
+        self.scope_of(token).is_none_or(|scope| scope.has_topics(text))
+    }
+
+    /// As in mosquitto, a user of the access list does not get the rights of anonymous clients. A back end does not get them
+    /// outside of its scope, because it may also purge what it may publish to.
+    pub(super) fn has_anonymous_rights(&self, token: &Authorization, action: Action, text: &str) -> bool {
+        let acts_as_backend = action == Action::Publish && token.rights.may(Manage::Backend);
+        !self.is_on_access_list(token) && (!acts_as_backend || self.has_topics_in_scope(token, text))
     }
 
     /// Whether the rights of a client come from an access list.
@@ -212,8 +228,7 @@ impl Policy {
     #[inline]
     pub(super) fn verdict(&self, token: &Authorization, action: Action, text: &str) -> Verdict {
         let Basis::User(user) = &token.basis else {
-            let is_in_scope = self.scope_of(token).is_none_or(|scope| scope.has_topics(text));
-            return if is_in_scope { Verdict::Unlisted } else { Verdict::Denied };
+            return if self.has_topics_in_scope(token, text) { Verdict::Unlisted } else { Verdict::Denied };
         };
         match self.users.access_list().map(|list| list.check(&token.subject, &user.values, action, text)) {
             // Shared subscriptions need no right of their own in mosquitto.

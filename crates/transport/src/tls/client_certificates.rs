@@ -41,7 +41,7 @@ pub struct ClientAuthorities {
 /// What a node uses of the certificate of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificate {
-    /// The common name (CN) of its subject. It is empty if there is none.
+    /// The common name (CN) of its subject. It is empty unless there is exactly one.
     pub name: String,
     pub validity: Validity,
     /// The entries of [`ClientAuthorities::trusted`] that its chain names as issuers.
@@ -66,12 +66,14 @@ impl ClientAuthorities {
         }
 
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(pem).collect();
-        let lists = lists.map_err(unusable)?;
+        let mut lists = lists.map_err(unusable)?;
+        // An old list that was appended by mistake must not undo a revocation.
+        lists.sort_by_cached_key(|list| read_list_number(list));
         let builder = WebPkiClientVerifier::builder_with_provider(
             roots.into(),
             rustls::crypto::ring::default_provider().into(),
         );
-        // rustls uses the first list of each authority, and the newest is the one that was appended last.
+        // rustls uses the first list of each authority, so the newest has to come first.
         let builder = builder.with_crls(lists.iter().rev().cloned());
         let verifier =
             builder.allow_unknown_revocation_status().allow_unauthenticated().build().map_err(unusable)?;
@@ -118,6 +120,18 @@ fn signed_field(signed: &[u8], index: usize) -> ASN1Result<Vec<u8>> {
     field(&field(signed, 0)?, index)
 }
 
+/// Reads the number of a revocation list (RFC 5280, section 5.2.3). It stays in DER, where the length comes first, so
+/// that the bytes are ordered like the numbers.
+fn read_list_number(list: &[u8]) -> Option<Vec<u8>> {
+    /// The encoded object identifier 2.5.29.20.
+    const CRL_NUMBER: [u8; 5] = [0x06, 3, 0x55, 29, 20];
+    let last = fields(&field(list, 0).ok()?).ok()?.pop()?;
+    let extensions = yasna::parse_der(&last, |reader| reader.read_tagged_der()).ok()?;
+    let mut extensions =
+        fields(extensions.value()).ok()?.into_iter().filter_map(|extension| fields(&extension).ok());
+    extensions.find(|parts| parts.first().is_some_and(|id| *id == CRL_NUMBER))?.pop()
+}
+
 /// Reads the issuer of a revocation list, and the fingerprints of its entries (RFC 5280, section 5.1).
 fn read_revocations(list: &[u8]) -> ASN1Result<(Vec<u8>, Vec<u64>)> {
     // The issuer has the same index as in a certificate. Of the fields after it, only the entries are a sequence.
@@ -132,10 +146,11 @@ fn read_revocations(list: &[u8]) -> ASN1Result<(Vec<u8>, Vec<u64>)> {
     Ok((issuer, serials))
 }
 
-/// Reads the last common name of the subject, which is the most specific one (RFC 5280, section 4.1.2.6).
+/// Reads the common name of the subject (RFC 5280, section 4.1.2.6). Programs disagree about which of several
+/// counts, so the result is empty then.
 fn read_common_name(certificate: &[u8]) -> ASN1Result<String> {
     const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
-    let mut name = String::new();
+    let mut names = Vec::new();
     for set in fields(&signed_field(certificate, SUBJECT)?)? {
         for attribute in
             yasna::parse_der(&set, |reader| reader.collect_set_of(|attribute| attribute.read_der()))?
@@ -144,9 +159,9 @@ fn read_common_name(certificate: &[u8]) -> ASN1Result<String> {
                 == &COMMON_NAME
             {
                 let value = yasna::parse_der(&field(&attribute, 1)?, |reader| reader.read_tagged_der())?;
-                name = value.as_str().unwrap_or_default().to_owned();
+                names.push(value.as_str().unwrap_or_default().to_owned());
             }
         }
     }
-    Ok(name)
+    Ok(if names.len() == 1 { names.remove(0) } else { String::new() })
 }

@@ -18,7 +18,7 @@ use std::fmt::Debug;
 /// A user may keep this many times as much as is free in a lasting budget.
 const KEPT_PER_FREE: usize = 7;
 
-/// The last part of a lasting budget that is kept for the users that it spares.
+/// One part in this many of a lasting budget is reserved for small users, see [`Budget::sparing`].
 const SPARED_PART: usize = 32;
 
 /// A limit with the rule for sharing it. See the module's documentation.

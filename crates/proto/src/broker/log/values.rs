@@ -88,8 +88,8 @@ impl Values {
     pub(crate) fn is_within_quota(&self, partition: PartitionId, entry: &Entry, quota: usize) -> bool {
         let user = entry.properties.user;
         let held: usize = self.bytes.iter().map(|shares| shares.of(user)).sum();
-        // A user that could take over values for free would empty the quota of an accomplice. But any member of a group
-        // must be able to save its progress.
+        // Replacing the value of another user counts in full, or two users together could exceed any quota. Groups are
+        // the exception, because each member must be able to save the progress.
         let is_own = |value: &&Arc<Entry>| value.properties.user == user || is_internal(&entry.topic);
         let replaced = self.get(partition, &entry.topic).filter(is_own);
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));

@@ -6,7 +6,7 @@ use crate::broker::base::entry::Entry;
 use crate::broker::services::records::Record;
 use crate::broker::subscription::partitions_of;
 use crate::class::{ClassSet, GroupOrder, LaneId, PartitionId, is_internal};
-use multibeam_token::digest;
+use multibeam_token::{GROUP_PREFIX, digest};
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::{ErrorCode, Position, TopicName};
 use smol_str::{SmolStr, format_smolstr};
@@ -126,5 +126,5 @@ pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position
 
 /// The topic that a member needs permission to subscribe to.
 pub(super) fn right_of(name: &str) -> SmolStr {
-    format_smolstr!("$group.{name}")
+    format_smolstr!("{GROUP_PREFIX}{name}")
 }
