@@ -78,12 +78,10 @@ pub enum Fact {
     StopRequested { process: Replica },
     /// A process has ended, or has left its cluster in order to end.
     ProcessEnded { process: Replica },
-    /// The wall clock of a node was ahead by this many seconds, or behind if the number is negative.
-    ClockWrong { node: usize, by_s: i64 },
+    /// The wall clock of a node was wrong.
+    ClockWrong { node: usize },
     /// The kernel of a node has failed to accept or to register a socket.
     SocketRefused { node: usize },
-    /// The volume of a node had no free space.
-    DiskFull { node: usize },
     /// The disk of a node was replaced by an empty one.
     DiskEmptied { node: usize },
     /// The disk of a node was set back to a backup.
@@ -186,7 +184,7 @@ impl Facts {
 mod tests {
     use super::*;
 
-    const FACT: Fact = Fact::DiskFull { node: 1 };
+    const FACT: Fact = Fact::NodeSuspended { node: 1 };
 
     #[test]
     fn fact_holds_only_in_its_scope_and_during_its_periods() {
@@ -195,7 +193,7 @@ mod tests {
         facts.record(FACT, Period::new(40, 50));
         assert!(facts.holds(FACT, Period::at(20)) && facts.holds(FACT, Period::new(30, 40)));
         assert!(!facts.holds(FACT, Period::until(9)) && !facts.holds(FACT, Period::new(21, 39)));
-        assert!(!facts.holds(Fact::DiskFull { node: 2 }, Period::since(0)));
+        assert!(!facts.holds(Fact::NodeSuspended { node: 2 }, Period::since(0)));
     }
 
     #[test]

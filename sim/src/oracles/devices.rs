@@ -102,7 +102,8 @@ impl<'a> Ledger<'a> {
     fn add(&mut self, event: &'a DeviceEvent, now_us: u64) -> Result<(), String> {
         match event {
             DeviceEvent::Sent(sent) => self.add_message(sent, now_us),
-            DeviceEvent::Due { .. } if self.is_finished => {}
+            // The run does not wait for the receivers of these messages any more.
+            DeviceEvent::Due { .. } | DeviceEvent::Stored { .. } if self.is_finished => {}
             DeviceEvent::Due { payload } => _ = self.message(payload)?.due_us.get_or_insert(now_us),
             DeviceEvent::Finished => self.is_finished = true,
             DeviceEvent::Abandoned { payload } => self.message(payload)?.is_abandoned = true,
@@ -319,7 +320,7 @@ mod tests {
     #[test]
     fn wrong_clock_does_not_excuse_a_missing_message() {
         assert!(passes([received()], None));
-        assert!(!passes([], Some(Fact::ClockWrong { node: 0, by_s: 3_600 })));
+        assert!(!passes([], Some(Fact::ClockWrong { node: 0 })));
     }
 
     #[test]

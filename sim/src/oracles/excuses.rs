@@ -114,11 +114,6 @@ excuses! {
     oracles: "P3", in_production: false,
     permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the memory can lose the excess.";
 
-    /// A topic has no opening gap, because a replica of its partition has since evicted topics from a full budget.
-    TopicEvicted { partition: u32, period: Period },
-    oracles: "P3", in_production: false,
-    permitted_by: "There is no opening gap for the messages of an earlier generation, or of a topic that was evicted as a whole, because the node cannot tell such a topic from a new one.";
-
     /// A message has the same offset in two generations, because its partition has continued with a copy between them.
     ContinuedWithCopy { partition: u32, first: Generation, again: Generation },
     oracles: "P2, P4", in_production: false,
@@ -150,20 +145,10 @@ excuses! {
     oracles: "P3, P4", in_production: false,
     permitted_by: "After all in-sync replicas on disk were lost, given up or restored from snapshots, subscribers get a gap, and then the retained messages again.";
 
-    /// A message on disk expires early or late, because wall clocks have been wrong by at least as much before then.
-    WrongClock { period: Period, error_us: u64 },
-    oracles: "P3", in_production: true,
-    permitted_by: "For a class on disk, ages are only as exact as the wall clocks of the nodes.";
-
     /// A message outlives its time to live, because a fault has held it between two nodes for at least as long.
     HeldBetweenNodes { period: Period, late_us: u64 },
     oracles: "P3", in_production: true,
     permitted_by: "The time that a message spends on its way between two nodes does not count towards its age.";
-
-    /// A repeated message of MQTT 5.0 is passed by a later one, because a disk was full while it waited for its result.
-    RefusedByFullDisk { period: Period },
-    oracles: "P2", in_production: true,
-    permitted_by: "In MQTT 5.0, later messages pass one that is refused for good, even if the client misses the refusal and repeats the message.";
 
     /// A publish fails in a production plan, because its partition had too few replicas while it waited for its result.
     TooFewReplicas { partition: u32, period: Period },
@@ -246,9 +231,6 @@ impl Excuse {
                 facts.holds(Fact::MessageBudgetFull { partition }, period)
                     || facts.holds(Fact::TopicBudgetFull { partition }, period)
             }
-            Self::TopicEvicted { partition, period } => {
-                facts.holds(Fact::TopicBudgetFull { partition }, period)
-            }
             Self::ContinuedWithCopy { partition, first, again } => facts.any(Period::since(0), |fact| {
                 copy_of(fact, partition).is_some_and(|next| first < next && next <= again)
             }),
@@ -258,13 +240,7 @@ impl Excuse {
             Self::RepeatedByCopy { partition, period } | Self::SessionWentBack { partition, period } => {
                 facts.any(period, |fact| copy_of(fact, partition).is_some())
             }
-            Self::WrongClock { period, error_us } => {
-                clock_spread_us(facts, period).is_some_and(|spread_us| spread_us >= error_us)
-            }
             Self::HeldBetweenNodes { period, late_us } => held_us(facts, period) >= late_us,
-            Self::RefusedByFullDisk { period } => {
-                facts.any(period, |fact| matches!(fact, Fact::DiskFull { .. }))
-            }
             Self::TooFewReplicas { partition, period } => {
                 facts.holds(Fact::PartitionUnavailable { partition }, period)
             }
@@ -281,7 +257,7 @@ impl Excuse {
                     || was_rebuilt(facts, period)
             }
             Self::IdentityOutdated { node, period } => {
-                facts.any(period, |fact| matches!(fact, Fact::ClockWrong { node: of, .. } if of == node))
+                facts.holds(Fact::ClockWrong { node }, period)
                     || facts.holds(Fact::DiskRolledBack { node }, period)
                     || was_rebuilt(facts, period)
             }
@@ -328,15 +304,6 @@ fn was_rebuilt(facts: &Facts, period: Period) -> bool {
     facts.holds(Fact::DisksRestored, period) || facts.holds(Fact::RecoveryRequested, period)
 }
 
-/// The greatest difference between two wall clocks during a period, if any clock was wrong.
-fn clock_spread_us(facts: &Facts, period: Period) -> Option<u64> {
-    let errors = facts.find(|fact| if let Fact::ClockWrong { by_s, .. } = fact { Some(by_s) } else { None });
-    let errors_s = || errors.iter().filter(|(_, own)| own.overlaps(period)).map(|(by_s, _)| *by_s);
-    let ahead_s = errors_s().max()?.max(0);
-    let behind_s = errors_s().min()?.min(0);
-    Some(ahead_s.abs_diff(behind_s) * 1_000_000)
-}
-
 /// How much of a period a message can have spent at suspended nodes and on delayed links.
 fn held_us(facts: &Facts, period: Period) -> u64 {
     let delays =
@@ -371,15 +338,6 @@ mod tests {
         assert!(facts.uses().is_empty());
         assert!(applies(1, Period::new(50, 150)));
         assert_eq!(facts.uses(), [("BudgetFull", 1)].into());
-    }
-
-    #[test]
-    fn wrong_clock_explains_only_an_error_of_its_size() {
-        let facts = Facts::default();
-        let applies = |error_us| Excuse::WrongClock { period: Period::until(100), error_us }.applies(&facts);
-        assert!(!applies(0));
-        facts.record(Fact::ClockWrong { node: 0, by_s: -2 }, Period::at(50));
-        assert!(applies(2_000_000) && !applies(2_000_001));
     }
 
     #[test]

@@ -102,7 +102,7 @@ fn check_copies(plan: &Plan, history: &[Entry], facts: &Facts, publishes: &Publi
             if let Some(ended) =
                 stretches.insert(subscription, Stretch { began: index, ..Stretch::default() })
             {
-                ended.check(plan, facts, publishes, false)?;
+                ended.check(facts, publishes, false)?;
             }
         } else if let What::Over { subscription } = entry.what {
             stretches.remove(&subscription);
@@ -120,12 +120,12 @@ fn check_copies(plan: &Plan, history: &[Entry], facts: &Facts, publishes: &Publi
             stretch.messages.insert((topic, position), publish);
         }
     }
-    stretches.values().try_for_each(|stretch| stretch.check(plan, facts, publishes, true))
+    stretches.values().try_for_each(|stretch| stretch.check(facts, publishes, true))
 }
 
 impl Stretch {
     /// The last copies are known only if the stretch `is_last` in its subscription.
-    fn check(&self, plan: &Plan, facts: &Facts, publishes: &Publishes, is_last: bool) -> Result<(), Failure> {
+    fn check(&self, facts: &Facts, publishes: &Publishes, is_last: bool) -> Result<(), Failure> {
         if self.messages.is_empty() {
             return Ok(());
         }
@@ -143,8 +143,7 @@ impl Stretch {
                     format!("{earlier:?} is stored more often than it was sent: {first:?}"),
                 ));
             }
-            let Published { invoked_us, ended_us, .. } = publishes.get(earlier);
-            let period = Period::new(invoked_us, ended_us.unwrap_or(u64::MAX));
+            let invoked_us = publishes.get(earlier).invoked_us;
             // A filter gets no gap for the last copy if that was stored after the topic had moved.
             let is_complete = || {
                 is_last
@@ -154,12 +153,7 @@ impl Stretch {
             };
             let is_overtaken =
                 || first.first() > second.first() || (first.last() > second.last() && is_complete());
-            // In MQTT 5.0, later messages pass one that is refused for a full disk. If that refusal gets lost, the client repeats the message.
-            let may_be_refused = || {
-                plan.mqtt_publisher(earlier.publisher).is_some_and(|knobs| knobs.is_version_5)
-                    && Excuse::RefusedByFullDisk { period }.applies(facts)
-            };
-            if stream(topic, earlier) == stream(next_topic, later) && is_overtaken() && !may_be_refused() {
+            if stream(topic, earlier) == stream(next_topic, later) && is_overtaken() {
                 let detail =
                     format!("{earlier:?} is stored at {first:?}, and the later {later:?} at {second:?}");
                 return Err(Failure::new("P2", detail));

@@ -68,6 +68,6 @@ mod tests {
         assert!(!accepts_loss(true, Some((ended(2), 200))));
         assert!(!accepts_loss(true, Some((ended(1), 50))));
         assert!(!accepts_loss(true, Some((ended(1), 400))));
-        assert!(!accepts_loss(true, Some((Fact::ClockWrong { node: 0, by_s: 3_600 }, 200))));
+        assert!(!accepts_loss(true, Some((Fact::ClockWrong { node: 0 }, 200))));
     }
 }

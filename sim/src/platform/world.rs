@@ -88,7 +88,6 @@ impl World {
     /// Ends all faults of the disks of a node.
     pub(crate) fn repair_disks(&self, node: usize) {
         self.nodes[node].repair_disks();
-        self.history.facts.end(Fact::DiskFull { node }, self.time_us());
     }
 
     /// Empties the disk of a node that is down.

@@ -131,13 +131,25 @@ impl ClientDeadlines {
             // A connection from before a partition of the clients may be dead, which an idle client notices only later.
             let is_alive = schedule.repaired_ms() <= observed.since_ms
                 || now_ms - schedule.repaired_ms() > IDLE_MOVED_WITHIN_MS;
-            if is_served && is_alive && now_ms - observed.since_ms >= REDIRECTED_WITHIN_MS {
+            if is_served
+                && is_alive
+                && now_ms - observed.since_ms >= REDIRECTED_WITHIN_MS
+                && !self.has_just_restarted(node, observed.since_ms, now_ms)
+            {
                 let detail = format!(
                     "{name} has been cut off for {lasted_ms} ms and has not redirected client {index}"
                 );
                 self.world.fail("P8", detail);
             }
         }
+    }
+
+    /// Whether a connection leads to an earlier process of a node. After a power loss, an idle client needs time to notice that.
+    fn has_just_restarted(&self, node: usize, connected_ms: u64, now_ms: u64) -> bool {
+        let id = self.world.nodes[node].process().map(|process| process.node);
+        let from_ms = connected_ms.max(now_ms.saturating_sub(IDLE_MOVED_WITHIN_MS));
+        let is_its_end = |fact| matches!(fact, Fact::ProcessEnded { process } if Some(process.node) == id);
+        self.world.history.facts.any(Period::since(from_ms * 1000), is_its_end)
     }
 
     /// A client leaves a node without a lease once another node serves and is reachable.

@@ -219,9 +219,7 @@ impl Schedule {
     /// Ends all faults of a node's disks.
     pub(super) fn repair_disks(&mut self, sim: &mut Sim<'_>, node: usize, now_ms: u64) {
         self.undo.retain(|_, undo| !matches!(undo, Undo::RepairDisk(of) if *of == node));
-        for fact in [Fact::NodeDisturbed { node }, Fact::DiskFull { node }] {
-            self.world.history.facts.end(fact, now_ms * 1000);
-        }
+        self.world.history.facts.end(Fact::NodeDisturbed { node }, now_ms * 1000);
         self.end(sim, Undo::RepairDisk(node), now_ms);
     }
 
@@ -513,7 +511,6 @@ impl Schedule {
             }
             NodeFault::DiskFull { node, for_ms } => {
                 self.world.nodes[node].disk(MESSAGES_FILE).file.set_volume(Some((0, 1 << 30)));
-                self.note_until(Fact::DiskFull { node }, now_ms + for_ms);
                 self.later(now_ms + for_ms, Undo::RepairDisk(node));
                 self.is_up(node)
             }
@@ -620,8 +617,8 @@ impl Schedule {
                 sim.bounce(world.name(node));
             }
             Undo::SetClock(node) => {
-                let by_s = world.nodes[node].wall_error_s.replace(0);
-                world.history.facts.end(Fact::ClockWrong { node, by_s }, now_ms * 1000);
+                world.nodes[node].wall_error_s.set(0);
+                world.history.facts.end(Fact::ClockWrong { node }, now_ms * 1000);
             }
             Undo::GiveUp(node) => self.give_up(sim, node, now_ms),
             Undo::RestoreLatency(a, b) => {

@@ -142,7 +142,7 @@ fn saturated_links_cost_no_lease() {
         plan.host.slow_shard = None;
         for publisher in &mut plan.workload.publishers {
             publisher.pause_ms = 50;
-            publisher.burst = 2;
+            publisher.burst = 3;
             publisher.body_bytes = 2_000;
         }
         let outcome = run(&plan, None);

@@ -36,8 +36,7 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
             ended_us + lifetime_us + on_the_way_us(plan) + clock_error_us(plan, asked.is_on_disk) + COARSE_US;
         let late_us = after_us.checked_sub(over_us).filter(|late_us| *late_us > 0)?;
         let held = Excuse::HeldBetweenNodes { period: Period::new(ended_us, *after_us), late_us };
-        let is_excused =
-            held.applies(known.facts) || (asked.is_on_disk && known.had_wrong_clock(late_us, *after_us));
+        let is_excused = held.applies(known.facts);
         (!is_excused).then(|| {
             format!(
                 "{publish:?} was sent after {after_us} us; its time was over at {over_us} us at the latest"

@@ -109,7 +109,6 @@ fn not_expired(known: &Known<'_>, message: MessageId, now_us: u64) -> Option<&'s
         return None;
     }
     let Some(ttl_ms) = asked.ttl_ms else { return Some("it has no time to live") };
-    let is_over = known.may_have_age(asked, asked.is_on_disk, ttl_ms, now_us)
-        || (asked.is_on_disk && known.has_age_by_wrong_clock(asked, ttl_ms, now_us));
+    let is_over = known.may_have_age(asked, asked.is_on_disk, ttl_ms, now_us);
     (!is_over).then_some("its time to live is not over")
 }

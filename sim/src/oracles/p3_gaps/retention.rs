@@ -21,12 +21,8 @@ impl Known<'_> {
         if !self.is_within_limits(message, own, now_us) {
             return false;
         }
-        let class = self.plan.class(message.1);
-        if class.is_on_disk {
-            let (_, fits_limits) = self.fits_burst_and_limits(message, own, now_us);
-            let burst_ms = (!fits_limits).then(|| class.effective_burst_ms());
-            let shortest_ms = [class.age_ms, own.ttl_ms, burst_ms].into_iter().flatten().min();
-            return !shortest_ms.is_some_and(|age_ms| self.has_age_by_wrong_clock(own, age_ms, now_us));
+        if self.plan.class(message.1).is_on_disk {
+            return true;
         }
         let period = Period::new(own.invoked_us, now_us + COARSE_US);
         !Excuse::BudgetFull { partition: self.partition_of(message), period }.applies(self.facts)
@@ -59,18 +55,6 @@ impl Known<'_> {
         own.invoked_us + earliest_us(self.plan, is_on_disk, age_ms) <= now_us + COARSE_US
     }
 
-    /// Whether a wrong wall clock can have made a message on disk `age_ms` old by that time.
-    pub(super) fn has_age_by_wrong_clock(&self, own: &PublishInfo, age_ms: u64, now_us: u64) -> bool {
-        let error_us =
-            (own.invoked_us + earliest_us(self.plan, true, age_ms)).saturating_sub(now_us + COARSE_US);
-        self.had_wrong_clock(error_us, now_us)
-    }
-
-    /// The times of a partition never decrease, so a clock that was ahead still affects the ages on disk after it is corrected.
-    pub(super) fn had_wrong_clock(&self, error_us: u64, now_us: u64) -> bool {
-        Excuse::WrongClock { period: Period::until(now_us), error_us }.applies(self.facts)
-    }
-
     /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one that has expired. In memory,
     /// it is one that is not young any more, and has QoS 0 or has expired.
     pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
@@ -87,17 +71,11 @@ impl Known<'_> {
         burst_ms > 0 && may_have_age(burst_ms) && (is_at_most_once || may_have_expired)
     }
 
-    /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. They forget topics that they evict as a
-    /// whole, and on disk also those that have lost all their messages to the age limit.
+    /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. On disk, they forget
+    /// topics that have lost all their messages to the age limit.
     pub(super) fn is_remembered(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
-        let period =
-            Period::new(self.publishes.get(&message.0).map_or(0, |own| own.invoked_us), now_us + COARSE_US);
-        let may_be_forgotten = if class.is_on_disk {
-            class.age_ms.is_some()
-        } else {
-            Excuse::TopicEvicted { partition: self.partition_of(message), period }.applies(self.facts)
-        };
+        let may_be_forgotten = class.is_on_disk && class.age_ms.is_some();
         !may_be_forgotten && !self.has_moved(message, now_us)
     }
 
@@ -105,7 +83,9 @@ impl Known<'_> {
     ///
     /// A node that lags may store a message in the former partition after the move, so an earlier move counts too.
     pub(super) fn has_moved(&self, message: MessageId, now_us: u64) -> bool {
-        let partition = self.position_of.get(&message).map(|(partition, _)| *partition);
+        // A retry across the move is stored in both partitions, and only its last position is known here.
+        let position = self.position_of.get(&message).filter(|_| !self.repeated.contains(&message));
+        let partition = position.map(|(partition, _)| *partition);
         Excuse::TopicLeft { topic: message.1, partition, period: Period::until(now_us) }.applies(self.facts)
     }
 

@@ -32,7 +32,7 @@ impl Schedule {
             Disaster::ClockJump { .. } | Disaster::LoseQuorum { .. } if self.voters().len() < 3 => false,
             Disaster::ClockJump { node, by_s, for_ms } => {
                 world.nodes[node].wall_error_s.set(by_s);
-                self.note_until(Fact::ClockWrong { node, by_s }, now_ms + for_ms);
+                self.note_until(Fact::ClockWrong { node }, now_ms + for_ms);
                 self.later(now_ms + for_ms, Undo::SetClock(node));
                 true
             }
