@@ -56,7 +56,7 @@ fn check_config_prints_values_sources_and_warnings() {
 
 #[test]
 fn check_config_warns_of_unsafe_files_and_prints_no_password() {
-    let file = scratch("unsafe-files").join("acl");
+    let file = scratch("open-files").join("acl");
     std::fs::write(&file, "user ann\npattern readwrite #").unwrap();
     std::fs::set_permissions(&file, PermissionsExt::from_mode(0o666)).unwrap();
     let mut command = multibeam(&[

@@ -103,7 +103,8 @@ fn held_by_sockets(users_bytes_max: usize, then: fn(&mut Node, &mut Peer)) -> us
         assert!(node.sockets.borrow().waiting(peer.socket) > 60_000);
         then(&mut node, peer);
     }
-    node.advance(Duration::from_secs(6));
+    // A half-closed connection has the deadline for publishes, and one more second.
+    node.advance(Duration::from_millis(6_100));
     neighbour.send(&mut node, &publish(2, "b", b"x"));
     assert_eq!(neighbour.receive(&mut node), ["Ack", "Ack"]);
     flood.iter().map(|peer| node.sockets.borrow().waiting(peer.socket)).sum()

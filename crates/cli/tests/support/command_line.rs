@@ -136,7 +136,8 @@ pub(crate) fn fails(args: &[&str], code: i32, parts: &[&str]) {
     let ended = output(multibeam(args));
     let Ended { stdout, stderr, .. } = &ended;
     assert_eq!(ended.code, Some(code), "{args:?}: {stderr}");
-    let (log, error): (Vec<&str>, _) = stderr.lines().partition(|line| line.contains(" INFO "));
+    let (log, error): (Vec<&str>, _) =
+        stderr.lines().partition(|line| line.contains(" INFO ") || line.contains(" WARN "));
     assert!(error.len() == 1 && error[0].starts_with("multibeam: "), "{args:?}: {stderr}");
     assert_eq!(stderr.lines().next_back(), Some(error[0]), "{args:?}: {log:?} follows the error");
     assert!(stdout.is_empty(), "{args:?}: {stdout}");

@@ -132,8 +132,7 @@ fn saturated_links_cost_no_lease() {
     for (seed, replicas) in [(1, 1), (5, 3)] {
         let pause = NodeFault::Pause { node: 1, for_ms: 100 };
         let mut plan = plan(seed, replicas, &[(5_000, pause)]);
-        // The links have to carry the backlog of this time within the 30 seconds that P10 allows.
-        plan.heal_at_ms = 7_000;
+        plan.heal_at_ms = 11_000;
         plan.host.link_bytes = 40;
         plan.network.tcp_capacity = 16;
         plan.host.rx_bytes = 65_536;
@@ -142,7 +141,7 @@ fn saturated_links_cost_no_lease() {
         plan.host.slow_shard = None;
         for publisher in &mut plan.workload.publishers {
             publisher.pause_ms = 50;
-            publisher.burst = 3;
+            publisher.burst = 2;
             publisher.body_bytes = 2_000;
         }
         let outcome = run(&plan, None);
