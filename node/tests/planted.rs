@@ -120,8 +120,12 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
         load(8000).await;
         plant(&node, fault);
     }
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    load(1).await;
+    // The shard hands over its samples at the end of a turn, after it has sent its answers. Only a further answer shows
+    // that it has done so; otherwise the last fault could arrive between the requests for the two graphs.
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        load(1).await;
+    }
     compare_flame_graphs(node.admin);
 
     assert!(get(node.admin, "/metrics", "").contains("multibeam_tcp_troubles_total{trouble=\"leaked\"} 0\n"));
