@@ -104,6 +104,12 @@ enum Command {
         /// Seeds that must catch each bug
         #[arg(long, value_name = "N", default_value_t = 1)]
         catches: usize,
+        /// Begin with the bug at this position of the list, and wrap around at its end
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        first: usize,
+        /// Begin no further bug after this time
+        #[arg(long, value_name = "N")]
+        minutes: Option<u64>,
         /// Bugs to check at a time [default: number of cores]
         #[arg(long)]
         jobs: Option<usize>,
@@ -161,8 +167,8 @@ pub fn main() -> ExitCode {
             cases::run_cases(&filter.unwrap_or_default(), jobs(wanted))
         }
         Command::Meta { seeds } => meta::meta(seeds),
-        Command::Mutations { seeds, only, catches, jobs: wanted } => {
-            mutations::check_mutations(&seeds, only, catches, jobs(wanted))
+        Command::Mutations { seeds, only, catches, first, minutes, jobs: wanted } => {
+            mutations::check_mutations(&seeds, only, catches, first, minutes, jobs(wanted))
         }
         Command::Shrink { seed, plan, mutation, log_level, svg } => {
             load(seed, plan).and_then(|plan| shrink::shrink(plan, mutation, log_level, svg.as_deref()))

@@ -4,7 +4,7 @@
 //! that detect it, and keeps those beside its executable, so that the next search tries them first.
 //! `docs/internals/mutations.md` names the tests that detect the other mutations.
 
-use super::sweep::in_parallel;
+use super::sweep::{for_minutes, in_parallel};
 use crate::draw::{self, Feature};
 use crate::plan::{Disaster, LastingFault, LastingKind, NodeFault, Plan, PlanKind};
 use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
@@ -220,11 +220,13 @@ fn cache_path() -> Result<PathBuf, String> {
     Ok(executable.with_file_name("mutation-seeds.json"))
 }
 
-/// Returns whether each mutation was detected by enough seeds.
+/// Returns whether each mutation that was tried within `minutes` was detected by enough seeds.
 pub(super) fn check_mutations(
     seeds: &Range<u64>,
     only: Option<Mutation>,
     catches: usize,
+    first: usize,
+    minutes: Option<u64>,
     jobs: usize,
 ) -> Result<bool, String> {
     let mut listed = listed();
@@ -243,12 +245,15 @@ pub(super) fn check_mutations(
         std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
     let mut cache = cached.clone();
     let total = listed.len();
+    listed.rotate_left(first % total);
+    let mut tried = 0;
     let mut passed = 0;
     println!("{:<30} {:>6} {:>6}  oracles and seeds", "mutation", "caught", "runs");
     let search = |listed: Listed| {
         search(listed, cached.get(listed.mutation.name()).map_or(&[], Vec::as_slice), seeds, catches)
     };
-    in_parallel(listed.into_iter(), jobs, search, |Search { mutation, runs, detected }| {
+    let listed = for_minutes(listed.into_iter(), minutes);
+    in_parallel(listed, jobs, search, |Search { mutation, runs, detected }| {
         let oracles = Vec::from_iter(detected.iter().map(|(_, oracle)| &**oracle).collect::<BTreeSet<_>>());
         let found: Vec<u64> = detected.iter().map(|(seed, _)| *seed).collect();
         let remark = if found.len() == catches { "" } else { "  TOO FEW" };
@@ -258,6 +263,7 @@ pub(super) fn check_mutations(
             found.len(),
             oracles.join(", ")
         );
+        tried += 1;
         passed += usize::from(found.len() == catches);
         cache.insert(mutation.name().to_owned(), found);
         // It is saved after each mutation, so that an interrupted search is not lost.
@@ -265,6 +271,6 @@ pub(super) fn check_mutations(
             eprintln!("can't save the seeds in {}: {error}", path.display());
         }
     });
-    println!("{passed} mutations detected, {} not detected", total - passed);
-    Ok(passed == total)
+    println!("{passed} mutations detected, {} not detected, {} not tried", tried - passed, total - tried);
+    Ok(tried > 0 && passed == tried)
 }

@@ -39,6 +39,19 @@ pub fn in_parallel<T, R: Send>(
     });
 }
 
+/// Yields the items until `minutes` of real time have passed, or all of them if there is no limit.
+pub(super) fn for_minutes<T>(
+    items: impl Iterator<Item = T>,
+    minutes: Option<u64>,
+) -> impl Iterator<Item = T> {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "it limits the real time of the command, and no run sees it"
+    )]
+    let began = std::time::Instant::now();
+    items.take_while(move |_| minutes.is_none_or(|minutes| began.elapsed().as_secs() < 60 * minutes))
+}
+
 /// Returns whether all seeds passed and every rare state was reached.
 pub(super) fn sweep(
     seeds: Range<u64>,
@@ -60,13 +73,7 @@ pub(super) fn sweep(
     let mut failed = Vec::new();
     let before = cpu_seconds();
     let run = |seed| run_seed(seed, Options { mutation, ..Options::default() });
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "it limits the real time of the command, and no run sees it"
-    )]
-    let began = std::time::Instant::now();
-    let has_time = |_: &u64| minutes.is_none_or(|minutes| began.elapsed().as_secs() < 60 * minutes);
-    in_parallel(seeds.take_while(has_time), jobs, run, |outcome| {
+    in_parallel(for_minutes(seeds, minutes), jobs, run, |outcome| {
         summary.add(&crate::draw::plan(outcome.seed), &outcome);
         bar.inc(1);
         if bar.is_hidden() && summary.seeds.is_multiple_of(PROGRESS_SEEDS) {
