@@ -74,7 +74,7 @@ pub enum Overflow {
 }
 
 /// Where the replicas of a class keep their messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Storage {
     /// In the memory of their nodes. A replica ends with its process.
@@ -181,6 +181,9 @@ pub(crate) const SESSION_SUFFIX: &str = ".session";
 pub(crate) fn is_session_record(topic: &str) -> bool {
     is_internal(topic) && topic.ends_with(SESSION_SUFFIX)
 }
+
+/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
+pub(crate) const GROUP_KEY_PREFIX: &str = "$.group-";
 
 /// Pattern of the built-in class for the messages of users.
 pub const USER_PATTERN: &str = "user.{id}.msg";

@@ -358,6 +358,14 @@ mutations! {
     DamageTakenForTornWrite "damage-taken-for-torn-write",
     /// A user may have any number of bytes in publishes without a result (P7, P11).
     UserWindowUnlimited "user-window-unlimited",
+    /// The publishes of a user enter their partitions at once, however many bytes they have (P11).
+    IntakeUnlimited "intake-unlimited",
+    /// The subscriptions of an MQTT client take turns, so that the messages of a partition overtake each other (P2).
+    SubscriptionsNotMerged "subscriptions-not-merged",
+    /// A message counts as a watermark although earlier ones still wait for the ring (P2).
+    WatermarkTooEarly "watermark-too-early",
+    /// The progress of a shared subscription stays after its last session has ended (P11).
+    EndedGroupKept "ended-group-kept",
     /// MQTT sessions take the budget for last values (P11).
     SessionsTakeValues "sessions-take-values",
     /// The checksum of a block is not checked (D16).

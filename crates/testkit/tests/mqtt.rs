@@ -3,6 +3,7 @@
 mod access;
 mod large_messages;
 mod like_mosquitto;
+mod order;
 mod shared_subscriptions;
 
 use crate::support::{Node, Peer, publish, subscribe};

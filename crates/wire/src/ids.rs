@@ -27,6 +27,12 @@ impl Position {
         Self { offset: Offset(self.offset.0 - 1), ..self }
     }
 
+    /// The next position in the same generation.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self { offset: Offset(self.offset.0.saturating_add(1)), ..self }
+    }
+
     #[must_use]
     pub const fn new(generation: u64, offset: u64) -> Self {
         Self { generation: Generation(generation), offset: Offset(offset) }

@@ -55,7 +55,6 @@ pub(crate) use redirect::{Advice, Redirects};
 pub(crate) use view::ClientView;
 
 use crate::broker::base::columns::{Column, EXTRA_SLOT};
-use crate::broker::base::config::ShardConfig;
 use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -574,8 +573,7 @@ impl Clients<'_> {
         }
         let user = self.state[id.slot].user_id();
         let windows = self.state.user_windows(storage);
-        let is_open =
-            windows.is_open(user, ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max));
+        let is_open = windows.is_open(user, self.turn.config.publishes_budget());
         if is_open || !windows.is_stuck(user) {
             return Ok(is_open);
         }
@@ -590,14 +588,14 @@ impl Clients<'_> {
         let user = self.state[request.connection.slot].user_id();
         let bytes = request.keys.len().max(1) * request.entry_bytes();
         self.state.user_windows(storage).charge(user, bytes);
-        request.window_charge = Some(WindowCharge { user, storage, bytes: bytes as u32 });
+        request.window_charge = Some(WindowCharge { user, storage, bytes });
     }
 
     fn release_user_window(&mut self, request: &mut PublishRequest) {
         let Some(WindowCharge { user, storage, bytes }) = request.window_charge.take() else { return };
-        let bytes_max = ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max);
+        let budget = self.turn.config.publishes_budget();
         let mut windows = std::mem::take(self.state.user_windows(storage));
-        windows.release(user, bytes as usize, bytes_max, self.turn.now, |id| {
+        windows.release(user, bytes, budget, self.turn.now, |id| {
             self.state.resume(id, Stall::UserWindow(storage))
         });
         *self.state.user_windows(storage) = windows;

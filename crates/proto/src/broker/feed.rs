@@ -17,6 +17,7 @@
 //! | `pages` | passes requests for pages on to a replica, and answers them there |
 //! | `proxy` | follows the logs of another node, and switches logs when a replica comes or goes |
 //! | `scans` | visits all logs of a partition over several turns |
+//! | `watermarks` | tells how far all logs of a partition are complete |
 //!
 //! This module knows no clients. Its functions return the slots of logs that have changed, and `subscription/` tells the
 //! subscribers.
@@ -30,6 +31,7 @@ mod readers;
 pub(crate) mod scans;
 pub(crate) mod shared_entries;
 mod upstream;
+mod watermarks;
 
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::wake::Wake;
@@ -51,6 +53,7 @@ use shared_entries::SharedEntries;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use upstream::Upstream;
+use watermarks::Watermarks;
 
 /// Smaller users are all alike to the node with the original log.
 const LARGE_USER_BYTES: u32 = 16 << 10;
@@ -91,6 +94,7 @@ pub(crate) struct FeedsState {
     large_openers: BTreeMap<LogSlot, Opener>,
     upstreams: BTreeMap<PartitionId, Upstream>,
     scans: Scans,
+    watermarks: Watermarks,
 }
 
 /// The feeds of a shard, with the owners that they use.
@@ -251,6 +255,7 @@ impl Feeds<'_> {
     pub(crate) fn remove_unknown(&mut self) {
         let classes = Arc::clone(&self.turn.config.classes);
         self.state.upstreams.retain(|id, _| classes.contains(*id));
+        self.state.watermarks.remove_unknown(&classes);
         // The other node ignores requests for such a partition.
         self.fail_forwarded(|_, partition| !classes.contains(partition));
     }

@@ -419,7 +419,10 @@ impl Logs {
     /// Removed logs and values have to be freed, resets announced, and messages evicted when they expire.
     pub(crate) fn wake(&self) -> Wake {
         Wake::now_if(
-            !self.removed.is_empty() || self.values.has_cleared() || self.outdated.has_unpolled_resets(),
+            !self.removed.is_empty()
+                || self.values.has_cleared()
+                || self.values.has_group_changes()
+                || self.outdated.has_unpolled_resets(),
         )
         .min(Wake::at(self.next_expiry()))
     }

@@ -54,6 +54,7 @@ use crate::broker::clients::{ClientView, Phase, Stall};
 use crate::broker::interface::socket::{Received, SocketProtocol};
 use crate::broker::interface::{Broker, Halted};
 use crate::broker::services::topics::ServiceTopics;
+use crate::broker::subscription::merge::Merge;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use client_ids::ClientIds;
@@ -82,6 +83,7 @@ pub(crate) struct MqttState {
     /// `None` until the node has had an MQTT client.
     counters: Option<Arc<NodeCounters>>,
     buffers: Buffers,
+    merge: Merge,
 }
 
 /// Memory that is reused for the messages of all connections.
@@ -122,6 +124,7 @@ impl MqttState {
             holds: Holds::new(topics),
             counters: None,
             buffers: Buffers::default(),
+            merge: Merge::default(),
         }
     }
 
@@ -159,6 +162,7 @@ impl MqttState {
 
     pub(crate) fn release_memory(&mut self) {
         self.buffers = Buffers::default();
+        self.merge = Merge::default();
     }
 
     pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {

@@ -3,6 +3,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `requests` | takes publishes from clients, shards and nodes, and returns their results |
+//! | `intake` | lets users take turns with their expensive publishes |
 //! | `commit` | appends them as leader, and takes what is committed |
 //! | `conditions` | refuses the node's own publishes if their topic has changed |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
@@ -19,6 +20,7 @@ mod commit;
 mod conditions;
 pub(crate) mod dedup;
 mod forward;
+mod intake;
 mod repair;
 pub mod replication;
 mod requests;
@@ -68,7 +70,8 @@ pub(crate) struct PartitionsState {
     links: Vec<Replica>,
     producers: Producers,
     requests: PendingRequests,
-    /// Bytes of publishes without a result.
+    intake: intake::Intake,
+    /// Bytes of the publishes in partitions, which have no result yet.
     publish_bytes: usize,
     /// Partitions with entries that are not committed, or publishes that are not acknowledged.
     uncommitted: VecDeque<PartitionId>,
@@ -104,6 +107,7 @@ impl PartitionsState {
             links: Vec::new(),
             producers: Producers::new(turn.setup.seed, turn.config.dedup_bytes_max),
             requests: PendingRequests::new(turn.setup.threads()),
+            intake: intake::Intake::default(),
             publish_bytes: 0,
             uncommitted: VecDeque::new(),
             expected: Vec::new(),
@@ -298,7 +302,7 @@ impl PartitionsState {
     }
 
     pub(crate) const fn publish_bytes(&self) -> usize {
-        self.publish_bytes
+        self.publish_bytes + self.intake.bytes()
     }
 
     /// The size of the snapshot chunks that were read ahead, or are on their way to other nodes.
@@ -329,8 +333,9 @@ impl PartitionsState {
         self.table.iter().any(waits) || self.requests.awaits_late_results() || self.storage.is_busy()
     }
 
-    pub(crate) fn wake(&self) -> Wake {
+    pub(crate) fn wake(&self, now: Time) -> Wake {
         Wake::earliest([
+            self.intake.wake(now),
             Wake::at(self.timers.first().map(|(at, _)| *at)),
             Wake::at(self.storage.next_tick()),
             Wake::at(self.repairs.next_tick()),
@@ -344,6 +349,7 @@ impl PartitionsState {
     }
 
     pub(crate) fn invariants(&self) {
+        self.intake.invariants();
         let bytes = self.table.iter().map(|(_, partition)| partition.publish_bytes()).sum::<usize>();
         assert_eq!(self.publish_bytes, bytes, "the bytes of publishes are miscounted");
         for (id, partition) in self.table.iter() {

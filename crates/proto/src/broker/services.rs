@@ -37,7 +37,7 @@ use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use connection_events::ConnectionEvents;
-use groups::Groups;
+use groups::{EndedGroups, Groups};
 use moved_values::MovedValues;
 use multibeam_wire::{Position, SubscriptionId};
 use presence::Presence;
@@ -51,6 +51,7 @@ use topics::{Mailbox, Priority, ServiceTopics, Task};
 pub(crate) struct ServicesState {
     topics: ServiceTopics,
     groups: Groups,
+    ended_groups: EndedGroups,
     presence: Presence,
     connection_events: ConnectionEvents,
     moved_values: MovedValues,
@@ -94,6 +95,7 @@ impl ServicesState {
         let mut topics = ServiceTopics::default();
         Self {
             groups: Groups::new(&mut topics),
+            ended_groups: EndedGroups::new(&mut topics),
             presence: Presence::default(),
             connection_events: ConnectionEvents::default(),
             moved_values: MovedValues::new(&mut topics),
@@ -127,14 +129,23 @@ impl ServicesState {
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         // All fields are named, so that a new service can't be left out.
-        let Self { topics, groups, presence, connection_events, moved_values, probe, probe_mailbox: _ } =
-            self;
+        let Self {
+            topics,
+            groups,
+            ended_groups,
+            presence,
+            connection_events,
+            moved_values,
+            probe,
+            probe_mailbox: _,
+        } = self;
         // Without capacity these wait for a result of the internal client, which causes a turn.
         let needing_capacity =
             if topics.has_capacity() { presence.wake().min(connection_events.wake()) } else { Wake::Idle };
         Wake::earliest([
             topics.wake(),
             groups.wake(turn),
+            ended_groups.wake(),
             needing_capacity,
             moved_values.wake(),
             Wake::at(probe.as_ref().map(Probe::deadline)),
@@ -168,6 +179,7 @@ impl ServicesState {
         self.presence.invariants();
         self.connection_events.invariants();
         self.groups.invariants(clients);
+        self.ended_groups.invariants();
     }
 }
 
@@ -261,7 +273,9 @@ impl Services<'_> {
     pub(crate) fn advance(&mut self, now: Time) {
         self.advance_probe();
         self.advance_groups(now);
-        let ServicesState { topics, presence, connection_events, moved_values, .. } = self.state;
+        let ServicesState { topics, presence, connection_events, moved_values, ended_groups, .. } =
+            self.state;
+        ended_groups.advance(&mut self.logs.values, topics, self.turn);
         moved_values.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics, self.turn);

@@ -226,6 +226,9 @@ impl Shard {
         self.internal().send(now);
         self.api().advance(now);
         self.api.send_results(&mut self.outbox, self.turn.setup.admin_thread());
+        while let Some(reply) = self.partitions().poll_intake(now) {
+            self.clients().handle_reply(reply);
+        }
         self.cut.commits =
             !self.commit_queued(has_lease || (had_lease && mutations::on(Mutation::LeaseReadEarly)), now);
         self.subscriptions().after_commits();
@@ -385,7 +388,7 @@ impl Shard {
             Wake::now_if(inbox.is_cut()),
             outbox.wake(),
             logs.wake(),
-            partitions.wake(),
+            partitions.wake(turn.now),
             feeds.wake(partitions),
             clients.wake(turn),
             subscriptions.wake(turn),
@@ -486,6 +489,12 @@ impl Shard {
     #[must_use]
     pub fn committed_after(&self, partition: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
         self.partitions.committed_after(partition, after)
+    }
+
+    /// The topics of the last values of a partition, each with whether the value has a time to live. For checks.
+    pub fn values(&self, partition: PartitionId) -> impl Iterator<Item = (&str, bool)> {
+        let values = self.logs.values.in_partition(partition, "");
+        values.map(|value| (value.topic.as_str(), value.expires_at().is_some()))
     }
 
     /// The memory that this shard has charged to its budgets, and the sum of these budgets.

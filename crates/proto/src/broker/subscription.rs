@@ -6,10 +6,13 @@
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
 //! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
 //! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
-//! | `lane_progress` | moves the cursors of a lane past the messages of the other lanes |
+//! | `page_readers` | limits the requests of the users whose pages have large messages |
+//! | `progress` | tells up to which position a topic log has no further message |
 //! | `lookahead` | decides what a subscription gets next: messages, gaps or progress |
 //! | `outgoing` | what a client has to get, and moves its cursors once that was sent |
 //! | `delivery` | the loop that passes deliveries to the sink of a protocol |
+//! | `merge` | the same loop for a client that gets each partition in one order, across its subscriptions |
+//! | `order_waits` | wakes such a client when no earlier message can be on its way any more |
 //! | `missed` | counts the messages that subscribers miss, and reports them |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
@@ -17,11 +20,14 @@ mod broadcasts;
 mod catch_up;
 pub(crate) mod delivery;
 mod fan_out;
-mod lane_progress;
 pub(crate) mod lookahead;
+pub(crate) mod merge;
 mod missed;
+mod order_waits;
 pub(crate) mod outgoing;
+mod page_readers;
 pub(crate) mod prefetch;
+mod progress;
 mod start;
 
 pub use missed::Loss;
@@ -47,8 +53,9 @@ use crate::class::{LaneId, PartitionId};
 use crate::ids::ConnectionId;
 use broadcasts::Broadcasts;
 use catch_up::CatchUps;
-use lane_progress::LaneProgress;
 use multibeam_wire::{CloseCode, Position, SubscriptionId};
+use order_waits::OrderWaits;
+use progress::ProgressQueue;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The charge for an entry among the subscribers of a topic log, whose list is at least a quarter full.
@@ -77,7 +84,10 @@ pub(crate) struct SubscriptionsState {
     matching: Vec<LogSlot>,
     broadcasts: Broadcasts,
     catch_ups: CatchUps,
-    lane_progress: LaneProgress,
+    progress: ProgressQueue,
+    order_waits: OrderWaits,
+    /// Subscriptions whose next page holds up other subscriptions of their client.
+    awaited_pages: Vec<SubscriberRef>,
     /// Subscriptions to filters that have sent all that they can read, and may need a page.
     exhausted: VecDeque<SubscriberRef>,
     /// The deliveries to a member of a group that its socket has just accepted.
@@ -151,7 +161,9 @@ impl SubscriptionsState {
             Wake::now_if(self.broadcasts.has_backlog()),
             Wake::now_if(!self.starting.is_empty() || !self.ahead.is_empty() || !self.exhausted.is_empty()),
             self.catch_ups.wake(turn.config.page_requests_max()),
-            self.lane_progress.wake(),
+            Wake::now_if(!self.awaited_pages.is_empty()),
+            self.progress.wake(turn.now),
+            self.order_waits.wake(),
         ])
     }
 
@@ -196,6 +208,7 @@ impl SubscriptionsState {
             }
         }
         self.broadcasts.invariants(logs);
+        self.order_waits.invariants();
         self.catch_ups.invariants(reading_pages);
         assert_eq!(count, turn.stats.load(Stat::Subscriptions), "subscriptions are miscounted");
     }

@@ -1,8 +1,11 @@
 //! A shared subscription lasts as long as a session has it.
 
 use super::{Device, NOTHING, Node, clean, message, node, session, subscribe};
+use multibeam_proto::Stat;
+use multibeam_proto::mutations::Mutation;
+use multibeam_testkit::detects;
 use multibeam_wire::Start;
-use multibeam_wire::mqtt::{Connect, Filters, Packet, Properties, Property, Qos, Value};
+use multibeam_wire::mqtt::{Connect, Filters, Options, Packet, Properties, Property, Qos, Value};
 use std::time::Duration;
 
 const FILTER: &str = "$share/doors/open";
@@ -99,4 +102,59 @@ fn filter_with_a_hash_does_not_share_with_its_parent_topic() {
     node.advance(Duration::from_secs(1));
     send_command(node, "new");
     assert_eq!(members.map(|mut member| member.receive(node)), [ONLY_NEW; 2]);
+}
+
+#[test]
+fn its_progress_is_deleted_with_its_last_session() {
+    detects(Mutation::EndedGroupKept, || {
+        let node = &mut node();
+        let [first, second] = ["first", "second"].map(|name| member(node, clean(name)));
+        first.vanish(node);
+        node.advance(Duration::from_secs(1));
+        assert!(node.stat(Stat::Values) > 24);
+        second.vanish(node);
+        node.advance(Duration::from_secs(1));
+        assert_eq!(node.stat(Stat::Values), 0);
+    });
+}
+
+#[test]
+fn nothing_is_left_after_all_sessions_have_expired() {
+    detects(Mutation::EndedGroupKept, || {
+        let mut expiry = Vec::new();
+        Property::SessionExpiry.put(Value::Number(30), &mut expiry);
+        let will = Some(message("gone", "x", Qos::AtLeastOnce));
+        let node = &mut node();
+        let connect = Connect { properties: Properties::from_encoded(&expiry), will, ..clean("first") };
+        let mut device = member(node, connect);
+        device.subscribe(node, "$share/all/plant/#", Qos::AtLeastOnce);
+        device.subscribe(node, "plant/+", Qos::ExactlyOnce);
+        device.vanish(node);
+        node.advance(Duration::from_secs(60));
+        let gauges = [Stat::ValueBytes, Stat::Groups, Stat::Subscriptions, Stat::Users, Stat::UsersBytes];
+        assert_eq!(gauges.map(|gauge| node.stat(gauge)), [0; 5]);
+    });
+}
+
+/// The deletion of the former progress begins after each number of turns that the SUBSCRIBE of the next member takes.
+#[test]
+fn member_that_joins_during_the_deletion_gets_only_new_messages() {
+    for turns in 0..30 {
+        let node = &mut node();
+        let first = member(node, clean("first"));
+        let (mut next, _) = Device::connect(node, clean("next"));
+        send_command(node, "old");
+        node.sockets.borrow_mut().reset(first.peer.socket);
+        node.run();
+        let mut filters = Vec::new();
+        let filters = Filters::encode(&[(FILTER, Some(Options(0)))], &mut filters);
+        let mut bytes = Vec::new();
+        Packet::Subscribe { id: 9, properties: Properties::NONE, filters }.encode(next.version, &mut bytes);
+        next.peer.push(node, &bytes);
+        (0..turns).for_each(|_| node.turn());
+        node.now = node.now + Duration::from_millis(100);
+        node.advance(Duration::from_secs(1));
+        send_command(node, "new");
+        assert_eq!(next.receive(node)[1..], ONLY_NEW, "after {turns} turns");
+    }
 }

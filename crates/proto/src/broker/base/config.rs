@@ -1,5 +1,6 @@
 //! Settings of a shard. All limits can be changed at run time; the simulator uses values down to 2.
 
+use super::budget::Budget;
 use crate::class::ClassSet;
 use crate::time::Time;
 use multibeam_token::Policy;
@@ -108,6 +109,13 @@ impl ShardConfig {
     #[must_use]
     pub fn waiting_bytes_max(messages_bytes_max: usize) -> usize {
         (messages_bytes_max / 4).clamp(4 << 20, 64 << 20)
+    }
+
+    /// The budget for that memory. When it is short, large users have to wait or are refused.
+    pub(crate) fn publishes_budget(&self) -> Budget {
+        /// A user with at most this part of the budget is small.
+        const SMALL_USER_PART: usize = 256;
+        Budget::evictable(Self::waiting_bytes_max(self.messages_bytes_max)).sparing(SMALL_USER_PART)
     }
 
     /// The size at which a write to the store is full. The journal is sized by the memory for messages too, so that the writes of all

@@ -51,6 +51,15 @@ pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
     headers
 }
 
+/// The header of a publish that depends on other topics, see [`add_absence_condition`].
+pub(crate) const ABSENCE_HEADER: &str = "$unless";
+
+/// Adds the header of a message that is only stored if no topic of its partition that begins with `prefix` has a value.
+pub(crate) fn add_absence_condition(prefix: &str, headers: &mut Vec<u8>) {
+    let known = std::mem::take(headers);
+    Headers::encode(Headers::from_encoded(&known).iter().chain([(ABSENCE_HEADER, prefix)]), headers);
+}
+
 /// The headers of the marker that purges a topic.
 pub(crate) fn purge_headers() -> Vec<u8> {
     let mut headers = Vec::new();

@@ -134,6 +134,19 @@ impl<T> FairQueue<T> {
         Some((user, item))
     }
 
+    /// Whether a user that `may_go` accepts has items.
+    pub(crate) fn has_user(&self, may_go: impl Fn(UserKey) -> bool) -> bool {
+        self.ring.iter().any(|user| may_go(*user))
+    }
+
+    /// As [`FairQueue::pop_and_postpone`], for the first user that `may_go` accepts. It takes a step for each user before that one, so
+    /// only a bounded number may be refused.
+    pub(crate) fn pop_from(&mut self, may_go: impl Fn(UserKey) -> bool) -> Option<(UserKey, T)> {
+        let skipped = self.ring.iter().position(|user| may_go(*user))?;
+        self.ring.rotate_left(skipped);
+        self.pop_and_postpone()
+    }
+
     /// Moves a user to the end of the ring, if it is the first one.
     pub(crate) fn postpone(&mut self, user: UserKey) {
         if self.first_user() == Some(user) {

@@ -3,10 +3,12 @@
 //! The window of a connection does not bound them, because a user can open many connections, and a publish is copied for each of its
 //! keys. A user whose window is full is not read until one of its publishes has a result. The charge outlasts the connection.
 //!
-//! A shard has one set of windows for publishes to classes on disk, and another for publishes with keys to classes in memory. A stalled
-//! disk therefore does not block classes in memory. Other publishes are not charged.
+//! A shard has one set of windows for publishes to classes on disk, and another for large publishes and those with keys to classes in
+//! memory. A stalled disk therefore does not block classes in memory. Other publishes are not charged.
+//!
+//! The windows only bound memory. The intake of the home shard decides whose turn it is, see `partition/intake.rs`.
 
-use crate::broker::base::budget::Shares;
+use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
@@ -37,11 +39,11 @@ struct Waiting {
 }
 
 impl UserWindows {
-    /// Whether a user may publish once more. `bytes_max` is the memory for all users. Beyond it, each may have one publish in flight.
-    pub(super) fn is_open(&self, user: UserId, bytes_max: usize) -> bool {
+    /// Whether a user may publish once more. While the budget of all users is short, each may have one publish in flight.
+    pub(super) fn is_open(&self, user: UserId, budget: Budget) -> bool {
         let own = self.bytes.of(user);
         own == 0
-            || (own < bytes_max / WINDOW_PART && self.bytes.total() < bytes_max)
+            || !(budget.sparing(WINDOW_PART).is_large(own) || budget.is_short(self.bytes.total()))
             || mutations::on(Mutation::UserWindowUnlimited)
     }
 
@@ -82,12 +84,12 @@ impl UserWindows {
         &mut self,
         user: UserId,
         bytes: usize,
-        bytes_max: usize,
+        budget: Budget,
         now: Time,
         mut resume: impl FnMut(ConnectionId) -> bool,
     ) {
         self.bytes.adjust(user, bytes, 0);
-        let is_open = self.is_open(user, bytes_max);
+        let is_open = self.is_open(user, budget);
         self.stuck.remove(&user);
         let Some(Waiting { clients: queue, until }) = self.waiting.get_mut(&user) else { return };
         *until = now + WAIT_MAX;
@@ -114,6 +116,7 @@ mod tests {
     use crate::mutations::detects;
 
     const BYTES_MAX: usize = 8_000;
+    const BUDGET: Budget = Budget::evictable(BYTES_MAX);
 
     #[test]
     fn full_window_of_one_user_leaves_that_of_another_open() {
@@ -121,7 +124,7 @@ mod tests {
             let [large, small] = [1, 2].map(UserId::new);
             let mut windows = UserWindows::default();
             windows.charge(large, BYTES_MAX);
-            assert!(!windows.is_open(large, BYTES_MAX) && windows.is_open(small, BYTES_MAX));
+            assert!(!windows.is_open(large, BUDGET) && windows.is_open(small, BUDGET));
         });
     }
 
@@ -134,7 +137,7 @@ mod tests {
         let deadline = windows.next_deadline().unwrap();
         assert!(windows.take_overdue(Time(0)).is_empty() && !windows.is_stuck(user));
         assert!(windows.take_overdue(deadline).len() == 1 && windows.is_stuck(user));
-        windows.release(user, 1, BYTES_MAX, deadline, |_| true);
+        windows.release(user, 1, BUDGET, deadline, |_| true);
         assert!(!windows.is_stuck(user));
     }
 
@@ -146,7 +149,7 @@ mod tests {
         (0..3).for_each(|_| windows.wait(user, ConnectionId::default(), Time(0)));
         let resumed = [100, 600, 500].map(|bytes| {
             let mut count = 0;
-            windows.release(user, bytes, BYTES_MAX, Time(0), |_| {
+            windows.release(user, bytes, BUDGET, Time(0), |_| {
                 count += 1;
                 true
             });

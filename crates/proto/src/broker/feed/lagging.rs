@@ -64,6 +64,10 @@ impl LaggingQueue {
         next
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.head.is_empty() && self.rest.is_empty()
+    }
+
     /// Undoes [`LaggingQueue::pop`].
     pub(super) fn put_back(&mut self, lagging: Lagging) {
         self.head.push_front(lagging);

@@ -49,6 +49,12 @@ impl NodeReader {
         self.waiting.take(&next)
     }
 
+    /// Whether a log of this partition has something to send.
+    fn has_waiting(&self, partition: PartitionId) -> bool {
+        let next = self.waiting.range((partition, Offset(0), TopicLogId::default())..).next();
+        next.is_some_and(|next| next.0 == partition)
+    }
+
     /// Another log whose next message is the same.
     fn pop_same(&mut self, partition: PartitionId, offset: Offset) -> Option<TopicLogId> {
         let next = self.waiting.range((partition, offset, TopicLogId::default())..).next();
@@ -180,7 +186,9 @@ impl Feeds<'_> {
                     to.push((copy, self.logs[other.slot].prev(index).expect("the index is in the log")));
                 }
             }
-            return Some((partition, PeerMessage::Delivered { position, to, entry }));
+            let watermark =
+                self.partitions.end_of_replica(partition).filter(|_| !reader.has_waiting(partition));
+            return Some((partition, PeerMessage::Delivered { position, to, entry, watermark }));
         }
     }
 

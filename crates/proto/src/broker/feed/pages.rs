@@ -16,8 +16,8 @@ use crate::broker::partition::PartitionsState;
 use crate::class::PartitionId;
 use crate::ids::ShardId;
 use crate::time::Time;
-use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -183,7 +183,13 @@ impl Feeds<'_> {
             Requester::Shard(shard) if shard == self.turn.setup.id => {
                 self.state.pages.answers.push_back((number, page))
             }
-            Requester::Shard(shard) => self.outbox.send_to_shard(shard, ShardCommand::Page(number, page)),
+            Requester::Shard(shard) => {
+                // A page overtakes the messages that wait for the ring.
+                if page.as_ref().is_some_and(|page| !page.messages.is_empty()) {
+                    self.state.watermarks.owe(shard, partition, Position::default());
+                }
+                self.outbox.send_to_shard(shard, ShardCommand::Page(number, page));
+            }
             Requester::Node(node) => self.outbox.answer(node, partition, PeerMessage::Page(number, page)),
         }
     }

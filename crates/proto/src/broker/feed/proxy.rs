@@ -34,11 +34,13 @@ impl FeedsState {
 
     /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_scan`].
     pub(crate) fn begin_switch(&mut self, partition: PartitionId) {
+        self.note_rerouted(partition);
         self.scans.begin(partition, Task::Switch);
     }
 
     /// The log in `slot` still has subscribers that have to move, so the switch of its partition continues there.
     pub(crate) fn repeat_switch(&mut self, partition: PartitionId, slot: LogSlot) {
+        self.note_rerouted(partition);
         self.scans.revisit(partition, Task::Switch, slot);
     }
 }
@@ -84,6 +86,7 @@ impl Feeds<'_> {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
                 return is_possible && request.name.partition == partition;
             }
+            PeerMessage::RequestProgress(name) => return name.partition == partition,
             PeerMessage::ReadRepair(damage, _) | PeerMessage::Repair(damage, _) => {
                 return damage.partition == partition && damage.from < damage.to;
             }
@@ -203,6 +206,7 @@ impl Feeds<'_> {
     /// Requests all proxied logs of a partition anew.
     fn follow_again(&mut self, partition: PartitionId) {
         self.state.upstreams.entry(partition).or_default().restart();
+        self.state.note_rerouted(partition);
         if !mutations::on(Mutation::InterestNotRepeated) {
             self.state.scans.begin(partition, Task::FollowAgain);
         }

@@ -137,6 +137,10 @@ impl Feeds<'_> {
         log.add_reader(cursor);
         if log.next_sent(&cursor).is_some() {
             let at = log.readers().len() - 1;
+            if let Reader::Shard(shard) = reader {
+                // The shard lowers its watermark until it has these messages.
+                self.state.watermarks.owe(shard, log.partition, log.last());
+            }
             self.queue(slot, at);
         }
     }
@@ -271,6 +275,11 @@ impl Feeds<'_> {
                     let position = delivery.position;
                     let prev = delivery.prev;
                     let sent_at = self.turn.now;
+                    let is_watermark = (queue.is_empty() || mutations::on(Mutation::WatermarkTooEarly))
+                        && position <= self.state.watermarks.of(log.partition, self.partitions);
+                    if !is_watermark {
+                        self.state.watermarks.owe(to, log.partition, position);
+                    }
                     ShardCommand::Append {
                         topic_log,
                         position,
@@ -278,6 +287,7 @@ impl Feeds<'_> {
                         entry,
                         sent_at,
                         waited_for: lagging.waits_for,
+                        is_watermark,
                     }
                 }
             };

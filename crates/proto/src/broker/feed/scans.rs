@@ -80,6 +80,11 @@ impl Scans {
         self.0.retain(|scan| scan.task != task);
     }
 
+    /// Whether a scan of this partition is not complete.
+    pub(super) fn concern(&self, partition: PartitionId) -> bool {
+        self.0.iter().any(|scan| scan.partition == partition)
+    }
+
     pub(super) fn has_backlog(&self) -> bool {
         !self.0.is_empty()
     }

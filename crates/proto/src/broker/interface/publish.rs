@@ -230,10 +230,10 @@ impl Broker<'_> {
     ) -> Result<Taken, ErrorCode> {
         if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
-            if self.0.turn.is_on_disk(target.partition.class)
-                && !self.0.clients().is_user_window_open(id, Storage::Disk)?
+            if let Some(window) = self.window_of_one(publish, &target)
+                && !self.0.clients().is_user_window_open(id, window)?
             {
-                return Ok(Err(self.stall(id, Stall::UserWindow(Storage::Disk))));
+                return Ok(Err(self.stall(id, Stall::UserWindow(window))));
             }
             Ok(self.publish_one(id, publish, target, terms, now))
         } else {
@@ -323,7 +323,7 @@ impl Broker<'_> {
     ) -> Result<RequestNumber, Halted> {
         let home = target.home;
         let is_local = target.home == self.0.turn.setup.id;
-        let is_on_disk = self.0.turn.is_on_disk(target.partition.class);
+        let window = self.window_of_one(publish, &target);
         if !is_local && !self.0.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
@@ -331,7 +331,7 @@ impl Broker<'_> {
         let producer = author.producer(&self.0.clients[id.slot]);
         let predecessor =
             order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
-        if is_local && !is_on_disk {
+        if is_local && window.is_none() {
             let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.0;
             let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
@@ -349,7 +349,7 @@ impl Broker<'_> {
         } else {
             let mut request = self.request_for_shard(id, number, author, publish, target.topic);
             request.predecessors.extend(predecessor.map(Some));
-            self.send_request(home, request, is_on_disk.then_some(Storage::Disk), now);
+            self.send_request(home, request, window, now);
         }
         Ok(number)
     }
@@ -407,6 +407,16 @@ impl Broker<'_> {
             self.send_request(home, request, Some(window), now);
         }
         Ok(number)
+    }
+
+    /// The window that a publish without keys is charged to. A small message in memory is cheap enough to need none.
+    #[inline]
+    fn window_of_one(&self, publish: &Publish<'_>, target: &Target) -> Option<Storage> {
+        if self.0.turn.is_on_disk(target.partition.class) {
+            Some(Storage::Disk)
+        } else {
+            exceeds_frame(publish.headers.as_bytes(), publish.body).then_some(Storage::Memory)
+        }
     }
 
     /// The window that a publish with keys is charged to. If any of its topics is on disk, its result depends on the disk.

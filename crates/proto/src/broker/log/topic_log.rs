@@ -258,8 +258,8 @@ impl TopicLog {
         self.shrink();
     }
 
-    /// The log has no message between its last one and this position. Only the log of a lane sets it, when messages have gone to the
-    /// other lanes.
+    /// The log has no message between its last one and this position. The log of a lane sets it when messages have gone to the
+    /// other lanes, and any other log on request.
     #[inline]
     pub(crate) fn passed(&self) -> Position {
         self.position(self.passed_to)

@@ -8,7 +8,7 @@ use super::pages::with_prefix_of;
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
-use crate::class::{ClassId, PartitionId, SESSION_SUFFIX, is_internal};
+use crate::class::{ClassId, GROUP_KEY_PREFIX, PartitionId, SESSION_SUFFIX, is_internal};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, TopicFilter};
@@ -41,6 +41,16 @@ pub(crate) struct Values {
     cleared: Vec<(PartitionId, PartitionValues)>,
     /// Memory of the values in each budget, see [`budget_of`].
     bytes: [Shares<UserId>; BUDGET_PARTS.len()],
+    /// The topics of groups that have got or lost a value since the last turn.
+    group_changes: Vec<(SmolStr, ValueChange)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ValueChange {
+    Created,
+    Deleted,
+    /// Its time to live is over, or it has gone for a reason that this replica does not know.
+    Expired,
 }
 
 #[derive(Debug, Default)]
@@ -104,10 +114,14 @@ impl Values {
 
     /// Applies a committed message that sets or deletes the value of its topic.
     pub(crate) fn apply(&mut self, partition: PartitionId, offset: Offset, entry: &Entry) {
-        if let Some(replaced) =
-            self.partitions.entry(partition).or_default().by_topic.get(&entry.topic).copied()
-        {
+        let replaced = self.partitions.entry(partition).or_default().by_topic.get(&entry.topic).copied();
+        if let Some(replaced) = replaced {
             self.remove(partition, replaced);
+        }
+        if entry.body.is_empty() {
+            self.note_change(entry, ValueChange::Deleted);
+        } else if replaced.is_none() {
+            self.note_change(entry, ValueChange::Created);
         }
         let values = self.partitions.entry(partition).or_default();
         if entry.body.is_empty() {
@@ -123,7 +137,22 @@ impl Values {
         values.by_offset.insert(offset, Arc::new(value));
     }
 
-    fn remove(&mut self, partition: PartitionId, offset: Offset) {
+    fn note_change(&mut self, value: &Entry, change: ValueChange) {
+        if value.topic.starts_with(GROUP_KEY_PREFIX) {
+            self.group_changes.push((value.topic.clone(), change));
+        }
+    }
+
+    /// The changes of the values of groups. This has to be called in each turn.
+    pub(crate) fn take_group_changes(&mut self) -> Vec<(SmolStr, ValueChange)> {
+        std::mem::take(&mut self.group_changes)
+    }
+
+    pub(super) fn has_group_changes(&self) -> bool {
+        !self.group_changes.is_empty()
+    }
+
+    fn remove(&mut self, partition: PartitionId, offset: Offset) -> Arc<Entry> {
         let values = self.partitions.get_mut(&partition).expect("the partition has the value");
         let value = values.by_offset.remove(&offset).expect("the partition has the value");
         values.by_topic.remove(&value.topic);
@@ -132,12 +161,14 @@ impl Values {
         if let Some(at) = value.expires_at() {
             self.expiry.remove(&(at, partition, offset));
         }
+        value
     }
 
     fn remove_if(&mut self, partition: PartitionId, mut is_gone: impl FnMut(Offset, &Arc<Entry>) -> bool) {
         let gone = self.after(partition, Offset(0)).filter(|(offset, value)| is_gone(*offset, value));
         for offset in gone.map(|(offset, _)| offset).collect::<Vec<_>>() {
-            self.remove(partition, offset);
+            let value = self.remove(partition, offset);
+            self.note_change(&value, ValueChange::Expired);
         }
     }
 
@@ -205,7 +236,8 @@ impl Values {
                 self.expiry.pop_first();
                 continue;
             }
-            self.remove(partition, offset);
+            let value = self.remove(partition, offset);
+            self.note_change(&value, ValueChange::Expired);
             // A replica that misses this value would keep the one that it has replaced.
             if let Some(values) = self.partitions.get_mut(&partition) {
                 values.removed_to = offset.max(values.removed_to);
@@ -242,6 +274,17 @@ impl Values {
             let topics = values.by_topic.range::<str, _>((Bound::Excluded(start), Bound::Unbounded));
             let matching = topics.take_while(move |(topic, _)| topic.starts_with(prefix));
             matching.map(|(_, offset)| (*partition, &*values.by_offset[offset]))
+        })
+    }
+
+    /// The values of one partition whose topics begin with `prefix`.
+    pub(crate) fn in_partition<'a>(
+        &'a self,
+        partition: PartitionId,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Entry> {
+        self.partitions.get(&partition).into_iter().flat_map(move |values| {
+            with_prefix_of(&values.by_topic, prefix, "").map(|(_, offset)| &*values.by_offset[offset])
         })
     }
 

@@ -17,7 +17,7 @@
 //!   [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`], [`ShardCommand::Redirect`], [`ShardCommand::Balance`],
 //!   [`ShardCommand::SpareCapacity`], [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`],
 //!   [`RuntimeCommand::QueryResult`], [`ShardCommand::StoreStatus`], [`ShardCommand::Counters`],
-//!   [`ShardCommand::Stop`]. The sender keeps these
+//!   [`ShardCommand::Watermark`], [`ShardCommand::RequestProgress`], [`ShardCommand::Stop`]. The sender keeps these
 //!   until the ring has capacity. [`ShardCommand::UseShareOf`] is not kept, because the next [`ShardCommand::Append`]
 //!   shows that it still has to be sent.
 
@@ -101,7 +101,13 @@ pub enum ShardCommand {
         sent_at: Time,
         /// If the message had to wait for a full ring, the user whose round-robin share it used.
         waited_for: Option<UserKey>,
+        /// Whether its position also counts as a [`ShardCommand::Watermark`].
+        is_watermark: bool,
     },
+    /// Home shard → shard: the shard has got all messages of the partition before this position, for all topic logs that it follows.
+    Watermark { partition: PartitionId, to: Position },
+    /// Shard → home shard: send a [`ShardCommand::Progress`] to the readers of this topic log.
+    RequestProgress(TopicLogName),
     /// Shard → home shard: from now on, a followed topic log uses this user's round-robin share of the ring.
     UseShareOf {
         /// The reader's copy of the topic log.
@@ -314,6 +320,8 @@ impl ShardCommand {
             | Self::Follow { .. }
             | Self::ReadPage(..)
             | Self::Append { .. }
+            | Self::Watermark { .. }
+            | Self::RequestProgress(_)
             | Self::UseShareOf { .. }
             | Self::Unfollow { .. }
             | Self::Reachable { .. }
@@ -480,7 +488,7 @@ pub struct Predecessor {
 pub struct WindowCharge {
     pub(crate) user: UserId,
     pub(crate) storage: Storage,
-    pub(crate) bytes: u32,
+    pub(crate) bytes: usize,
 }
 
 /// Position of a stored message.

@@ -10,7 +10,7 @@ use super::command::PEER_PREFIX_BYTES;
 use super::replica_message::{EntryId, ReceivedEntry, ReplicaMessage, SnapshotChunk};
 use super::store::Damage;
 use crate::broker::base::entry::{Entry, EntryPool};
-use crate::broker::log::{Page, PageRequest, TopicLogState};
+use crate::broker::log::{Page, PageRequest, TopicLogName, TopicLogState};
 use crate::broker::mail::command::Attempt;
 use crate::class::{Lane, PartitionId};
 use crate::ids::TopicLogId;
@@ -46,6 +46,8 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
         /// The topic logs that get the message, each with the offset of its previous message.
         to: Vec<(TopicLogId, Offset)>,
         entry: E,
+        /// Set if the receiver now has all messages of the partition before this position, in all topic logs that it follows.
+        watermark: Option<Position>,
     },
     /// A followed topic log was removed because its topic may have moved to another partition. The receiver has to follow it
     /// again.
@@ -70,6 +72,8 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     ReadRepair(Damage, Option<EntryId>),
     /// The messages of that block, or `None` if the sender has no intact copy either.
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
+    /// As [`crate::broker::ShardCommand::RequestProgress`], to the upstream node.
+    RequestProgress(TopicLogName),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,12 +167,13 @@ impl PeerMessage {
             PeerMessage::UnfollowAll => Self::UnfollowAll,
             PeerMessage::Unfollowed => Self::Unfollowed,
             PeerMessage::Followed { topic_log, result } => Self::Followed { topic_log, result },
-            PeerMessage::Delivered { position, to, entry: received } => {
-                Self::Delivered { position, to, entry: entry(received) }
+            PeerMessage::Delivered { position, to, entry: received, watermark } => {
+                Self::Delivered { position, to, entry: entry(received), watermark }
             }
             PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
             PeerMessage::Progress { topic_log, to } => Self::Progress { topic_log, to },
+            PeerMessage::RequestProgress(name) => Self::RequestProgress(name),
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
             PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {

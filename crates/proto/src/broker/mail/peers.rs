@@ -112,6 +112,11 @@ impl Outbox {
         self.peers.iter().any(|peer| peer.is_link_of(messages))
     }
 
+    /// The number of answers that wait for the link to a node.
+    pub(crate) fn queued_answers(&self, node: NodeId) -> usize {
+        self.peers.iter().find(|peer| peer.replica.node == node).map_or(0, |peer| peer.answers.len())
+    }
+
     /// Queues an answer for a node. It is dropped if there is no link.
     pub(crate) fn answer(&mut self, node: NodeId, partition: PartitionId, answer: PeerMessage) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.replica.node == node) {

@@ -13,6 +13,7 @@ use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::socket::SocketState;
 use crate::broker::interface::socket::UNREAD_GRACE;
 use crate::broker::interface::{Ordered, PublishOrder, Retry};
+use crate::broker::services::groups::Restart;
 use crate::class::ClassSet;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -53,7 +54,8 @@ pub(crate) struct Connection {
     pub(super) holds: u8,
     /// The last packet is written.
     pub(super) is_ended: bool,
-    /// Set while the pending cursors up to this one wait for an acknowledgement or a save. A later one may have a message at QoS 0.
+    /// Set while the pending cursors up to this one wait for an acknowledgement, a save or another cursor. A further pending cursor may
+    /// be that one, or may have a message at QoS 0.
     pub(super) blocked_to: Option<SubIndex>,
     /// The reason for the close, if its close code does not determine it.
     pub(super) close_reason: Option<u8>,
@@ -127,6 +129,8 @@ pub(super) struct Setup {
     pub(super) request: Option<Request>,
     /// For SUBSCRIBE: the reason for each filter that was handled, with the number of its subscription.
     pub(super) reasons: Vec<(u8, Option<u32>)>,
+    /// For SUBSCRIBE: where the groups of the new shared subscriptions begin.
+    pub(super) restarts: Vec<Restart>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,6 +140,7 @@ pub(super) enum SetupStep {
     Adding,
     RestartingGroups,
     HoldingGroups,
+    CompletingGroups,
     JoiningGroups,
 }
 
@@ -165,6 +170,7 @@ impl Setup {
             is_session_present: false,
             request: None,
             reasons: Vec::new(),
+            restarts: Vec::new(),
         })
     }
 }
@@ -366,6 +372,7 @@ impl Connection {
             + self.ownership.bytes()
             + self.replies.bytes()
             + extras
+            + self.setup.as_ref().map_or(0, |setup| setup.restarts.iter().map(Restart::bytes).sum())
             + usize::from(self.holds) * HOLD_BYTES
             + self.session.bytes();
         (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)

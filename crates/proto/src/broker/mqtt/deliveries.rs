@@ -2,7 +2,7 @@
 
 use super::connection::{Connection, Terms};
 use super::output::Limits;
-use super::session::{GAP_FILTER, Packet, Place, Stage, can_overlap, number_of};
+use super::session::{GAP_FILTER, Packet, Place, Stage, Subscription, can_overlap, number_of};
 use super::{Buffers, message};
 use crate::broker::base::body::UnsentBody;
 use crate::broker::base::entry::is_moved_value;
@@ -10,12 +10,13 @@ use crate::broker::base::{SubIndex, Turn, work};
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
+use crate::broker::subscription::merge::OrderedSink;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::class::PartitionId;
 use crate::http::Event;
 use crate::time::Time;
 use multibeam_wire::mqtt::{Properties, Property, Publish, Qos, Value, Version, names};
-use multibeam_wire::{Delivery, GapReason, Position};
+use multibeam_wire::{Delivery, GapReason, Position, SubscriptionId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +30,11 @@ pub(super) struct Deliveries<'a> {
     /// Some packets in flight have an id, but are not sent yet.
     has_unsent: bool,
     has_freed: bool,
+    has_refused: bool,
+    /// A packet id was just reserved, so the save that this needs can cover further ones.
+    has_reserved: bool,
+    /// The last message that was previewed.
+    previewed: Option<Position>,
 }
 
 /// The native subscription in one partition whose messages are being written.
@@ -38,8 +44,6 @@ struct Source {
     index: usize,
     place: Place,
     partition: PartitionId,
-    /// Where its packets begin in the buffer.
-    start: usize,
 }
 
 /// A packet has to wait for an acknowledgement, or for a save of the session.
@@ -51,12 +55,7 @@ impl Sink for Deliveries<'_> {
     fn begin(&mut self, source: &CursorView<'_>) {
         let index = self.connection.session.index_of(number_of(source.subscription));
         let index = index.expect("a native subscription has its MQTT subscription");
-        self.source = Source {
-            index,
-            place: Place::of(source),
-            partition: source.log.partition,
-            start: self.out.len(),
-        };
+        self.source = Source { index, place: Place::of(source), partition: source.log.partition };
     }
 
     /// The retained messages may have been sent before a moved value was stored again.
@@ -96,6 +95,41 @@ impl Sink for Deliveries<'_> {
     }
 }
 
+impl OrderedSink for Deliveries<'_> {
+    fn is_member(&self, subscription: SubscriptionId) -> bool {
+        names::split_shared(&self.subscription(subscription).filter).0.is_some()
+    }
+
+    /// As in mosquitto, a client that does not acknowledge still gets what needs no acknowledgement.
+    fn may_overtake(&self, subscription: SubscriptionId) -> bool {
+        self.subscription(subscription).options.qos() == Qos::AtMostOnce
+            && self.connection.session.in_flight.sent() >= usize::from(self.connection.terms.in_flight_max)
+    }
+
+    fn take_previews_wanted(&mut self) -> usize {
+        let Connection { session, terms, .. } = &*self.connection;
+        let free = usize::from(terms.in_flight_max).saturating_sub(session.in_flight.len());
+        self.previewed = None;
+        if std::mem::take(&mut self.has_reserved) && free > 0 { 1 + free } else { 0 }
+    }
+
+    /// Reserves a packet id for a message at QoS 2, so that one save covers many of them.
+    fn preview(&mut self, from: &Outgoing<'_>, source: &CursorView<'_>, message: Offered<'_>) {
+        self.begin(source);
+        let position = message.position();
+        // A client of MQTT 3 gets a message only once if several of its subscriptions match it.
+        let is_overlap = self.previewed.replace(position) == Some(position)
+            && self.connection.terms.version == Version::V3;
+        let granted = self.subscription(source.subscription).options.qos();
+        let qos = granted.min(message::qos_of(message.decode().1.metadata.headers));
+        let in_flight = &mut self.connection.session.in_flight;
+        let has_id = in_flight.find_unsent(self.source.place, position.previous()).is_some();
+        if qos == Qos::ExactlyOnce && !is_overlap && !has_id && !self.was_delivered(position) {
+            self.reserve(from, position.previous());
+        }
+    }
+}
+
 impl<'a> Deliveries<'a> {
     pub(super) fn new(
         connection: &'a mut Connection,
@@ -104,7 +138,18 @@ impl<'a> Deliveries<'a> {
         limits: Limits,
     ) -> Self {
         let has_unsent = connection.session.in_flight.has_unsent();
-        Self { connection, buffers, out, limits, source: Source::default(), has_unsent, has_freed: false }
+        Self {
+            connection,
+            buffers,
+            out,
+            limits,
+            source: Source::default(),
+            has_unsent,
+            has_freed: false,
+            has_refused: false,
+            has_reserved: false,
+            previewed: None,
+        }
     }
 
     /// Whether unsent packets were given up, so that a subscription that was blocked may go on.
@@ -112,9 +157,20 @@ impl<'a> Deliveries<'a> {
         self.has_freed
     }
 
-    fn blocked(&self) -> Blocked {
-        // A later subscription may have a message at QoS 0, or the unsent packets that hold this one up.
-        Blocked { has_sent: self.out.len() > self.source.start, blocks_all: false }
+    /// Whether a packet has had to wait for an acknowledgement or a save.
+    pub(super) const fn has_refused(&self) -> bool {
+        self.has_refused
+    }
+
+    const fn blocked(&mut self) -> Blocked {
+        self.has_refused = true;
+        Blocked
+    }
+
+    fn subscription(&self, source: SubscriptionId) -> &Subscription {
+        let session = &self.connection.session;
+        let index = session.index_of(number_of(source));
+        &session.subscriptions[index.expect("a native subscription has its MQTT subscription")]
     }
 
     /// The native subscription has moved to a position. Unsent packets before it have lost their messages.
@@ -151,10 +207,8 @@ impl<'a> Deliveries<'a> {
         let is_draining = subscription.owes_retained && subscription.is_tracked;
         let is_full = session.in_flight.len() >= usize::from(*in_flight_max)
             || (is_draining && session.in_flight.needs_message(|packet| packet.place.source / 2 == number));
-        // No acknowledgement will come for restored packets, and their subscriptions may first have to send something else.
-        // Nor will one come for a reserved packet whose message is gone. It is given up only after the gap is sent.
-        let is_stuck =
-            session.in_flight.are_all_restored() || (gap_end.is_some() && session.in_flight.sent() == 0);
+        // No acknowledgement will come for restored or reserved packets while an earlier message or a gap has to be sent before them.
+        let is_stuck = session.in_flight.sent() == 0 && !session.in_flight.awaits_save(ownership.saved());
         if is_full && !is_stuck {
             return Err(Waits);
         } else if ownership.is_persistent() && session.in_flight.needs_save() {
@@ -331,7 +385,7 @@ impl<'a> Deliveries<'a> {
             _ if self.was_delivered(position) => Ok(None),
             Qos::AtMostOnce => Ok(Some(flags)),
             Qos::ExactlyOnce if self.connection.ownership.is_persistent() => {
-                self.reserve(from, message);
+                self.has_reserved = self.reserve(from, after);
                 Err(Waits)
             }
             qos @ (Qos::AtLeastOnce | Qos::ExactlyOnce) => {
@@ -340,27 +394,15 @@ impl<'a> Deliveries<'a> {
         }
     }
 
-    /// Reserves packet ids for a message at QoS 2 and for those that follow it, so that one save covers them all.
-    fn reserve(&mut self, from: &Outgoing<'_>, mut offered: Offered<'_>) {
-        let place = self.source.place;
-        let mut after = offered.position().previous();
-        while let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, None) {
-            packet.stage = Stage::Reserved;
-            let version = self.connection.ownership.require_save();
-            let in_flight = &mut self.connection.session.in_flight;
-            if let Some(packet) = in_flight.find_unsent(place, after) {
-                packet.version = version;
-            }
-            self.has_unsent = true;
-            let Some(following) = offered.following() else { return };
-            offered = following;
-            after = offered.position().previous();
-            let (_, delivery) = offered.decode();
-            let is_reserved = in_flight.find_unsent(place, after).is_some();
-            if is_reserved || message::qos_of(delivery.metadata.headers) != Qos::ExactlyOnce {
-                return;
-            }
-        }
+    /// Reserves a packet id for the message at QoS 2 after a position. Returns false if it has to wait for that.
+    fn reserve(&mut self, from: &Outgoing<'_>, after: Position) -> bool {
+        let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, None) else { return false };
+        packet.stage = Stage::Reserved;
+        let version = self.connection.ownership.require_save();
+        let packet = self.connection.session.in_flight.find_unsent(self.source.place, after);
+        packet.expect("the packet was just added").version = version;
+        self.has_unsent = true;
+        true
     }
 }
 

@@ -9,6 +9,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::{CloseDetail, Phase};
 use crate::broker::subscription::delivery::Stop;
+use crate::broker::subscription::merge::Merge;
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -19,6 +20,7 @@ use multibeam_wire::mqtt::{self, Ack, AckKind, Properties, Property, Value, Vers
 struct Writer<'a> {
     connection: &'a mut Connection,
     buffers: &'a mut Buffers,
+    merge: &'a mut Merge,
     from: Outgoing<'a>,
     out: &'a mut Vec<u8>,
     limits: Limits,
@@ -48,6 +50,7 @@ impl Mqtt<'_> {
         let mut writer = Writer {
             connection: &mut self.state.connections[id.slot],
             buffers: &mut self.state.buffers,
+            merge: &mut self.state.merge,
             from: self.broker.outgoing(id, now),
             out,
             limits,
@@ -148,15 +151,12 @@ impl Writer<'_> {
 
     fn write_deliveries(&mut self) -> Stop {
         let mut deliveries = Deliveries::new(self.connection, self.buffers, self.out, self.limits);
-        let stop = self.from.deliver(&mut deliveries);
+        let stop = self.merge.deliver(&mut self.from, &mut deliveries);
+        self.from.count(Stat::WindowFull, deliveries.has_refused().into());
         let has_freed = deliveries.has_freed();
         self.write_unsent();
-        if matches!(stop, Stop::Exhausted | Stop::Blocked) {
-            let is_blocked = stop == Stop::Blocked;
-            self.from.count(Stat::WindowFull, is_blocked.into());
-            self.connection.blocked_to =
-                self.from.client().last_pending().filter(|_| is_blocked && !has_freed);
-        }
+        self.connection.blocked_to =
+            self.from.client().last_pending().filter(|_| stop == Stop::Blocked && !has_freed);
         stop
     }
 }

@@ -3,12 +3,16 @@
 //! A session has a *hold* on each of its groups, which is a record beside the progress of the group. SUBSCRIBE takes these steps:
 //!
 //! ```text
-//!  fix the start of an ordinary subscription ─► read the holds ─┬─ there are none: restart the group there ─┬─► store the own hold ─► join
-//!                                                               └───────────────────────────────────────────┘
+//!  fix the start of an ordinary subscription ─► read the holds ─┬─ there are none: restart the group there ─┐
+//!                                                               └─ otherwise ───────────────────────────────┤
+//!                                       join ◄─ create the lanes that are missing ◄─ store the own hold ◄───┘
 //! ```
 //!
 //! A member that finds no holds has fixed its start before any present member has got its SUBACK. So a restart never skips a message that
 //! a member is owed. `holds` keeps the holds, and `restarts` reads them and restarts the groups.
+//!
+//! The progress of a group without holds is deleted, see `services/groups/ended.rs`. That can happen until the own hold is stored, which is
+//! why lanes may be missing then.
 
 mod holds;
 mod restarts;
@@ -22,9 +26,10 @@ use super::session::{Session, Subscription, is_parent};
 use super::store::SessionKey;
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
-use crate::broker::services::groups::{GROUPS_PER_CLIENT_MAX, MemberKind, hold_topic};
+use crate::broker::services::groups::{GROUPS_PER_CLIENT_MAX, MemberKind, Restart, hold_topic};
 use crate::ids::ConnectionId;
 use multibeam_wire::{ErrorCode, SubscriptionId};
+use restarts::Pass;
 use smol_str::SmolStr;
 
 // A filter that ends with `/#` has two holds.
@@ -94,8 +99,26 @@ impl Mqtt<'_> {
         own_hold: u128,
     ) -> Result<(), ErrorCode> {
         let restart = self.broker.restart_of_group(id, source, group, text, member_kind(source))?;
+        self.begin_pass(id, restart.clone(), Pass::Restart { own_hold })?;
+        self.connection(id).setup().restarts.push(restart);
+        Ok(())
+    }
+
+    /// Creates the lanes that the groups of the new shared subscriptions have lost since their restart.
+    pub(super) fn complete_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        self.connection(id).setup().step = SetupStep::CompletingGroups;
+        for restart in std::mem::take(&mut self.connection(id).setup().restarts) {
+            if let Err(code) = self.begin_pass(id, restart, Pass::Complete) {
+                return Err(self.fail_request(id, "a shared subscription", code));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_pass(&mut self, id: ConnectionId, restart: Restart, pass: Pass) -> Result<(), ErrorCode> {
         let user = self.client(id).user_id();
-        self.state.restarts.begin(id, user, restart, own_hold, self.broker.service_context().topics)?;
+        let context = self.broker.service_context();
+        self.state.restarts.begin(id, user, restart, pass, context.topics, context.turn)?;
         self.connection(id).setup().expected_news += 1;
         Ok(())
     }
@@ -148,7 +171,9 @@ impl Mqtt<'_> {
     /// The connection has ended. Its holds last as long as its session.
     pub(super) fn leave_groups(&mut self, id: ConnectionId) {
         let connection = &self.state.connections[id.slot];
-        if connection.setup.as_ref().is_some_and(|setup| setup.step == SetupStep::RestartingGroups) {
+        if connection.setup.as_ref().is_some_and(|setup| {
+            matches!(setup.step, SetupStep::RestartingGroups | SetupStep::CompletingGroups)
+        }) {
             self.state.restarts.cancel(id, self.broker.service_context().topics);
         }
         let expiry_s = connection.ownership.expiry_s();

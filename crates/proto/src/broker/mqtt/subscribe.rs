@@ -151,6 +151,10 @@ impl Mqtt<'_> {
         }
         if self.connection(id).setup().step == SetupStep::HoldingGroups {
             self.wait(id, Wait::News)?;
+            self.complete_groups(id)?;
+        }
+        if self.connection(id).setup().step == SetupStep::CompletingGroups {
+            self.wait(id, Wait::News)?;
             self.join_groups(id);
         }
         self.wait(id, Wait::Requests)?;
@@ -269,6 +273,8 @@ impl Mqtt<'_> {
         let connection = self.connection(id);
         let Some(index) = connection.session.index_of(number_of(source)) else { return };
         let is_restoring = !connection.is_acknowledged;
+        // Other subscriptions may have waited for this one.
+        connection.blocked_to = None;
         let subscription = &mut connection.session.subscriptions[index];
         if is_parent(source) && reasons::is_lack_of_rights(code) {
             connection.session.in_flight.give_up(|packet| packet.place.source == source.0);

@@ -29,10 +29,7 @@ use std::time::Duration;
 ///
 /// That covers a hand-over with the slowest supported disks. By default, a node that is cut off has also sent its waiting clients away
 /// by then, and they repeat their publishes at a node that can take them.
-const LEADER_WAIT_MAX: Duration = Duration::from_secs(4);
-
-/// A user with at most this many bytes waiting in a partition is not refused when memory is short.
-const SPARED_BYTES: usize = 128 << 10;
+pub(super) const LEADER_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// A partition that waits for something overdue is checked again after this time.
 const OVERDUE_RETRY: Duration = Duration::from_millis(100);
@@ -74,7 +71,7 @@ impl Partitions<'_> {
         let waited = now.since(publish.received_at);
         self.logs.hint_next(publish.topic_log);
         let leads = known.replication.leader_epoch().is_some();
-        let is_late = known.is_offline || waited >= LEADER_WAIT_MAX;
+        let is_late = known.is_offline || publish.is_overdue(now);
         // Those for another node that leads are sent at the end of the turn.
         let is_full = self.has_too_many_publishes()
             && (leads || waited >= REPLY_SLOT_MAX || !self.has_leader(partition))
@@ -110,7 +107,7 @@ impl Partitions<'_> {
     /// windows of users bound that memory, see `UserWindows`. In memory it waits only for space in the tail of this leader.
     fn is_next_spared(&mut self, partition: PartitionId, leads: bool) -> bool {
         (leads || self.turn.is_on_disk(partition.class))
-            && !self.state.known(partition).has_next_user_more_than(SPARED_BYTES)
+            && !self.state.known(partition).is_next_user_large(self.turn.config.publishes_budget())
             && !mutations::on(Mutation::UserWindowUnlimited)
     }
 
@@ -132,9 +129,19 @@ impl Partitions<'_> {
 
     fn refuse_waiting(&mut self, partition: PartitionId, code: ErrorCode) -> Advance {
         let publish = self.state.known(partition).remove_waiting().expect("a publish is waiting");
+        Advance::Refused(self.refuse(partition, publish, code))
+    }
+
+    /// Refuses a publish that was neither appended nor forwarded in this attempt.
+    pub(super) fn refuse(
+        &mut self,
+        partition: PartitionId,
+        publish: Publish,
+        code: ErrorCode,
+    ) -> Option<Reply> {
         self.turn.stats.add(Stat::Refused, 1);
         let is_retry = publish.attempt.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
-        Advance::Refused(self.finish(partition, publish, Err(PublishRefusal::of_attempt(code, is_retry))))
+        self.finish(partition, publish, Err(PublishRefusal::of_attempt(code, is_retry)))
     }
 
     /// Appends the next waiting message to the tail unless an earlier attempt is there, and returns its offset. What clients can notice

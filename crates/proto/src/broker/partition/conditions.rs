@@ -5,9 +5,10 @@
 //! | the write of a record | the value has another tag than expected |
 //! | a moved last value | the topic has a value in its new partition, or that was deleted or purged there |
 //! | a delayed will | a later connection with the same will has published to its topic |
+//! | the deletion of the progress of a shared subscription | the group has a hold |
 
 use super::Partitions;
-use crate::broker::base::entry::{Entry, is_moved_value};
+use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
 use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
@@ -51,7 +52,7 @@ impl Partitions<'_> {
         }
     }
 
-    /// Refuses a moved value or a delayed will that a later message of its topic has made obsolete.
+    /// Refuses a moved value, a delayed will or a deletion that a later message has made obsolete.
     pub(super) fn check_obsolete(&mut self, partition: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
         let own = entry.metadata();
         if is_moved_value(&own) {
@@ -62,9 +63,20 @@ impl Partitions<'_> {
                 other.sender == own.sender && will.is_cancelled_by(other.headers, entry.time_ms)
             };
             self.check_absent(partition, &entry.topic, is_birth)
+        } else if let Some((_, prefix)) = own.headers.iter().find(|(name, _)| *name == ABSENCE_HEADER) {
+            self.check_prefix_unused(partition, prefix)
         } else {
             Ok(())
         }
+    }
+
+    /// Fails if a topic with this prefix has a value, or may be about to get one.
+    #[cold]
+    fn check_prefix_unused(&mut self, partition: PartitionId, prefix: &str) -> Result<(), ErrorCode> {
+        let mut tail = self.state.known(partition).replication.tail().inspect(|_| self.turn.work += 1);
+        let is_used = self.logs.values.in_partition(partition, prefix).next().is_some()
+            || tail.any(|other| other.topic.starts_with(prefix));
+        if is_used { Err(ErrorCode::ValueChanged) } else { Ok(()) }
     }
 
     /// Fails if the value of a topic matches, or one of its latest messages.

@@ -77,7 +77,7 @@ impl Partitions<'_> {
         if is_outdated {
             self.outbox.return_result(node, link, partition, number, ForwardResult::OFFLINE);
         } else if known.replication.leader_epoch().is_some() {
-            self.store_entry(partition, entry, attempt, Origin::Peer { node, link, number }, now, now);
+            self.store_entry(partition, entry, attempt, Origin::Peer { node, link, number }, now);
         } else {
             self.outbox.return_result(node, link, partition, number, ForwardResult::NotLeader);
         }

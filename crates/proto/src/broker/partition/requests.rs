@@ -1,7 +1,8 @@
 //! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their results.
 
+use super::intake::Entering;
+use super::state;
 use super::{Origin, Partitions};
-use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
@@ -9,7 +10,7 @@ use crate::broker::mail::command::{
     Attempt, Predecessor, PublishRefusal, PublishRequest, PublishResult, ShardCommand,
 };
 use crate::broker::mail::peer_message::ForwardResult;
-use crate::class::PartitionId;
+use crate::class::{PartitionId, Storage};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -72,29 +73,86 @@ impl Partitions<'_> {
             entry.body.set(publish.body);
         });
         let attempt = Attempt { retry_of: publish.retry_of, predecessor };
-        self.store_entry(target.partition, entry, attempt, origin, now, now);
+        self.admit(target.partition, state::Publish::new(entry, attempt, origin, now, now), false);
     }
 
-    /// As [`Partitions::store`], for an entry that is complete. Its node has read it at `accepted_at`.
+    /// Takes a publish that another node has forwarded. It has passed the intake of that node.
     pub(crate) fn store_entry(
         &mut self,
         partition: PartitionId,
-        mut entry: Arc<Entry>,
+        entry: Arc<Entry>,
         attempt: Attempt,
         origin: Origin,
-        accepted_at: Time,
         now: Time,
     ) {
-        if !entry.properties.sender.is_empty() && self.turn.config.classes.class(partition.class).hide_sender
+        let mut publish = state::Publish::new(entry, attempt, origin, now, now);
+        self.hide_sender(partition, &mut publish);
+        self.enter(partition, publish);
+    }
+
+    #[inline]
+    fn hide_sender(&self, partition: PartitionId, publish: &mut state::Publish) {
+        if !publish.entry.properties.sender.is_empty()
+            && self.turn.config.classes.class(partition.class).hide_sender
         {
-            Arc::make_mut(&mut entry).properties.sender.clear();
+            Arc::make_mut(&mut publish.entry).properties.sender.clear();
         }
-        self.state.publish_bytes += entry.bytes();
+    }
+
+    /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's turn.
+    #[inline]
+    fn admit(&mut self, partition: PartitionId, mut publish: state::Publish, is_expensive: bool) {
+        self.hide_sender(partition, &mut publish);
+        let entry = &publish.entry;
+        // The node's own messages have one producer whatever their users, so they must stay in order. Their services are fair themselves.
+        let is_own = || entry.topic.starts_with('$') || entry.properties.borrowed().is_moved_value();
+        if (!is_expensive && self.state.intake.is_empty()) || is_own() {
+            return self.enter(partition, publish);
+        }
+        let now = publish.received_at;
+        let storage = if self.turn.is_on_disk(partition.class) { Storage::Disk } else { Storage::Memory };
+        let queue = (entry.properties.user, storage);
+        if let Some(entering) =
+            self.state.intake.admit(queue, Entering { partition, publish, is_expensive }, now)
+        {
+            self.enter(partition, entering.publish);
+        } else if !is_expensive && self.has_too_many_publishes() {
+            // No window bounds cheap publishes, so they have to go on to their partitions, which refuse what they can't take.
+            self.state.intake.flush(queue);
+        }
+    }
+
+    /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for a client of this shard.
+    pub(crate) fn poll_intake(&mut self, now: Time) -> Option<Reply> {
+        while let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now) {
+            self.turn.work += work::MATCH;
+            let code = if self.target(&publish.entry.topic).partition != partition {
+                ErrorCode::Offline
+            } else if !publish.is_overdue(now) {
+                self.enter(partition, publish);
+                continue;
+            } else if self.turn.is_on_disk(partition.class) {
+                ErrorCode::DiskStalled
+            } else {
+                ErrorCode::Offline
+            };
+            // Its result subtracts this again.
+            self.state.publish_bytes += publish.entry.bytes();
+            if let Some(reply) = self.refuse(partition, publish, code) {
+                return Some(reply);
+            }
+        }
+        None
+    }
+
+    #[inline]
+    fn enter(&mut self, partition: PartitionId, publish: state::Publish) {
+        self.state.publish_bytes += publish.entry.bytes();
         let log = self.logs.recent();
         if self.state.expected.last() != Some(&log) {
             self.state.expected.push(log);
         }
-        self.state.open(partition, self.turn, now).publish(entry, log, attempt, origin, accepted_at, now);
+        self.state.open(partition, self.turn, publish.received_at).publish(publish, log);
         self.state.queue_commit(partition);
     }
 
@@ -111,6 +169,7 @@ impl Partitions<'_> {
         let PublishRequest { producer, retry_of, ref predecessors, ref properties, ref mut body, .. } =
             *request;
         let accepted_at = request.accepted_at;
+        let is_expensive = request.window_charge.is_some();
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
         let mut store = |topic: &str, number: u64, index: u32| {
@@ -131,7 +190,11 @@ impl Partitions<'_> {
             let attempt =
                 Attempt { retry_of, predecessor: predecessors.get(index as usize).copied().flatten() };
             let origin = Origin::Request { slot, index };
-            self.store_entry(target.partition, entry, attempt, origin, accepted_at, now);
+            self.admit(
+                target.partition,
+                state::Publish::new(entry, attempt, origin, accepted_at, now),
+                is_expensive,
+            );
         };
         if request.keys.is_empty() {
             store(&request.topic, request.number, 0);
@@ -156,10 +219,11 @@ impl Partitions<'_> {
     pub(super) fn finish(
         &mut self,
         partition: PartitionId,
-        publish: super::state::Publish,
+        publish: state::Publish,
         result: PublishResult,
     ) -> Option<Reply> {
         self.state.publish_bytes -= publish.entry.bytes();
+        self.state.intake.release(&publish);
         self.outbox.entries().release(publish.entry);
         self.route_result(partition, publish.origin, result)
     }
@@ -203,7 +267,7 @@ impl Partitions<'_> {
         let classes = &self.turn.config.classes;
         let moved =
             self.state.known(partition).remove_publishes(|topic| classes.partition_of(topic) != partition);
-        let refuse = |publish: super::state::Publish| {
+        let refuse = |publish: state::Publish| {
             let refusal = PublishRefusal { code: ErrorCode::Offline, outcome: publish.outcome() };
             self.finish(partition, publish, Err(refusal))
         };
@@ -219,7 +283,10 @@ impl Partitions<'_> {
 
     /// Whether the publishes without a result exceed their memory.
     pub(crate) fn has_too_many_publishes(&self) -> bool {
-        self.state.publish_bytes > ShardConfig::waiting_bytes_max(self.turn.config.messages_bytes_max)
+        self.turn
+            .config
+            .publishes_budget()
+            .is_short(self.state.publish_bytes + self.state.intake.cheap_bytes())
     }
 
     /// Frees the reply slots of requests that take longer than usual, whatever they wait for.

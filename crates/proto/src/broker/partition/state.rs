@@ -8,11 +8,14 @@
 //!
 //! After a leader change, all unanswered publishes go through these steps again, marked as retries.
 
+use super::commit::LEADER_WAIT_MAX;
 use super::dedup::History;
+use super::intake::Charge;
 use super::replication::{Entry, PartitionInfo, Replication};
 use super::restored_tail::RestoredTail;
 use super::times::{TimeIndex, next_time_ms};
 use crate::broker::base::LogSlot;
+use crate::broker::base::budget::Budget;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::mail::command::Attempt;
 use crate::class::PartitionId;
@@ -73,9 +76,39 @@ pub(super) struct Publish {
     pub(super) progress: Progress,
     /// Whether it has ever had to wait for a leader.
     has_waited: bool,
+    pub(super) charge: Option<Charge>,
 }
 
 impl Publish {
+    /// A publish whose result goes to `origin`. Its node has read it at `accepted_at`.
+    pub(super) const fn new(
+        entry: Arc<Entry>,
+        attempt: Attempt,
+        origin: Origin,
+        accepted_at: Time,
+        now: Time,
+    ) -> Self {
+        Self {
+            number: 0,
+            entry,
+            topic_log: 0,
+            attempt,
+            sent_in: Generation(0),
+            accepted_at,
+            received_at: now,
+            progressed_at: now,
+            origin,
+            progress: Progress::Waiting,
+            has_waited: false,
+            charge: None,
+        }
+    }
+
+    /// Whether it has waited for so long that it is refused unless it can be appended at once.
+    pub(super) fn is_overdue(&self, now: Time) -> bool {
+        now.since(self.received_at) >= LEADER_WAIT_MAX
+    }
+
     /// The outcome to report if the publish fails now: unknown if it may have been stored.
     pub(super) fn outcome(&self) -> Outcome {
         let is_fresh = self.progress == Progress::Waiting && self.attempt.retry_of.is_none();
@@ -266,30 +299,10 @@ impl Partition {
         self.numbers.remove(producer, number);
     }
 
-    /// Queues a publish whose result goes to `origin`.
-    pub(super) fn publish(
-        &mut self,
-        entry: Arc<Entry>,
-        topic_log: LogSlot,
-        attempt: Attempt,
-        origin: Origin,
-        accepted_at: Time,
-        now: Time,
-    ) {
+    /// Queues a publish. `topic_log` is the likely slot of its topic log.
+    pub(super) fn publish(&mut self, publish: Publish, topic_log: LogSlot) {
         self.next_number += 1;
-        self.publishes.push_back(Publish {
-            number: self.next_number,
-            entry,
-            topic_log,
-            attempt,
-            sent_in: Generation(0),
-            accepted_at,
-            received_at: now,
-            progressed_at: now,
-            origin,
-            progress: Progress::Waiting,
-            has_waited: false,
-        });
+        self.publishes.push_back(Publish { number: self.next_number, topic_log, ..publish });
     }
 
     /// The next publish that was neither appended nor forwarded.
@@ -310,16 +323,16 @@ impl Partition {
         Arc::clone(shared)
     }
 
-    /// Whether the user of the next waiting publish has more than so many bytes among the next publishes of this partition.
-    pub(super) fn has_next_user_more_than(&self, bytes_max: usize) -> bool {
+    /// Whether the user of the next waiting publish is large in this budget, judged by its further publishes in this partition.
+    pub(super) fn is_next_user_large(&self, budget: Budget) -> bool {
         const EXAMINED_MAX: usize = 1024;
         let user = self.next_waiting().map(|publish| publish.entry.properties.user);
         let next = self.publishes.iter().skip(self.in_progress).take(EXAMINED_MAX);
-        let mut own = next.filter(|publish| Some(publish.entry.properties.user) == user);
+        let own = next.filter(|publish| Some(publish.entry.properties.user) == user);
         let mut bytes = 0;
-        own.any(|publish| {
+        own.skip(1).any(|publish| {
             bytes += publish.entry.bytes();
-            bytes > bytes_max
+            budget.is_large(bytes)
         })
     }
 
@@ -475,7 +488,7 @@ mod tests {
         let now = Time(1_000_000);
         for seq in 1..=3 {
             let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
-            partition.publish(Arc::default(), 0, Attempt::default(), origin, now, now);
+            partition.publish(Publish::new(Arc::default(), Attempt::default(), origin, now, now), 0);
         }
         let forward = |partition: &mut Partition, now| {
             let number = partition.next_to_forward(now)?.number;

@@ -21,13 +21,15 @@
 
 mod assignment;
 mod claimed_lane;
+mod ended;
 mod names;
 mod other_shards;
 mod progress;
 mod report;
 mod restart;
 
-pub(crate) use names::{KEY_PREFIX, hold_topic, is_hold_topic};
+pub(super) use ended::EndedGroups;
+pub(crate) use names::{hold_topic, is_hold_topic};
 pub use names::{move_progress, progress_topics};
 pub(crate) use restart::Restart;
 

@@ -27,7 +27,9 @@ pub(crate) use record::{Content, Owner, Record, Tag, Write};
 
 use super::ServiceContext;
 use super::orphans::{Orphans, Scanned};
-use super::topics::{self, Mailbox, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched};
+use super::topics::{
+    self, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched,
+};
 use crate::broker::base::budget::{Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -47,6 +49,10 @@ use std::time::Duration;
 
 /// Operations in progress for one kind of record. This is half of the requests that the internal client may have.
 const OPERATIONS_MAX: usize = 128;
+
+/// A user whose writes in progress have this many bytes begins no further operation, so that large records do not fill the disk's queue.
+/// Records of the usual size stay below it with all operations.
+const USER_BYTES_MAX: usize = 128 << 10;
 
 /// While urgent operations are queued, every eighth operation comes from the background queue.
 const BACKGROUND_EACH: u64 = 8;
@@ -112,8 +118,9 @@ pub(crate) struct Records<H: Holder> {
     /// Claims that may have an operation, by [`Urgency`].
     queues: [FairQueue<ClaimId>; 2],
     served: u64,
-    /// Writes and messages without a result.
-    sending: BTreeMap<SendId, ClaimId>,
+    /// Writes and messages without a result, each with the size of its body.
+    sending: BTreeMap<SendId, (ClaimId, usize)>,
+    sending_bytes: Shares<UserKey>,
     reads: BTreeMap<SubscriptionId, Read<H::Content>>,
     /// The last read that has got a second [`READ_MAX`].
     extended_read: Option<SubscriptionId>,
@@ -147,6 +154,7 @@ impl<H: Holder> Records<H> {
             queues: Default::default(),
             served: 0,
             sending: BTreeMap::new(),
+            sending_bytes: Shares::default(),
             reads: BTreeMap::new(),
             extended_read: None,
             timers: BTreeSet::new(),
@@ -215,7 +223,7 @@ impl<H: Holder> Records<H> {
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         let is_due = !self.news.is_empty()
-            || (self.may_begin(turn) && self.queues.iter().any(|queue| !queue.is_empty()))
+            || (self.may_begin(turn) && self.ready_queues().contains(&true))
             || ((self.verified_to.is_some() || self.needs_verifying) && self.has_idle_capacity())
             || self.evictions.has_inbox() == self.all.is_empty();
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
@@ -262,7 +270,7 @@ impl<H: Holder> Records<H> {
         let taking = self.all.values().filter(|claimed| claimed.is_taking);
         self.taking.invariants(taking.map(|claimed| (claimed.payer.user, 1)));
         assert!(
-            self.sending.values().all(|id| self.all.contains_key(id)),
+            self.sending.values().all(|(id, _)| self.all.contains_key(id)),
             "a claim has gone during its write"
         );
         let has_timer = |(watch, read): (&SubscriptionId, &Read<H::Content>)| {
@@ -338,11 +346,13 @@ impl<H: Holder> Records<H> {
     }
 
     fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
-        let Some(id) = self.sending.remove(&send) else {
+        let Some((id, bytes)) = self.sending.remove(&send) else {
             return self.evictions.handle_sent(send, result.is_ok(), now);
         };
+        let claimed = self.all.get_mut(&id).expect("a claim with an operation is kept");
+        self.sending_bytes.adjust(claimed.payer.queue, bytes, 0);
         if result.is_ok() {
-            self.all.get_mut(&id).expect("a claim with an operation is kept").repeats = 0;
+            claimed.repeats = 0;
         }
         self.update(id, self.urgency_of(id), |claim, events| claim.handle_result(result, events));
         self.pause_if_repeating(id, now);
@@ -495,16 +505,29 @@ impl<H: Holder> Records<H> {
         operations < OPERATIONS_MAX && turn.routes().own_membership().is_some()
     }
 
+    /// For each [`Urgency`], whether a claim is queued whose user may begin an operation.
+    fn ready_queues(&self) -> [bool; 2] {
+        self.queues
+            .each_ref()
+            .map(|queue| queue.has_user(|user| self.sending_bytes.of(user) < USER_BYTES_MAX))
+    }
+
+    fn send(&mut self, id: ClaimId, message: Message, topics: &mut ServiceTopics) {
+        let bytes = message.body.len();
+        self.sending_bytes.adjust(self.all[&id].payer.queue, 0, bytes);
+        self.sending.insert(topics.send(self.mailbox, message), (id, bytes));
+    }
+
     /// Begins the operation of the next queued claim, or reports that it is done. Returns false if none may begin.
     fn begin_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
         let Some(membership) = turn.routes().own_membership().filter(|_| self.may_begin(turn)) else {
             return false;
         };
-        let [background, urgent] = &self.queues;
-        let is_urgent =
-            !urgent.is_empty() && (background.is_empty() || !self.served.is_multiple_of(BACKGROUND_EACH));
+        let [has_background, has_urgent] = self.ready_queues();
+        let is_urgent = has_urgent && (!has_background || !self.served.is_multiple_of(BACKGROUND_EACH));
         let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Background };
-        let Some((_, id)) = self.queues[urgency as usize].pop_and_postpone() else { return false };
+        let may_go = |user| self.sending_bytes.of(user) < USER_BYTES_MAX;
+        let Some((_, id)) = self.queues[urgency as usize].pop_from(may_go) else { return false };
         self.served += 1;
         let Some(claimed) = self.all.get_mut(&id) else { return true };
         claimed.is_queued[urgency as usize] = false;
@@ -533,10 +556,10 @@ impl<H: Holder> Records<H> {
                 if let Some(stat) = H::WRITES {
                     turn.stats.add(stat, 1);
                 }
-                self.sending.insert(topics.send(self.mailbox, message), id);
+                self.send(id, message, topics);
             }
             Operation::Publish => match holder.due_message(turn) {
-                Some(message) => _ = self.sending.insert(topics.send(self.mailbox, message), id),
+                Some(message) => self.send(id, message, topics),
                 None => self.update(id, self.urgency_of(id), Claim::drop_message),
             },
         }

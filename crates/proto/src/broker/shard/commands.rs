@@ -46,12 +46,17 @@ impl Shard {
             ShardCommand::Followed { topic_log, result } => {
                 self.subscriptions().handle_followed(topic_log, result)
             }
-            ShardCommand::Append { topic_log, position, prev, entry, sent_at, waited_for } => {
+            ShardCommand::Append { topic_log, position, prev, entry, sent_at, waited_for, is_watermark } => {
+                if is_watermark && let Some(slot) = self.logs.slot(topic_log) {
+                    self.feeds.raise_watermark(self.logs[slot].partition, position);
+                }
                 self.subscriptions().add_to_copy(topic_log, position, prev, &entry, sent_at);
                 if let Some(share) = waited_for {
                     self.subscriptions().choose_share(topic_log, share);
                 }
             }
+            ShardCommand::Watermark { partition, to } => self.feeds.raise_watermark(partition, to),
+            ShardCommand::RequestProgress(name) => self.subscriptions().handle_progress_request(&name),
             ShardCommand::UseShareOf { topic_log, name, share } => {
                 self.feeds().handle_use_share(from, topic_log, &name, share)
             }

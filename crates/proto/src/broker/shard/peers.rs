@@ -108,7 +108,10 @@ impl Shard {
                     result.map_err(|code| ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline));
                 self.subscriptions().handle_followed(topic_log, result);
             }
-            PeerMessage::Delivered { position, to, entry } => {
+            PeerMessage::Delivered { position, to, entry, watermark } => {
+                if let Some(watermark) = watermark {
+                    self.feeds.raise_watermark(partition, watermark);
+                }
                 let stored_at = self.turn.now;
                 for (topic_log, prev) in to {
                     self.subscriptions().add_to_copy(topic_log, position, prev, &entry, stored_at);
@@ -117,11 +120,13 @@ impl Shard {
             }
             PeerMessage::Ended { topic_log } => {
                 if let Some(slot) = self.logs.slot(topic_log) {
+                    self.feeds.note_rerouted(partition);
                     self.feeds().request_state(slot);
                 }
             }
             PeerMessage::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
             PeerMessage::Progress { topic_log, to } => self.subscriptions().handle_progress(topic_log, to),
+            PeerMessage::RequestProgress(name) => self.subscriptions().handle_progress_request(&name),
             PeerMessage::ReadPage(number, request) => {
                 self.feeds.queue_page_request(Requester::Node(node), number, request)
             }

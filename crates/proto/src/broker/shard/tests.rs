@@ -3,12 +3,14 @@
 mod attempts;
 mod commit;
 mod generations;
+mod intake;
 mod peers;
 mod probe;
 mod proxy;
 mod readers;
 mod restarts;
 mod snapshots;
+mod watermarks;
 
 use super::*;
 use crate::broker::base::entry::{Entry, EntryPool};
@@ -106,7 +108,7 @@ fn entry(topic: &str, number: u64) -> Entry {
 fn store(shard: &mut Shard, entry: Entry, now: Time) {
     let origin = Origin::Peer { node: NodeId(99), link: 1, number: entry.number };
     let partition = shard.turn.config.classes.partition_of(&entry.topic);
-    shard.partitions().store_entry(partition, Arc::new(entry), Attempt::default(), origin, now, now);
+    shard.partitions().store_entry(partition, Arc::new(entry), Attempt::default(), origin, now);
 }
 
 /// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard sends.

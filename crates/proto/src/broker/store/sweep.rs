@@ -9,7 +9,7 @@ use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, Rule, Source};
 use super::stored_log::StoredLog;
 use crate::broker::base::entry::WRONG_LEAD_MS;
-use crate::class::{BURST_BYTES_MAX, Retention, SESSION_SUFFIX, is_internal};
+use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, Retention, is_internal, is_session_record};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::sync::Arc;
@@ -60,9 +60,10 @@ pub struct Rewrite {
 /// Whether a record only says that something has ended long ago: the marker of a purge, or the deleted or expired state of a consumer
 /// group or an MQTT session. In a class without an age limit, such records would keep their topics for ever.
 fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
-    // Nothing subscribes to the topic of a session, and clients with random ids leave one behind with each connection.
-    let is_session = is_internal(record.topic) && record.topic.ends_with(SESSION_SUFFIX);
-    let earlier_ms = if is_session { wall_ms } else { wall_ms.saturating_sub(OBSOLETE_AFTER_MS) };
+    // Records are only read as last values. Clients with random ids leave one behind with each connection, and a group many.
+    let is_record = is_session_record(record.topic)
+        || (record.topic.starts_with(GROUP_KEY_PREFIX) && record.body.is_empty());
+    let earlier_ms = if is_record { wall_ms } else { wall_ms.saturating_sub(OBSOLETE_AFTER_MS) };
     let is_over = || record.body.is_empty() || record.has_expired(earlier_ms);
     record.time_ms < earlier_ms && (record.properties.is_purge() || (is_internal(record.topic) && is_over()))
 }

@@ -13,6 +13,7 @@
 
 use super::Subscriptions;
 use super::lookahead::Reads;
+use super::page_readers::PageReaders;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::stats::Stat;
@@ -49,6 +50,7 @@ pub(super) struct CatchUps {
     /// The subscriptions of each unanswered request, by its number. They may have ended since.
     requests: BTreeMap<u64, Vec<SubscriberRef>>,
     last_request: u64,
+    readers: PageReaders,
     /// The unanswered requests that further subscriptions may join, by the log of their filter and their cursor.
     joinable: BTreeMap<(TopicLogId, Position), u64>,
     /// The subscriptions that have a page, by the number of its request.
@@ -66,14 +68,22 @@ pub(super) struct CatchUp {
     reads_to: Offset,
     /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in one piece with a later page.
     open_gap: Losses,
+    urgency: Urgency,
     phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    /// The other pages of the client can't be sent before the next page of this subscription has arrived, so they do not count against it.
+    Urgent,
+    Normal,
 }
 
 #[derive(Debug)]
 enum Phase {
     Idle,
     /// With its key in [`ClientPages::queued`].
-    Queued(u64),
+    Queued((Urgency, u64)),
     Requested(u64),
     AwaitsRetry,
     Held(u64, Arc<HeldPage>),
@@ -94,8 +104,8 @@ pub(super) struct HeldPage {
 #[derive(Debug, Default)]
 struct ClientPages {
     user: UserKey,
-    /// Its subscriptions that want a page, in the order in which they have asked.
-    queued: BTreeMap<u64, SubIndex>,
+    /// Its subscriptions that want a page, by urgency and then in the order in which they have asked.
+    queued: BTreeMap<(Urgency, u64), SubIndex>,
     requests: usize,
     held: usize,
     /// The memory for pages was scarce when it got its last one. A further page might then only displace one that is not sent yet.
@@ -105,9 +115,16 @@ struct ClientPages {
 
 impl ClientPages {
     fn may_request(&self) -> bool {
-        !self.queued.is_empty()
-            && self.requests + self.held < CLIENT_PAGES_MAX
-            && (self.held == 0 || !self.is_memory_scarce)
+        let is_within_limit = self.requests + self.held < CLIENT_PAGES_MAX && self.has_memory();
+        match self.queued.keys().next() {
+            None => false,
+            Some((Urgency::Urgent, _)) => is_within_limit || self.requests == 0,
+            Some((Urgency::Normal, _)) => is_within_limit,
+        }
+    }
+
+    const fn has_memory(&self) -> bool {
+        self.held == 0 || !self.is_memory_scarce
     }
 }
 
@@ -167,7 +184,7 @@ impl CatchUps {
     }
 
     fn may_request(&self, requests_max: usize) -> bool {
-        !self.turns.is_empty() && self.requests.len() < requests_max
+        self.requests.len() < requests_max && self.turns.has_user(|user| self.readers.may_request(user))
     }
 
     /// When a page can be requested, or a request has to be repeated.
@@ -184,13 +201,50 @@ impl CatchUps {
     fn enqueue(&mut self, subscriber: SubscriberRef, user: UserKey) {
         self.clients.entry(subscriber.client).or_default().user = user;
         self.last_ticket += 1;
-        self.set_phase(subscriber, Phase::Queued(self.last_ticket));
+        self.set_phase(subscriber, Phase::Queued((self.get(subscriber).urgency, self.last_ticket)));
+    }
+
+    /// Makes the next page of a subscription urgent, unless it has got that page or has ended since.
+    fn hurry(&mut self, subscriber: SubscriberRef) {
+        let Some(catch_up) = self.all.get_mut(&subscriber).filter(|it| it.page().is_none()) else { return };
+        catch_up.urgency = Urgency::Urgent;
+        if let Phase::Queued((Urgency::Normal, ticket)) = catch_up.phase {
+            self.set_phase(subscriber, Phase::Queued((Urgency::Urgent, ticket)));
+        }
+    }
+
+    /// A further subscription whose page is requested together with an urgent one, because its client is likely to need them all.
+    fn next_companion(&self, slot: ClientSlot, requests_max: usize) -> Option<SubscriberRef> {
+        let client = &self.clients[&slot];
+        let is_allowed = client.requests < CLIENT_PAGES_MAX
+            && client.has_memory()
+            && self.requests.len() < requests_max
+            && self.readers.may_request(client.user);
+        let sub = client.queued.values().next().filter(|_| is_allowed)?;
+        Some(SubscriberRef { client: slot, sub: *sub })
+    }
+
+    /// While memory is scarce, a client pays for an urgent page beyond its limit with its own oldest page.
+    fn make_room(&mut self, slot: ClientSlot) {
+        let client = &self.clients[&slot];
+        if client.held < CLIENT_PAGES_MAX || !client.is_memory_scarce {
+            return;
+        }
+        let own = self.all.range(
+            SubscriberRef { client: slot, sub: 0 }..=SubscriberRef { client: slot, sub: SubIndex::MAX },
+        );
+        let held = own.filter_map(|(subscriber, catch_up)| {
+            if let Phase::Held(number, _) = catch_up.phase { Some((number, *subscriber)) } else { None }
+        });
+        let (_, oldest) = held.min().expect("the client has pages");
+        self.set_phase(oldest, Phase::Idle);
     }
 
     /// Changes the phase of a subscription, and keeps the queues and counters in step with it.
     fn set_phase(&mut self, subscriber: SubscriberRef, phase: Phase) {
         let client = self.clients.entry(subscriber.client).or_default();
-        let current = &mut self.all.get_mut(&subscriber).expect("the subscription reads pages").phase;
+        let CatchUp { phase: current, urgency, .. } =
+            self.all.get_mut(&subscriber).expect("the subscription reads pages");
         match std::mem::replace(current, phase) {
             Phase::Queued(ticket) => _ = client.queued.remove(&ticket),
             Phase::Held(number, page) => {
@@ -212,6 +266,7 @@ impl CatchUps {
                 client.requests += 1;
             }
             Phase::Held(number, page) => {
+                *urgency = Urgency::Normal;
                 client.held += 1;
                 let holders = self.held.entry(*number).or_default();
                 self.held_bytes += if holders.is_empty() { page.memory() } else { 0 };
@@ -235,7 +290,7 @@ impl CatchUps {
     /// The subscription whose turn it is. The caller has to change its phase.
     fn next_queued(&mut self) -> Option<SubscriberRef> {
         loop {
-            let (_, slot) = self.turns.pop_and_postpone()?;
+            let (_, slot) = self.turns.pop_from(|user| self.readers.may_request(user))?;
             let client = self.clients.entry(slot).or_default();
             client.has_turn = false;
             let next = client.queued.values().next();
@@ -304,7 +359,14 @@ impl Subscriptions<'_> {
         let reads_to = replay.map(|replay| replay.to).filter(|to| *to > head).unwrap_or_default();
         self.state.catch_ups.all.insert(
             subscriber,
-            CatchUp { replay, began_at, reads_to, open_gap: Losses::default(), phase: Phase::Idle },
+            CatchUp {
+                replay,
+                began_at,
+                reads_to,
+                open_gap: Losses::default(),
+                urgency: Urgency::Normal,
+                phase: Phase::Idle,
+            },
         );
         self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
     }
@@ -339,12 +401,22 @@ impl Subscriptions<'_> {
         while let Some(subscriber) = self.state.exhausted.pop_front() {
             self.continue_reading(subscriber);
         }
+        self.state.awaited_pages.drain(..).for_each(|subscriber| self.state.catch_ups.hurry(subscriber));
         let work_max = self.turn.end_of_share();
+        let requests_max = self.turn.config.page_requests_max();
         while self.turn.work < work_max
-            && self.state.catch_ups.may_request(self.turn.config.page_requests_max())
+            && self.state.catch_ups.may_request(requests_max)
             && let Some(subscriber) = self.state.catch_ups.next_queued()
         {
             self.request_page(subscriber);
+            if self.state.catch_ups.get(subscriber).urgency == Urgency::Urgent {
+                self.state.catch_ups.make_room(subscriber.client);
+                while let Some(companion) =
+                    self.state.catch_ups.next_companion(subscriber.client, requests_max)
+                {
+                    self.request_page(companion);
+                }
+            }
         }
         self.feeds().answer_page_requests();
         while let Some((number, page)) = self.feeds.poll_page() {
@@ -369,6 +441,7 @@ impl Subscriptions<'_> {
         };
         catch_ups.set_phase(subscriber, Phase::Requested(number));
         if number == new {
+            catch_ups.readers.begin(number, self.clients.ledger.user_key(subscriber.client));
             let request = PageRequest { name: self.logs[sub.log].name(), after, replay };
             self.feeds().request_page(number, Box::new(request));
         }
@@ -416,6 +489,7 @@ impl Subscriptions<'_> {
     pub(crate) fn handle_page(&mut self, number: u64, page: Option<Box<Page>>) {
         let catch_ups = &mut self.state.catch_ups;
         let subscribers = catch_ups.end_request(number);
+        catch_ups.readers.end(number, page.as_deref(), self.turn.now);
         self.turn.work += subscribers.len() as u64 * work::MATCH;
         let Some(first) = subscribers.first().copied() else { return };
         let sub = &self.clients[first.client].cursors[first.sub];

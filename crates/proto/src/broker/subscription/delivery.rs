@@ -44,12 +44,7 @@ pub(crate) trait Sink {
 
 /// A sink can't take a delivery until its client has acknowledged earlier ones. The delivery is offered again later.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Blocked {
-    /// The sink has sent something for this cursor, so the others come first next time.
-    pub(crate) has_sent: bool,
-    /// The sink would take nothing for other cursors either.
-    pub(crate) blocks_all: bool,
-}
+pub(crate) struct Blocked;
 
 /// Why [`Outgoing::deliver`] has stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,10 +53,17 @@ pub(crate) enum Stop {
     Exhausted,
     /// The sink has no capacity for a further step.
     Full,
-    /// The sink has refused the next delivery of each subscription that has one.
+    /// The next deliveries have to wait.
     Blocked,
     /// Messages were evicted before the client got them, and their class says to disconnect it. The protocol has to do that.
     TooSlow,
+}
+
+/// Why one subscription has stopped, if its sink has refused nothing.
+pub(super) enum Served {
+    Stopped(Stop),
+    /// Its next message has this position, which is beyond the limit.
+    Before(Position),
 }
 
 /// A message in a log that is offered to a sink.
@@ -100,61 +102,48 @@ impl<'a> Offered<'a> {
     }
 
     /// The message that will be offered after this one, unless something else comes first.
-    pub(crate) fn following(mut self) -> Option<Self> {
+    pub(super) fn following(mut self) -> Option<Self> {
         self.ahead.take(1, false);
-        let Next::Deliver { gaps: [None, None], message, is_conflated: false } = self.ahead.next()? else {
+        Self::next_of(self.ahead)
+    }
+
+    fn next_of(mut ahead: Lookahead<'a>) -> Option<Self> {
+        let Next::Deliver { gaps: [None, None], message, is_conflated: false } = ahead.next()? else {
             return None;
         };
-        Some(Self { index: message?, ..self })
+        Some(Self { ahead, index: message? })
     }
 }
 
-impl Outgoing<'_> {
+impl<'a> Outgoing<'a> {
     /// Serves each pending subscription at most once. See [`Stop`] for the result.
     pub(crate) fn deliver(&mut self, sink: &mut impl Sink) -> Stop {
-        let mut stop = Stop::Exhausted;
-        let mut next = self.client().first_pending();
-        while let Some(sub) = next {
-            next = self.client().pending_after(sub);
-            match self.deliver_from(sub, sink) {
-                Ok(Stop::Exhausted) => {
-                    self.requeue(sub, false);
-                    if !sink.has_capacity(self.turn()) {
-                        return Stop::Full;
-                    }
-                }
-                Ok(stop) => {
-                    self.requeue(sub, true);
-                    return stop;
-                }
-                Err(Blocked { has_sent, blocks_all }) => {
-                    stop = Stop::Blocked;
-                    if has_sent {
-                        self.requeue(sub, true);
-                    }
-                    if blocks_all {
-                        break;
-                    }
-                }
+        while let Some(sub) = self.client().first_pending() {
+            let Ok(Served::Stopped(stop)) = self.deliver_from(sub, None, sink) else { return Stop::Blocked };
+            self.requeue(sub, stop != Stop::Exhausted);
+            if stop != Stop::Exhausted {
+                return stop;
+            } else if !sink.has_capacity(self.turn()) {
+                return Stop::Full;
             }
         }
-        stop
+        Stop::Exhausted
     }
 
-    fn deliver_from<S: Sink>(&mut self, sub: SubIndex, sink: &mut S) -> Result<Stop, Blocked> {
-        let mut ahead = self.lookahead(sub).expect("only subscriptions that have started are pending");
+    /// Serves one subscription, but with no message after `limit`.
+    pub(super) fn deliver_from<S: Sink>(
+        &mut self,
+        sub: SubIndex,
+        limit: Option<Position>,
+        sink: &mut S,
+    ) -> Result<Served, Blocked> {
         let source = self.cursor(sub);
-        sink.begin(&source);
-        ahead.wants_values = sink.wants_values().unwrap_or(ahead.wants_values);
+        let mut ahead = self.begin(&source, sink);
         while let Some(next) = ahead.next() {
-            self.turn_mut().work += S::STEP_WORK;
             match next {
-                Next::Pause => return Ok(Stop::Full),
-                Next::TooSlow => return Ok(Stop::TooSlow),
-                Next::Progress(to) => {
-                    sink.progress(self, &source, to);
-                    self.progress_sent(sub, to);
-                }
+                Next::Pause => return Ok(Served::Stopped(Stop::Full)),
+                Next::TooSlow => return Ok(Served::Stopped(Stop::TooSlow)),
+                Next::Progress(to) => self.send_progress(&source, to, sink),
                 Next::Deliver { gaps, message, is_conflated } => {
                     let replaced =
                         message.filter(|_| is_conflated).and_then(|index| self.gap_before(sub, index));
@@ -162,19 +151,50 @@ impl Outgoing<'_> {
                         sink.gap(self, &source, gap)?;
                         self.gap_sent(sub, gap.to, gap.reason);
                     }
-                    if let Some(index) = message {
-                        sink.message(self, &source, Offered { ahead, index })?;
+                    if let Some(message) = message.map(|index| Offered { ahead, index }) {
+                        if limit.is_some_and(|limit| limit < message.position()) {
+                            return Ok(self.stop_before(&source, message.position(), sink));
+                        }
+                        sink.message(self, &source, message)?;
                         let batch = ahead.take(1, false);
                         self.charge_one(sub, batch.to, 0);
                         self.messages_sent(sub, &batch);
                     }
                 }
             }
+            self.turn_mut().work += S::STEP_WORK;
             if !sink.has_capacity(self.turn()) && !ahead.is_at_end() {
-                return Ok(Stop::Full);
+                return Ok(Served::Stopped(Stop::Full));
             }
         }
-        Ok(Stop::Exhausted)
+        Ok(Served::Stopped(Stop::Exhausted))
+    }
+
+    /// The message that a subscription will offer next, unless something else comes first.
+    pub(super) fn next_message(&self, sub: SubIndex, sink: &mut impl Sink) -> Option<Offered<'a>> {
+        Offered::next_of(self.begin(&self.cursor(sub), sink))
+    }
+
+    fn begin(&self, source: &CursorView<'_>, sink: &mut impl Sink) -> Lookahead<'a> {
+        let mut ahead = self.lookahead(source.sub).expect("only subscriptions that have started are served");
+        sink.begin(source);
+        ahead.wants_values = sink.wants_values().unwrap_or(ahead.wants_values);
+        ahead
+    }
+
+    fn send_progress(&mut self, source: &CursorView<'_>, to: Position, sink: &mut impl Sink) {
+        sink.progress(self, source, to);
+        self.progress_sent(source.sub, to);
+    }
+
+    /// A page may be dropped while its next message waits. The cursor is therefore moved up to that message, so that the other
+    /// subscriptions can still go as far.
+    fn stop_before(&mut self, source: &CursorView<'_>, next: Position, sink: &mut impl Sink) -> Served {
+        let reads_pages = self.log_slot(source.sub).is_none();
+        if reads_pages && self.cursor(source.sub).position < Some(next.previous()) {
+            self.send_progress(source, next.previous(), sink);
+        }
+        Served::Before(next)
     }
 
     /// The gap for the messages that the one at `index` has replaced, unless the cursor is past them.

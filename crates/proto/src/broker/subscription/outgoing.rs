@@ -6,15 +6,19 @@
 use super::Subscriptions;
 use super::catch_up::{CatchUps, is_before, reads_of};
 use super::lookahead::{Batch, Lookahead, Reads};
+use super::merge::{Awaited, Bound};
 use super::missed::{self, Loss, Missed};
+use super::order_waits::OrderWaits;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn};
 use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::window::Runs;
 use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
+use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
+use crate::broker::partition::PartitionsState;
 use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
@@ -44,6 +48,12 @@ pub(crate) struct Outgoing<'a> {
     missed: &'a mut Missed,
     catch_ups: &'a CatchUps,
     exhausted: &'a mut VecDeque<SubscriberRef>,
+    awaited_pages: &'a mut Vec<SubscriberRef>,
+    order_waits: &'a mut OrderWaits,
+    feeds: &'a FeedsState,
+    partitions: &'a PartitionsState,
+    /// Whether subscribers of this shard have messages, and are not woken yet.
+    has_unwoken: bool,
 }
 
 /// The cursor of a subscription in one partition.
@@ -85,7 +95,7 @@ impl<'a> Subscriptions<'a> {
     #[inline]
     pub(crate) fn outgoing(self, id: ConnectionId, now: Time) -> Outgoing<'a> {
         let ClientOutput { client, runs, redirects, close_detail } = self.clients.for_output(id.slot);
-        let Self { state, turn, trace, logs, .. } = self;
+        let Self { state, turn, trace, logs, feeds, partitions, .. } = self;
         Outgoing {
             id,
             client,
@@ -100,6 +110,11 @@ impl<'a> Subscriptions<'a> {
             missed: &mut state.missed,
             catch_ups: &state.catch_ups,
             exhausted: &mut state.exhausted,
+            awaited_pages: &mut state.awaited_pages,
+            order_waits: &mut state.order_waits,
+            feeds,
+            partitions,
+            has_unwoken: state.unwoken.is_some() || state.broadcasts.has_backlog(),
         }
     }
 }
@@ -444,5 +459,52 @@ impl<'a> Outgoing<'a> {
             }
             SubState::Active { reads_pages: true, .. } => true,
         }
+    }
+}
+
+/// For [`super::merge`].
+impl Outgoing<'_> {
+    pub(super) fn clear_pending(&mut self) {
+        self.client.cursors.clear_pending();
+    }
+
+    /// Whether a subscription has a message at hand that may have overtaken one for another topic log.
+    pub(super) fn is_beyond_watermark(&self, sub: SubIndex) -> bool {
+        let log = self.log(sub);
+        self.feeds.watermark(log.partition, self.partitions) < log.last()
+    }
+
+    /// The cursors that are not pending, but may still get a message before those of the pending ones. It usually does not have to look at
+    /// the log of any cursor, which matters for a client with thousands of them.
+    pub(super) fn unsettled_cursors(&self, is_beyond_watermark: bool) -> impl Iterator<Item = SubIndex> {
+        let includes_all = is_beyond_watermark || self.has_unwoken || !self.exhausted.is_empty();
+        let is_unsettled = move |sub: &Sub| includes_all || sub.is_waiting() || sub.reads_pages();
+        let cursors = self.client.cursors.iter();
+        cursors.filter(move |(_, sub)| !sub.is_pending() && is_unsettled(sub)).map(|(index, _)| index)
+    }
+
+    /// The bound that a cursor sets while it has no message at hand.
+    pub(super) fn bound(&self, index: SubIndex) -> Bound {
+        let sub = &self.client.cursors[index];
+        let log = &self.logs[sub.log];
+        let (position, awaits) = if sub.is_waiting() {
+            (Position::default(), Awaited::Start)
+        } else if self.may_need_page(index) {
+            (sub.cursor.next(), Awaited::Page)
+        } else {
+            let watermark = self.feeds.watermark(log.partition, self.partitions);
+            (watermark.max(sub.cursor.max(log.passed()).next()), Awaited::Watermark)
+        };
+        Bound { position, awaits, sub: index }
+    }
+
+    /// Makes the next page of a subscription urgent.
+    pub(super) fn await_page(&mut self, sub: SubIndex) {
+        self.awaited_pages.push(self.subscriber(sub));
+    }
+
+    /// Wakes a subscription when no message of its partition before `position` can be on its way to the client any more.
+    pub(super) fn await_watermark(&mut self, sub: SubIndex, position: Position) {
+        self.order_waits.begin(self.subscriber(sub), self.log(sub).partition, position, self.now);
     }
 }

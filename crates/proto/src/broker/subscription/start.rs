@@ -541,6 +541,10 @@ impl Subscriptions<'_> {
             self.notify_change(slot);
         }
         self.logs[slot].followed(state);
+        let log = &self.logs[slot];
+        if was_unknown && log.last() < log.head() {
+            self.feeds.lower_watermark(log.partition, log.last().next());
+        }
         if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
@@ -616,6 +620,8 @@ impl Subscriptions<'_> {
         }
         self.announce_resets();
         self.advance_catch_ups();
+        self.feeds().send_watermarks();
+        self.advance_order_waits();
     }
 
     /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.

@@ -81,8 +81,9 @@ impl InFlight {
         self.packets.iter().filter(|packet| !packet.is_unsent()).count()
     }
 
-    pub(in super::super) fn are_all_restored(&self) -> bool {
-        self.packets.iter().all(|packet| packet.stage == Stage::Restored)
+    /// Whether a reserved packet can't be sent when only the saves up to this version are done.
+    pub(in super::super) fn awaits_save(&self, saved: u32) -> bool {
+        self.packets.iter().any(|packet| packet.stage == Stage::Reserved && packet.version > saved)
     }
 
     pub(in super::super) fn has_unsent(&self) -> bool {

@@ -9,12 +9,13 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::mqtt::store::WILL_GRACE;
 use crate::broker::services::ServiceContext;
-use crate::broker::services::groups::{KEY_PREFIX, is_hold_topic};
+use crate::broker::services::groups::is_hold_topic;
 use crate::broker::services::orphans::Rules;
 use crate::broker::services::records::{
     ClaimId, Content, Holder, News, Owner, Payer, Record, Records, Urgency,
 };
 use crate::broker::services::topics::ServiceTopics;
+use crate::class::GROUP_KEY_PREFIX;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
@@ -230,7 +231,7 @@ impl Holder for ClaimedHold {
 
     /// The delay is that of the sessions, so that both expire together.
     const ORPHANS: Option<Rules> = Some(Rules {
-        prefix: KEY_PREFIX,
+        prefix: GROUP_KEY_PREFIX,
         owner_of: |value| {
             let owner = is_hold_topic(&value.topic).then(|| Owner::of_record(&value.body))??;
             Some(owner.membership)

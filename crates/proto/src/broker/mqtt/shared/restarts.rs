@@ -1,5 +1,5 @@
 //! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there are none. It also
-//! deletes the holds of sessions that no longer exist.
+//! stores the lanes that were deleted before the new hold was stored, and deletes the holds of sessions that no longer exist.
 
 use super::holds::Hold;
 use crate::broker::base::budget::{Budget, Shares};
@@ -41,15 +41,24 @@ enum Reading {
     UpToMarker([u8; 8]),
 }
 
-/// The restart of one group. It alternates between its reads and a batch of writes, until no write has a conflict.
+/// The two passes over the lanes of a new member's group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pass {
+    /// Before the hold of the member is stored. A hold with the same id is left from an earlier subscription, and does not count.
+    Restart { own_hold: u128 },
+    /// After that, when nothing can delete the progress any more. It creates the lanes that have none. It reads nothing first, because
+    /// only the leader knows for certain what was deleted.
+    Complete,
+}
+
+/// One pass over a group. It alternates between its reads and a batch of writes, until no write has a conflict.
 #[derive(Debug)]
 struct Task {
     /// `None` once the connection has ended or has got an error. The task then only waits for its writes.
     connection: Option<ConnectionId>,
     user: UserId,
     restart: Restart,
-    /// A hold with this id is left from an earlier subscription of the same client, and does not count.
-    own_hold: u128,
+    pass: Pass,
     /// The last reads have found a hold or a native member.
     is_held: bool,
     /// The writes without a result.
@@ -92,7 +101,7 @@ impl Restarts {
     }
 
     pub(in crate::broker::mqtt) fn wake(&self) -> Wake {
-        Wake::at(self.retries.front().map(|(at, _)| *at))
+        Wake::now_if(!self.results.is_empty()).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
     }
 
     pub(in crate::broker::mqtt) fn invariants(&self) {
@@ -109,7 +118,7 @@ impl Restarts {
         }
     }
 
-    /// Begins a restart. The connection gets one result, which is also a success if the group is held.
+    /// Begins a pass. The connection gets one result, which is also a success if the group is held.
     ///
     /// # Errors
     /// [`ErrorCode::Deadline`] if too many restarts of the user are in progress.
@@ -118,8 +127,9 @@ impl Restarts {
         connection: ConnectionId,
         user: UserId,
         restart: Restart,
-        own_hold: u128,
+        pass: Pass,
         topics: &mut ServiceTopics,
+        turn: &mut Turn,
     ) -> Result<(), ErrorCode> {
         if !WRITES.admits(self.counts.usage(user).with(1)) {
             return Err(ErrorCode::Deadline);
@@ -130,9 +140,9 @@ impl Restarts {
         let connection = Some(connection);
         self.tasks.insert(
             id,
-            Task { connection, user, restart, own_hold, is_held: false, writes: 0, has_conflict: false },
+            Task { connection, user, restart, pass, is_held: false, writes: 0, has_conflict: false },
         );
-        self.read(id, Reading::Progress, topics);
+        self.begin_round(id, topics, turn);
         Ok(())
     }
 
@@ -166,7 +176,7 @@ impl Restarts {
     /// Handles what has come in, within one share of the turn.
     pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
         while let Some((_, id)) = self.retries.pop_front_if(|(at, _)| *at <= turn.now) {
-            self.read(id, Reading::Progress, topics);
+            self.begin_round(id, topics, turn);
         }
         let work_max = turn.end_of_share();
         while let Some(event) = topics.poll(self.mailbox) {
@@ -180,11 +190,17 @@ impl Restarts {
         }
     }
 
+    fn begin_round(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
+        let task = &self.tasks[&id];
+        match task.pass {
+            _ if task.connection.is_none() => self.finish(id),
+            Pass::Restart { .. } => self.read(id, Reading::Progress, topics),
+            Pass::Complete => self.write(id, topics, turn),
+        }
+    }
+
     fn read(&mut self, id: TaskId, reading: Reading, topics: &mut ServiceTopics) {
         let task = &self.tasks[&id];
-        if task.connection.is_none() {
-            return self.finish(id);
-        }
         let filter = match reading {
             Reading::Progress => task.restart.progress_filter(),
             Reading::Holds | Reading::UpToMarker(_) => task.restart.holds_filter(),
@@ -205,7 +221,8 @@ impl Restarts {
         match (watched, reading) {
             (Watched::Message(body), Reading::Progress) => task.is_held |= task.restart.handle_progress(body),
             (Watched::Message(body), Reading::Holds | Reading::UpToMarker(_)) => {
-                task.is_held = Hold::of_value(body).is_some_and(|hold| hold.id != task.own_hold);
+                task.is_held =
+                    Hold::of_value(body).is_some_and(|hold| task.pass != Pass::Restart { own_hold: hold.id });
                 if task.is_held || matches!(reading, Reading::UpToMarker(marker) if *body == marker) {
                     self.end_read(watch, topics);
                     self.write(id, topics, turn);
@@ -240,7 +257,9 @@ impl Restarts {
         topics: &mut ServiceTopics,
         turn: &mut Turn,
     ) {
-        let Task { user, restart, own_hold, .. } = &self.tasks[&id];
+        let Task { user, restart, pass: Pass::Restart { own_hold }, .. } = &self.tasks[&id] else {
+            unreachable!("only a restart reads the holds")
+        };
         let marker = turn.random.next_u64().to_be_bytes();
         let properties = Properties { ttl_ms: ttl_ms(MARKER_TTL), user: *user, ..Properties::default() };
         let message =
@@ -277,6 +296,7 @@ impl Restarts {
         let task = self.tasks.get_mut(&id).expect("the task exists");
         match result.map_err(|refusal| refusal.code) {
             Ok(_) => {}
+            Err(ErrorCode::ValueChanged) if task.pass == Pass::Complete => {}
             // A write is also refused as offline while another write to its topic is not committed yet.
             Err(ErrorCode::ValueChanged | ErrorCode::Offline) => task.has_conflict = true,
             Err(code) => {

@@ -5,14 +5,11 @@ use super::{GroupKey, MemberKind};
 use crate::broker::base::entry::Entry;
 use crate::broker::services::records::Record;
 use crate::broker::subscription::partitions_of;
-use crate::class::{ClassSet, GroupOrder, LaneId, PartitionId, is_internal};
+use crate::class::{ClassSet, GROUP_KEY_PREFIX, GroupOrder, LaneId, PartitionId, is_internal};
 use multibeam_token::{GROUP_PREFIX, digest};
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::{ErrorCode, Position, TopicName};
 use smol_str::{SmolStr, format_smolstr};
-
-/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
-pub(crate) const KEY_PREFIX: &str = "$.group-";
 
 /// The end of the key of an unordered group. It is not a digit of the hash before it.
 const UNORDERED_SUFFIX: &str = "u";
@@ -36,7 +33,7 @@ pub(super) fn key_of(
         MemberKind::SharedParent => digest(&[text.as_bytes(), b"/#"]),
     };
     let suffix = if order == GroupOrder::Unordered { UNORDERED_SUFFIX } else { "" };
-    Ok(format_smolstr!("{KEY_PREFIX}{name}-{hash:032x}{suffix}"))
+    Ok(format_smolstr!("{GROUP_KEY_PREFIX}{name}-{hash:032x}{suffix}"))
 }
 
 /// The order of a group, from its key or from one of its topics.
@@ -56,7 +53,8 @@ pub(super) fn checked_lanes(
 
 /// The name of a group in its key, or in the beginning of one of its topics.
 pub(super) fn name_of(key: &str) -> &str {
-    let segment = key.strip_prefix(KEY_PREFIX).and_then(|rest| rest.split('.').next()).unwrap_or_default();
+    let segment =
+        key.strip_prefix(GROUP_KEY_PREFIX).and_then(|rest| rest.split('.').next()).unwrap_or_default();
     segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
 }
 
@@ -77,6 +75,19 @@ pub(crate) fn hold_topic(name: &str, text: &str, kind: MemberKind, hold: u128) -
 
 pub(super) fn hold_topic_of(key: &GroupKey, hold: u128) -> SmolStr {
     format_smolstr!("{key}.hold.{hold:032x}")
+}
+
+/// The key of the group that a topic belongs to.
+pub(super) fn key_in(topic: &str) -> &str {
+    topic.match_indices('.').nth(1).map_or(topic, |(end, _)| &topic[..end])
+}
+
+pub(super) fn holds_prefix(key: &GroupKey) -> SmolStr {
+    format_smolstr!("{key}.hold.")
+}
+
+pub(super) fn progress_prefix(key: &GroupKey) -> SmolStr {
+    format_smolstr!("{key}.cursor.")
 }
 
 pub(super) fn holds_filter(key: &GroupKey) -> SmolStr {
@@ -112,7 +123,7 @@ pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec
 
 /// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
 pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
-    if entry.topic.starts_with(KEY_PREFIX)
+    if entry.topic.starts_with(GROUP_KEY_PREFIX)
         && entry.properties.is_last_value
         && let Some(mut record) = Record::<Progress>::decode(&entry.body)
         && let Some(position) = record.content.position

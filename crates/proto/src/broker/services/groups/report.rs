@@ -1,11 +1,12 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
-use super::names::{KEY_PREFIX, is_hold_topic, name_of, order_of};
+use super::names::{is_hold_topic, name_of, order_of};
 use super::progress::Progress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::groups::{GroupList, GroupName, LaneLag, MemberRow, NAMED_ENTRIES, offsets_between};
 use crate::broker::services::Services;
+use crate::class::GROUP_KEY_PREFIX;
 use crate::class::{LaneId, PartitionId};
 use multibeam_wire::Position;
 use smol_str::{SmolStr, format_smolstr};
@@ -14,8 +15,9 @@ impl Services<'_> {
     /// Lists the groups with members here, and those whose progress is in a partition that this shard leads. With `only`, it lists those
     /// of that name.
     pub(crate) fn list_groups(&mut self, only: Option<&str>) -> GroupList {
-        let prefix =
-            only.map_or(SmolStr::new_static(KEY_PREFIX), |name| format_smolstr!("{KEY_PREFIX}{name}-"));
+        let prefix = only.map_or(SmolStr::new_static(GROUP_KEY_PREFIX), |name| {
+            format_smolstr!("{GROUP_KEY_PREFIX}{name}-")
+        });
         let is_listed = |key: &str| only.is_none_or(|name| name == name_of(key));
         let mut list = GroupList::default();
         let routes = self.turn.routes();

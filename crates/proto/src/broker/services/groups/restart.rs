@@ -15,14 +15,14 @@ use multibeam_wire::Position;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Restart {
     key: GroupKey,
     text: SmolStr,
     lanes: BTreeMap<LaneId, LaneStart>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct LaneStart {
     position: Position,
     /// The version and the position of the stored progress.
@@ -37,6 +37,11 @@ impl Restart {
 
     pub(crate) fn lanes(&self) -> usize {
         self.lanes.len()
+    }
+
+    /// Its memory. The nodes of a B-tree are at least half full.
+    pub(crate) fn bytes(&self) -> usize {
+        size_of::<Self>() + 2 * self.lanes.len() * size_of::<(LaneId, LaneStart)>()
     }
 
     /// The filter for the progress of the group. Its values have to be passed to [`Restart::handle_progress`].

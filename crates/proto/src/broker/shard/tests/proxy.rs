@@ -354,6 +354,7 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
     let other = shard.logs.id(other);
     let state = shard.logs[proxied.slot].state();
     let delivered = |to| PeerMessage::Delivered {
+        watermark: None,
         position: Position::new(1, 5),
         to: vec![to],
         entry: Arc::new(entry("a.1", 1)),

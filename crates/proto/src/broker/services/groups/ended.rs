@@ -1,0 +1,161 @@
+//! [`EndedGroups`]: deletes the progress of a shared subscription after its last hold has gone.
+//!
+//! All values of a group are in one partition. Each replica notes the groups whose values have changed, so that a new leader goes on where
+//! the former one has stopped. The leader deletes the progress if the group has no hold, no owner of a lane, and has never had a native
+//! member. Each deletion is conditional on its record being unchanged and on there being no hold, so it can't hit a new member.
+
+use super::GroupKey;
+use super::names::{hold_topic_of, holds_prefix, is_hold_topic, key_in, order_of, progress_prefix};
+use super::progress::Progress;
+use crate::broker::base::entry::add_absence_condition;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{Turn, work};
+use crate::broker::log::values::{ValueChange, Values};
+use crate::broker::services::records::{Record, Write};
+use crate::broker::services::topics::{Mailbox, Message, Priority, ServiceTopics};
+use crate::class::GroupOrder;
+use crate::mutations::{self, Mutation};
+use crate::time::Time;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A group is checked again after this time while it has progress but no hold. The pause doubles up to [`GRACE`].
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+
+/// The time for which a group may lack its hold although a session has it. A new member stores its hold after the progress, and a session
+/// that is resumed just before its expiry may find that its hold has expired. Both take at most one CONNECT or SUBSCRIBE.
+const GRACE: Duration = Duration::from_secs(16);
+
+/// No further group is checked while this many deletions have no result, so that they leave the internal client to the members.
+const DELETIONS_MAX: usize = 64;
+
+#[derive(Debug)]
+pub(in crate::broker::services) struct EndedGroups {
+    mailbox: Mailbox,
+    /// The groups that may have ended. One that has no values left is removed at its next check, so the budget for values bounds them.
+    candidates: BTreeMap<GroupKey, Candidate>,
+    due: BTreeSet<(Time, GroupKey)>,
+    deletions: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    check_at: Time,
+    /// The pause after that check.
+    pause: Duration,
+    /// The end of the grace period of the last hold that has expired.
+    spared_until: Time,
+}
+
+enum Verdict {
+    /// The group has a hold or has had a native member, or nothing is left of it.
+    Settled,
+    /// A shard has not released its lane yet, or another node leads the partition.
+    Later,
+    /// These messages delete its progress.
+    Ended(Vec<Message>),
+}
+
+impl EndedGroups {
+    pub(in crate::broker::services) fn new(topics: &mut ServiceTopics) -> Self {
+        let mailbox = topics.open_mailbox(Priority::Services);
+        Self { mailbox, candidates: BTreeMap::new(), due: BTreeSet::new(), deletions: 0 }
+    }
+
+    pub(in crate::broker::services) fn wake(&self) -> Wake {
+        Wake::at(self.next_check())
+    }
+
+    /// Takes the changes of the values, and checks the groups that are due, within one share of the turn.
+    pub(in crate::broker::services) fn advance(
+        &mut self,
+        values: &mut Values,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+    ) {
+        // The next check of a group shows whether its deletions have succeeded.
+        self.deletions -= std::iter::from_fn(|| topics.poll(self.mailbox)).count();
+        for (topic, change) in values.take_group_changes() {
+            turn.work += work::MATCH;
+            self.handle_change(&topic, change, turn.now);
+        }
+        let work_max = turn.end_of_share();
+        while turn.work < work_max && self.next_check().is_some_and(|at| at <= turn.now) {
+            let (_, key) = self.due.pop_first().expect("a check is due");
+            let candidate = self.candidates.remove(&key).expect("a group with a timer is a candidate");
+            match judge(&key, values, turn) {
+                Verdict::Settled => continue,
+                Verdict::Later => {}
+                Verdict::Ended(deletions) => {
+                    self.deletions += deletions.len();
+                    deletions.into_iter().for_each(|deletion| _ = topics.send(self.mailbox, deletion));
+                }
+            }
+            let check_at = turn.now + candidate.pause;
+            self.schedule(key, Candidate { check_at, pause: GRACE.min(2 * candidate.pause), ..candidate });
+        }
+    }
+
+    pub(in crate::broker::services) fn invariants(&self) {
+        assert_eq!(self.candidates.len(), self.due.len(), "a group that may have ended is never checked");
+    }
+
+    fn next_check(&self) -> Option<Time> {
+        self.due.first().map(|(at, _)| *at).filter(|_| self.deletions < DELETIONS_MAX)
+    }
+
+    fn handle_change(&mut self, topic: &str, change: ValueChange, now: Time) {
+        if order_of(topic) != GroupOrder::Unordered || mutations::on(Mutation::EndedGroupKept) {
+            return;
+        }
+        let key = key_in(topic);
+        let known = self.candidates.get(key);
+        let spared_until = known.map_or(now, |known| known.spared_until);
+        let (check_at, spared_until) = match (is_hold_topic(topic), change) {
+            (true, ValueChange::Deleted) => (spared_until.max(now + PAUSE_MIN), spared_until),
+            (true, ValueChange::Expired) => (now + GRACE, now + GRACE),
+            // Its member may fail before it stores a hold. This also finds the groups of a replica that is restored or copied.
+            (false, ValueChange::Created) if known.is_none() => (now + GRACE, spared_until),
+            (true, ValueChange::Created) | (false, _) => return,
+        };
+        self.schedule(key.into(), Candidate { check_at, pause: PAUSE_MIN, spared_until });
+    }
+
+    fn schedule(&mut self, key: GroupKey, candidate: Candidate) {
+        if let Some(before) = self.candidates.insert(key.clone(), candidate) {
+            self.due.remove(&(before.check_at, key.clone()));
+        }
+        self.due.insert((candidate.check_at, key));
+    }
+}
+
+fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
+    turn.work += work::FRAME;
+    let holds = holds_prefix(key);
+    let lanes = progress_prefix(key);
+    let partition = turn.config.classes.partition_of(&hold_topic_of(key, 0));
+    if values.in_partition(partition, &holds).next().is_some() {
+        return Verdict::Settled;
+    }
+    let records = values.in_partition(partition, &lanes);
+    let records: Vec<_> =
+        records.filter_map(|value| Some((value, Record::<Progress>::decode(&value.body)?))).collect();
+    turn.work += records.len() as u64 * work::SUBSCRIPTION;
+    if records.is_empty() || records.iter().any(|(_, record)| record.content.has_native_member) {
+        return Verdict::Settled;
+    }
+    let routes = turn.routes();
+    let mut owners = records.iter().filter_map(|(_, record)| record.owner);
+    if routes.leader(partition) != Some(routes.own.node)
+        || owners.any(|owner| !routes.has_ended(owner.membership))
+    {
+        return Verdict::Later;
+    }
+    let deletions = records.into_iter().map(|(value, record)| {
+        let write = Write::<Progress> { expected: Some(record.tag), record: None };
+        let mut deletion = write.message(value.topic.clone(), value.properties.user, None);
+        add_absence_condition(&holds, &mut deletion.properties.headers);
+        deletion
+    });
+    Verdict::Ended(deletions.collect())
+}

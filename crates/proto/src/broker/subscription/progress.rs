@@ -1,0 +1,129 @@
+//! [`ProgressQueue`]: the topic logs whose progress has to be announced or requested.
+//!
+//! The *progress* of a log is a position up to which it has no further message. It has two uses:
+//!
+//! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the offset up to which it has lost
+//!   messages, and not which lanes they were in. A cursor that rested at the last message of its own lane would therefore get a gap when
+//!   the later messages are evicted, although it has missed nothing.
+//! * It tells a client that reads several logs in one order that a quiet log has no earlier message on its way.
+
+use super::Subscriptions;
+use crate::broker::base::fair_queue::{FairQueue, UserKey};
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{LogSlot, work};
+use crate::broker::log::TopicLogName;
+use crate::broker::log::topic_log::Source;
+use crate::ids::TopicLogId;
+use crate::time::Time;
+use multibeam_wire::Position;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The progress of a lane is announced at most this often, because each time costs a frame and a write of the group's record.
+const ANNOUNCE_AFTER: Duration = Duration::from_millis(500);
+
+/// The pause after a request has found its ring full.
+const RING_FULL_PAUSE: Duration = Duration::from_millis(1);
+
+/// A log is listed at most once.
+#[derive(Debug, Default)]
+pub(super) struct ProgressQueue {
+    /// The logs of lanes, each with the time at which its progress is announced.
+    lanes: VecDeque<(Time, TopicLogId)>,
+    /// The logs whose progress a client or a reader waits for.
+    wanted: FairQueue<TopicLogId>,
+    /// None of those is served before this time.
+    paused_until: Time,
+}
+
+impl ProgressQueue {
+    pub(super) fn wake(&self, now: Time) -> Wake {
+        let wanted = match self.wanted.is_empty() {
+            true => Wake::Idle,
+            false if self.paused_until <= now => Wake::Now,
+            false => Wake::At(self.paused_until),
+        };
+        wanted.min(Wake::at(self.lanes.front().map(|(at, _)| *at)))
+    }
+
+    fn pop_due(&mut self, now: Time) -> Option<(UserKey, TopicLogId)> {
+        match self.lanes.pop_front_if(|(at, _)| *at <= now) {
+            Some((_, id)) => Some((UserKey::NONE, id)),
+            None if self.paused_until <= now => self.wanted.pop_and_postpone(),
+            None => None,
+        }
+    }
+}
+
+impl Subscriptions<'_> {
+    /// A message of one of the topics of a lane belongs to another lane.
+    #[inline]
+    pub(super) fn pass_over(&mut self, slot: LogSlot) {
+        if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
+            self.state.progress.lanes.push_back((self.turn.now + ANNOUNCE_AFTER, self.logs.id(slot)));
+        }
+    }
+
+    /// Brings the progress of a log up to date for `user`. The request may get lost, so the caller has to repeat it.
+    pub(super) fn want_progress(&mut self, slot: LogSlot, user: UserKey) {
+        if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
+            self.state.progress.wanted.push(user, self.logs.id(slot));
+            self.state.progress.wanted.tidy(|id| self.logs.slot(*id).is_some());
+        }
+    }
+
+    /// Handles the request of another shard or node for the progress of a log that it follows.
+    pub(crate) fn handle_progress_request(&mut self, name: &TopicLogName) {
+        for slot in self.logs.find_both(name) {
+            self.want_progress(slot, UserKey::NONE);
+        }
+    }
+
+    /// Announces the progress that is due, within one share of the turn. A copy asks its source instead.
+    pub(super) fn announce_progress(&mut self) {
+        let now = self.turn.now;
+        let work_max = self.turn.end_of_share();
+        while self.turn.work < work_max
+            && let Some((user, id)) = self.state.progress.pop_due(now)
+        {
+            self.turn.work += work::MATCH;
+            // Its subscribers may have left since.
+            let Some(slot) = self.logs.slot(id) else { continue };
+            self.logs[slot].is_progress_queued = false;
+            if self.logs[slot].source == Source::Replica {
+                self.pass_to_end(slot);
+            } else if !self.feeds().request_progress(slot) {
+                self.want_progress(slot, user);
+                self.state.progress.paused_until = now + RING_FULL_PAUSE;
+            }
+        }
+    }
+
+    fn pass_to_end(&mut self, slot: LogSlot) {
+        let log = &self.logs[slot];
+        // The node may have lost its replica since, and with it what it knows of the partition.
+        let Some(end) = self.partitions.end_of_replica(log.partition) else { return };
+        if end.generation == log.generation() && end > log.last() && !self.logs.is_outdated(slot) {
+            self.pass_to(slot, end);
+        }
+    }
+
+    /// The log that a copy follows has no further message up to a position.
+    pub(crate) fn handle_progress(&mut self, id: TopicLogId, to: Position) {
+        if let Some(slot) = self.feeds().find_copy(id)
+            && self.logs[slot].generation() == to.generation
+        {
+            self.pass_to(slot, to);
+        }
+    }
+
+    fn pass_to(&mut self, slot: LogSlot, to: Position) {
+        self.logs[slot].pass_to(to.offset);
+        if self.logs[slot].lane.is_whole() {
+            // The log may have very many subscribers, and the few that wait for this have a timer.
+            self.feeds().send_change(slot);
+        } else {
+            self.notify_change(slot);
+        }
+    }
+}
