@@ -9,6 +9,7 @@ mod copies;
 mod disasters;
 mod drains;
 mod generations;
+mod leftovers;
 mod memory;
 mod node_connections;
 mod partitions;
@@ -20,7 +21,7 @@ pub(crate) use partitions::is_available;
 
 use crate::history::{Fact, PublishId, What};
 use crate::oracles::p10_recovery;
-use crate::platform::{ConnectionEvent, Incarnation, Observer, World};
+use crate::platform::{ConnectionEvent, Incarnation, Observer, Phase, World};
 use copies::Copies;
 use memory::Memory;
 use multibeam_testkit::Fault;
@@ -50,6 +51,8 @@ struct Process {
     connections: NodeConnections,
     /// How many sockets its kernel had refused at the last turn.
     refusals: u64,
+    /// What each shard held after its last turn, once the clients have left.
+    leftovers: BTreeMap<usize, Vec<String>>,
 }
 
 /// The publishes that have a time to live.
@@ -87,11 +90,28 @@ impl Monitors {
         self.replicas.borrow().has_messages(id, generation)
     }
 
+    /// What the members of the cluster still hold for clients, after those have left.
+    #[must_use]
+    pub fn leftovers(&self, world: &World) -> Vec<String> {
+        let mut all = Vec::new();
+        for (index, node) in world.nodes.iter().enumerate() {
+            let is_member = world.is_member(index) && !world.is_stranger(index);
+            let Some(incarnation) = node.incarnation().filter(|_| is_member) else { continue };
+            let process = self.process(world, &incarnation);
+            if process.leftovers.len() < incarnation.stats.borrow().len() {
+                all.push(format!("a shard of {} has had no turn", node.name));
+            }
+            all.extend(process.leftovers.values().flatten().map(|what| format!("at {}, {what}", node.name)));
+        }
+        all
+    }
+
     fn process(&self, world: &World, incarnation: &Incarnation) -> RefMut<'_, Process> {
         let new = || Process {
             memory: Memory::default(),
             connections: NodeConnections::new(world.nodes[incarnation.node].host.clock_rate_ppm),
             refusals: 0,
+            leftovers: BTreeMap::new(),
         };
         RefMut::map(self.processes.borrow_mut(), |all| {
             all.entry((incarnation.node, incarnation.index)).or_insert_with(new)
@@ -115,6 +135,11 @@ impl Observer for Monitors {
     fn turn_ended(&self, world: &World, incarnation: &Incarnation, index: usize, shard: &Shard) {
         let mut process = self.process(world, incarnation);
         process.memory.check(world, incarnation, index, shard);
+        if world.phase.get() == Phase::Over {
+            process
+                .leftovers
+                .insert(index, leftovers::find(&world.plan, &incarnation.stats.borrow()[index], shard));
+        }
         let refusals = REFUSALS.iter().map(|fault| incarnation.chooser.borrow().injected(*fault)).sum();
         if std::mem::replace(&mut process.refusals, refusals) != refusals {
             world.history.note(Fact::SocketRefused { node: incarnation.node });

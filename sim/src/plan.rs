@@ -76,6 +76,9 @@ pub struct Plan {
     /// Whether MQTT clients run beside the workload.
     #[serde(default)]
     pub has_devices: bool,
+    /// At the end, all clients vanish, and the run goes on until the nodes have freed what they kept for them.
+    #[serde(default)]
+    pub has_departure: bool,
     /// The size of the crowd of idle devices among them.
     #[serde(default)]
     pub idle_devices: usize,
@@ -417,6 +420,10 @@ pub enum Flood {
     Sessions,
     /// Subscriptions to all that it has stored, from the beginning.
     Histories,
+    /// Messages that do not fit into a frame, each for many inboxes.
+    LargeMessages,
+    /// Shared subscriptions with new names, each of which ends at once.
+    SharedSubscriptions,
 }
 
 impl Flood {
@@ -431,6 +438,8 @@ impl Flood {
         Self::Inboxes,
         Self::Sessions,
         Self::Histories,
+        Self::LargeMessages,
+        Self::SharedSubscriptions,
     ];
 
     /// Those that aim at the disk. In plans with tokens, the hostile user has several subjects for them.

@@ -3,6 +3,7 @@
 mod availability;
 mod backlogs;
 mod client_deadlines;
+mod departure;
 mod operations;
 mod outcome;
 mod phases;
@@ -109,7 +110,8 @@ fn run(plan: Plan, options: Options) -> Outcome {
     let monitors = Rc::<Monitors>::default();
     let world = World::new(plan, options.keep_trace, monitors.clone());
     let shared = Shared::new(&world);
-    let mut sim = build(&shared, &monitors);
+    let mut sim = build(&world, &monitors);
+    let client_hosts = add_client_hosts(&mut sim, &shared);
     let mut recorder = options.keep_timeline.then(|| Recorder::new(&shared));
     let mut cluster = ClusterMonitor::new(&world, &monitors);
     let mut schedule = Schedule::new(&shared);
@@ -121,7 +123,10 @@ fn run(plan: Plan, options: Options) -> Outcome {
                     .run(),
             );
         }
-        None => phases::run(&mut sim, &shared, &monitors, &mut schedule, &mut cluster, recorder.as_mut()),
+        None => {
+            phases::run(&mut sim, &shared, &monitors, &mut schedule, &mut cluster, recorder.as_mut());
+            departure::run(&mut sim, &client_hosts, &shared, &monitors);
+        }
     }));
     if stepping.is_err() {
         let detail = PANIC.with(|panic| panic.borrow_mut().take().flatten());
@@ -168,8 +173,8 @@ fn check_history(shared: &Shared, hits: u64) {
     }
 }
 
-fn build<'a>(shared: &Rc<Shared>, monitors: &Rc<Monitors>) -> Sim<'a> {
-    let world = &shared.world;
+/// The network with the hosts of the nodes.
+fn build<'a>(world: &Rc<World>, monitors: &Rc<Monitors>) -> Sim<'a> {
     let network = &world.plan.network;
     let mut builder = turmoil::Builder::new();
     builder
@@ -187,20 +192,6 @@ fn build<'a>(shared: &Rc<Shared>, monitors: &Rc<Monitors>) -> Sim<'a> {
         let monitors = Rc::clone(monitors);
         sim.host(own.name, move || processes::run(Rc::clone(&world), Rc::clone(&monitors), node));
     }
-    for (host, name) in CLIENT_HOSTS[..GOOD_HOSTS].iter().enumerate() {
-        add_clients(&mut sim, name, shared, move |shared| workload::run_host(shared, host));
-    }
-    add_clients(&mut sim, CLIENT_HOSTS[HOSTILE_HOST], shared, hostile::run_host);
-    let plan = &world.plan;
-    if plan.scenario.is_some() || plan.has_journal || plan.has_rooms || plan.has_devices {
-        add_clients(&mut sim, scenarios::HOST, shared, scenarios::run_host);
-    }
-    if !plan.operator.is_empty() {
-        add_clients(&mut sim, operator::HOST, shared, operator::run_host);
-    }
-    if !plan.lasting.is_empty() {
-        add_clients(&mut sim, clients::availability::HOST, shared, clients::availability::run_host);
-    }
     let round_trip = Duration::from_millis(world.plan.cluster.round_trip_ms);
     for (at, node) in world.nodes.iter().enumerate().filter(|_| !round_trip.is_zero()) {
         world.nodes[..at]
@@ -210,13 +201,34 @@ fn build<'a>(shared: &Rc<Shared>, monitors: &Rc<Monitors>) -> Sim<'a> {
     sim
 }
 
-/// Adds a host that runs `process` after each of its starts.
+/// Adds the hosts of all clients, and returns their names.
+fn add_client_hosts(sim: &mut Sim<'_>, shared: &Rc<Shared>) -> Vec<&'static str> {
+    let mut names = Vec::new();
+    for (host, name) in CLIENT_HOSTS[..GOOD_HOSTS].iter().enumerate() {
+        names.push(add_clients(sim, name, shared, move |shared| workload::run_host(shared, host)));
+    }
+    names.push(add_clients(sim, CLIENT_HOSTS[HOSTILE_HOST], shared, hostile::run_host));
+    let plan = &shared.plan;
+    if plan.scenario.is_some() || plan.has_journal || plan.has_rooms || plan.has_devices {
+        names.push(add_clients(sim, scenarios::HOST, shared, scenarios::run_host));
+    }
+    if !plan.operator.is_empty() {
+        names.push(add_clients(sim, operator::HOST, shared, operator::run_host));
+    }
+    if !plan.lasting.is_empty() {
+        names.push(add_clients(sim, clients::availability::HOST, shared, clients::availability::run_host));
+    }
+    names
+}
+
+/// Adds a host that runs `process` after each of its starts, and returns its name.
 fn add_clients<F>(
     sim: &mut Sim<'_>,
-    name: &str,
+    name: &'static str,
     shared: &Rc<Shared>,
     process: impl Fn(Rc<Shared>) -> F + 'static,
-) where
+) -> &'static str
+where
     F: Future<Output = ()> + 'static,
 {
     let shared = Rc::clone(shared);
@@ -227,4 +239,5 @@ fn add_clients<F>(
             Ok(())
         }
     });
+    name
 }

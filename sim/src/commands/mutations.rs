@@ -6,7 +6,9 @@
 
 use super::sweep::{for_minutes, in_parallel};
 use crate::draw::{self, Feature};
-use crate::plan::{Disaster, LastingFault, LastingKind, NodeFault, Plan, PlanKind};
+use crate::plan::{
+    Disaster, Flood, HostileKind, HostilePlan, LastingFault, LastingKind, NodeFault, Plan, PlanKind,
+};
 use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -173,6 +175,15 @@ fn listed() -> Vec<Listed> {
     add(&[Mutation::PredecessorIgnored], |plan| is_stressed_cluster(plan) && Feature::Http.is_in(plan));
     add(&[Mutation::MqttPublishOvertakes], |plan| {
         Feature::Mqtt.is_in(plan) && Feature::Disk.is_in(plan) && stalls_disk_for_long(plan)
+    });
+    add(&[Mutation::SubscriptionsNotMerged], |plan| Feature::Mqtt.is_in(plan));
+    add(&[Mutation::EndedGroupKept], |plan| Feature::Mqtt.is_in(plan) && Feature::Departure.is_in(plan));
+    add(&[Mutation::WatermarkTooEarly], |plan| {
+        Feature::Mqtt.is_in(plan) && plan.node.shards > 1 && plan.node.ring_commands <= 4
+    });
+    add(&[Mutation::IntakeUnlimited], |plan| {
+        let sends_large = |client: &HostilePlan| client.kind == HostileKind::Flood(Flood::LargeMessages);
+        plan.scenario.is_some() && plan.node.store.is_some() && plan.hostile.iter().any(sends_large)
     });
     add(&[Mutation::NumbersNotRestored], |plan| is_stressed_cluster(plan) && Feature::Disk.is_in(plan));
     add(&[Mutation::DamageNotRepaired], |plan| {

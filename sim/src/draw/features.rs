@@ -28,6 +28,8 @@ pub enum Feature {
     LinkTls,
     /// A wall clock jumps, a disk goes back, or the quorum is lost.
     Disaster,
+    /// All clients leave at the end.
+    Departure,
 }
 
 impl Feature {
@@ -45,6 +47,7 @@ impl Feature {
         Self::LastingFaults,
         Self::LinkTls,
         Self::Disaster,
+        Self::Departure,
     ];
 
     /// Its name in the report of a sweep.
@@ -64,6 +67,7 @@ impl Feature {
             Self::LastingFaults => "lasting faults",
             Self::LinkTls => "TLS between nodes",
             Self::Disaster => "a disaster",
+            Self::Departure => "a departure of all clients",
         }
     }
 
@@ -79,6 +83,7 @@ impl Feature {
                 matches!(subscriber.client.interface, Interface::Http | Interface::EventStream)
             }),
             Self::Mqtt => plan.has_devices,
+            Self::Departure => plan.has_departure,
             Self::Journal => plan.has_journal,
             Self::Rooms => plan.has_rooms,
             Self::Operator => !plan.operator.is_empty(),
@@ -100,6 +105,7 @@ impl Feature {
 pub(super) fn add_clients(plan: &mut Plan) {
     let seed = plan.seed;
     plan.has_journal = Feature::Journal.draw(seed, 20).is_some();
+    plan.has_departure = Feature::Departure.draw(seed, 30).is_some();
     plan.has_rooms = Feature::Rooms.draw(seed, 10).is_some();
     if let Some(mut random) = Feature::Transports.draw(seed, 30) {
         add_transports(plan, &mut random);

@@ -130,6 +130,22 @@ fn add_floods(plan: &mut Plan, is_rough: bool, random: &mut Random) {
         node.publish_window_bytes = 65_536;
         node.connections_max = 64;
     }
+    plan.has_departure = true;
+    if has_disk && random.chance(30) {
+        flood_with_large_messages(plan);
+    }
+}
+
+/// Replaces the floods by one of large messages, at a node with enough memory to queue a second of writes.
+fn flood_with_large_messages(plan: &mut Plan) {
+    plan.hostile.truncate(1);
+    plan.hostile[0].kind = HostileKind::Flood(Flood::LargeMessages);
+    plan.host.rx_bytes = 70_000;
+    plan.host.relay_bytes = 70_000;
+    plan.host.link_bytes = 70_000;
+    plan.node.shards = 2;
+    plan.node.messages_bytes_max = 256 << 20;
+    plan.node.users_bytes_max = 256 << 20;
 }
 
 /// Lets a shard send to one connection in each millisecond.

@@ -145,6 +145,7 @@ pub(super) fn add_classes(plan: &mut Plan, random: &mut Random) {
     if plan.has_devices {
         classes.push(ClassPlan::new("plant.{device}.*", 2, if random.chance(20) { 4 } else { 4_096 }));
         classes.push(ClassPlan::new("commands.*", 1, 64));
+        classes.push(ClassPlan::new("door.>", 1, 64));
     }
     if plan.has_rooms {
         classes.push(ClassPlan::new("room.*", 2, 64));

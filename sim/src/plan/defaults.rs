@@ -48,6 +48,7 @@ impl Plan {
             has_journal: false,
             has_rooms: false,
             has_devices: false,
+            has_departure: false,
             idle_devices: 0,
             operator: Vec::new(),
             routine: Vec::new(),

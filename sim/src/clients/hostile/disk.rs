@@ -1,5 +1,5 @@
-//! Floods that aim at the disk (P7, P11): copies for many inboxes, stored MQTT sessions, and reads. In plans with tokens, each connection
-//! has one of several subjects.
+//! Floods that aim at the disk (P7, P11): copies for many inboxes, large messages, stored MQTT sessions and groups, and reads. In plans
+//! with tokens, each connection has one of several subjects.
 
 use super::raw::Raw;
 use super::token_of;
@@ -8,7 +8,8 @@ use crate::clients::workload::mqtt::{Link, encode_numbers};
 use crate::plan::TransportKind;
 use crate::random::Random;
 use multibeam_testkit::raw_client::subscribe;
-use multibeam_wire::mqtt::{self, Connect, Properties, Property, Qos, Version};
+use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::mqtt::{self, Connect, Options, Properties, Property, Qos, Version};
 use multibeam_wire::{Keys, Payload, Publish, Start};
 use std::rc::Rc;
 use std::time::Duration;
@@ -46,6 +47,50 @@ pub(super) async fn fill_inboxes(shared: &Rc<Shared>, random: &mut Random) -> Op
         bytes.extend(raw.frame(&Payload::Publish(publish), WIDE));
     }
     Some((raw, bytes))
+}
+
+/// Returns a connection, and the frames for it: large messages, each for many inboxes. In an ordinary plan, there is only one for two
+/// inboxes, and none unless the buffers of the plan suit large messages.
+pub(super) async fn send_large(shared: &Rc<Shared>, random: &mut Random) -> Option<(Raw, Vec<u8>)> {
+    let plan = &shared.plan;
+    let has_large = plan.workload.publishers.iter().any(|publisher| publisher.large_percent > 0);
+    let (rounds, count, body_bytes) = match plan.scenario {
+        Some(_) if plan.node.store.is_some() => (1, 64, 4 * BODY_BYTES_MAX),
+        Some(_) => (2, 16, BODY_BYTES_MAX + 1),
+        None => (has_large.into(), 2, BODY_BYTES_MAX + 1),
+    };
+    let mut raw = Raw::connect(shared, 0, "LargeMessages".to_owned()).await?;
+    let mut bytes = raw.hello(random.number(), WIDE);
+    let keys: Vec<String> = (0..count).map(|key: u64| key.to_string()).collect();
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    for round in 0..rounds {
+        for piece in vec![b'x'; body_bytes].chunks(16 << 10) {
+            bytes.extend(raw.frame(&Payload::Body(piece), WIDE));
+        }
+        let publish = Publish { keys: Keys::new(&keys), ..Publish::new(1 + round * count, INBOXES, &[]) };
+        bytes.extend(raw.frame(&Payload::Publish(publish), WIDE));
+    }
+    Some((raw, bytes))
+}
+
+/// Begins shared subscriptions with new names, and vanishes at any step of each.
+pub(super) async fn leave_groups(shared: &Shared, random: &mut Random) -> Option<()> {
+    for _ in 0..if shared.plan.scenario.is_some() { 10 } else { 1 } {
+        let mut link = Link::open(shared, 0, TransportKind::Plain, Version::V5).await?;
+        let token = token_of(shared, random.pick(&SUBJECTS));
+        let connect = Connect {
+            version: Version::V5,
+            is_clean: true,
+            username: token.as_ref().map(|_| "token"),
+            password: token.as_deref().map(str::as_bytes),
+            ..Connect::default()
+        };
+        link.connect(connect).await?;
+        let filter = format!("$share/flood-{}/flood/jobs", random.number() as u32);
+        link.subscribe(1, &[(&filter, Options(1))], Properties::NONE).await?;
+        link.idle(Duration::from_millis(random.range(0..=400))).await?;
+    }
+    Some(())
 }
 
 /// Returns a connection, and the frames for it: subscriptions to all inboxes from their beginning.

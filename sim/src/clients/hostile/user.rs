@@ -33,6 +33,7 @@ pub(super) async fn act(shared: &Rc<Shared>, flood: Flood, random: &mut Random) 
         | Flood::Inboxes
         | Flood::Sessions
         | Flood::Histories => 12,
+        Flood::LargeMessages | Flood::SharedSubscriptions => 4,
         Flood::UnreadStreams => 24,
         Flood::SilentConnections | Flood::HeldBodies => 64,
     };
@@ -61,6 +62,8 @@ async fn connect(shared: &Rc<Shared>, flood: Flood, random: &mut Random) -> Opti
         }
         Flood::Inboxes => return send(disk::fill_inboxes(shared, random).await?).await,
         Flood::Histories => return send(disk::read_histories(shared, random).await?).await,
+        Flood::LargeMessages => return send(disk::send_large(shared, random).await?).await,
+        Flood::SharedSubscriptions => return disk::leave_groups(shared, random).await,
         Flood::Sessions => return disk::leave_sessions(shared, random).await,
         Flood::SilentConnections => (CLIENT_PORT, String::new()),
         Flood::UnreadStreams => (CLIENT_PORT, head("GET /v1/subscribe?topic=%3E&start=first") + "\r\n"),

@@ -10,8 +10,10 @@
 //! - A connection that was replaced can't change its session.
 //! - Of a pair, the first client is closed, and the second one stays.
 //! - After the faults, a shared subscription ends with its last session, so that a later member gets no old command.
+//! - A connection gets the messages of a partition in one order, across its subscriptions.
 //! - Each idle device gets back in.
 
+mod doors;
 mod idle;
 mod pairs;
 mod shifts;
@@ -55,7 +57,7 @@ const RECEIVERS: usize = GROUP + 1;
 const SENSORS: usize = 2;
 
 /// The connections that the clients other than the idle devices may have at one node.
-pub(crate) const CONNECTIONS: usize = 4 * (DEVICES.len() + WORKERS.len() + SENSORS + 3);
+pub(crate) const CONNECTIONS: usize = 4 * (DEVICES.len() + WORKERS.len() + SENSORS + 5);
 /// Unacknowledged publishes of a device.
 const IN_FLIGHT_MAX: usize = 4;
 
@@ -114,6 +116,8 @@ pub(super) async fn run(stage: Rc<Stage>) {
     (0..SENSORS).for_each(|index| drop(spawn_local(run.clone().sensors(index))));
     drop(spawn_local(run.clone().pairs()));
     drop(spawn_local(run.clone().shifts()));
+    drop(spawn_local(run.clone().door()));
+    drop(spawn_local(run.clone().alarm()));
     for index in 0..WORKERS.len() {
         spawn_local(run.clone().worker(index));
     }

@@ -38,6 +38,7 @@ const FOREIGN: &[&str] = &[
     "room.",
     "plant.",
     "commands.",
+    "door.",
 ];
 
 /// Deliveries of a message after which it is always acknowledged.
