@@ -226,7 +226,8 @@ impl Shard {
         self.internal().send(now);
         self.api().advance(now);
         self.api.send_results(&mut self.outbox, self.turn.setup.admin_thread());
-        while let Some(reply) = self.partitions().poll_intake(now) {
+        let work_max = self.turn.end_of_share();
+        while let Some(reply) = self.partitions().poll_intake(work_max, now) {
             self.clients().handle_reply(reply);
         }
         self.cut.commits =

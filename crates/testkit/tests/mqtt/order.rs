@@ -121,3 +121,14 @@ fn one_save_covers_the_messages_at_qos_2_of_several_subscriptions() {
     };
     assert_eq!(writes(30), writes(1));
 }
+
+#[test]
+fn overlapping_subscriptions_of_mqtt_3_get_one_copy_at_qos_2() {
+    let node = &mut node();
+    let mut alarm = Device::subscribed(node, session("alarm"), "door/1/state", Qos::ExactlyOnce);
+    alarm.subscribe(node, "door/+/state", Qos::ExactlyOnce);
+    alarm.vanish(node);
+    Doors { events: 9, ..TWO_DOORS }.publish(node);
+    let (alarm, first) = Device::connect(node, session("alarm"));
+    assert_eq!(read_all(node, alarm, first), Vec::from_iter(0..9));
+}

@@ -184,7 +184,7 @@ impl Feeds<'_> {
                 self.state.pages.answers.push_back((number, page))
             }
             Requester::Shard(shard) => {
-                // A page overtakes the messages that wait for the ring.
+                // A page overtakes the messages that wait for the ring. A proxy may have no watermark that covers it, so any will do.
                 if page.as_ref().is_some_and(|page| !page.messages.is_empty()) {
                     self.state.watermarks.owe(shard, partition, Position::default());
                 }

@@ -81,7 +81,7 @@ impl Scans {
     }
 
     /// Whether a scan of this partition is not complete.
-    pub(super) fn concern(&self, partition: PartitionId) -> bool {
+    pub(super) fn has_scan_of(&self, partition: PartitionId) -> bool {
         self.0.iter().any(|scan| scan.partition == partition)
     }
 

@@ -92,7 +92,7 @@ impl Feeds<'_> {
         watermarks.rerouted.retain(|partition| {
             let awaits_upstream = self.partitions.is_proxy(*partition)
                 && upstreams.get(partition).is_some_and(|upstream| upstream.is_waiting());
-            awaits_upstream || scans.concern(*partition)
+            awaits_upstream || scans.has_scan_of(*partition)
         });
         let mut owed = std::mem::take(&mut watermarks.owed);
         owed.retain(|&((shard, partition), needed)| {

@@ -54,8 +54,8 @@ pub(crate) struct Connection {
     pub(super) holds: u8,
     /// The last packet is written.
     pub(super) is_ended: bool,
-    /// Set while the pending cursors up to this one wait for an acknowledgement, a save or another cursor. A further pending cursor may
-    /// be that one, or may have a message at QoS 0.
+    /// Set while the pending cursors up to this one wait for an acknowledgement, a save or another cursor. A newly pending cursor may
+    /// unblock them, or may have a message at QoS 0.
     pub(super) blocked_to: Option<SubIndex>,
     /// The reason for the close, if its close code does not determine it.
     pub(super) close_reason: Option<u8>,

@@ -33,8 +33,6 @@ pub(super) struct Deliveries<'a> {
     has_refused: bool,
     /// A packet id was just reserved, so the save that this needs can cover further ones.
     has_reserved: bool,
-    /// The last message that was previewed.
-    previewed: Option<Position>,
 }
 
 /// The native subscription in one partition whose messages are being written.
@@ -109,7 +107,6 @@ impl OrderedSink for Deliveries<'_> {
     fn take_previews_wanted(&mut self) -> usize {
         let Connection { session, terms, .. } = &*self.connection;
         let free = usize::from(terms.in_flight_max).saturating_sub(session.in_flight.len());
-        self.previewed = None;
         if std::mem::take(&mut self.has_reserved) && free > 0 { 1 + free } else { 0 }
     }
 
@@ -118,8 +115,14 @@ impl OrderedSink for Deliveries<'_> {
         self.begin(source);
         let position = message.position();
         // A client of MQTT 3 gets a message only once if several of its subscriptions match it.
-        let is_overlap = self.previewed.replace(position) == Some(position)
-            && self.connection.terms.version == Version::V3;
+        let is_overlap = self.connection.terms.version == Version::V3
+            && self
+                .connection
+                .session
+                .in_flight
+                .unsent_for(self.source.place.partition, position)
+                .next()
+                .is_some();
         let granted = self.subscription(source.subscription).options.qos();
         let qos = granted.min(message::qos_of(message.decode().1.metadata.headers));
         let in_flight = &mut self.connection.session.in_flight;
@@ -148,7 +151,6 @@ impl<'a> Deliveries<'a> {
             has_freed: false,
             has_refused: false,
             has_reserved: false,
-            previewed: None,
         }
     }
 
@@ -285,7 +287,8 @@ impl<'a> Deliveries<'a> {
     }
 
     /// Whether the client gets the message whose topic is in the buffer through an overlapping subscription. That is so if one with at
-    /// least the same QoS has sent it. At QoS 0 it is also so if one with a higher QoS is going to.
+    /// least the same QoS has sent it or has a packet id for it. At QoS 0 it is also so
+    /// if one with a higher QoS is going to.
     fn is_sent_by_another(
         &mut self,
         from: &mut Outgoing<'_>,
@@ -317,6 +320,10 @@ impl<'a> Deliveries<'a> {
                     && can_overlap(&other.filter, &self.buffers.topic)
                     && session.overlaps.had_begun(other.number, own.number, arrived_at)
                     && ((own_qos == Qos::AtMostOnce && other.options.qos() > own_qos)
+                        || session
+                            .in_flight
+                            .unsent_for(place.partition, position)
+                            .any(|number| number == other.number)
                         || from.cursors().any(has_passed))
             })
     }

@@ -121,7 +121,7 @@ impl Partitions<'_> {
     }
 
     /// Whether this node leads the partition, or has a link to the leader.
-    fn has_leader(&mut self, partition: PartitionId) -> bool {
+    pub(super) fn has_leader(&mut self, partition: PartitionId) -> bool {
         let known = self.state.known(partition);
         known.replication.leader_epoch().is_some()
             || known.leader.is_some_and(|node| self.outbox.is_linked(node))
@@ -139,7 +139,8 @@ impl Partitions<'_> {
         publish: Publish,
         code: ErrorCode,
     ) -> Option<Reply> {
-        self.turn.stats.add(Stat::Refused, 1);
+        // The node's own conditional writes fail in normal operation.
+        self.turn.stats.add(Stat::Refused, (code != ErrorCode::ValueChanged).into());
         let is_retry = publish.attempt.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
         self.finish(partition, publish, Err(PublishRefusal::of_attempt(code, is_retry)))
     }

@@ -1,8 +1,9 @@
-//! [`Intake`]: lets users take turns in the partitions of a home shard, and so at the disk and on the links to other replicas.
+//! [`Intake`]: serves users round-robin in the partitions of a home shard, and so at the disk and on the links to other replicas.
 //!
 //! A partition is ordered, so a publish waits for everything that has entered it before. The intake therefore admits only one *quantum*
 //! of a user's expensive messages at a time, in all partitions together. The rest waits here, in order, and other users overtake it (P11).
-//! A message is expensive if it goes to the disk, is large, or is one of the copies for several keys.
+//! A message is expensive if it goes to the disk, is large, or is one of the copies for several keys. A cheap message only waits
+//! here to stay in order with earlier ones of its user in the same partition.
 //!
 //! Results usually make room for the next messages. If there are none for some time, the user gets a new quantum anyway, so that a
 //! partition without a leader or a disk with slow syncs does not stop it. That time grows with the bytes that it has in progress, so that
@@ -12,6 +13,7 @@
 
 use super::commit::LEADER_WAIT_MAX;
 use super::state::Publish;
+use crate::broker::base::budget::Shares;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::wake::Wake;
 use crate::class::{PartitionId, Storage};
@@ -58,6 +60,8 @@ pub(super) struct Intake {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Entering>,
+    /// The number of those for each partition.
+    partitions: Shares<PartitionId>,
     /// The number of the present quantum, and the size of its publishes that have no result yet.
     quantum: u32,
     used_bytes: usize,
@@ -101,7 +105,11 @@ impl Intake {
     pub(super) fn admit(&mut self, id: QueueId, mut entering: Entering, now: Time) -> Option<Entering> {
         let has_to_wait = |queue: &&mut Queue| {
             let is_used_up = queue.used_bytes >= QUANTUM_BYTES && !mutations::on(Mutation::IntakeUnlimited);
-            !queue.waiting.is_empty() || (entering.is_expensive && is_used_up)
+            if entering.is_expensive {
+                is_used_up || !queue.waiting.is_empty()
+            } else {
+                queue.partitions.of(entering.partition) > 0
+            }
         };
         let Some(queue) = self.queues.get_mut(&id).filter(has_to_wait) else {
             self.charge(id, &mut entering, now);
@@ -110,6 +118,7 @@ impl Intake {
         let bytes = entering.publish.entry.bytes();
         self.bytes += bytes;
         self.cheap_bytes += if entering.is_expensive { 0 } else { bytes };
+        queue.partitions.adjust(entering.partition, 0, 1);
         queue.waiting.push_back(entering);
         self.schedule(id);
         None
@@ -120,6 +129,7 @@ impl Intake {
         let (_, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         let queue = self.queues.get_mut(&id).expect("a queue with a timer exists");
         let mut entering = queue.waiting.pop_front().expect("a queue with a timer has publishes");
+        queue.partitions.adjust(entering.partition, 1, 0);
         queue.is_flushed &= !queue.waiting.is_empty();
         let bytes = entering.publish.entry.bytes();
         self.bytes -= bytes;

@@ -112,6 +112,9 @@ impl Partitions<'_> {
         let now = publish.received_at;
         let storage = if self.turn.is_on_disk(partition.class) { Storage::Disk } else { Storage::Memory };
         let queue = (entry.properties.user, storage);
+        self.state.open(partition, self.turn, now);
+        // Without a leader it would keep its part of the quantum for seconds, and so delay its user in healthy partitions.
+        let is_expensive = is_expensive && self.has_leader(partition);
         if let Some(entering) =
             self.state.intake.admit(queue, Entering { partition, publish, is_expensive }, now)
         {
@@ -122,9 +125,12 @@ impl Partitions<'_> {
         }
     }
 
-    /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for a client of this shard.
-    pub(crate) fn poll_intake(&mut self, now: Time) -> Option<Reply> {
-        while let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now) {
+    /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for a client of this shard
+    /// or the work of the turn reaches `work_max`.
+    pub(crate) fn poll_intake(&mut self, work_max: u64, now: Time) -> Option<Reply> {
+        while self.turn.work < work_max
+            && let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now)
+        {
             self.turn.work += work::MATCH;
             let code = if self.target(&publish.entry.topic).partition != partition {
                 ErrorCode::Offline

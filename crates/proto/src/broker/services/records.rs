@@ -37,6 +37,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
+use crate::class::is_internal;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claim::{Claim, Event, Operation};
@@ -53,6 +54,10 @@ const OPERATIONS_MAX: usize = 128;
 /// A user whose writes in progress have this many bytes begins no further operation, so that large records do not fill the disk's queue.
 /// Records of the usual size stay below it with all operations.
 const USER_BYTES_MAX: usize = 128 << 10;
+
+/// A will may wait for earlier publishes of its user. It counts as at least this large, so that the wills of one user take at most half
+/// of the operations.
+const MESSAGE_BYTES_MIN: usize = 2 * USER_BYTES_MAX / OPERATIONS_MAX;
 
 /// While urgent operations are queued, every eighth operation comes from the background queue.
 const BACKGROUND_EACH: u64 = 8;
@@ -513,7 +518,7 @@ impl<H: Holder> Records<H> {
     }
 
     fn send(&mut self, id: ClaimId, message: Message, topics: &mut ServiceTopics) {
-        let bytes = message.body.len();
+        let bytes = message.body.len().max(if is_internal(&message.topic) { 0 } else { MESSAGE_BYTES_MIN });
         self.sending_bytes.adjust(self.all[&id].payer.queue, 0, bytes);
         self.sending.insert(topics.send(self.mailbox, message), (id, bytes));
     }

@@ -19,14 +19,16 @@ use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, SubIndex, Turn, work};
-use crate::broker::clients::cursors::SubState;
+use crate::broker::clients::cursors::{Cursors, SubState};
 use crate::broker::log::losses::Losses;
 use crate::broker::log::pages::Replay;
 use crate::broker::log::topic_log::{Arrival, SubscriberRef, TopicLog};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
+use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -205,7 +207,7 @@ impl CatchUps {
     }
 
     /// Makes the next page of a subscription urgent, unless it has got that page or has ended since.
-    fn hurry(&mut self, subscriber: SubscriberRef) {
+    fn mark_urgent(&mut self, subscriber: SubscriberRef) {
         let Some(catch_up) = self.all.get_mut(&subscriber).filter(|it| it.page().is_none()) else { return };
         catch_up.urgency = Urgency::Urgent;
         if let Phase::Queued((Urgency::Normal, ticket)) = catch_up.phase {
@@ -214,7 +216,7 @@ impl CatchUps {
     }
 
     /// A further subscription whose page is requested together with an urgent one, because its client is likely to need them all.
-    fn next_companion(&self, slot: ClientSlot, requests_max: usize) -> Option<SubscriberRef> {
+    fn next_prefetch(&self, slot: ClientSlot, requests_max: usize) -> Option<SubscriberRef> {
         let client = &self.clients[&slot];
         let is_allowed = client.requests < CLIENT_PAGES_MAX
             && client.has_memory()
@@ -224,20 +226,21 @@ impl CatchUps {
         Some(SubscriberRef { client: slot, sub: *sub })
     }
 
-    /// While memory is scarce, a client pays for an urgent page beyond its limit with its own oldest page.
-    fn make_room(&mut self, slot: ClientSlot) {
+    /// While memory is scarce, a client pays for an urgent page beyond its limit with one of its own. That is the page of the same
+    /// partition that it needs last, or else its oldest one.
+    fn evict_own_page(&mut self, slot: ClientSlot, partition: PartitionId, cursors: &Cursors) {
         let client = &self.clients[&slot];
         if client.held < CLIENT_PAGES_MAX || !client.is_memory_scarce {
             return;
         }
-        let own = self.all.range(
-            SubscriberRef { client: slot, sub: 0 }..=SubscriberRef { client: slot, sub: SubIndex::MAX },
-        );
-        let held = own.filter_map(|(subscriber, catch_up)| {
-            if let Phase::Held(number, _) = catch_up.phase { Some((number, *subscriber)) } else { None }
+        let [first, last] = [0, SubIndex::MAX].map(|sub| SubscriberRef { client: slot, sub });
+        let held = self.all.range(first..=last).filter_map(|(subscriber, catch_up)| {
+            let Phase::Held(number, page) = &catch_up.phase else { return None };
+            let needed_at = (page.log.partition == partition).then_some(cursors[subscriber.sub].cursor);
+            Some((needed_at, Reverse(*number), *subscriber))
         });
-        let (_, oldest) = held.min().expect("the client has pages");
-        self.set_phase(oldest, Phase::Idle);
+        let (.., evicted) = held.max().expect("the client has pages");
+        self.set_phase(evicted, Phase::Idle);
     }
 
     /// Changes the phase of a subscription, and keeps the queues and counters in step with it.
@@ -401,7 +404,10 @@ impl Subscriptions<'_> {
         while let Some(subscriber) = self.state.exhausted.pop_front() {
             self.continue_reading(subscriber);
         }
-        self.state.awaited_pages.drain(..).for_each(|subscriber| self.state.catch_ups.hurry(subscriber));
+        self.state
+            .awaited_pages
+            .drain(..)
+            .for_each(|subscriber| self.state.catch_ups.mark_urgent(subscriber));
         let work_max = self.turn.end_of_share();
         let requests_max = self.turn.config.page_requests_max();
         while self.turn.work < work_max
@@ -410,11 +416,11 @@ impl Subscriptions<'_> {
         {
             self.request_page(subscriber);
             if self.state.catch_ups.get(subscriber).urgency == Urgency::Urgent {
-                self.state.catch_ups.make_room(subscriber.client);
-                while let Some(companion) =
-                    self.state.catch_ups.next_companion(subscriber.client, requests_max)
-                {
-                    self.request_page(companion);
+                let cursors = &self.clients[subscriber.client].cursors;
+                let partition = self.logs[cursors[subscriber.sub].log].partition;
+                self.state.catch_ups.evict_own_page(subscriber.client, partition, cursors);
+                while let Some(other) = self.state.catch_ups.next_prefetch(subscriber.client, requests_max) {
+                    self.request_page(other);
                 }
             }
         }

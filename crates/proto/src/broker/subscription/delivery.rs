@@ -107,6 +107,11 @@ impl<'a> Offered<'a> {
         Self::next_of(self.ahead)
     }
 
+    /// The position up to which its page has all messages, if it comes from a page.
+    pub(super) fn end_of_page(&self) -> Option<Position> {
+        self.ahead.page.map(|page| page.log.position(page.to))
+    }
+
     fn next_of(mut ahead: Lookahead<'a>) -> Option<Self> {
         let Next::Deliver { gaps: [None, None], message, is_conflated: false } = ahead.next()? else {
             return None;

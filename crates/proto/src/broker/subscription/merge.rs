@@ -51,6 +51,7 @@ struct Input {
     /// Its partition, and for the lane of a group also its own index.
     stream: (PartitionId, Option<SubIndex>),
     sub: SubIndex,
+    subscription: SubscriptionId,
     /// The index in the queue of pending subscriptions: at first its own, and then the lowest of its stream.
     rank: Option<u32>,
     /// Whether it has to be in that queue afterwards.
@@ -128,7 +129,14 @@ impl Merge {
             let is_alone = (from.client().is_in_group() && sink.is_member(cursor.subscription))
                 || mutations::on(Mutation::SubscriptionsNotMerged);
             let stream = (cursor.log.partition, is_alone.then_some(sub));
-            Input { stream, sub, rank, is_pending: rank.is_some(), has_stream_advanced: false }
+            Input {
+                stream,
+                sub,
+                subscription: cursor.subscription,
+                rank,
+                is_pending: rank.is_some(),
+                has_stream_advanced: false,
+            }
         };
         let client = from.client();
         let pending = std::iter::successors(client.first_pending(), |sub| client.pending_after(*sub));
@@ -144,7 +152,7 @@ impl Merge {
             stream.iter_mut().for_each(|input| input.rank = rank);
         }
         self.inputs.retain(|input| input.rank.is_some());
-        self.inputs.sort_unstable_by_key(|input| (input.rank, input.sub));
+        self.inputs.sort_unstable_by_key(|input| (input.rank, input.subscription));
         examined
     }
 
@@ -187,7 +195,10 @@ fn merge<S: OrderedSink>(
     let mut held_back = None;
     while let Some(Reverse((_, index))) = heap.pop() {
         let input = &mut stream[index];
-        let next_of_others = heap.peek().map(|Reverse((position, _))| *position);
+        // If several subscriptions have the same message, the oldest one comes first, so that the others can tell that it has sent it.
+        let next_of_others = heap
+            .peek()
+            .map(|Reverse((position, other))| if *other < index { position.previous() } else { *position });
         let limit = lowest(next_of_others, bound.map(|bound| bound.position));
         let sent_before = from.client().sent();
         input.is_pending = true;
@@ -214,20 +225,33 @@ fn merge<S: OrderedSink>(
     }
 }
 
-/// Shows the sink as many of the next messages of a stream as it wants, in order.
+/// Shows the sink as many of the next messages of a stream as it wants, in order. It stops where a further page may have earlier
+/// messages, because the later ones would occupy packet ids for a long time.
 fn preview(stream: &[Input], from: &mut Outgoing<'_>, sink: &mut impl OrderedSink) {
     let wanted = sink.take_previews_wanted();
     if wanted == 0 {
         return;
     }
     let mut upcoming = BTreeMap::new();
-    for Input { sub, .. } in stream.iter().filter(|input| input.is_pending) {
-        upcoming.extend(from.next_message(*sub, sink).map(|message| ((message.position(), *sub), message)));
+    let mut end = None;
+    for Input { sub, subscription, is_pending, .. } in stream {
+        if *is_pending && let Some(message) = from.next_message(*sub, sink) {
+            upcoming.insert((message.position(), *subscription, *sub), message);
+        } else {
+            let bound = from.bound(*sub);
+            end = lowest(end, (bound.awaits == Awaited::Page).then_some(bound.position));
+        }
     }
     for _ in 0..wanted {
-        let Some(((_, sub), message)) = upcoming.pop_first() else { return };
+        let Some(((position, subscription, sub), message)) = upcoming.pop_first() else { return };
+        if end.is_some_and(|end| end < position) {
+            return;
+        }
         sink.preview(from, &from.cursor(sub), message);
-        upcoming.extend(message.following().map(|message| ((message.position(), sub), message)));
+        match message.following() {
+            Some(next) => _ = upcoming.insert((next.position(), subscription, sub), next),
+            None => end = lowest(end, message.end_of_page()),
+        }
     }
 }
 

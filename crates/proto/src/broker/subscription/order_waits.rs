@@ -23,7 +23,7 @@ pub(super) struct OrderWaits {
     all: BTreeMap<(PartitionId, ClientSlot), Wait>,
     by_position: BTreeSet<(PartitionId, Position, ClientSlot)>,
     by_time: BTreeSet<(Time, PartitionId, ClientSlot)>,
-    /// The last turn has reached its limit of work while waits were over.
+    /// Some finished waits are left for the next turn.
     has_backlog: bool,
 }
 

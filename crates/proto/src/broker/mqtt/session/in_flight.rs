@@ -154,6 +154,21 @@ impl InFlight {
         self.packets.iter_mut().filter(|packet| packet.is_unsent()).find(matches)
     }
 
+    /// The numbers of the subscriptions that have an unsent packet for this message, other than as a retained one.
+    pub(in super::super) fn unsent_for(
+        &self,
+        partition: u32,
+        message: Position,
+    ) -> impl Iterator<Item = u32> {
+        let matches = move |packet: &&Packet| {
+            packet.is_unsent()
+                && (packet.place.partition, packet.after) == (partition, message.previous())
+                && packet.gap_end.is_none()
+                && packet.replay_to.is_none()
+        };
+        self.packets.iter().filter(matches).map(|packet| packet.place.source / 2)
+    }
+
     /// Whether an unsent packet is for a message up to a position, or for a gap that begins before it.
     pub(in super::super) fn has_unsent_before(&self, place: Place, to: Position) -> bool {
         self.packets.iter().any(|packet| packet.is_unsent() && packet.place == place && packet.after < to)

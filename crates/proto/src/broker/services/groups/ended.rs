@@ -44,7 +44,7 @@ struct Candidate {
     /// The pause after that check.
     pause: Duration,
     /// The end of the grace period of the last hold that has expired.
-    spared_until: Time,
+    grace_until: Time,
 }
 
 enum Verdict {
@@ -110,15 +110,15 @@ impl EndedGroups {
         }
         let key = key_in(topic);
         let known = self.candidates.get(key);
-        let spared_until = known.map_or(now, |known| known.spared_until);
-        let (check_at, spared_until) = match (is_hold_topic(topic), change) {
-            (true, ValueChange::Deleted) => (spared_until.max(now + PAUSE_MIN), spared_until),
+        let grace_until = known.map_or(now, |known| known.grace_until);
+        let (check_at, grace_until) = match (is_hold_topic(topic), change) {
+            (true, ValueChange::Deleted) => (grace_until.max(now + PAUSE_MIN), grace_until),
             (true, ValueChange::Expired) => (now + GRACE, now + GRACE),
             // Its member may fail before it stores a hold. This also finds the groups of a replica that is restored or copied.
-            (false, ValueChange::Created) if known.is_none() => (now + GRACE, spared_until),
+            (false, ValueChange::Created) if known.is_none() => (now + GRACE, grace_until),
             (true, ValueChange::Created) | (false, _) => return,
         };
-        self.schedule(key.into(), Candidate { check_at, pause: PAUSE_MIN, spared_until });
+        self.schedule(key.into(), Candidate { check_at, pause: PAUSE_MIN, grace_until });
     }
 
     fn schedule(&mut self, key: GroupKey, candidate: Candidate) {
