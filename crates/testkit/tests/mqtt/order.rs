@@ -132,3 +132,13 @@ fn overlapping_subscriptions_of_mqtt_3_get_one_copy_at_qos_2() {
     let (alarm, first) = Device::connect(node, session("alarm"));
     assert_eq!(read_all(node, alarm, first), Vec::from_iter(0..9));
 }
+
+#[test]
+fn messages_are_released_in_the_order_of_their_receipts() {
+    let node = &mut node();
+    let mut alarm = Device::subscribed(node, session("alarm"), "door/+/state", Qos::ExactlyOnce);
+    Doors { events: 2, ..TWO_DOORS }.publish(node);
+    assert_eq!(alarm.receive(node).len(), 2);
+    let receipts = [2, 1].map(|id| Packet::Ack(Ack::new(AckKind::PubRec, id)));
+    assert_eq!(alarm.ask_all(node, &receipts), ["PubRel #2 0x0", "PubRel #1 0x0"]);
+}

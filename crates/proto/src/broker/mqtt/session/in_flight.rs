@@ -23,7 +23,7 @@ const UNSAVED_IDS_MAX: u16 = 8192;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(in super::super) struct InFlight {
-    /// In the order in which they got their ids.
+    /// In the order in which they got their ids, except that a PUBREC moves its packet to the end.
     packets: VecDeque<Packet>,
     last_id: u16,
     #[serde(skip)]
@@ -228,8 +228,11 @@ impl InFlight {
                 _ = self.packets.remove(index)
             }
             (AckKind::PubRec, Qos::ExactlyOnce, _) => {
-                packet.stage = Stage::Received;
-                packet.version = save();
+                // Many clients pass a message on at its PUBREL, so those keep the order of the PUBRECs (MQTT-4.6.0-4). The ids may have
+                // been reserved in another order.
+                let received = Packet { stage: Stage::Received, version: save(), ..*packet };
+                self.packets.remove(index);
+                self.packets.push_back(received);
             }
             _ => {
                 return Err(Violation::protocol(
