@@ -129,10 +129,10 @@ groups:
           description: "The log of the node names the clients and the topics. Make the subscribers faster, or retain more messages."
           runbook: docs/operations/runbook.md#multibeammessageslost
       - alert: MultibeamTopicsEvicted
-        expr: sum by (job, instance) (increase(multibeam_evicted_with_topics_total[15m])) > 0
+        expr: sum by (job, instance) (increase(multibeam_young_evicted_with_topics_total[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} has evicted topics with their messages"
+          summary: "Node {{ $labels.instance }} has evicted topics with recent messages"
           description: "The memory for topics is full. Raise topics_bytes_max, or give short-lived topics a lower retain_seconds."
           runbook: docs/operations/runbook.md#multibeamtopicsevicted
       - alert: MultibeamClassNeedsKey
@@ -144,13 +144,28 @@ groups:
           description: "The console names the class. Give its busiest topics a class whose pattern has a key, such as device.{id}.>."
           runbook: docs/operations/runbook.md#multibeamclassneedskey
       - alert: MultibeamMessageMemoryFull
-        expr: sum by (job, instance) (rate(multibeam_evicted_by_budget_total[5m])) > 0
+        expr: sum by (job, instance) (rate(multibeam_young_evicted_by_budget_total[5m])) > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} evicts messages early because its memory for messages is full"
-          description: "Topics keep less history than their classes allow. Raise messages_bytes_max, retain less, or add nodes."
+          summary: "Node {{ $labels.instance }} evicts recent messages because its memory for messages is full"
+          description: "Subscribers that are briefly behind may miss messages. Raise messages_bytes_max, retain less, or add nodes."
           runbook: docs/operations/runbook.md#multibeammessagememoryfull
+      - alert: MultibeamBudgetNearLimit
+        expr: max by (job, instance) (multibeam_budget_owed_percent > 75 or multibeam_budget_values_percent > 75 or multibeam_budget_sessions_percent > 75 or multibeam_budget_groups_percent > 75 or multibeam_budget_users_percent > 75 or multibeam_budget_keys_percent > 75)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A memory budget of {{ $labels.instance }} is {{ $value }} % full"
+          description: "The console shows which budget it is. Raise its setting, or give the nodes more memory."
+          runbook: docs/operations/runbook.md#multibeambudgetnearlimit
+      - alert: MultibeamBacklogUnprotected
+        expr: sum by (job, instance) (increase(multibeam_backlogs_unprotected_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A session or a group has more unread messages than {{ $labels.instance }} can keep when it is full"
+          description: "Delete sessions and groups that are abandoned. Otherwise store the topic class on disk, or give the nodes more memory."
+          runbook: docs/operations/runbook.md#multibeambacklogunprotected
       - alert: MultibeamConnectionsNearLimit
         expr: sum by (job, instance) (multibeam_connections) / sum by (job, instance) (multibeam_connections_max) > 0.8
         for: 5m

@@ -228,7 +228,8 @@ impl NodeConfig {
         config.shard.values_bytes_max = config.values_bytes_max / config.shards;
         config.shard.users_bytes_max = config.users_bytes_max / config.shards;
         config.shard.topics_bytes_max = config.topics_bytes_max / config.shards;
-        config.store.topics_bytes_max = config.topics_bytes_max;
+        config.store.idempotency_window = config.shard.idempotency_window;
+        config.store.topics_bytes_max = config.topics_bytes_max / capacity::HEADS_PART;
         config.store.fit_into(capacity::store_bytes_max(&config));
         config.shard.connection_bytes = capacity::bare_connection_bytes(&config);
         Ok(config)

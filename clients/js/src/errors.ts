@@ -148,7 +148,7 @@ const RETRYABLE: number[] = [
   ErrorCode.VALUES_FULL,
   ErrorCode.DISK_FULL,
   ErrorCode.DISK_STALLED,
-  ErrorCode.DISK_TOPICS_MAX,
+  ErrorCode.DEDUP_FULL,
   ErrorCode.VALUE_CHANGED,
   ErrorCode.PREDECESSOR_FAILED,
   ErrorCode.PUBLISH_RATE,

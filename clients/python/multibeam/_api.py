@@ -19,7 +19,7 @@ from ._tokens import Token, fetch_token
 from ._values import Position, Receipt
 
 # The codes with which a message of a batch may be stored by a later attempt.
-_RETRYABLE = ("OFFLINE", "DEADLINE", "DEDUP_EXPIRED", "DISK_STALLED", "DISK_FULL", "DISK_TOPICS_MAX", "VALUES_FULL")
+_RETRYABLE = ("OFFLINE", "DEADLINE", "DEDUP_EXPIRED", "DISK_STALLED", "DISK_FULL", "DEDUP_FULL", "VALUES_FULL")
 
 
 @dataclass(frozen=True, slots=True)

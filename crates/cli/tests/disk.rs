@@ -427,31 +427,3 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     drop(nodes);
     fs::remove_dir_all(folder).unwrap();
 }
-
-#[test]
-fn new_topics_are_refused_at_the_limit_while_known_ones_go_on() {
-    let node = NodeProcess::start(Command::new(PROGRAM), "[limits]\ndisk_topics_max = 1000\n");
-    let keys: Vec<String> = (0..200).map(|key| key.to_string()).collect();
-    for round in 0..5 {
-        let messages: Vec<_> = keys
-            .iter()
-            .map(|key| serde_json::json!({ "topic": format!("user.{round}-{key}.msg"), "text": "" }))
-            .collect();
-        ask(&node, "/v1/publish", "", &["-d", &serde_json::json!({ "messages": messages }).to_string()]);
-    }
-    // The store counts its topics at the start, and then every few seconds.
-    let node =
-        NodeProcess::start_in(Command::new(PROGRAM), "[limits]\ndisk_topics_max = 1000\n", node.kill());
-    let post = |topic: &str| ask(&node, &format!("/v1/publish/{topic}"), "", &["-d", "text"]);
-    let mut new = 0..;
-    wait_until("a new topic is refused", || {
-        post(&format!("user.{}.msg", new.next().unwrap())).1["code"] == "DISK_TOPICS_MAX"
-    });
-    assert_eq!(post("user.0-0.msg").0, 200);
-    let member = output(client("sub", node.clients(), &["user.0-0.msg", "--group", "new"]));
-    assert!(member.code == Some(1) && member.stderr.contains("disk_topics_max"), "{member:?}");
-
-    fs::write(node.data_dir().join("node.toml"), "[limits]\ndisk_topics_max = 5000\n").unwrap();
-    command(&node, &["reload"]).good();
-    wait_until("a higher limit admits a new topic", || post("user.later.msg").0 == 200);
-}

@@ -52,7 +52,7 @@ impl RefusalError {
                 | ErrorCode::ValuesFull
                 | ErrorCode::DiskFull
                 | ErrorCode::DiskStalled
-                | ErrorCode::DiskTopicsMax
+                | ErrorCode::DedupFull
                 | ErrorCode::ValueChanged
                 | ErrorCode::PredecessorFailed
                 | ErrorCode::PublishRate

@@ -358,8 +358,10 @@ pub const fn status_of_refusal(code: ErrorCode) -> u16 {
         | ErrorCode::PredecessorFailed
         | ErrorCode::CursorAhead => 409,
         ErrorCode::BodyTooLong => 413,
-        ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit => 429,
-        ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::DiskTopicsMax => 507,
+        ErrorCode::PublishRate | ErrorCode::UsersBytesMax | ErrorCode::TokenLimit | ErrorCode::DedupFull => {
+            429
+        }
+        ErrorCode::ValuesFull | ErrorCode::DiskFull => 507,
         ErrorCode::TopicsMax
         | ErrorCode::GroupsMax
         | ErrorCode::GroupsUnavailable

@@ -16,7 +16,7 @@ mod watchdog;
 
 pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
 pub use busy_classes::ShardLoad;
-pub use series::{Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
+pub use series::{Budgets, Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 pub use watchdog::{Watchdog, WatchdogSettings};
 
 use crate::time::Time;
@@ -32,6 +32,7 @@ pub struct Gauges {
     pub connections_max: u64,
     /// Resident memory of the process.
     pub memory_bytes: u64,
+    pub budgets: Budgets,
     /// Connections whose retransmissions are not acknowledged.
     pub unanswered_connections: usize,
     pub leaked_descriptors: usize,

@@ -366,6 +366,10 @@ mutations! {
     WatermarkTooEarly "watermark-too-early",
     /// The progress of a shared subscription stays after its last session has ended (P11).
     EndedGroupKept "ended-group-kept",
+    /// A new message counts as old, so a full node may evict it at once (K1).
+    YoungEvicted "young-evicted",
+    /// A census marks nothing, so a full node evicts what sessions and groups have not read (K2).
+    OwedNotMarked "owed-not-marked",
     /// MQTT sessions take the budget for last values (P11).
     SessionsTakeValues "sessions-take-values",
     /// The checksum of a block is not checked (D16).

@@ -28,6 +28,12 @@ impl Reserve {
         self.borrowed.fetch_add(amount, Ordering::Relaxed); // Relaxed: as in `borrow`.
     }
 
+    /// How much is left to borrow.
+    #[must_use]
+    pub fn left(&self) -> usize {
+        self.size.saturating_sub(self.borrowed.load(Ordering::Relaxed)) // Relaxed: as in `borrow`.
+    }
+
     /// How much more than its size is borrowed.
     #[must_use]
     pub fn overdraft(&self) -> usize {

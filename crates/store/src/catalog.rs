@@ -4,7 +4,7 @@ use crate::error::StorageError;
 use crate::journal::{Mark, Ring};
 use crate::message_store::StoredHorizon;
 use crate::tables::{self, BLOCKS, Key};
-use multibeam_proto::store::{CellKey, Summary};
+use multibeam_proto::store::{CellKey, HeadBlockId, Summary};
 use multibeam_proto::{ClassSet, PartitionId};
 use multibeam_wire::Generation;
 use multibeam_wire::link::Incarnation;
@@ -15,11 +15,16 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Format of both files. Increase it with any change, and keep reading the earlier ones.
-pub(crate) const FORMAT: u8 = 5;
+pub(crate) const FORMAT: u8 = 6;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
 pub(crate) const FORMAT_KEY: Key = (0, 0);
 pub(crate) const CATALOG_KEY: Key = (0, 1);
+
+/// The document of a head block. The summaries of a replica have lower numbers.
+pub(crate) const fn head_block_key(number: u64, id: HeadBlockId) -> Key {
+    (number, 1 << 63 | id.0)
+}
 
 /// A start reads at most this many summaries of a replica.
 const SUMMARIES_MAX: u64 = 256;

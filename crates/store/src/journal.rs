@@ -139,12 +139,12 @@ impl Journal {
         disk: Arc<dyn Disk>,
         ring: Ring,
         flushed: Mark,
-        mut replay: impl FnMut(&Batch),
+        mut replay: impl FnMut(&Batch) -> Result<(), StorageError>,
     ) -> Result<(Self, Ending), StorageError> {
         let scan = Scan::read(&*disk, ring)?;
         let mut end = flushed;
         while let Some((batch, sectors)) = scan.batch_at(&*disk, end)? {
-            replay(&batch);
+            replay(&batch)?;
             end = end.after(sectors);
         }
         disk.evict_from_cache();

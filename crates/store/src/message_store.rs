@@ -1,6 +1,7 @@
 //! [`MessageStore`]: the replicas on disk of one node.
 
 mod export;
+mod heads;
 mod horizon;
 mod maintenance;
 mod open;
@@ -19,6 +20,7 @@ use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
+use heads::Pressure;
 use multibeam_proto::store::{self, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
 use multibeam_proto::{ClassId, Time};
 use multibeam_wire::link::StoreId;
@@ -125,12 +127,11 @@ impl MessageStore {
         if catalog.is_none() {
             journal.append(&encoded)?;
         }
-        let mut state = lock(&self.state);
+        let mut state = self.lock_with_heads(batch)?;
         state.apply(batch, self.settings.sweeps.block_bytes);
         state.applied = journal.end();
         state.unflushed_bytes += encoded.len();
         state.metrics.written_bytes += encoded.len() as u64;
-        state.limit_topics();
         drop(state);
         // A batch for which the ring has no space becomes durable with a flush.
         catalog.map_or(Ok(()), |mut catalog| self.flush_now(&mut catalog).map(drop))
@@ -155,12 +156,14 @@ impl MessageStore {
         }
     }
 
-    /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages.
+    /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages and of heads.
     #[must_use]
     pub fn has_backlog<'a>(&self, writes: impl Iterator<Item = &'a Write>) -> bool {
         let state = lock(&self.state);
         if state.can_flush() {
-            return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.journal_bytes_max;
+            return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.journal_bytes_max
+// Maintenance needs the context of a write.
+|| (state.context.is_some() && state.head_pressure(self.settings.topics_bytes_max) == Pressure::Full);
         }
         // A batch that does not fit into the ring would need a flush, and that would end the process.
         let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();
@@ -172,11 +175,13 @@ impl MessageStore {
     pub fn next_maintenance(&self) -> Option<Time> {
         let state = lock(&self.state);
         state.context.as_ref()?;
-        let is_urgent = state.is_flush_urgent() || !state.repairs.is_empty();
+        let is_urgent = state.is_flush_urgent()
+            || !state.repairs.is_empty()
+            || state.head_pressure(self.settings.topics_bytes_max) >= Pressure::Urgent;
         if (is_urgent && state.can_flush()) || state.failure.is_some() {
             return Some(Time(0));
         }
-        Time::earliest(Some(state.next_maintenance), state.next_topics_check())
+        Some(state.next_maintenance)
     }
 
     /// What the shards have to know. A new `Arc` is returned whenever that has changed.

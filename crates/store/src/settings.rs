@@ -1,6 +1,6 @@
 //! Settings of the message store.
 
-use multibeam_proto::store::{SweepLimits, TopicAmounts};
+use multibeam_proto::store::SweepLimits;
 use std::time::Duration;
 
 /// Writes wait while the journal has this many times the bytes at which it is flushed.
@@ -15,9 +15,7 @@ pub(crate) const SWEPT_PER_FLUSHED: usize = 4;
 pub struct StoreSettings {
     /// Free bytes on the volume below which publishes are refused. On a small volume it is a tenth of its size.
     pub reserve_bytes: u64,
-    /// Topics on disk.
-    pub topics_max: usize,
-    /// Memory for the heads of these topics, with their names.
+    /// Memory for the heads of topics, with their names. Further heads move to the file.
     pub topics_bytes_max: usize,
     /// Memory for pages of the file of messages, beside the kernel's cache.
     pub cache_bytes: usize,
@@ -29,6 +27,8 @@ pub struct StoreSettings {
     pub summary_bytes_min: usize,
     /// Sequence numbers that checkpoints keep for a class, divided equally among its partitions.
     pub numbers_max: usize,
+    /// They keep idempotency keys for at least this long, however many there are.
+    pub idempotency_window: Duration,
     pub sweeps: SweepLimits,
 }
 
@@ -48,18 +48,12 @@ impl StoreSettings {
         self.journal_bytes = scaled(default.journal_bytes);
         self.sweeps.step_bytes = scaled(default.sweeps.step_bytes);
     }
-
-    #[must_use]
-    pub const fn topic_limits(&self) -> TopicAmounts {
-        TopicAmounts { count: self.topics_max as u64, bytes: self.topics_bytes_max as u64 }
-    }
 }
 
 impl Default for StoreSettings {
     fn default() -> Self {
         Self {
             reserve_bytes: 1 << 30,
-            topics_max: 4_000_000,
             topics_bytes_max: 1 << 30,
             // A page that is missing here costs a read from the kernel's cache. A larger one mostly keeps copies of written blocks.
             cache_bytes: 4 << 20,
@@ -67,6 +61,7 @@ impl Default for StoreSettings {
             flush_interval: Duration::from_secs(10),
             summary_bytes_min: 256 << 10,
             numbers_max: 1 << 21,
+            idempotency_window: Duration::from_mins(2),
             sweeps: SweepLimits {
                 // With its key and its checksum, a block fits into a page of 4 KiB.
                 block_bytes: 4000,

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod archive;
 mod expiry;
 mod journal;
 mod salvaging;
@@ -11,9 +12,7 @@ use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Write,
 };
-use multibeam_proto::{
-    Class, ClassSet, OWN_PATTERN, PartitionId, Properties, Retention, Storage, Time, UserId, built_in,
-};
+use multibeam_proto::{Class, ClassSet, PartitionId, Properties, Retention, Storage, Time, UserId, built_in};
 use multibeam_random::Random;
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 use multibeam_wire::link::{Incarnation, StoreId};
@@ -81,6 +80,12 @@ impl Node {
 
     fn start(&mut self) -> Result<(), StorageError> {
         self.restore().map(drop)
+    }
+
+    /// Restarts the store with so little memory that it archives nearly all heads.
+    fn keep_two_heads(&mut self) {
+        self.settings.topics_bytes_max = 600;
+        self.start().unwrap();
     }
 
     fn restore(&mut self) -> Result<Restored, StorageError> {
@@ -226,6 +231,9 @@ fn acknowledged_messages_survive_a_power_loss_at_any_call() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
         let mut node = Node::new(Retention { messages: [1, 3, 1000][seed as usize % 3], ..KEEP_ALL });
+        if seed % 2 == 1 {
+            node.keep_two_heads();
+        }
         for _ in 0..4 {
             let calls = Arc::new(AtomicU64::new(1 + random.below(400)));
             for file in &node.files {
@@ -450,43 +458,6 @@ fn journal_is_flushed_early_on_a_small_volume() {
 }
 
 #[test]
-fn topics_without_messages_make_room_at_the_limit() {
-    let mut node = Node::new(Retention { age: Some(Duration::from_secs(3600)), ..KEEP_ALL });
-    node.settings.topics_max = 10;
-    node.start().unwrap();
-    node.run(10, 10).unwrap();
-    node.settle();
-    assert!(node.store().status().known_topics.is_some());
-    (0..8).for_each(|_| node.settle());
-    assert!(node.store().status().known_topics.is_none());
-    node.start().unwrap();
-    assert_eq!(node.store().metrics().topics, 0);
-}
-
-#[test]
-fn topics_of_ended_sessions_make_room_at_the_limit() {
-    let mut node = Node::new(KEEP_ALL);
-    node.pattern = OWN_PATTERN;
-    node.settings.topics_max = 100;
-    node.start().unwrap();
-    let now_ms = node.context().clock.wall_ms;
-    // The records are deleted, expired and in use.
-    let states = [(Vec::new(), 0), (vec![1], 1000), (vec![1], 0)];
-    let sessions = states.iter().cycle().take(99).enumerate().map(|(number, (body, ttl_ms))| Entry {
-        topic: format!("$.{number}.session").into(),
-        properties: Properties { is_last_value: true, ttl_ms: *ttl_ms, ..Properties::default() },
-        body: body.clone().into(),
-        time_ms: now_ms,
-        ..Entry::default()
-    });
-    node.write(vec![Change::Append(sessions.map(Arc::new).collect()), Change::Commit(Offset(99))]).unwrap();
-    node.settle();
-    // Topics without messages are evicted only near the limit, so some of them may be left.
-    assert!((33..=50).contains(&node.store().metrics().topics));
-    assert!(node.store().status().refused_topics.is_empty());
-}
-
-#[test]
 fn deleted_replica_leaves_no_blocks() {
     let mut node = Node::new(KEEP_ALL);
     node.run(300, 3).unwrap();
@@ -518,18 +489,4 @@ fn store_with_a_new_id_keeps_its_messages_and_is_not_trusted() {
     assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, None);
     assert_eq!(node.store().id(), StoreId(2));
     assert_eq!(node.messages().unwrap(), Some(node.expected()));
-}
-
-#[test]
-fn user_is_refused_with_the_write_that_fills_its_share_of_the_memory_for_topics() {
-    let mut node = Node::new(KEEP_ALL);
-    node.settings.topics_bytes_max = 8_000;
-    node.start().unwrap();
-    let mut topics = 0;
-    while node.store().status().refused_topics.is_empty() {
-        node.publish(&format!("{topics:0200}")).unwrap();
-        topics += 1;
-        assert!(topics * 400 < 8_000, "the names of {topics} topics were not counted");
-    }
-    assert_eq!(node.store().next_maintenance(), Some(Time(0)));
 }

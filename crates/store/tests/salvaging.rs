@@ -9,7 +9,7 @@ const NEW_ID: StoreId = StoreId(99);
 
 impl Node {
     /// Replaces the file of messages by a salvaged one, and starts the store.
-    fn salvage(&mut self) -> Result<Salvage, StorageError> {
+    pub(super) fn salvage(&mut self) -> Result<Salvage, StorageError> {
         self.files.iter().for_each(MemoryDisk::kill);
         self.store = None;
         let before = self.files.each_ref().map(MemoryDisk::copy);

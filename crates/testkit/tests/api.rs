@@ -191,23 +191,19 @@ fn idempotency_key_belongs_to_its_subject_or_address() {
 }
 
 #[test]
-fn flood_of_keys_evicts_no_producer_of_another_user() {
-    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..shard_config() });
-    let mut store =
-        |host, key: &str| publish(&mut node, Caller::Host(host), key, vec![message("alarm.fire", "")])[0];
-    assert_eq!(store(1, "order-1"), Ok(1));
-    (2..500).for_each(|offset| assert_eq!(store(66, &offset.to_string()), Ok(offset)));
-    assert_eq!([store(1, "order-1"), store(66, "480")], [Ok(1), Ok(480)]);
-}
-
-#[test]
-fn key_that_is_being_retried_is_not_evicted() {
-    let mut node = node(ShardConfig { dedup_bytes_max: 16 << 10, ..shard_config() });
-    let mut store = |key: &str| publish(&mut node, Caller::Host(1), key, vec![message("alarm.fire", "")])[0];
-    for other in 0..200 {
-        assert_eq!(store("order-1"), Ok(1));
-        assert!(store(&other.to_string()).is_ok());
-    }
+fn flood_of_keys_is_refused_until_its_window_has_passed_and_evicts_none() {
+    let node = &mut node(ShardConfig { dedup_bytes_max: 16 << 10, ..shard_config() });
+    let store = |node: &mut Node, host, key: u64| {
+        publish(node, Caller::Host(host), &key.to_string(), vec![message("alarm.fire", "")])[0]
+    };
+    let refused = (1..500).find(|key| store(node, 66, *key) != Ok(*key)).unwrap();
+    node.advance(Duration::from_secs(119));
+    assert_eq!(
+        [store(node, 66, refused), store(node, 66, 1), store(node, 1, 1)],
+        [Err(ErrorCode::DedupFull), Ok(1), Ok(refused)]
+    );
+    node.advance(Duration::from_secs(3));
+    assert_eq!([store(node, 66, refused), store(node, 66, 200)], [Ok(refused + 1), Ok(200)]);
 }
 
 #[test]

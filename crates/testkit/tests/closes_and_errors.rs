@@ -325,7 +325,7 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     // The first needs another node, see `refusal_of_the_upstream_reaches_the_readers`. The others are tested with the ledger.
     seen.extend([ErrorCode::TopicsMax, ErrorCode::UsersBytesMax, ErrorCode::TokenLimit]);
     // These need a message store, which the scripted kernel does not have. See `disk.rs` in the tests of the binary.
-    seen.extend([ErrorCode::DiskFull, ErrorCode::DiskStalled, ErrorCode::DiskTopicsMax]);
+    seen.extend([ErrorCode::DiskFull, ErrorCode::DiskStalled, ErrorCode::DedupFull]);
     // Only the internal client gets this one, when two connections claim one MQTT session.
     seen.insert(ErrorCode::ValueChanged);
     // Only the HTTP API gets this one, see `api.rs`.

@@ -90,8 +90,8 @@ fn replays_in_steps(topics: &[String], count: usize, filters: &[&str]) {
 
 #[test]
 fn filters_that_match_few_of_many_topics_are_replayed_in_steps() {
-    let topics: Vec<String> = (0..20_000).map(|n| format!("alarm.{n}")).collect();
-    replays_in_steps(&topics, 1, &["*.x", "*.y"]);
+    let topics: Vec<String> = (0..20_000).map(|n| format!("site.{n}.a")).collect();
+    replays_in_steps(&topics, 1, &["site.*.x", "site.*.y"]);
 }
 
 #[test]

@@ -163,12 +163,27 @@ fn retained(node: &mut Node, topic: &str) -> usize {
 fn flood_of_topics_evicts_those_of_its_own_class_and_user() {
     let config = ShardConfig { topics_bytes_max: 100 * footprint().idle_topic, ..shard_config() };
     let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
-    fill(&mut node, 1, &mut number, (0..70).map(|n| format!("user.{n}.msg")), b"inbox");
+    fill(&mut node, 1, &mut number, (0..45).map(|n| format!("user.{n}.msg")), b"inbox");
     fill(&mut node, 2, &mut number, (0..5).map(|n| format!("chat.{n}.2")), b"hello");
     fill(&mut node, GREEDY, &mut number, (0..300).map(|n| format!("chat.{n}.0")), b"");
-    assert_eq!(node.stat(Stat::TopicsEvicted), 275);
+    assert_eq!(node.stat(Stat::TopicsEvicted), 250);
     assert_eq!(retained(&mut node, "user.0.msg"), 1, "another class has lost a topic");
     assert_eq!(retained(&mut node, "chat.0.2"), 1, "another user has lost a topic");
+}
+
+/// K1.
+#[test]
+fn full_node_keeps_new_messages_that_make_their_topic_the_largest() {
+    multibeam_testkit::detects(multibeam_proto::mutations::Mutation::YoungEvicted, || {
+        let config = ShardConfig { messages_bytes_max: 128 << 10, ..shard_config() };
+        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+        for user in 20..100 {
+            fill(&mut node, user, &mut number, (0..20).map(|_| format!("chat.{user}.1")), &[0; 100]);
+        }
+        assert!(node.stat(Stat::EvictedByBudget) > 0);
+        fill(&mut node, 1, &mut number, (0..20).map(|_| "chat.config.1".to_owned()), &[0; 500]);
+        assert_eq!(retained(&mut node, "chat.config.1"), 20);
+    });
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! MQTT clients of one shard, packet by packet.
 
 mod access;
+mod full_node;
 mod large_messages;
 mod like_mosquitto;
 mod order;

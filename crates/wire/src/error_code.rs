@@ -124,9 +124,9 @@ error_codes! {
     /// A disk that this partition needs is almost full, or this user has filled most of it. Free some space or
     /// enlarge the volume.
     DiskFull = 32 "DISK_FULL",
-    /// The topic is new, and the node's topics on disk have reached disk_topics_max, topics_bytes_max or this user's share
-    /// of them. Raise these settings, or use fewer topics.
-    DiskTopicsMax = 33 "DISK_TOPICS_MAX",
+    /// The memory for idempotency keys is full of keys that are still within their window, or this user has filled most
+    /// of it. Retry later, or raise dedup_bytes_per_shard_max.
+    DedupFull = 33 "DEDUP_FULL",
     /// A last value was not replaced, because another writer changed it first. Only the nodes' own writes can get this
     /// error.
     ValueChanged = 34 "VALUE_CHANGED",

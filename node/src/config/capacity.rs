@@ -1,7 +1,7 @@
 //! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
-use multibeam_proto::{RESERVE_PART, ShardConfig};
+use multibeam_proto::{Budget, RESERVE_PART, ShardConfig, StoredBytes, footprint};
 use multibeam_store::StoreSettings;
 use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
@@ -53,7 +53,18 @@ const SYSTEM_PART: usize = 16;
 const MESSAGES_PART: usize = 8;
 const TOPICS_PART: usize = 16;
 const DEDUP_PART: usize = 64;
-const VALUES_PART: usize = 64;
+/// Each node stores the sessions and the retained states of all devices, and not only of those that are connected to it.
+const VALUES_PART: usize = 16;
+
+/// A node with less memory than this gives last values half of their part, because its fixed costs leave little for connections.
+const SMALL_MEMORY_BYTES: usize = 1 << 30;
+
+/// The heads of topics on disk get this part of `topics_bytes_max`. Further ones are read from the disk.
+pub(super) const HEADS_PART: usize = 4;
+
+/// What a stored MQTT session with a will and one subscription is charged, and a short last value.
+const SESSION_BYTES: usize = 720;
+const VALUE_BYTES: usize = 400;
 
 /// On a small machine the system gets up to twice its part, to reach this much.
 const SYSTEM_BYTES_MIN: usize = 256 << 20;
@@ -100,6 +111,40 @@ pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     other + memory_bytes.saturating_sub(other) / RESERVE_PART
 }
 
+/// How much of each kind a node can hold, even if it all belongs to one user.
+#[derive(Clone, Copy, Debug)]
+pub struct Ceilings {
+    /// Stored MQTT sessions with a will and one subscription.
+    pub sessions: usize,
+    /// Short last values in a class with one partition.
+    pub values: usize,
+    /// Topics with unread messages in such a class, if it is in memory, and the bytes of those messages.
+    pub owed_topics: usize,
+    pub owed_bytes: usize,
+    /// Messages with idempotency keys in each second, on one shard.
+    pub keyed_per_second: usize,
+}
+
+#[must_use]
+pub fn ceilings(config: &NodeConfig) -> Ceilings {
+    // A class gets the common reserve, and what the shards of its partitions own.
+    let reachable = |bytes: usize, partitions: usize| {
+        let reserve = StoredBytes::lent(bytes);
+        reserve + (bytes - reserve) / config.shards * partitions.min(config.shards)
+    };
+    let of_one_user = |bytes: usize| Budget::lasting(bytes).single_user_max();
+    let classes = &config.shard.classes;
+    let session_partitions = classes.internal_class().map_or(1, |id| classes.class(id).partitions.into());
+    let keyed = of_one_user(config.shard.dedup_bytes_max) / footprint().keyed_message;
+    Ceilings {
+        sessions: of_one_user(reachable(config.values_bytes_max, session_partitions)) / SESSION_BYTES,
+        values: of_one_user(reachable(config.values_bytes_max, 1)) / VALUE_BYTES,
+        owed_topics: reachable(config.topics_bytes_max, 1) / 2 / footprint().idle_topic,
+        owed_bytes: reachable(config.messages_bytes_max, 1) / 2,
+        keyed_per_second: keyed / (config.shard.idempotency_window.as_secs() as usize + 1),
+    }
+}
+
 /// The memory for API requests and responses in progress. Callers with and without a token each have that much.
 pub(crate) fn api_bytes(config: &NodeConfig) -> usize {
     let bytes = (config.messages_bytes_max / API_BYTES_PART).clamp(*API_BYTES.start(), *API_BYTES.end());
@@ -115,13 +160,15 @@ pub(super) fn store_bytes_max(config: &NodeConfig) -> usize {
 
 /// The memory for all but users.
 fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
-    // The topics on disk have a budget of the same size. So do those that other nodes follow.
-    let topics = config.topics_bytes_max * if config.cluster.is_configured() { 3 } else { 2 };
+    // The topics that other nodes follow have a budget of the same size.
+    let topics = config.topics_bytes_max * if config.cluster.is_configured() { 2 } else { 1 }
+        + config.topics_bytes_max / HEADS_PART;
     let record = config.shard.history_entries * multibeam_proto::HISTORY_ENTRY_BYTES;
     let messages = config.messages_bytes_max / config.shards;
     let shard = SHARD_BYTES
         + record
-        + config.shard.dedup_bytes_max
+        // Idempotency keys have as much as producers.
+        + 2 * config.shard.dedup_bytes_max
         + ShardConfig::pages_bytes_max(messages)
         + ShardConfig::waiting_bytes_max(messages)
         + if config.cluster.is_configured() { ShardConfig::unsynced_bytes_max(messages) } else { 0 };
@@ -147,7 +194,8 @@ pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
         messages,
         share(MESSAGES_PART).max(crate::config::MESSAGES_BYTES_PER_SHARD_MIN) * shards,
     );
-    set_default(config, values, memory_bytes / VALUES_PART);
+    let values_part = if memory_bytes < SMALL_MEMORY_BYTES { 2 * VALUES_PART } else { VALUES_PART };
+    set_default(config, values, memory_bytes / values_part);
     set_default(config, dedup, share(DEDUP_PART));
     set_default(config, topics, memory_bytes / TOPICS_PART);
     set_default(config, http, (memory_bytes / HTTP_PART / HTTP_CONNECTION_BYTES).min(HTTP_CONNECTIONS));

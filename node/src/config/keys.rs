@@ -145,6 +145,7 @@ pub fn keys() -> Vec<Key> {
             | "users_bytes_max"
             | "topics_bytes_max"
             | "dedup_bytes_per_shard_max"
+            | "idempotency_window_ms"
             | "delivery_history_entries_per_shard" => MEMORY,
             _ => None,
         };

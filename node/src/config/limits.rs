@@ -127,24 +127,25 @@ limits! {
     /// is refused first, and loses connections if others need the memory.
     users_bytes_max: 1_048_576 to 17_592_186_044_416 => users_bytes_max;
     /// Memory in bytes for topics without subscribers, at about 320 bytes per topic, excluding messages. At the limit,
-    /// a class that has used up its share evicts topics of the user that has most. Topics that other nodes read from
-    /// this node may use the same amount again, and so may the topics on disk.
+    /// topics are evicted in the same order as messages. Topics that other nodes read from this node may use the same
+    /// amount again. Topics on disk use a further quarter as a cache, which does not limit their number.
     topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
     /// Free space in bytes on the volume of the data directory below which the node stores no new messages. Without enough
     /// other replicas, publishes to classes on disk then fail with DISK_FULL. On a small volume, the node uses a tenth of its size instead.
     disk_reserve_bytes: 1_048_576 to 17_592_186_044_416 => store.reserve_bytes;
-    /// Maximum number of topics that the node stores on disk. Each takes up to 220 bytes of memory, or more with a long name. At the limit, topics
-    /// without messages are evicted, and then publishes to new topics are refused with the error DISK_TOPICS_MAX.
-    disk_topics_max: 1_000 to 4_000_000_000 => store.topics_max;
-    /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit, the node first
-    /// evicts producers that have been idle for an hour, and then producers of the user that has most.
+    /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit, producers give up
+    /// old numbers, and then idle producers are evicted. Idempotency keys have the same amount again, at 56 bytes per message.
     dedup_bytes_per_shard_max: 65_536 to 68_719_476_736 => shard.dedup_bytes_max;
-    /// Memory in bytes for retained messages and their indexes, divided equally among the shards, which need at least 1
-    /// MiB each. Each topic class has an equal share, and may borrow what other classes do not use. At the limit, the
-    /// oldest messages are evicted, starting with the class, the user and the topics that use most.
+    /// Time in milliseconds for which an idempotency key is remembered at least. Keys stay longer while there is memory.
+    /// If the keys of this time fill their memory, new ones are refused with the error DEDUP_FULL.
+    idempotency_window_ms: 1_000 to 86_400_000 => shard.idempotency_window;
+    /// Memory in bytes for retained messages and their indexes, divided among the shards, which need at least 1
+    /// MiB each. At the limit, old messages are evicted first, then young ones, and last those that a stored session or
+    /// a consumer group has not read.
     messages_bytes_max: 1_048_576 to 1_099_511_627_776 => messages_bytes_max;
     /// Memory in bytes for the last values of topics, including replicas, divided equally among the shards. Last values
-    /// are never evicted. At the limit, a new or larger value is refused with the error VALUES_FULL.
+    /// are never evicted. At the limit, a new or larger value is refused with the error VALUES_FULL. Stored MQTT sessions
+    /// have the same amount again.
     values_bytes_max: 1_048_576 to 1_099_511_627_776 => values_bytes_max;
     /// Quota in bytes for the last values, stored MQTT sessions and consumer groups of one user, on each shard. Beyond
     /// it, the user gets the error VALUES_FULL. By default, only the rules for fair shares limit a user.

@@ -115,7 +115,7 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             u64::from(storage.is_stalled()),
             "1 while a write of messages has been waiting for the disk for more than 1.5 s, otherwise 0.",
         ),
-        ("disk_topics", GAUGE, metrics.topics, "Topics on disk. The setting disk_topics_max limits them."),
+        ("disk_topics", GAUGE, metrics.topics, "Topics on disk."),
         ("disk_written_bytes", COUNTER, metrics.written_bytes, "Bytes written to the journal."),
         (
             "disk_flushes",

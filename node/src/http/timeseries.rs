@@ -78,7 +78,12 @@ fn usage(sample: &Sample) -> Value {
             "repaired_blocks": disk.repaired_blocks,
         })
     });
-    json!({ "memory_bytes": sample.memory_bytes, "cpu_percent": rounded(sample.cpu_percent()), "disk": disk })
+    json!({
+        "memory_bytes": sample.memory_bytes,
+        "budgets_percent": sample.budgets,
+        "cpu_percent": rounded(sample.cpu_percent()),
+        "disk": disk,
+    })
 }
 
 fn rounded(value: f64) -> f64 {

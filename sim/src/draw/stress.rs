@@ -5,18 +5,13 @@ use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, scenarios, workload};
 use crate::clients::scenarios::{devices, journal, rooms};
 use crate::plan::{
-    ClassPlan, ClusterPlan, Duty, FaultEvent, Flood, HostKnobs, HostileKind, Interface, LastingKind, Network,
-    NodeFault, NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, QUIET_MS, StoreKnobs,
-    SubscriberPlan, Target, USERS_BYTES_SCARCE,
+    ClassPlan, ClusterPlan, Duty, FaultEvent, HostKnobs, Interface, LastingKind, Network, NodeFault,
+    NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, QUIET_MS, StoreKnobs, SubscriberPlan,
+    Target, USERS_BYTES_SCARCE,
 };
 use crate::random::Random;
 use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};
 
-/// Topics on disk in plans with a flood of topics. The flood reaches this limit, and the other users do not.
-const FLOODED_TOPICS_MAX: usize = 400;
-/// The same in plans with devices. The flood leaves an eighth of the limit, and the other users then need more than 50 topics: those of
-/// groups, those of the sessions that exist, and a status topic for each of the many client ids.
-const FLOODED_TOPICS_WITH_DEVICES_MAX: usize = 2_000;
 /// Connections that the operator has at one node at the same time, with those that are just closing.
 const OPERATOR_CONNECTIONS: usize = 22;
 
@@ -168,8 +163,6 @@ fn add_store(plan: &mut Plan, random: &mut Random) {
         class.is_on_disk = false;
     }
     interfaces::start_streams_with_new_messages(plan);
-    let has_topic_flood = plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Topics));
-    let topics_max = if plan.has_devices { FLOODED_TOPICS_WITH_DEVICES_MAX } else { FLOODED_TOPICS_MAX };
     plan.node.store = Some(StoreKnobs {
         delay_ms_max: random.pick(&[0, 2, 10]),
         journal_bytes: random.pick(&[4_000, 30_000, 1 << 20]),
@@ -178,7 +171,7 @@ fn add_store(plan: &mut Plan, random: &mut Random) {
         summary_bytes_min: random.pick(&[300, 1 << 20]),
         sweep_bytes: random.pick(&[2_000, 1 << 20]),
         check_interval_ms: random.pick(&[2_000, 1 << 40]),
-        topics_max: has_topic_flood.then_some(topics_max),
+        topics_max: random.pick(&[Some(2), Some(2), Some(40), None]),
     });
 }
 

@@ -7,6 +7,8 @@ use multibeam_testkit::core::store::SweepLimits;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+const HEAD_BYTES: usize = 256;
+
 /// Settings of the message store, and the speed of its disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreKnobs {
@@ -18,7 +20,7 @@ pub struct StoreKnobs {
     pub summary_bytes_min: usize,
     pub sweep_bytes: usize,
     pub check_interval_ms: u64,
-    /// `None` for the default.
+    /// About this many heads of topics fit into memory, and the others are archived. `None` for the default.
     pub topics_max: Option<usize>,
 }
 
@@ -41,8 +43,7 @@ impl StoreKnobs {
     pub(super) fn settings(&self) -> StoreSettings {
         let default = StoreSettings::default();
         StoreSettings {
-            topics_max: self.topics_max.unwrap_or(default.topics_max),
-
+            topics_bytes_max: self.topics_max.map_or(default.topics_bytes_max, |topics| topics * HEAD_BYTES),
             journal_bytes: self.journal_bytes,
             flush_interval: Duration::from_millis(self.flush_interval_ms),
             summary_bytes_min: self.summary_bytes_min,

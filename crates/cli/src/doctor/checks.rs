@@ -3,6 +3,7 @@
 use super::machine::{Disk, Machine, Port};
 use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
+use multibeam_node::config::capacity::{Ceilings, ceilings};
 use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
 use multibeam_proto::Storage;
 use std::io::ErrorKind;
@@ -46,7 +47,23 @@ impl Verdict {
 
 pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize) -> Vec<Finding> {
     let ports = machine.ports.iter().map(|it| (it.name, Some(port(it))));
+    let Ceilings { sessions, values, owed_topics, owed_bytes, keyed_per_second } = ceilings(config);
+    let fits = |fact| Some(Verdict::ok(fact));
+    let owed_mib = owed_bytes >> 20;
     let others = [
+        ("MQTT sessions", fits(format!("about {sessions} can be stored (values_bytes_max)"))),
+        (
+            "last values",
+            fits(format!("about {values} short ones fit into a class without a key (values_bytes_max)")),
+        ),
+        (
+            "unread messages",
+            fits(format!("{owed_mib} MiB in {owed_topics} topics are safe from eviction in such a class")),
+        ),
+        (
+            "idempotency keys",
+            fits(format!("{keyed_per_second} messages per second and shard (dedup_bytes_per_shard_max)")),
+        ),
         ("ephemeral ports", ephemeral_ports(machine)),
         ("listen backlog", backlog(machine)),
         ("TCP memory", tcp_memory(machine, connections)),

@@ -18,6 +18,7 @@ mod publish;
 
 use crate::broker::base::columns::{Table, socketless_index, socketless_slot};
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
+use crate::broker::base::identity::ordinary_producer;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
 use crate::broker::clients::{ClientsState, CloseDetail, Credentials, Phase};
@@ -340,7 +341,7 @@ impl Session {
 fn own_producer(broker: &mut Broker<'_>, id: ConnectionId) -> ProducerId {
     let setup = &broker.turn().setup;
     let seed = mix(mix(!setup.seed) ^ u64::from(setup.id.0));
-    ProducerId(u128::from(mix(seed)) << 64 | u128::from(mix(seed ^ u64::from(id.generation))))
+    ordinary_producer(u128::from(mix(seed)) << 64 | u128::from(mix(seed ^ u64::from(id.generation))))
 }
 
 /// The result for a call whose client is closing.

@@ -57,7 +57,7 @@ pub(crate) use view::ClientView;
 use crate::broker::base::columns::{Column, EXTRA_SLOT};
 use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::stats::Stat;
+use crate::broker::base::stats::{Stat, percent};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::log::topic_log::SubscriberRef;
@@ -454,6 +454,19 @@ impl ClientsState {
     /// All clients, with the internal one.
     fn all_ids(&self) -> impl Iterator<Item = ConnectionId> {
         self.ids().chain(self.at(EXTRA_SLOT).map(|(id, _)| id))
+    }
+
+    pub(crate) fn refresh_stats(&self, turn: &mut Turn) {
+        let Turn { config, setup, stats, .. } = turn;
+        let admissions = u64::from(config.admissions_per_second) + u64::from(setup.id.0);
+        stats.refresh([
+            (Stat::AdmissionsMax, admissions / u64::from(setup.shards)),
+            (Stat::AdmissionsWaiting, self.awaiting_admission() as u64),
+            (Stat::Users, self.ledger.users() as u64),
+            (Stat::UsersBytes, self.ledger.bytes() as u64),
+            (Stat::UsersBytesMax, config.users_bytes_max as u64),
+            (Stat::UsersPercent, percent(self.ledger.bytes(), config.users_bytes_max)),
+        ]);
     }
 }
 

@@ -51,6 +51,8 @@ pub struct Footprint {
     pub producer: usize,
     /// The remembered sequence numbers of a producer.
     pub producer_numbers: usize,
+    /// A message with an idempotency key.
+    pub keyed_message: usize,
     /// The empty tables of requests, answers and receipts of a session.
     pub tables: usize,
     /// An unanswered request.
@@ -83,6 +85,7 @@ pub const fn footprint() -> Footprint {
         runs_max: RUNS_MAX as usize,
         producer: dedup::PRODUCER_BYTES,
         producer_numbers: DEDUP_WINDOW * dedup::NUMBER_BYTES,
+        keyed_message: dedup::KEY_BYTES,
         tables: TABLES_BYTES,
         request: REQUEST_BYTES,
         receipt: size_of::<Receipt>(),

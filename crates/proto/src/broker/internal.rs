@@ -8,6 +8,7 @@
 
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::config::ShardConfig;
+use crate::broker::base::identity::ordinary_producer;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
@@ -21,13 +22,12 @@ use crate::broker::services::{Services, ServicesState};
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
-use crate::class::is_internal;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::{
-    CloseCode, ErrorCode, GapReason, Headers, Position, ProducerId, Publish, Subscribe, SubscriptionId,
+    CloseCode, ErrorCode, GapReason, Headers, Position, Publish, Subscribe, SubscriptionId,
 };
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -186,12 +186,7 @@ impl Internal<'_> {
         match (publish, result.map_err(|refusal| refusal.code)) {
             (Task::Send(send), _) => topics.handle_sent(send, result),
             (Task::Publish(topic), Ok(_)) => topics.handle_stored(topic),
-            (Task::Publish(topic), Err(code))
-                if code == ErrorCode::ValuesFull
-                    || (code == ErrorCode::DiskTopicsMax && is_internal(&topic)) =>
-            {
-                topics.handle_full(topic, code)
-            }
+            (Task::Publish(topic), Err(code @ ErrorCode::ValuesFull)) => topics.handle_full(topic, code),
             (task, _) => topics.retry(task, now),
         }
     }
@@ -243,7 +238,7 @@ impl Internal<'_> {
                 let seed = mix(self.services.turn.setup.seed) ^ u64::from(self.services.turn.setup.id.0);
                 self.broker().connect_internal(
                     id,
-                    ProducerId(u128::from(mix(seed)) << 64 | u128::from(mix(!seed))),
+                    ordinary_producer(u128::from(mix(seed)) << 64 | u128::from(mix(!seed))),
                     now,
                 );
             }

@@ -2,14 +2,18 @@
 //!
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
 
+mod ages;
 pub(crate) mod blocks;
 pub(crate) mod budgets;
 pub(crate) mod chunks;
+mod eviction;
 mod filters;
 pub(crate) mod frames;
 pub(crate) mod idle;
 mod limits;
 pub(crate) mod losses;
+mod marks;
+pub(crate) mod matching;
 mod memory;
 mod outdated;
 pub(crate) mod pages;
@@ -31,6 +35,7 @@ use crate::broker::base::wake::Wake;
 use crate::class::{ClassId, ClassSet, LaneId, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
+use ages::Ages;
 use budgets::StoredBytes;
 use filters::FilterIndex;
 use losses::LossTracker;
@@ -72,6 +77,8 @@ pub(crate) struct Logs {
     pools: Pools,
     /// The present limits, including what the shard has borrowed.
     pub(crate) budgets: StoredBytes,
+    /// What it could still borrow beyond those.
+    pub(crate) borrowable: StoredBytes,
     /// As in [`crate::ShardConfig`].
     cache_messages_max: usize,
     /// Logs with messages that will expire, ordered by the tick of their next expiry.
@@ -82,8 +89,9 @@ pub(crate) struct Logs {
     removed: Vec<TopicLog>,
     /// The memory of the idle topic logs of this home shard, without their messages.
     idle: Pools,
-    /// Number of times that a log was queued as idle.
-    queued: u64,
+    /// What was added to that since the start, other than for caches.
+    idle_bytes_added: usize,
+    ages: Ages,
     /// The memory of the logs that other nodes follow, without their messages.
     bytes_for_nodes: usize,
     evictions: Evictions,
@@ -110,10 +118,15 @@ struct PartitionLogs {
 pub(crate) struct Evictions {
     pub(crate) by_age: u64,
     pub(crate) by_budget: u64,
+    /// The parts of `by_budget` and `with_topics` that were still young.
+    pub(crate) young_by_budget: u64,
+    pub(crate) young_with_topics: u64,
     /// Idle topics that were evicted as a whole.
     pub(crate) topics: u64,
     /// The messages that those had.
     pub(crate) with_topics: u64,
+    /// Logs that have lost their marks, because too much was owed.
+    pub(crate) marks: u64,
 }
 
 /// The memory of smaller logs is freed when they are removed, that of others by [`Logs::free_removed`].
@@ -153,12 +166,14 @@ impl Logs {
             values: Values::default(),
             pools: Pools::default(),
             budgets: StoredBytes::part_of(config),
+            borrowable: StoredBytes::default(),
             cache_messages_max: config.cache_messages_max,
             expiry: BTreeSet::new(),
             messages: 0,
             removed: Vec::new(),
             idle: Pools::default(),
-            queued: 0,
+            idle_bytes_added: 0,
+            ages: Ages::default(),
             bytes_for_nodes: 0,
             evictions: Evictions::default(),
             has_moved_topics: false,
@@ -318,6 +333,7 @@ impl Logs {
     /// Removes the state of the partitions whose class no longer exists.
     pub(crate) fn end_class_change(&mut self) {
         self.has_moved_topics = false;
+        self.ages.remove_unknown(&self.classes);
         self.partitions.retain(|id, _| self.classes.contains(*id));
     }
 
@@ -461,7 +477,7 @@ impl Logs {
         if topic_log.filter || (topic_log.len() == 0 && topic_log.head().offset <= evicted_to) {
             self.remove(slot);
         } else {
-            self.touch(slot);
+            self.charge_if_idle(slot);
         }
     }
 
@@ -582,7 +598,7 @@ mod tests {
             let slot = logs.open_home(&name, ShardId(0), Position::new(1, 0));
             if topic != stays {
                 // The log is queued as idle, and then removed.
-                logs.touch(slot);
+                logs.charge_if_idle(slot);
                 logs.release(slot);
             }
         }

@@ -40,8 +40,8 @@ mod shared;
 mod store;
 mod subscribe;
 
-pub(crate) use store::list_session;
 pub use store::session_topic;
+pub(crate) use store::{list_session, session_cursors};
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::numbers::RequestNumber;

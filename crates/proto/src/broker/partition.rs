@@ -38,6 +38,7 @@ pub(crate) use state::Origin;
 pub(crate) use storage::StoreNews;
 
 use crate::broker::base::routes::Proposal;
+use crate::broker::base::stats::{Stat, percent};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::{Source, TopicLog};
@@ -48,7 +49,7 @@ use crate::broker::trace::Trace;
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use crate::time::Time;
-use dedup::Producers;
+use dedup::Dedup;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Offset, Position, ProducerId};
 use replication::{Replication, SlowReplicas};
@@ -68,7 +69,7 @@ pub(crate) struct PartitionsState {
     table: PartitionTable,
     /// Processes that this node has a link to.
     links: Vec<Replica>,
-    producers: Producers,
+    dedup: Dedup,
     requests: PendingRequests,
     intake: intake::Intake,
     /// Bytes of the publishes in partitions, which have no result yet.
@@ -105,7 +106,7 @@ impl PartitionsState {
         Self {
             table: PartitionTable::default(),
             links: Vec::new(),
-            producers: Producers::new(turn.setup.seed, turn.config.dedup_bytes_max),
+            dedup: Dedup::new(turn.setup.seed, &turn.config),
             requests: PendingRequests::new(turn.setup.threads()),
             intake: intake::Intake::default(),
             publish_bytes: 0,
@@ -276,9 +277,14 @@ impl PartitionsState {
 
     /// Producers and sequence numbers of the messages that were committed after an offset, with their offsets.
     pub(crate) fn committed_after(&self, id: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
-        let numbers =
-            |known: &Partition| self.producers.numbers_between(known.history(id), after, Offset(u64::MAX));
-        self.table.get(id).map_or_else(Vec::new, numbers)
+        let Some(partition) = self.table.get(id) else { return Vec::new() };
+        let numbers = self.dedup.numbers_between(
+            partition.history(id),
+            (after, Offset(u64::MAX)),
+            usize::MAX,
+            (Time(0), 0),
+        );
+        numbers.into_iter().map(|stored| (stored.producer, stored.number, stored.offset)).collect()
     }
 
     /// Whether the topic logs of a partition have still to learn that it keeps its messages in a new generation.
@@ -319,7 +325,18 @@ impl PartitionsState {
     }
 
     pub(crate) fn dedup_bytes(&self) -> usize {
-        self.producers.bytes()
+        self.dedup.producer_bytes() + self.dedup.keys.bytes()
+    }
+
+    pub(crate) fn refresh_stats(&mut self, turn: &mut Turn) {
+        // Otherwise their budget would still look full long after the last publish with a key.
+        self.dedup.keys.evict(turn.now);
+        turn.stats.refresh([
+            (Stat::ReplicasFallingBehind, self.losing_replicas(turn.now) as u64),
+            (Stat::DedupBytes, self.dedup.producer_bytes() as u64),
+            (Stat::ProducersPercent, percent(self.dedup.producer_bytes(), turn.config.dedup_bytes_max)),
+            (Stat::KeysPercent, percent(self.dedup.keys.bytes(), turn.config.dedup_bytes_max)),
+        ]);
     }
 
     /// Whether requests wait for the record of a partition, or for its leader.

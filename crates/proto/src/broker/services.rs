@@ -1,10 +1,11 @@
 //! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, the readiness probe,
-//! and the move of last values to other classes.
+//! the census of what is owed, and the move of last values to other classes.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
 //! of partitions, and need no messages of their own between nodes. A protocol can build such a service too, as MQTT does for its
 //! sessions: it gets a [`ServiceContext`].
 
+pub(crate) mod census;
 mod connection_events;
 pub(crate) mod groups;
 mod moved_values;
@@ -21,6 +22,7 @@ pub use probe::PROBE_MAX;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::routes::Routes;
+use crate::broker::base::stats::{Stat, Stats};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::clients::ledger::Ledger;
@@ -36,6 +38,7 @@ use crate::broker::trace::Trace;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use census::{Census, SessionCursors};
 use connection_events::ConnectionEvents;
 use groups::{EndedGroups, Groups};
 use moved_values::MovedValues;
@@ -52,6 +55,7 @@ pub(crate) struct ServicesState {
     topics: ServiceTopics,
     groups: Groups,
     ended_groups: EndedGroups,
+    census: Census,
     presence: Presence,
     connection_events: ConnectionEvents,
     moved_values: MovedValues,
@@ -91,11 +95,12 @@ pub(crate) struct Services<'a> {
 }
 
 impl ServicesState {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(session_cursors: SessionCursors) -> Self {
         let mut topics = ServiceTopics::default();
         Self {
             groups: Groups::new(&mut topics),
             ended_groups: EndedGroups::new(&mut topics),
+            census: Census::new(session_cursors),
             presence: Presence::default(),
             connection_events: ConnectionEvents::default(),
             moved_values: MovedValues::new(&mut topics),
@@ -138,6 +143,8 @@ impl ServicesState {
             moved_values,
             probe,
             probe_mailbox: _,
+            // It depends on other owners, see `wake_for_census`.
+            census: _,
         } = self;
         // Without capacity these wait for a result of the internal client, which causes a turn.
         let needing_capacity =
@@ -150,6 +157,20 @@ impl ServicesState {
             moved_values.wake(),
             Wake::at(probe.as_ref().map(Probe::deadline)),
         ])
+    }
+
+    pub(crate) fn wake_for_census(
+        &self,
+        logs: &Logs,
+        subscriptions: &SubscriptionsState,
+        turn: &Turn,
+    ) -> Wake {
+        self.census.wake(logs, subscriptions.has_own_page(), turn)
+    }
+
+    /// The backlogs that a census has not protected, since the start.
+    pub(crate) const fn backlogs_refused(&self) -> u64 {
+        self.census.refused()
     }
 
     /// The number of tasks that wait for the internal client.
@@ -180,6 +201,14 @@ impl ServicesState {
         self.connection_events.invariants();
         self.groups.invariants(clients);
         self.ended_groups.invariants();
+    }
+
+    pub(crate) fn refresh_stats(&self, logs: &Logs, stats: &mut Stats) {
+        stats.refresh([
+            (Stat::Groups, self.groups() as u64),
+            (Stat::ValuesMoving, self.values_moving() as u64),
+            (Stat::BacklogsUnprotected, logs.evictions().marks + self.backlogs_refused()),
+        ]);
     }
 }
 
@@ -273,6 +302,7 @@ impl Services<'_> {
     pub(crate) fn advance(&mut self, now: Time) {
         self.advance_probe();
         self.advance_groups(now);
+        self.advance_census();
         let ServicesState { topics, presence, connection_events, moved_values, ended_groups, .. } =
             self.state;
         ended_groups.advance(&mut self.logs.values, topics, self.turn);

@@ -28,7 +28,7 @@ mod tests;
 
 use crate::broker::api::{Api, ApiState};
 use crate::broker::base::config::ShardConfig;
-use crate::broker::base::stats::{Stat, StatKind, Stats};
+use crate::broker::base::stats::{Stat, Stats};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ShardSetup, Turn, work};
 use crate::broker::clients::{Clients, ClientsState};
@@ -39,7 +39,7 @@ use crate::broker::log::Logs;
 use crate::broker::log::budgets::StoredBytes;
 use crate::broker::mail::store::Restored;
 use crate::broker::mail::{Inbox, Outbox};
-use crate::broker::mqtt::{Mqtt, MqttState, list_session};
+use crate::broker::mqtt::{Mqtt, MqttState, list_session, session_cursors};
 use crate::broker::native::{Native, NativeState};
 use crate::broker::partition::replication::{Committed, Replication};
 use crate::broker::partition::{Advance, Partitions, PartitionsState};
@@ -143,7 +143,7 @@ impl Shard {
         let turn = Turn::new(config, setup);
         let config = &turn.config;
         let threads = turn.setup.threads();
-        let mut services = ServicesState::new();
+        let mut services = ServicesState::new(session_cursors);
         let mqtt = MqttState::new(services.topics_mut());
         Self {
             trace: Trace::new(config.history_entries),
@@ -176,6 +176,7 @@ impl Shard {
         let Turn { stats, work, .. } = &mut self.turn;
         stats.set(Stat::TurnWorkMax, stats.load(Stat::TurnWorkMax).max(std::mem::take(work)));
         self.turn.now = now;
+        self.logs.set_time(now);
         self.clients().begin_turn(now);
     }
 
@@ -394,6 +395,7 @@ impl Shard {
             clients.wake(turn),
             subscriptions.wake(turn),
             services.wake(turn),
+            services.wake_for_census(logs, subscriptions, turn),
             mqtt.wake(services.topics(), turn),
             internal.wake(clients, services, &turn.config),
             api.wake(),
@@ -430,39 +432,11 @@ impl Shard {
 
     /// Updates the statistics of the topic logs. Doing so for each message would cost as much as finding its topic.
     pub fn refresh_stats(&mut self) -> &mut Stats {
-        let Turn { config, setup, stats, now, .. } = &mut self.turn;
-        let evictions = self.logs.evictions();
-        let current = [
-            (
-                Stat::AdmissionsMax,
-                (u64::from(config.admissions_per_second) + u64::from(setup.id.0)) / u64::from(setup.shards),
-            ),
-            (Stat::AdmissionsWaiting, self.clients.awaiting_admission() as u64),
-            (Stat::Users, self.clients.ledger.users() as u64),
-            (Stat::UsersBytes, self.clients.ledger.bytes() as u64),
-            (Stat::UsersBytesMax, config.users_bytes_max as u64),
-            (Stat::Groups, self.services.groups() as u64),
-            (Stat::Topics, self.logs.len() as u64),
-            (Stat::TopicBytes, self.logs.topic_bytes() as u64),
-            (Stat::TopicsEvicted, evictions.topics),
-            (Stat::EvictedWithTopics, evictions.with_topics),
-            (Stat::ValuesMoving, self.services.values_moving() as u64),
-            (Stat::ReplicasFallingBehind, self.partitions.losing_replicas(*now) as u64),
-            (Stat::Messages, self.logs.messages() as u64),
-            (Stat::MessageBytes, self.logs.message_bytes() as u64),
-            (Stat::Values, self.logs.values.len() as u64),
-            (Stat::ValueBytes, self.logs.values.bytes() as u64),
-            (Stat::DedupBytes, self.partitions.dedup_bytes() as u64),
-            (Stat::EvictedByAge, evictions.by_age),
-            (Stat::EvictedByBudget, evictions.by_budget),
-        ];
-        for (stat, value) in current {
-            match stat.kind() {
-                StatKind::Gauge => stats.set(stat, value),
-                StatKind::Count | StatKind::Rare => stats.add(stat, value - stats.load(stat)),
-            }
-        }
-        stats
+        self.clients.refresh_stats(&mut self.turn);
+        self.partitions.refresh_stats(&mut self.turn);
+        self.logs.refresh_stats(&mut self.turn.stats);
+        self.services.refresh_stats(&self.logs, &mut self.turn.stats);
+        &mut self.turn.stats
     }
 
     #[must_use]
@@ -516,7 +490,7 @@ impl Shard {
                 + messages
                 + 2 * values
                 + values / 8
-                + config.dedup_bytes_max,
+                + 2 * config.dedup_bytes_max,
         }
     }
 
@@ -527,8 +501,10 @@ impl Shard {
     }
 
     /// Replaces its equal parts of those budgets. A limit must not be lowered below what is used.
-    pub const fn set_stored_bytes_max(&mut self, limits: StoredBytes) {
+    /// What it could still borrow only matters for its metrics.
+    pub const fn set_stored_bytes_max(&mut self, limits: StoredBytes, borrowable: StoredBytes) {
         self.logs.budgets = limits;
+        self.logs.borrowable = borrowable;
     }
 
     /// Bytes allocated for the messages of the topic logs.

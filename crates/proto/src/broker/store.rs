@@ -7,13 +7,14 @@
 //!              heads                 summaries: tail, heads, sequence numbers and last values. Each is stored twice.
 //! ```
 //!
-//! There is no index by topic on disk. Each record names the one before it in its topic, and the *head* of each topic, which is in
-//! memory, names the last one.
+//! There is no index of messages by topic. Each record names the one before it in its topic, and the *head* of each topic names the last
+//! one. The heads are in memory until they fill their budget.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | `block` | encodes records, and collects them into blocks |
 //! | `summary` | the state that a start loads, and the merging of its changes |
+//! | `numbers` | decides which sequence numbers a checkpoint keeps |
 //! | `stored_log` | applies changes to one replica, and hands out what has to be flushed |
 //! | `reader` | decides which records are retained, and follows the records of a topic |
 //! | `pages` | reads pages for subscriptions |
@@ -21,13 +22,15 @@
 //! | `copies` | reads messages for other replicas, and repairs blocks with theirs |
 //! | `sweep` | removes the records that are no longer retained |
 //! | `expiry` | estimates how many records have outlived their time to live |
-//! | `topic_usage` | counts the topics of each user, and the memory of their heads |
+//! | `archive` | moves idle heads to the file, and finds them there |
 //! | `salvage` | copies what is left of a replica in a damaged file |
 
+mod archive;
 mod block;
 mod copies;
 mod expiry;
 mod matches;
+mod numbers;
 mod pages;
 mod reader;
 mod salvage;
@@ -36,19 +39,18 @@ mod summary;
 mod sweep;
 #[cfg(test)]
 mod tests;
-mod topic_usage;
 mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::mail::store::{
-    CellKey, Change, Context, Damage, KnownTopics, LogExtent, LogExtents, Read, ReadKind, ReadResult,
-    RefusedUsers, Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts,
-    Write, WriteFault, WriteHealth,
+    CellKey, Change, Context, Damage, LogExtent, LogExtents, Read, ReadKind, ReadResult, RefusedUsers,
+    Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts, Write, WriteFault,
+    WriteHealth,
 };
+pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads, load_heads};
 pub use block::Block;
 pub use reader::{Source, read};
 pub use salvage::SalvagedLog;
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;
 pub use sweep::{Rewrite, SweepLimits, sweep};
-pub use topic_usage::{TopicAmounts, TopicUsage};

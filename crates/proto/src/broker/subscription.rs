@@ -30,6 +30,7 @@ pub(crate) mod prefetch;
 mod progress;
 mod start;
 
+pub(crate) use catch_up::Unavailable;
 pub use missed::Loss;
 pub(crate) use start::partitions_of;
 
@@ -40,9 +41,9 @@ use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
-use crate::broker::log::Logs;
 use crate::broker::log::idle::log_bytes;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
+use crate::broker::log::{Logs, Page};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::{Partitions, PartitionsState};
 use crate::broker::trace::Trace;
@@ -84,6 +85,8 @@ pub(crate) struct SubscriptionsState {
     matching: Vec<LogSlot>,
     broadcasts: Broadcasts,
     catch_ups: CatchUps,
+    /// The answer to [`Subscriptions::request_own_page`].
+    own_page: Option<Result<Box<Page>, Unavailable>>,
     progress: ProgressQueue,
     order_waits: OrderWaits,
     /// Subscriptions whose next page holds up other subscriptions of their client.
@@ -145,6 +148,14 @@ impl SubscriptionsState {
     /// Memory of the pages that are not sent yet.
     pub(crate) const fn page_bytes(&self) -> usize {
         self.catch_ups.held_bytes()
+    }
+
+    pub(crate) const fn has_own_page(&self) -> bool {
+        self.own_page.is_some()
+    }
+
+    pub(crate) const fn take_own_page(&mut self) -> Option<Result<Box<Page>, Unavailable>> {
+        self.own_page.take()
     }
 
     pub(crate) fn poll_loss(&mut self) -> Option<Loss> {

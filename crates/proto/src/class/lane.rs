@@ -58,6 +58,11 @@ impl Lane {
         self.count <= 1
     }
 
+    /// The lane that has all messages of the topics of this one.
+    pub(crate) fn with_all_offsets(self) -> Self {
+        if self.spread == Spread::Offset { Self::WHOLE } else { self }
+    }
+
     /// Whether a topic can have messages in this lane.
     #[inline]
     pub(crate) fn has_topic(self, topic: &str) -> bool {

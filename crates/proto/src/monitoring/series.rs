@@ -54,10 +54,11 @@ pub struct Counters {
     /// Publishes that were refused or exceeded their deadline.
     pub refused: u64,
     pub messages_lost: u64,
-    pub evicted_with_topics: u64,
+    pub young_evicted_with_topics: u64,
     /// Clients that were told to retry later.
     pub rejected: u64,
-    pub evicted_by_budget: u64,
+    pub young_evicted_by_budget: u64,
+    pub backlogs_unprotected: u64,
     pub leases_lost: u64,
     /// Batches that the journal has synced, and the time that they took.
     pub syncs: u64,
@@ -76,9 +77,14 @@ impl Counters {
             delivered: self.delivered.saturating_sub(earlier.delivered),
             refused: self.refused.saturating_sub(earlier.refused),
             messages_lost: self.messages_lost.saturating_sub(earlier.messages_lost),
-            evicted_with_topics: self.evicted_with_topics.saturating_sub(earlier.evicted_with_topics),
+            young_evicted_with_topics: self
+                .young_evicted_with_topics
+                .saturating_sub(earlier.young_evicted_with_topics),
             rejected: self.rejected.saturating_sub(earlier.rejected),
-            evicted_by_budget: self.evicted_by_budget.saturating_sub(earlier.evicted_by_budget),
+            young_evicted_by_budget: self
+                .young_evicted_by_budget
+                .saturating_sub(earlier.young_evicted_by_budget),
+            backlogs_unprotected: self.backlogs_unprotected.saturating_sub(earlier.backlogs_unprotected),
             leases_lost: self.leases_lost.saturating_sub(earlier.leases_lost),
             syncs: self.syncs.saturating_sub(earlier.syncs),
             sync_us: self.sync_us.saturating_sub(earlier.sync_us),
@@ -104,6 +110,27 @@ pub struct DiskGauges {
     pub repaired_blocks: u64,
 }
 
+/// How full each memory budget is on the fullest shard of a node, in percent. The metrics `multibeam_budget_*_percent` describe them.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Budgets {
+    pub messages: u8,
+    pub topics: u8,
+    pub owed: u8,
+    pub values: u8,
+    pub sessions: u8,
+    pub groups: u8,
+    pub users: u8,
+    pub producers: u8,
+    pub keys: u8,
+}
+
+impl Budgets {
+    /// The fullest of the budgets that refuse something or evict owed messages when they are full.
+    pub(super) fn fullest_critical(self) -> u8 {
+        self.owed.max(self.values).max(self.sessions).max(self.groups).max(self.users).max(self.keys)
+    }
+}
+
 /// What happened on one node between two readings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
@@ -114,6 +141,7 @@ pub struct Sample {
     pub increase: Counters,
     pub connections: u64,
     pub memory_bytes: u64,
+    pub budgets: Budgets,
     pub has_slow_replica: bool,
     pub disk: Option<DiskGauges>,
 }
@@ -156,6 +184,7 @@ impl Series {
             increase: reading.counters.since(&earlier),
             connections: reading.gauges.connections,
             memory_bytes: reading.gauges.memory_bytes,
+            budgets: reading.gauges.budgets,
             has_slow_replica: reading.gauges.slow_replicas > 0,
             disk: reading.gauges.disk,
         });

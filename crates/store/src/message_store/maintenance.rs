@@ -1,15 +1,14 @@
 //! Maintenance: all that changes the file of messages. Each step is one transaction of a bounded size.
 
+use super::heads::Pressure;
 use super::source::{ReplicaSource, Unreadable};
 use super::{MessageStore, SPACE_INTERVAL, lock};
-use crate::catalog::{Catalog, Listed};
+use crate::catalog::{Catalog, Listed, head_block_key};
 use crate::error::{StorageError, catch_damage};
 use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
 use crate::tables::{self, BLOCKS, begin_write};
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::store::{
-    self, Context, Damage, Flush, KnownTopics, Rewrite, Source, Space, Summary, SweepLimits,
-};
+use multibeam_proto::store::{self, Context, Damage, Flush, Rewrite, Source, Space, Summary, SweepLimits};
 use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::link::{Incarnation, StoreId};
 use redb::{ReadableDatabase, WriteTransaction};
@@ -18,9 +17,6 @@ use std::time::Duration;
 
 /// Pause between the steps of long work, which leaves the disk to the journal and to readers.
 const STEP_PAUSE: Duration = Duration::from_millis(50);
-
-/// On average, sweeps that look for ended sessions read at most this much of one replica.
-const FREQUENT_SWEEP_BYTES_PER_SECOND: u64 = 256 << 10;
 
 /// Replacements for the blocks of the replica with a number.
 type Rewrites = Vec<(u64, Rewrite)>;
@@ -43,7 +39,6 @@ impl MessageStore {
         state.announce_horizon();
         let can_flush = state.can_flush();
         drop(state);
-        self.list_topics(now);
         let has_more = can_flush && self.step(&mut catalog, &context, now, horizon_ms, wall_ms)?;
         self.check_space(now)?;
         let mut state = lock(&self.state);
@@ -69,13 +64,9 @@ impl MessageStore {
         if is_due { self.flush_now(&mut lock(&self.catalog)).map(drop) } else { Ok(()) }
     }
 
-    /// Replaces the reserve and the limits of topics by those of `settings`.
+    /// Replaces the reserve by that of `settings`.
     pub fn set_limits(&self, settings: &StoreSettings) {
-        let mut state = lock(&self.state);
-        state.reserve_bytes = settings.reserve_bytes;
-        state.topic_limits = settings.topic_limits();
-        state.limit_topics();
-        state.next_topics_check = Time::default();
+        lock(&self.state).reserve_bytes = settings.reserve_bytes;
     }
 
     /// Flushes the journal for the last time, so that the next start does not depend on it. No later write may be acknowledged.
@@ -132,32 +123,6 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Near the limit of topics, evicts those without messages, and lists the others for the leaders. That takes long, so it is done
-    /// once in a flush interval, and the state is locked for one replica at a time.
-    fn list_topics(&self, now: Time) {
-        let state = lock(&self.state);
-        if state.next_topics_check().is_none_or(|at| now < at) {
-            return;
-        }
-        let secret = state.status.cell_key.0;
-        let partitions: Vec<PartitionId> = state.replicas.keys().copied().collect();
-        drop(state);
-        let topics_of = |partition| {
-            ReplicaSource::new(self, partition)?
-                .with_log(|log| {
-                    log.evict_empty_topics();
-                    log.topics().cloned().collect::<Vec<_>>()
-                })
-                .ok()
-        };
-        let known = KnownTopics::new(secret, partitions.into_iter().filter_map(topics_of).flatten());
-        let mut state = lock(&self.state);
-        state.limit_topics();
-        state.next_topics_check = now + self.settings.flush_interval;
-        let is_near = state.is_near_topic_limits;
-        Arc::make_mut(&mut state.status).known_topics = is_near.then(|| Arc::new(known));
-    }
-
     /// Returns whether work is left.
     fn step(
         &self,
@@ -167,8 +132,9 @@ impl MessageStore {
         horizon_ms: u64,
         wall_ms: u64,
     ) -> Result<bool, StorageError> {
-        let (mut rewrites, repaired) = self.build_repairs(wall_ms);
+        let (mut rewrites, repaired) = self.build_repairs(wall_ms)?;
         let is_sweeping = self.sweep(context, horizon_ms, wall_ms, &mut rewrites)?;
+        let has_archived = self.archive_heads(context, horizon_ms)?;
         let has_chores = |catalog: &Catalog| {
             let mut replicas = catalog.replicas.values();
             !catalog.garbage.is_empty()
@@ -177,7 +143,7 @@ impl MessageStore {
         let mut state = lock(&self.state);
         let has_changes = state.applied != state.flushed || state.logs().any(|(_, log)| log.has_changes());
         let is_due = state.is_flush_urgent() || (has_changes && now >= state.next_flush);
-        if is_due || has_chores(catalog) || !rewrites.is_empty() {
+        if is_due || has_archived || has_chores(catalog) || !rewrites.is_empty() {
             state.next_flush = now + self.settings.flush_interval;
             drop(state);
             catch_damage(|| {
@@ -193,11 +159,18 @@ impl MessageStore {
     }
 
     /// Turns the messages that other replicas have sent into blocks. Also returns their partitions.
-    fn build_repairs(&self, wall_ms: u64) -> (Rewrites, Vec<PartitionId>) {
+    fn build_repairs(&self, wall_ms: u64) -> Result<(Rewrites, Vec<PartitionId>), StorageError> {
+        let repairs = std::mem::take(&mut lock(&self.state).repairs);
+        for (damage, chunk) in &repairs {
+            if let Some(mut source) = ReplicaSource::new(self, damage.partition) {
+                let topics = chunk.emptied.iter().map(|(topic, _)| topic.as_str());
+                store::load_heads(&mut source, topics).or_else(Unreadable::into_failure)?;
+            }
+        }
         let state = &mut *lock(&self.state);
         let mut rewrites = Vec::new();
         let mut repaired = Vec::new();
-        for (damage @ Damage { partition, from, .. }, chunk) in std::mem::take(&mut state.repairs) {
+        for (damage @ Damage { partition, from, .. }, chunk) in repairs {
             // Several replicas may have answered.
             let is_wanted = state.status.damaged.contains(&damage) && !repaired.contains(&partition);
             let Some((number, log)) = state.replicas.get_mut(&partition).filter(|_| is_wanted) else {
@@ -216,7 +189,7 @@ impl MessageStore {
                 tracing::info!(%partition, after, to, "a damaged block was repaired from another replica");
             }
         }
-        (rewrites, repaired)
+        Ok((rewrites, repaired))
     }
 
     /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done anything.
@@ -232,7 +205,6 @@ impl MessageStore {
         let is_scarce = !state.status.refused_bytes.is_empty();
         let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
         let step_bytes = self.settings.sweeps.step_bytes.max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
-        let has_many_topics = state.topic_limits.is_half_used(state.topics());
         let partitions =
             state.replicas.keys().filter(|id| context.classes.contains(**id) && !state.is_damaged(**id));
         let mut partitions: Vec<PartitionId> = partitions.copied().collect();
@@ -242,24 +214,23 @@ impl MessageStore {
         drop(state);
         let mut read_bytes = 0;
         for partition in partitions {
-            if read_bytes >= step_bytes {
+            // A sweep brings the heads of what it removes into memory.
+            if read_bytes >= step_bytes
+                || lock(&self.state).head_pressure(self.settings.topics_bytes_max) == Pressure::Full
+            {
                 lock(&self.state).next_swept = partition;
                 break;
             }
             let limits =
                 SweepLimits { purge_interval, step_bytes: step_bytes - read_bytes, ..self.settings.sweeps };
-            let retention = context.classes.class(partition.class).retain;
+            let class = context.classes.class(partition.class);
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
-            let frees_topics = has_many_topics && context.classes.internal_class() == Some(partition.class);
-            let is_due = source.with_log(|log| {
-                let limits = if frees_topics { self.frequent_sweeps(limits, log.bytes()) } else { limits };
-                log.needs_sweep(retention, horizon_ms, &limits)
-            });
+            let is_due = source.with_log(|log| log.needs_sweep(class.retain, horizon_ms, &limits));
             if !is_due.unwrap_or(false) {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            let result = store::sweep(&mut source, retention, horizon_ms, wall_ms, &limits, &mut rewrite);
+            let result = store::sweep(&mut source, class, horizon_ms, wall_ms, &limits, &mut rewrite);
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
                 Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {
@@ -268,20 +239,9 @@ impl MessageStore {
                 Ok(()) | Err(Unreadable::Damaged | Unreadable::Gone) => {}
                 Err(Unreadable::Failed(error)) => return Err(error),
             }
-            if frees_topics && !lock(&self.state).status.refused_topics.is_empty() {
-                // New topics are refused, so the count must not wait for its next interval.
-                lock(&self.state).next_topics_check = Time::default();
-            }
             read_bytes += source.read_bytes.max(2 * kept_bytes);
         }
         Ok(read_bytes > 0)
-    }
-
-    /// The limits for a replica with this many bytes whose sweeps free the topics of ended sessions, while topics are scarce.
-    fn frequent_sweeps(&self, limits: SweepLimits, bytes: u64) -> SweepLimits {
-        let interval = Duration::from_secs(bytes / FREQUENT_SWEEP_BYTES_PER_SECOND);
-        let check_interval = interval.max(self.settings.flush_interval / 2).min(limits.check_interval);
-        SweepLimits { check_interval, ..limits }
     }
 
     /// Merges the summaries of the replicas that have many, until it has read the bytes of one step.
@@ -301,7 +261,11 @@ impl MessageStore {
                 read_bytes += listed.bytes();
                 let mut merged = listed.read(&committed, *number)?;
                 let partitions = usize::from(context.classes.class(listed.partition.class).partitions);
-                merged.trim(horizon_ms, self.settings.numbers_max / partitions);
+                merged.trim(
+                    horizon_ms,
+                    self.settings.numbers_max / partitions,
+                    self.settings.idempotency_window,
+                );
                 listed.set_checkpoint(transaction, *number, &merged)?;
             }
         }
@@ -366,6 +330,12 @@ impl MessageStore {
         for (partition, number, flush) in &flushes {
             let listed = catalog.replicas.entry(*number).or_insert_with(|| Listed::new(*partition));
             listed.add_summary(&transaction, *number, &flush.summary)?;
+            for key in flush.replaced_head_blocks.iter().map(|id| head_block_key(*number, *id)) {
+                tables::remove_documents(&transaction, key, (key.0, key.1 + 1))?;
+            }
+            for (id, block) in &flush.head_blocks {
+                tables::put_document(&transaction, head_block_key(*number, *id), block)?;
+            }
         }
         catalog.write(&transaction)?;
         transaction.commit()?;
@@ -373,7 +343,7 @@ impl MessageStore {
         let mut state = lock(&self.state);
         for (partition, number, flush) in &flushes {
             if let Some((_, log)) = state.replicas.get_mut(partition).filter(|(own, _)| own == number) {
-                log.end_flush(flush.blocks.len());
+                log.end_flush(flush);
             }
         }
         state.flushed = catalog.flushed;

@@ -12,7 +12,7 @@ use multibeam_proto::Time;
 use multibeam_proto::store::{CellKey, Restored, RestoredReplica, StoredLog, Summary};
 use multibeam_random::mix;
 use multibeam_wire::link::StoreId;
-use redb::{Database, ReadableDatabase};
+use redb::{Database, ReadTransaction, ReadableDatabase};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
@@ -63,13 +63,12 @@ impl MessageStore {
             state.insert(listed.partition, *number, log);
             summaries.insert(*number, summary);
         }
+        let journal = open_journal(journal, &transaction, &mut catalog, &mut state, &settings, entropy)?;
         drop(transaction);
-        let journal = open_journal(journal, &mut catalog, &mut state, &settings, entropy)?;
         journal.release_spare_space()?;
         // Only what this process applies shows that a replica is proven.
         state.proven.clear();
         state.announce_horizon();
-        state.limit_topics();
         let store = Self {
             id: StoreId(catalog.store_id),
             settings,
@@ -106,6 +105,7 @@ fn create(messages: &Database, entropy: Entropy) -> Result<(), StorageError> {
 /// Replays the journal into `state`, or creates it if the catalog knows of none.
 fn open_journal(
     disk: Arc<dyn Disk>,
+    messages: &ReadTransaction,
     catalog: &mut Catalog,
     state: &mut State,
     settings: &StoreSettings,
@@ -123,7 +123,8 @@ fn open_journal(
     if disk.is_empty()? {
         return Err(StorageError::Incomplete("the file 'journal' is missing or empty"));
     }
-    let replay = |batch: &_| state.apply(batch, settings.sweeps.block_bytes);
+    let read = |key| Ok(tables::read_document(messages, key)?.0);
+    let replay = |batch: &_| state.replay(batch, settings.sweeps.block_bytes, read);
     let (journal, ending) = Journal::open(disk, ring, catalog.flushed, replay)?;
     match ending {
         Ending::Intact => {}

@@ -7,14 +7,14 @@ mod loose_pages;
 mod remains;
 
 use super::state::State;
-use crate::catalog::{Catalog, Listed};
+use crate::catalog::{Catalog, Listed, head_block_key};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::{Ending, Journal, Mark};
 use crate::settings::StoreSettings;
 use crate::tables::{self, BLOCKS};
 use multibeam_proto::PartitionId;
-use multibeam_proto::store::{Block, SalvagedLog, StoredLog, Summary};
+use multibeam_proto::store::{Block, HeadBlock, SalvagedLog, StoredLog, Summary};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset};
 use redb::{Database, WriteTransaction};
@@ -107,15 +107,22 @@ fn load(
         let mut merged = Summary::default();
         let mut is_complete = true;
         for summary in listed.summaries {
-            match source.summary((number, summary))? {
+            match source.document((number, summary))? {
                 Some(summary) => merged.merge(summary),
                 None => is_complete = false,
             }
+        }
+        let head_block = |id| source.document::<HeadBlock>(head_block_key(number, id));
+        for id in merged.head_blocks() {
+            is_complete &= head_block(id)?.is_some();
         }
         if is_complete {
             state.insert(partition, number, StoredLog::restore(&mut merged, block_bytes, catalog.cell_key));
             summaries.insert(number, merged);
         } else {
+            for id in merged.head_blocks() {
+                head_block(id)?.iter().for_each(|block| merged.add_heads(block));
+            }
             // The changes in the journal may not continue what is left, so they are not applied to this replica.
             let log = SalvagedLog::incomplete(merged, generation, catalog.cell_key);
             let flushed_to = Offset(u64::MAX);
@@ -125,8 +132,9 @@ fn load(
         }
     }
     if let Some(ring) = catalog.ring {
-        let (_, ending) =
-            Journal::open(journal, ring, catalog.flushed, |batch| state.apply(batch, block_bytes))?;
+        let (_, ending) = Journal::open(journal, ring, catalog.flushed, |batch| {
+            state.replay(batch, block_bytes, |key| source.head_block(key))
+        })?;
         let is_intact =
             ending == Ending::Intact || (catalog.is_journal_obsolete && ending != Ending::BatchMissing);
         // A later catalog may have had batches that were too large for the journal.
@@ -190,6 +198,11 @@ impl<'a> Writer<'a> {
             self.insert(key, &tables::encode(key, &log.copy(&block, reached)))?;
             reached = block.to;
             progress(report.messages + log.messages());
+        }
+        for key in log.head_blocks().into_iter().map(|id| head_block_key(number, id)) {
+            let block = source.head_block(key)?;
+            log.count_heads(&block);
+            tables::add_document(self.transaction()?, key, &block)?;
         }
         report.messages += log.messages();
         let mut listed = Listed::new(partition);

@@ -1,10 +1,11 @@
 //! [`ReplicaSource`]: finds the blocks of one replica in memory or in the file, and checks them.
 
 use super::{MessageStore, lock};
+use crate::catalog::head_block_key;
 use crate::error::{StorageError, catch_damage};
 use crate::tables::{self, BLOCKS};
 use multibeam_proto::PartitionId;
-use multibeam_proto::store::{Block, Damage, Source, StoredLog};
+use multibeam_proto::store::{Block, Damage, HeadBlock, HeadBlockId, Source, StoredLog};
 use multibeam_wire::{Generation, Offset};
 use redb::ReadableDatabase;
 use std::sync::Arc;
@@ -16,6 +17,16 @@ pub(super) enum Unreadable {
     /// The replica has been deleted, or has begun another generation.
     Gone,
     Failed(StorageError),
+}
+
+impl Unreadable {
+    /// Returns an error only if the store can't go on.
+    pub(super) fn into_failure(self) -> Result<(), StorageError> {
+        match self {
+            Self::Damaged | Self::Gone => Ok(()),
+            Self::Failed(error) => Err(error),
+        }
+    }
 }
 
 pub(super) struct ReplicaSource<'a> {
@@ -83,6 +94,25 @@ impl Source for ReplicaSource<'_> {
                 Err(Unreadable::Damaged)
             }
             Err(_) => Err(Unreadable::Failed(StorageError::damaged("the key of a block is wrong"))),
+        }
+    }
+
+    fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Unreadable> {
+        if let Some(block) = self.with_log(|log| log.unflushed_head_block(id))? {
+            return Ok(Some(block));
+        }
+        let key = head_block_key(self.number, id);
+        match catch_damage(|| tables::read_document::<HeadBlock>(&self.store.messages.begin_read()?, key)) {
+            Ok((block, has_damaged_copy)) => {
+                let block = Arc::new(block);
+                if has_damaged_copy {
+                    self.with_log(|log| log.repair_head_block(id, Arc::clone(&block)))?;
+                }
+                Ok(Some(block))
+            }
+            // A block leaves the file only after it has left the directory.
+            Err(_) if !self.with_log(|log| log.has_head_block(id))? => Ok(None),
+            Err(error) => Err(Unreadable::Failed(error)),
         }
     }
 

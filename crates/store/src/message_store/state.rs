@@ -7,9 +7,7 @@ use crate::error::StorageError;
 use crate::journal::{Batch, Mark};
 use crate::settings::StoreSettings;
 use multibeam_proto::replication::SnapshotChunk;
-use multibeam_proto::store::{
-    Change, Context, Damage, RefusedUsers, Space, StoreStatus, StoredLog, TopicAmounts, TopicUsage,
-};
+use multibeam_proto::store::{Change, Context, Damage, RefusedUsers, Space, StoreStatus, StoredLog};
 use multibeam_proto::{ClassSet, PartitionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,11 +50,8 @@ pub(super) struct State {
     /// The replicas that have applied an OPEN since the store was opened (D18).
     pub(super) proven: BTreeSet<PartitionId>,
     pub(super) last_number: u64,
-    /// These two settings can change while the store is open.
+    /// This setting can change while the store is open.
     pub(super) reserve_bytes: u64,
-    pub(super) topic_limits: TopicAmounts,
-    /// Whether a user may soon be refused new topics.
-    pub(super) is_near_topic_limits: bool,
     pub(super) origin: u64,
     /// The first batch that is not applied, and the first one that is not flushed.
     pub(super) applied: Mark,
@@ -81,7 +76,6 @@ pub(super) struct State {
     pub(super) horizon: Horizon,
     pub(super) next_maintenance: Time,
     pub(super) next_flush: Time,
-    pub(super) next_topics_check: Time,
     pub(super) next_space_check: Time,
     /// [`StoreMetrics::written_bytes`] at the last check of the space.
     pub(super) checked_bytes: u64,
@@ -98,7 +92,6 @@ impl State {
             applied: flushed,
             journal_bytes_max: settings.journal_bytes,
             reserve_bytes: settings.reserve_bytes,
-            topic_limits: settings.topic_limits(),
             status: Arc::new(StoreStatus { cell_key, ..StoreStatus::default() }),
             flushed,
             horizon: Horizon::new(catalog.horizon),
@@ -121,7 +114,7 @@ impl State {
         }
     }
 
-    /// Applies a batch that the journal has synced.
+    /// Applies a batch that the journal has synced. The heads that it needs must be in memory.
     pub(super) fn apply(&mut self, batch: &Batch, block_bytes: usize) {
         self.origin = batch.origin;
         for (partition, change) in &batch.changes {
@@ -178,7 +171,8 @@ impl State {
             let reserve = self.reserve_bytes.min(volume_bytes / RESERVE_PART);
             self.journal_bytes_max = settings.journal_bytes.min((reserve / JOURNAL_PART).max(1) as usize);
             // The file seldom shrinks, but the pages that sweeps have freed are used again. This is an estimate of them.
-            let used_bytes = self.logs().map(|(_, log)| log.bytes()).sum::<u64>() + self.summary_bytes;
+            let used_bytes = self.logs().map(|(_, log)| log.bytes() + log.archive_bytes()).sum::<u64>()
+                + self.summary_bytes;
             let reusable_bytes = file_bytes.saturating_sub(used_bytes + used_bytes / 4);
             let needed_bytes = reserve + 2 * self.unflushed_bytes as u64;
             if free_bytes < reserve / 2 {
@@ -234,39 +228,6 @@ impl State {
         self.applied.bytes_since(self.flushed)
     }
 
-    pub(super) fn topics(&self) -> TopicAmounts {
-        TopicUsage::total(self.logs().map(|(_, log)| log.topic_usage()))
-    }
-
-    /// Finds the users that may not add topics. Near the limit, maintenance lists the topics that exist.
-    pub(super) fn limit_topics(&mut self) {
-        let limits = self.topic_limits;
-        self.is_near_topic_limits = limits.is_near(self.topics());
-        // No user has used up its share before that.
-        let refused = if self.is_near_topic_limits {
-            limits.refused_users(self.logs().map(|(_, log)| log.topic_usage()))
-        } else {
-            RefusedUsers::default()
-        };
-        if self.status.refused_topics.is_empty() && !refused.is_empty() {
-            tracing::warn!(
-                disk_topics_max = limits.count,
-                topics_bytes_max = limits.bytes,
-                "the topics on disk have reached disk_topics_max, topics_bytes_max or a user's share of one of them, so new ones are refused, first for the users with the most; raise that setting"
-            );
-            self.next_topics_check = Time::default();
-        }
-        if refused != self.status.refused_topics {
-            Arc::make_mut(&mut self.status).refused_topics = refused;
-        }
-    }
-
-    /// When the list of topics has to be made again, if the store is near their limit.
-    pub(super) fn next_topics_check(&self) -> Option<Time> {
-        let is_needed = self.status.known_topics.is_some() || self.is_near_topic_limits;
-        is_needed.then_some(self.next_topics_check)
-    }
-
     /// Tells the shards how far the horizon has got.
     pub(super) fn announce_horizon(&mut self) {
         let trusted_ms = self.horizon.trusted_ms();
@@ -278,8 +239,8 @@ impl State {
     pub(super) fn metrics(&self) -> StoreMetrics {
         StoreMetrics {
             message_bytes: self.logs().map(|(_, log)| log.bytes()).sum(),
-            topics: self.topics().count,
-            topic_bytes: self.topics().bytes,
+            topics: self.logs().map(|(_, log)| log.topics()).sum(),
+            topic_bytes: self.logs().map(|(_, log)| (log.head_bytes() + log.directory_bytes()) as u64).sum(),
             space: self.status.space,
             damaged_blocks: self.status.damaged.len() as u64,
             ..self.metrics

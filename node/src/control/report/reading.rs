@@ -4,7 +4,7 @@ use super::Reporter;
 use crate::linux::monitor::Trouble;
 use crate::platform::Platform;
 use crate::shard::metrics::ShardMetrics;
-use multibeam_proto::monitoring::{Counters, DiskGauges, Gauges, Latencies, Reading, ShardLoad};
+use multibeam_proto::monitoring::{Budgets, Counters, DiskGauges, Gauges, Latencies, Reading, ShardLoad};
 use multibeam_proto::store::Space;
 use multibeam_proto::{PartitionId, Stat};
 use std::sync::Arc;
@@ -34,9 +34,10 @@ impl<P: Platform> Reporter<P> {
             delivered: sum(Stat::Delivered),
             refused: sum(Stat::Refused) + sum(Stat::DeadlinePassed),
             messages_lost: sum(Stat::MessagesLost),
-            evicted_with_topics: sum(Stat::EvictedWithTopics),
+            young_evicted_with_topics: sum(Stat::YoungEvictedWithTopics),
             rejected: sum(Stat::Rejected),
-            evicted_by_budget: sum(Stat::EvictedByBudget),
+            young_evicted_by_budget: sum(Stat::YoungEvictedByBudget),
+            backlogs_unprotected: sum(Stat::BacklogsUnprotected),
             leases_lost: self.lease.times_lost(),
             syncs: syncs.count(),
             sync_us: syncs.sum_us,
@@ -52,10 +53,27 @@ impl<P: Platform> Reporter<P> {
             memory_bytes: usage.resident_bytes as u64,
             unanswered_connections: troubled(Trouble::Unanswered),
             leaked_descriptors: troubled(Trouble::Leaked),
+            budgets: self.budgets(),
             disk: has_class_on_disk.then_some(disk),
             ..self.metrics().gauges()
         };
         Reading { time_ms, counters, gauges, shards: self.shard_loads() }
+    }
+
+    fn budgets(&self) -> Budgets {
+        let fullest =
+            |stat| self.base.metrics.iter().map(|shard| shard.load(stat)).max().unwrap_or(0).min(100) as u8;
+        Budgets {
+            messages: fullest(Stat::MessagesPercent),
+            topics: fullest(Stat::TopicsPercent),
+            owed: fullest(Stat::OwedPercent),
+            values: fullest(Stat::ValuesPercent),
+            sessions: fullest(Stat::SessionsPercent),
+            groups: fullest(Stat::GroupsPercent),
+            users: fullest(Stat::UsersPercent),
+            producers: fullest(Stat::ProducersPercent),
+            keys: fullest(Stat::KeysPercent),
+        }
     }
 
     fn shard_loads(&self) -> Vec<ShardLoad> {

@@ -20,6 +20,18 @@ const DAMAGE_COLUMN = [
   "number optional",
 ];
 
+const BUDGET_COLUMNS = [
+  ["Messages", "messages", "number"],
+  ["Topics", "topics", "number optional"],
+  ["Unread", "owed", "number"],
+  ["Last values", "values", "number optional"],
+  ["Sessions", "sessions", "number optional"],
+  ["Groups", "groups", "number optional"],
+  ["Clients", "users", "number"],
+  ["Producers", "producers", "number optional"],
+  ["Idempotency keys", "keys", "number optional"],
+].map(([title, key, style]) => [title, (node) => percent(node.budgets_percent?.[key]), style]);
+
 let cluster;
 
 /** By node id: connections and rates from the feed, and memory, CPU and disk from the time series. */
@@ -95,6 +107,7 @@ function showNodes() {
     ...(nodes.some(({ disk }) => disk?.damaged_blocks || disk?.repaired_blocks) ? [DAMAGE_COLUMN] : []),
   ]);
   show("nodes", list);
+  show("budgets", table(nodes, [["#", (node) => node.number, "index"], ...BUDGET_COLUMNS]));
   byId("picture").parentElement.hidden = nodes.length < 2;
   drawCluster(nodes);
 }

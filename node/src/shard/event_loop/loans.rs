@@ -81,11 +81,17 @@ impl<K: Kernel> Loop<K> {
         let Some(Loans { reserves, borrowed }) = &mut self.loans else { return };
         let part = reserves.part;
         let used = self.shard.stored_bytes();
-        self.shard.set_stored_bytes_max(StoredBytes {
+        let limits = StoredBytes {
             messages: adjust(&reserves.messages, part.messages, used.messages, &mut borrowed.messages),
             topics: adjust(&reserves.topics, part.topics, used.topics, &mut borrowed.topics),
             values: adjust_values(&reserves.values, part.values, used.values, &mut borrowed.values),
-        });
+        };
+        let borrowable = StoredBytes {
+            messages: reserves.messages.left(),
+            topics: reserves.topics.left(),
+            values: reserves.values.left(),
+        };
+        self.shard.set_stored_bytes_max(limits, borrowable);
     }
 }
 

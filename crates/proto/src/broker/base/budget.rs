@@ -131,7 +131,8 @@ impl Budget {
     }
 
     /// The most that a user gets if it is the only one.
-    pub(crate) const fn single_user_max(self) -> usize {
+    #[must_use]
+    pub const fn single_user_max(self) -> usize {
         match self.kind {
             Kind::Lasting => self.max - self.max.div_ceil(KEPT_PER_FREE + 1),
             Kind::Revocable { reserve } => self.max - reserve,

@@ -51,7 +51,10 @@ pub struct ShardConfig {
     /// filters that other nodes follow may take as much again.
     pub topics_bytes_max: usize,
     /// Memory of this shard for the sequence numbers that deduplication needs. At the limit, producers are evicted.
+    /// Idempotency keys have as much again.
     pub dedup_bytes_max: usize,
+    /// An idempotency key is remembered for at least this long.
+    pub idempotency_window: Duration,
     /// Work that the input of one user may cause per iteration of the event loop, in units of about 20 ns. The remaining
     /// input waits for the next iteration.
     pub connection_work_max: u64,
@@ -151,6 +154,7 @@ impl Default for ShardConfig {
             subscriptions_max: 4096,
             topics_bytes_max: 320 << 20,
             dedup_bytes_max: 64 << 20,
+            idempotency_window: Duration::from_mins(2),
             // These are 0.3 ms and 2 ms, so a client that causes expensive work delays others only briefly.
             connection_work_max: 16 * 1024,
             turn_work_max: 96 * 1024,

@@ -32,6 +32,12 @@ pub(crate) fn is_moved_value(metadata: &Metadata<'_>) -> bool {
     metadata.is_last_value && metadata.headers.iter().any(|(name, _)| name == MOVED_HEADER)
 }
 
+/// Whether a message with these headers was published with MQTT at QoS 0.
+#[inline]
+pub(crate) fn is_at_most_once(headers: &[u8]) -> bool {
+    !headers.is_empty() && Headers::from_encoded(headers).iter().next() == Some((QOS_HEADER, "0"))
+}
+
 /// Whether a message is *large*, which means that it does not fit into one frame.
 #[inline]
 pub(crate) const fn exceeds_frame(headers: &[u8], body: &[u8]) -> bool {
@@ -163,6 +169,11 @@ impl<'a> PropertiesRef<'a> {
     /// See [`Entry::is_purge`].
     pub(crate) fn is_purge(&self) -> bool {
         Headers::from_encoded(self.headers).iter().any(|(name, _)| name == PURGE_HEADER)
+    }
+
+    /// See [`is_at_most_once`].
+    pub(crate) fn is_at_most_once(&self) -> bool {
+        is_at_most_once(self.headers)
     }
 
     /// See [`is_moved_value`].

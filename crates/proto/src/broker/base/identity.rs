@@ -93,7 +93,7 @@ impl UserId {
 pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerId {
     // No subject is empty.
     let subject = subject.unwrap_or("").as_bytes();
-    owned(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()]))
+    ordinary_producer(owned(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()])))
 }
 
 /// What an MQTT client presents in place of a producer, so that its public id follows from its client id. Its messages have other producers.
@@ -105,17 +105,31 @@ pub(crate) fn producer_of_mqtt_client(client_id: &str) -> ProducerId {
 /// one more part than that of [`bound_producer`], so no id that a client presents leads to this producer.
 pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
     let address = address.0.get().to_be_bytes();
-    match subject.map(str::as_bytes) {
+    let bits = match subject.map(str::as_bytes) {
         Some(subject) => owned(digest(&[subject]), digest(&[subject, &[], key])),
         None => owned(digest(&[&[], &address]), digest(&[&[], &address, key])),
-    }
+    };
+    ProducerId(bits | KEY_BIT)
+}
+
+/// The producer with these random bits that does not stand for an idempotency key.
+pub(crate) const fn ordinary_producer(bits: u128) -> ProducerId {
+    ProducerId(bits & !KEY_BIT)
+}
+
+/// Whether a producer is a result of [`producer_of_key`].
+pub(crate) const fn is_idempotency_key(producer: ProducerId) -> bool {
+    producer.0 & KEY_BIT != 0
 }
 
 /// A producer id begins with this many bits that stand for its user, so that every replica can tell whose producers fill its table.
 const OWNER_BITS: u32 = 48;
 
-const fn owned(owner: u128, producer: u128) -> ProducerId {
-    ProducerId(owner << (u128::BITS - OWNER_BITS) | producer >> OWNER_BITS)
+/// The bit after those tells every replica that a producer stands for an idempotency key.
+const KEY_BIT: u128 = 1 << (u128::BITS - OWNER_BITS - 1);
+
+const fn owned(owner: u128, producer: u128) -> u128 {
+    owner << (u128::BITS - OWNER_BITS) | producer >> OWNER_BITS
 }
 
 /// A number that is the same for all producers of one user.

@@ -68,6 +68,9 @@ stats! {
     Messages "messages" Gauge,
     /// Memory in bytes for retained messages and their indexes. The setting messages_bytes_max limits it.
     MessageBytes "message_bytes" Gauge,
+    /// The part of `message_bytes` for topics that have only messages which a stored session or a group still needs. It is only
+    /// measured while more than a quarter of the memory for messages or topics is in use.
+    OwedBytes "owed_bytes" Gauge,
     /// Stored last values of topics. The saved progress of consumer groups is included.
     Values "values" Gauge,
     /// Memory in bytes for last values and their indexes. The setting values_bytes_max limits it.
@@ -81,6 +84,24 @@ stats! {
     /// Memory in bytes for the sequence numbers that are kept to detect duplicate publishes. The setting
     /// dedup_bytes_per_shard_max limits it.
     DedupBytes "dedup_bytes" Gauge,
+    /// How full the shard's memory for messages is. A node that has run for a while is normally at 100.
+    MessagesPercent "budget_messages_percent" Gauge,
+    /// How full the shard's memory for topics is.
+    TopicsPercent "budget_topics_percent" Gauge,
+    /// How much is used of the memory that protects what stored sessions and groups have not read.
+    OwedPercent "budget_owed_percent" Gauge,
+    /// How full the shard's memory for last values is.
+    ValuesPercent "budget_values_percent" Gauge,
+    /// How full the shard's memory for stored MQTT sessions is.
+    SessionsPercent "budget_sessions_percent" Gauge,
+    /// How full the shard's memory for the progress of consumer groups is.
+    GroupsPercent "budget_groups_percent" Gauge,
+    /// How full the shard's memory for connections and subscriptions is.
+    UsersPercent "budget_users_percent" Gauge,
+    /// How full the shard's memory for the sequence numbers of producers is.
+    ProducersPercent "budget_producers_percent" Gauge,
+    /// How full the shard's memory for idempotency keys is. Keys that are past their window fill it up to 75.
+    KeysPercent "budget_keys_percent" Gauge,
     /// Most work that one iteration of the event loop has done for clients, in units of about 20 ns.
     TurnWorkMax "turn_work_max" Gauge,
     /// Memory in bytes for frames that have been received only in part.
@@ -174,9 +195,20 @@ stats! {
     TopicsEvicted "topics_evicted" Count,
     /// Messages that were evicted together with their topics because topics_bytes_max was reached.
     EvictedWithTopics "evicted_with_topics" Count,
+    /// The part of `evicted_with_topics` that was younger than burst_seconds, or too new for the node to know who waits for it.
+    YoungEvictedWithTopics "young_evicted_with_topics" Count,
+    /// The same part of `evicted_by_budget`.
+    YoungEvictedByBudget "young_evicted_by_budget" Count,
     /// Messages that subscribers have missed, counted once for each subscriber. The number is an estimate if the node no longer
-    /// knows how many messages a gap stands for. Expired and conflated messages are not counted.
+    /// knows how many messages a gap stands for. Expired and conflated messages are not counted, and neither are uncertain gaps.
     MessagesLost "messages_lost" Count,
+    /// Gaps with the reason `uncertain`. The node has evicted whole topics, and does not know whether the subscriber has missed anything.
+    UncertainGaps "uncertain_gaps" Count,
+    /// Times that a shard has read all stored sessions and groups, to learn which of its messages in memory they still need.
+    Censuses "censuses" Count,
+    /// Times that messages which a stored session or a group still needs were treated as mere history, because such messages take
+    /// more than half of messages_bytes_max or topics_bytes_max.
+    BacklogsUnprotected "backlogs_unprotected" Count,
     /// Time that the shard has spent working instead of waiting.
     BusyMicroseconds "busy_microseconds" Count,
     /// The part of `stored` that belongs to topic classes with a single partition, which one shard has to order.
@@ -241,6 +273,16 @@ impl Default for Stats {
 }
 
 impl Stats {
+    /// Brings statistics up to the values or totals that their owner keeps.
+    pub(crate) fn refresh(&mut self, current: impl IntoIterator<Item = (Stat, u64)>) {
+        for (stat, value) in current {
+            match stat.kind() {
+                StatKind::Gauge => self.set(stat, value),
+                StatKind::Count | StatKind::Rare => self.add(stat, value - self.load(stat)),
+            }
+        }
+    }
+
     /// Increases a statistic by `n`.
     pub fn add(&mut self, stat: Stat, n: u64) {
         self.0[stat as usize] += n;
@@ -286,4 +328,9 @@ impl NodeCounters {
     pub(crate) fn total(&self, stat: Stat) -> u64 {
         self.totals.get(stat as usize).copied().unwrap_or(0)
     }
+}
+
+/// The value of a gauge in percent.
+pub(crate) fn percent(used: usize, max: usize) -> u64 {
+    (100 * used / max.max(1)) as u64
 }

@@ -119,14 +119,18 @@ impl Feeds<'_> {
         let is_too_early = request.replay.is_some_and(|replay| {
             matches!(replay.kind, ReplayKind::Seek(_) | ReplayKind::Values) && replay.to > end.offset
         });
-        if end.generation != request.after.generation || end <= request.after || is_too_early {
+        let may_be_empty = request.replay.is_some_and(|replay| replay.kind == ReplayKind::AllValues);
+        if end.generation != request.after.generation
+            || (end <= request.after && !may_be_empty)
+            || is_too_early
+        {
             return self.return_page(address, None);
         }
         if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)), .. }) = request.replay {
             let older_to = self.partitions.offset_before(request.name.partition, time_ms).min(to);
             request.after.offset = request.after.offset.max(older_to);
         }
-        let wants_values = request.replay.is_some_and(|replay| replay.kind == ReplayKind::Values);
+        let wants_values = request.replay.is_some_and(Replay::is_of_values);
         let needs_disk = self.turn.is_on_disk(request.name.partition.class) && !wants_values;
         if needs_disk && !self.state.pages.overdue.is_empty() && self.partitions.is_disk_stalled() {
             self.return_page(address, None);

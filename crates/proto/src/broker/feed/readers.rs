@@ -162,7 +162,7 @@ impl Feeds<'_> {
             if self.logs[slot].is_idle() {
                 self.release(slot);
             } else {
-                self.logs.touch(slot);
+                self.logs.charge_if_idle(slot);
             }
         }
     }

@@ -5,7 +5,9 @@
 //! recalled only as far as it is unused, because last values can't be evicted.
 
 use super::Logs;
+use super::memory::PoolKind;
 use crate::broker::base::config::ShardConfig;
+use crate::broker::base::stats::{Stat, Stats, percent};
 
 /// A shard keeps at least this much free beyond what it uses, unless its part is small. One turn stores less.
 const HEADROOM_BYTES: usize = 16 << 20;
@@ -52,12 +54,48 @@ impl StoredBytes {
 }
 
 impl Logs {
+    pub(crate) fn refresh_stats(&self, stats: &mut Stats) {
+        stats.refresh(self.fullness());
+        stats.refresh([
+            (Stat::Topics, self.len() as u64),
+            (Stat::TopicBytes, self.topic_bytes() as u64),
+            (Stat::Messages, self.messages() as u64),
+            (Stat::MessageBytes, self.message_bytes() as u64),
+            (Stat::OwedBytes, self.owed_bytes() as u64),
+            (Stat::Values, self.values.len() as u64),
+            (Stat::ValueBytes, self.values.bytes() as u64),
+            (Stat::TopicsEvicted, self.evictions.topics),
+            (Stat::EvictedWithTopics, self.evictions.with_topics),
+            (Stat::YoungEvictedWithTopics, self.evictions.young_with_topics),
+            (Stat::EvictedByAge, self.evictions.by_age),
+            (Stat::EvictedByBudget, self.evictions.by_budget),
+            (Stat::YoungEvictedByBudget, self.evictions.young_by_budget),
+        ]);
+    }
+
+    /// How full each budget is, counting what the shard could still borrow as free.
+    fn fullness(&self) -> [(Stat, u64); 6] {
+        let messages_max = self.budgets.messages + self.borrowable.messages;
+        let topics_max = self.budgets.topics + self.borrowable.topics;
+        let values_max = self.budgets.values + self.borrowable.values;
+        let [values, sessions, groups] = self.values.budgets_used().map(|used| percent(used, values_max));
+        let owed_topics = percent(self.idle.bytes_of(PoolKind::Owed), topics_max / 2);
+        [
+            (Stat::MessagesPercent, percent(self.message_bytes(), messages_max)),
+            (Stat::TopicsPercent, percent(self.used().topics, topics_max)),
+            (Stat::OwedPercent, percent(self.owed_bytes(), messages_max / 2).max(owed_topics)),
+            (Stat::ValuesPercent, values),
+            (Stat::SessionsPercent, sessions),
+            (Stat::GroupsPercent, groups),
+        ]
+    }
+
     /// How much of each budget is used. Where one limit applies to two kinds of use, the larger one counts.
     pub(crate) fn used(&self) -> StoredBytes {
         StoredBytes {
             messages: self.message_bytes(),
             topics: self.idle.bytes().max(self.bytes_for_nodes),
-            values: self.values.budget_used(),
+            values: self.values.budgets_used().into_iter().max().unwrap_or(0),
         }
     }
 }

@@ -70,7 +70,7 @@ impl Logs {
             self.index_block(slot, Block::of(listed_at));
             self.clear(slot, |log| log.adopt(losses));
         }
-        self.touch(slot);
+        self.charge_if_idle(slot);
         is_adopted
     }
 }

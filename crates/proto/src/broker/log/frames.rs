@@ -10,6 +10,7 @@
 
 pub(crate) use super::segment::{ENTRY_BYTES, IndexEntry};
 
+use super::marks::Marks;
 use super::segment::{Segment, frame_bytes_max};
 use crate::broker::base::body::SharedBody;
 use crate::broker::base::entry::{Ingress, is_moved_value};
@@ -29,6 +30,12 @@ pub(crate) struct Frames {
     sealed: Option<Box<Sealed>>,
     /// The last [moved value](is_moved_value). Only the messages up to here have to be examined for that.
     moved_to: Offset,
+    /// The time by which the log is ordered for eviction, and its marks. They are here so that a log without messages needs no space for
+    /// them. The time is never before the log got its first message, so what a replica has just copied is young until its next census.
+    pub(super) listed_at: Time,
+    pub(super) marks: Marks,
+    /// The number of messages with QoS 0. The topic log counts them, because it decodes the frames.
+    pub(super) at_most_once: usize,
 }
 
 /// At least one segment that is full. None of them is empty.
@@ -150,6 +157,17 @@ impl Frames {
         self.frame_bytes() + self.len() * ENTRY_BYTES
     }
 
+    /// As [`Frames::memory_used`], for the messages from `at` on.
+    pub(super) fn memory_used_from(&self, mut at: usize) -> usize {
+        let mut bytes = 0;
+        while at < self.len() {
+            let (segment, start) = self.locate(at);
+            bytes += segment.memory_used_from(start);
+            at += segment.len() - start;
+        }
+        bytes
+    }
+
     /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their segment. It has only
     /// one frame if a moved value may follow, because most subscriptions skip those.
     #[inline]
@@ -183,15 +201,6 @@ impl Frames {
     pub(crate) fn slice(&self, range: Range<usize>) -> &[u8] {
         let (segment, at) = self.locate(range.start);
         segment.slice(at..at + range.len())
-    }
-
-    pub(crate) const fn has_several_segments(&self) -> bool {
-        self.sealed.is_some()
-    }
-
-    /// Whether a frame of this length can be added without more memory.
-    pub(crate) fn has_capacity(&self, frame_bytes: usize) -> bool {
-        self.open.has_capacity(frame_bytes)
     }
 
     /// Prefetches the memory for the next message, and the entries that will be evicted for it.
@@ -252,6 +261,11 @@ impl Frames {
         let entry = sealed.pop_front();
         self.sealed.take_if(|sealed| sealed.len == 0);
         entry
+    }
+
+    /// The memory that [`Frames::shrink`] frees at least.
+    pub(super) fn slack(&self) -> usize {
+        self.open.memory() - self.open.memory_used()
     }
 
     /// Frees unused memory.

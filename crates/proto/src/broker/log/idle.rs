@@ -1,4 +1,4 @@
-//! Charges each topic log to a budget, and evicts idle ones.
+//! Charges each topic log to a budget.
 //!
 //! | log | is charged to |
 //! | --- | --- |
@@ -10,12 +10,13 @@
 
 use super::Logs;
 use super::memory::{Item, Owner, PoolKind};
-use super::topic_log::{Source, TopicLog};
+use super::topic_log::TopicLog;
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Usage};
 use crate::broker::base::entry::Entry;
 use crate::class::is_session_record;
 use crate::mutations::{self, Mutation};
+use crate::time::Time;
 
 /// A topic log without messages, with its entries in the indexes and in the pools.
 pub(crate) const LOG_BYTES: usize = 320;
@@ -29,17 +30,12 @@ const TRACKER_BYTES: usize = 256;
 /// Texts up to this length are stored inline.
 const INLINE_BYTES_MAX: usize = 23;
 
-/// Topics that get a second chance before one is evicted, so that an eviction takes a bounded time.
-const SECOND_CHANCES_MAX: usize = 64;
-
 /// Which budget of [`Logs`] a topic log is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kept {
     ForUsers,
     ForNodes,
-    Idle,
-    /// It is idle, and was used since it was queued.
-    IdleAndUsed,
+    Idle(PoolKind),
 }
 
 /// Memory of a topic log without messages on its home shard, and of `copies` of it on other shards.
@@ -54,18 +50,30 @@ pub(crate) fn log_bytes(text: &str, is_filter: bool, copies: usize) -> usize {
 }
 
 impl TopicLog {
-    fn home_bytes(&self) -> usize {
+    pub(super) fn home_bytes(&self) -> usize {
         log_bytes(&self.text, self.filter, 0)
     }
 
-    /// Its charge as an idle topic. The one that was queued first has the highest rank.
+    /// Its charge as an idle topic.
     fn idle_item(&self) -> Item {
-        let bytes = if matches!(self.kept, Kept::Idle | Kept::IdleAndUsed) { self.home_bytes() } else { 0 };
+        let (kind, bytes) =
+            if let Kept::Idle(kind) = self.kept { (kind, self.home_bytes()) } else { (PoolKind::Young, 0) };
         Item {
-            pool: (PoolKind::Retained, self.partition.class),
+            pool: (kind, self.partition.class),
             owner: self.owner,
-            rank: u64::MAX - self.queued,
+            rank: Item::rank_by_age(self.idle_since),
             bytes,
+        }
+    }
+
+    /// Its pool as an idle topic. That is `by_age` unless it is owed or has no messages of its own.
+    #[inline]
+    fn idle_pool(&self, by_age: PoolKind) -> PoolKind {
+        match self.pool {
+            _ if self.len() == 0 => PoolKind::Cache,
+            PoolKind::Cache => PoolKind::Cache,
+            _ if self.is_owed() => PoolKind::Owed,
+            PoolKind::Old | PoolKind::Young | PoolKind::Owed => by_age,
         }
     }
 
@@ -104,7 +112,7 @@ impl Logs {
 
     /// The log is about to get a subscriber or a reader, or to be removed.
     pub(super) fn leave_idle(&mut self, slot: LogSlot) {
-        if matches!(self[slot].kept, Kept::Idle | Kept::IdleAndUsed) {
+        if matches!(self[slot].kept, Kept::Idle(_)) {
             self.recharge(slot, |log| log.kept = Kept::ForUsers);
         }
     }
@@ -128,28 +136,46 @@ impl Logs {
         self.recharge(slot, |log| log.kept = Kept::ForNodes);
     }
 
-    /// Marks a topic log of this home shard as used, so that it is evicted last.
+    /// Charges a topic of this node's replica as an idle one, if it has just become that.
     #[inline]
-    pub(crate) fn touch(&mut self, slot: LogSlot) {
-        let log = &mut self[slot];
-        match log.kept {
-            Kept::Idle | Kept::IdleAndUsed => log.kept = Kept::IdleAndUsed,
-            Kept::ForUsers | Kept::ForNodes
-                if log.source == Source::Replica && !log.filter && log.is_idle() =>
-            {
-                self.queue_idle(slot)
-            }
-            Kept::ForUsers | Kept::ForNodes => {}
+    pub(crate) fn charge_if_idle(&mut self, slot: LogSlot) {
+        let log = &self[slot];
+        if matches!(log.kept, Kept::Idle(_)) || !log.is_original_topic() || !log.is_idle() {
+            return;
+        }
+        let kind = log.idle_pool(PoolKind::Young);
+        self.idle_bytes_added += if kind == PoolKind::Cache { 0 } else { log.home_bytes() };
+        let now = self.ages.stamp();
+        self.recharge(slot, |log| {
+            log.kept = Kept::Idle(kind);
+            log.idle_since = now;
+        });
+    }
+
+    /// Moves an idle topic to another pool if it has got or lost all its messages, or a mark.
+    #[inline]
+    pub(super) fn update_idle(&mut self, slot: LogSlot) {
+        let Kept::Idle(before) = self[slot].kept else { return };
+        let after = self[slot].idle_pool(if before == PoolKind::Old { before } else { PoolKind::Young });
+        if after != before {
+            self.recharge(slot, |log| log.kept = Kept::Idle(after));
         }
     }
 
-    fn queue_idle(&mut self, slot: LogSlot) {
-        self.queued += 1;
-        let queued = self.queued;
+    /// Lists an idle topic with the time of its last message. Returns that time if the topic has moved in the order of eviction.
+    pub(super) fn relist_idle(&mut self, slot: LogSlot) -> Option<Time> {
+        let log = &self[slot];
+        let last = log.next_index().checked_sub(1).and_then(|index| log.entry(index));
+        let time = last.map_or(Time(0), |last| last.received_at()).max(log.idle_since);
+        let kept = Kept::Idle(log.idle_pool(self.pool_by_age(slot, time)));
+        if (kept, time) == (log.kept, log.idle_since) {
+            return None;
+        }
         self.recharge(slot, |log| {
-            log.kept = Kept::Idle;
-            log.queued = queued;
+            log.kept = kept;
+            log.idle_since = time;
         });
+        Some(time)
     }
 
     /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only ever read as a last value, so
@@ -158,37 +184,11 @@ impl Logs {
     pub(crate) fn evict_if_unneeded(&mut self, slot: LogSlot, written: &Entry) {
         if written.properties.is_last_value
             && is_session_record(&written.topic)
-            && matches!(self[slot].kept, Kept::Idle | Kept::IdleAndUsed)
+            && matches!(self[slot].kept, Kept::Idle(_))
             && self[slot].is_idle()
             && self[slot].pool == PoolKind::Cache
         {
             self.evict_topic(slot);
-        }
-    }
-
-    /// Evicts idle topics until their memory is within the budget.
-    #[inline]
-    pub(crate) fn evict_idle(&mut self) {
-        let bytes_max = self.budgets.topics;
-        let mut second_chances = 0;
-        while self.idle.is_short(0, bytes_max)
-            && let Some(slot) = self.idle.next_to_evict(bytes_max / self.classes.iter().count())
-        {
-            if !self[slot].is_idle() {
-                self.leave_idle(slot);
-            } else if self.is_outdated(slot) {
-                self.remove(slot);
-            } else if self[slot].kept == Kept::IdleAndUsed && second_chances < SECOND_CHANCES_MAX {
-                second_chances += 1;
-                self.queue_idle(slot);
-            } else {
-                if self[slot].pool != PoolKind::Cache {
-                    self.evictions.with_topics += self[slot].len() as u64;
-                }
-                self.evict_topic(slot);
-                self.evictions.topics += 1;
-                second_chances = 0;
-            }
         }
     }
 

@@ -27,14 +27,21 @@ const FILTER_MESSAGES_MIN: u32 = 256;
 struct Size {
     messages: usize,
     bytes: usize,
+    /// Whether messages with QoS 0 are left out of the number if the oldest message has another QoS (K6).
+    spares_reliable: bool,
 }
 
 impl Size {
-    /// Whether a log is larger, after `added` further messages. A single message is never too large.
+    /// Whether a log is larger, after `added` further messages that do not have QoS 0. A single message is never too large.
     #[inline]
     fn is_exceeded(self, log: &TopicLog, added: usize) -> bool {
         let len = log.len();
-        len + added > self.messages || (len > 1 && log.frame_bytes() > self.bytes)
+        let is_spared = || {
+            self.spares_reliable
+                && len - log.at_most_once() + added <= self.messages
+                && !log.is_first_at_most_once()
+        };
+        (len + added > self.messages && !is_spared()) || (len > 1 && log.frame_bytes() > self.bytes)
     }
 }
 
@@ -72,8 +79,9 @@ impl Limits {
         let retained = Size {
             messages: messages.min(RETAIN_MESSAGES_MAX) as usize,
             bytes: retain.bytes.min(RETAIN_BYTES_MAX) as usize,
+            spares_reliable: !is_cache && class.overflow != Overflow::Conflate,
         };
-        let young = Size { messages: usize::MAX, bytes: BURST_BYTES_MAX as usize };
+        let young = Size { messages: usize::MAX, bytes: BURST_BYTES_MAX as usize, spares_reliable: false };
         let age = retain.age.map(|age| if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age });
         let burst = if mutations::on(Mutation::BurstEvicted) { Duration::ZERO } else { retain.burst };
         if !is_cache || class.overflow == Overflow::Conflate {
@@ -89,6 +97,7 @@ impl Limits {
         let cached = |size: Size| Size {
             messages: size.messages.min(cache_messages_max),
             bytes: size.bytes.min(CACHE_BYTES_MAX as usize),
+            ..size
         };
         let age = Some(age.map_or(CACHE_AGE_MAX, |age| age.min(CACHE_AGE_MAX)));
         Self { is_cache, retained: cached(retained), young: cached(young), burst, age, frees_spent: false }

@@ -1,34 +1,42 @@
-//! Memory accounting for topic logs: decides which log has to free memory when a budget is used up.
+//! [`Pools`]: the order of eviction, which decides which topic log has to free memory when a budget is used up.
 //!
-//! There is one budget for messages, and one for the topics that only stay for their messages. Both are shared by class, then by user.
-//! Each class has a pool of each kind, which is guaranteed an equal share of the budget and may use what the others do not. Within a pool, the
-//! user with the most bytes gives way. A topic belongs to one of its publishers, see [`takes_over`].
+//! There is one budget for messages, and one for the topics that only stay for their messages. Both have the same order:
 //!
-//! Messages give way in this order, see [`PoolKind`]: caches down to a small part of the budget, then bursts down to a quarter of it,
-//! and then retained messages.
+//! 1. Caches go first, down to a sixteenth of the budget.
+//!    A single log of young messages follows, down to a quarter, so that one busy topic does not erase the history of all others.
+//! 2. Then the class with the most bytes that are not owed gives way. If one user has over half of those, only its logs do.
+//! 3. Old messages go first, from the largest log of the largest user. Young ones follow, the oldest first.
+//! 4. Owed messages go last, unless they have grown to five eighths of the budget.
+//!
+//! A log is in one pool with all its bytes, and belongs to one of its publishers, see [`takes_over`].
 
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::class::ClassId;
+use crate::time::Time;
 use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// When the budget is used up, caches keep one part in this many of it.
 const CACHES_SHARE: usize = 16;
 
-/// The same for bursts. A full budget is normal, and bursts would otherwise lose messages then.
-const BURSTS_SHARE: usize = 4;
+/// A single log of young messages keeps one part in this many.
+const LOG_SHARE: usize = 4;
 
-/// What the messages of a log are kept for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// A census marks at most half of a budget as owed. Later messages of the same logs may raise that to this many eighths.
+const OWED_EIGHTHS_MAX: usize = 5;
+
+/// The place of a log in the order of eviction. For its messages, the first one decides, and for an idle topic the last one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PoolKind {
-    /// They only repeat what is retained elsewhere.
+    /// It only repeats what is retained elsewhere, or is an idle topic without messages.
     Cache,
-    /// All of them are young. The log has surplus, or it would have had to give way as one with retained messages.
-    Burst,
-    #[default]
-    Retained,
+    /// The message is past the burst time of its class, and a census has found that it is not owed.
+    Old,
+    Young,
+    /// A stored session or a group has not acknowledged the message.
+    Owed,
 }
 
 /// Each class has a pool of each kind.
@@ -72,9 +80,18 @@ pub(super) struct Item {
 }
 
 impl Item {
-    /// The messages of a log. Sizes within a factor of two share a rank, so that an append rarely changes it.
-    pub(super) fn of_messages(pool: PoolId, owner: Owner, bytes: usize) -> Self {
-        Self { pool, owner, rank: (usize::BITS - bytes.leading_zeros()).into(), bytes }
+    /// The rank that lets larger logs go first. Sizes within a factor of two share one, so that an append rarely changes it.
+    pub(super) fn rank_by_size(bytes: usize) -> u64 {
+        (usize::BITS - bytes.leading_zeros()).into()
+    }
+
+    /// The rank that lets older logs go first. All young items have such a rank.
+    pub(super) const fn rank_by_age(listed_at: Time) -> u64 {
+        u64::MAX - listed_at.0
+    }
+
+    const fn listed_at(rank: u64) -> Time {
+        Time(u64::MAX - rank)
     }
 }
 
@@ -82,6 +99,8 @@ impl Item {
 struct Pool {
     owners: Shares<Owner>,
     logs: BTreeSet<(Owner, u64, LogSlot)>,
+    /// In a pool of young logs: those of all owners, the oldest first.
+    by_age: BTreeSet<(Time, LogSlot)>,
 }
 
 impl Pool {
@@ -101,8 +120,8 @@ impl Pool {
 pub(super) struct Pools {
     pools: BTreeMap<PoolId, Pool>,
     bytes: usize,
-    /// The pool that has grown last.
-    grown: Option<PoolId>,
+    /// The size and the slot of the largest young log that has grown lately.
+    largest_young: (usize, LogSlot),
 }
 
 impl Pools {
@@ -138,14 +157,23 @@ impl Pools {
                 pool.logs.remove(&old);
             }
             pool.logs.extend(new);
+            if after.pool.0 == PoolKind::Young {
+                let [old, new] = [old, new].map(|key| key.map(|(_, rank, _)| (Item::listed_at(rank), slot)));
+                if let Some(old) = old {
+                    pool.by_age.remove(&old);
+                }
+                pool.by_age.extend(new);
+            }
+        }
+        if after.pool.0 == PoolKind::Young
+            && (slot == self.largest_young.1 || after.bytes > self.largest_young.0)
+        {
+            self.largest_young = (after.bytes, slot);
         }
         self.bytes = self.bytes + after.bytes - before.bytes;
-        if after.bytes > before.bytes {
-            self.grown = Some(after.pool);
-        }
     }
 
-    /// Whether a user would have to give way if the logs grew by `more`.
+    /// Whether a log would have to give way if all grew by `more`.
     pub(super) const fn is_short(&self, more: usize, bytes_max: usize) -> bool {
         Budget::evictable(bytes_max).is_short(self.bytes + more)
     }
@@ -154,49 +182,72 @@ impl Pools {
         self.pools.range((kind, ClassId(0))..=(kind, ClassId(u16::MAX))).map(|(_, pool)| pool)
     }
 
-    fn bytes_of(&self, kind: PoolKind) -> usize {
+    pub(super) fn bytes_of(&self, kind: PoolKind) -> usize {
         self.of_kind(kind).map(|pool| pool.owners.total()).sum()
     }
 
-    /// All shares are equal, so the largest pool exceeds its share most.
-    fn largest_pool(&self, kind: PoolKind) -> Option<&Pool> {
-        self.of_kind(kind).max_by_key(|pool| pool.owners.total())
-    }
-
-    /// The log that has to give back the memory of messages first: the largest one of the largest user in the largest pool of the kind
-    /// whose turn it is. `None` while the messages are within `bytes_max`.
+    /// The log that has to give way first in a budget of `bytes_max` that is exceeded. See the module's documentation.
+    ///
+    /// `superseded_before` is, for a class, the time before which its young messages have so much traffic after them that they may go.
     #[inline]
-    pub(super) fn next_to_shrink(&self, bytes_max: usize) -> Option<LogSlot> {
-        if !self.is_short(0, bytes_max) {
-            return None;
+    pub(super) fn next_victim(
+        &self,
+        bytes_max: usize,
+        superseded_before: impl Fn(ClassId) -> Time,
+    ) -> Option<LogSlot> {
+        let shares =
+            [(PoolKind::Cache, bytes_max / CACHES_SHARE), (PoolKind::Owed, bytes_max / 8 * OWED_EIGHTHS_MAX)];
+        if let Some((kind, _)) = shares.into_iter().find(|(kind, share)| self.bytes_of(*kind) > *share) {
+            return self.of_kind(kind).max_by_key(|pool| pool.owners.total())?.first_of_largest();
         }
-        let shares = [(PoolKind::Cache, CACHES_SHARE), (PoolKind::Burst, BURSTS_SHARE)];
-        let beyond_share = shares.into_iter().find(|(kind, share)| self.bytes_of(*kind) > bytes_max / share);
-        self.largest_pool(beyond_share.map_or(PoolKind::Retained, |(kind, _)| kind))?.first_of_largest()
+        if let (bytes, slot) = self.largest_young
+            && bytes > bytes_max / LOG_SHARE
+        {
+            return Some(slot);
+        }
+        let classes = self.pools.keys().filter(|(kind, _)| matches!(kind, PoolKind::Old | PoolKind::Young));
+        let class = classes.map(|(_, class)| *class).max_by_key(|class| self.unowed_bytes(*class))?;
+        self.next_victim_in(class, superseded_before(class))
     }
 
-    /// Whether bursts stay within their part of the budget if they grow by `more`.
-    pub(super) fn has_room_for_burst(&self, more: usize, bytes_max: usize) -> bool {
-        self.bytes_of(PoolKind::Burst) + more <= bytes_max / BURSTS_SHARE
+    fn next_victim_in(&self, class: ClassId, superseded_before: Time) -> Option<LogSlot> {
+        let total = self.unowed_bytes(class);
+        let bytes_of = |owner: Owner| self.unowed(class).map(|pool| pool.owners.of(owner)).sum::<usize>();
+        let mut largest = self.unowed(class).filter_map(|pool| pool.owners.largest());
+        if let Some(owner) = largest.find(|owner| bytes_of(*owner) > total / 2) {
+            return self.unowed(class).find_map(|pool| pool.first_of(owner)).map(|(_, slot)| slot);
+        }
+        if let Some(slot) = self.pools.get(&(PoolKind::Old, class)).and_then(Pool::first_of_largest) {
+            return Some(slot);
+        }
+        let young = self.pools.get(&(PoolKind::Young, class))?;
+        // Two or three users who flood together would otherwise push out the recent history of all others.
+        let flooder = young.owners.largest().filter(|owner| bytes_of(*owner) > total / 4);
+        match flooder.and_then(|owner| young.first_of(owner)) {
+            Some((rank, slot)) if Item::listed_at(rank) < superseded_before => Some(slot),
+            Some(_) | None => young.by_age.first().map(|(_, slot)| *slot),
+        }
     }
 
-    /// The idle topic that is evicted first. A class that has its `share` makes space for its new topics itself, unless the largest
-    /// class has topics without messages.
-    pub(super) fn next_to_evict(&self, share: usize) -> Option<LogSlot> {
-        let largest = self.largest_pool(PoolKind::Retained)?;
-        let has_share = |pool: &&Pool| pool.owners.total() > share;
-        let pool = self.grown.and_then(|id| self.pools.get(&id)).filter(has_share).unwrap_or(largest);
-        let empty = [pool, largest].into_iter().find_map(|pool| pool.first_of(Owner::NOBODY));
-        empty.map(|(_, slot)| slot).or_else(|| pool.first_of_largest())
+    /// The pools of a class whose logs are not owed, with the old ones first.
+    fn unowed(&self, class: ClassId) -> impl Iterator<Item = &Pool> {
+        [PoolKind::Old, PoolKind::Young].into_iter().filter_map(move |kind| self.pools.get(&(kind, class)))
     }
 
-    /// Whether these messages are about as large as those that have to free memory first. This includes a log that has just freed
-    /// half of its memory, so that it does not grow again at once.
-    pub(super) fn is_largest(&self, item: Item) -> bool {
-        let Some(pool) = self.pools.get(&item.pool) else { return false };
-        self.of_kind(item.pool.0).all(|other| other.owners.total() <= pool.owners.total())
-            && !pool.owners.usage(item.owner).is_smaller()
-            && pool.first_of(item.owner).is_some_and(|(rank, _)| rank <= item.rank + 1)
+    fn unowed_bytes(&self, class: ClassId) -> usize {
+        self.unowed(class).map(|pool| pool.owners.total()).sum()
+    }
+
+    /// A young log that is listed with an earlier time than `old_before` gives for its class.
+    pub(super) fn next_aged(&self, old_before: impl Fn(ClassId) -> Time) -> Option<LogSlot> {
+        let mut young =
+            self.pools.range((PoolKind::Young, ClassId(0))..=(PoolKind::Young, ClassId(u16::MAX)));
+        young.find_map(|((_, class), pool)| {
+            pool.by_age
+                .first()
+                .filter(|(listed_at, _)| *listed_at < old_before(*class))
+                .map(|(_, slot)| *slot)
+        })
     }
 
     pub(super) fn invariants(&self, logs: impl Iterator<Item = (LogSlot, Item)> + Clone) {
@@ -208,6 +259,7 @@ impl Pools {
                 "{id:?} lacks a log"
             );
             assert_eq!(pool.logs.len(), own.clone().count(), "{id:?} lists other logs");
+            assert_eq!(pool.by_age.len(), if id.0 == PoolKind::Young { pool.logs.len() } else { 0 });
             pool.owners.invariants(own.map(|(_, item)| (item.owner, item.bytes)));
         }
         assert_eq!(

@@ -5,12 +5,13 @@
 //! limited amount of work. A subscription to a topic reads pages too if it is behind a cache, begins with the last value, or has to seek
 //! its start.
 //!
-//! The matching topics are found in one of two ways. If few topics have the literal beginning of the filter, the ordered index of
-//! names lists them. Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the cursor.
+//! The matching topics are found in one of two ways. If they are few, the ordered index of names
+//! lists them. Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the cursor.
 
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
 use super::losses::{Baseline, LossTracker, Losses};
+use super::matching::{candidates, list_matches};
 use super::seek::Seek;
 use crate::broker::base::LogSlot;
 use crate::broker::base::entry::Entry;
@@ -25,7 +26,6 @@ use smol_str::SmolStr;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::iter::Peekable;
-use std::ops::Bound;
 use std::sync::Arc;
 
 /// Bytes of messages in a page, for each unit of the step. A message of another lane counts as one unit.
@@ -61,6 +61,9 @@ pub(crate) enum ReplayKind {
     Seek(Seek),
     /// The search is over, and the subscription skips all messages up to the end of the replay.
     Skip,
+    /// The last values up to the end of the partition, wherever that is by the time of each page. Unlike [`ReplayKind::Values`], it misses
+    /// no topic whose value is replaced meanwhile. The last page has no replay.
+    AllValues,
 }
 
 impl Replay {
@@ -81,6 +84,11 @@ impl Replay {
             multibeam_wire::Replay::Recent(count) => ReplayKind::Seek(Seek::Recent { count, start: to }),
         };
         Self::new(kind, to)
+    }
+
+    /// Whether it reads last values, which are always in memory.
+    pub(crate) const fn is_of_values(self) -> bool {
+        matches!(self.kind, ReplayKind::Values | ReplayKind::AllValues)
     }
 
     /// Whether it passes over retained messages without a gap.
@@ -132,17 +140,6 @@ pub(super) struct TopicIndex {
     pub(super) blocks: BlockIndex,
     /// Up to here, topics may lack messages between two that they have, because this replica has missed them.
     pub(super) missed_to: Offset,
-}
-
-/// The entries of an index of topics, from a name on, that have the literal beginning of a filter.
-pub(crate) fn with_prefix_of<'a, T>(
-    topics: &'a BTreeMap<SmolStr, T>,
-    filter: &'a str,
-    from: &str,
-) -> impl Iterator<Item = (&'a SmolStr, &'a T)> + use<'a, T> {
-    let prefix = filter.split(['*', '>']).next().unwrap_or_default();
-    let names = topics.range::<str, _>((Bound::Included(from.max(prefix)), Bound::Unbounded));
-    names.take_while(move |(name, _)| name.starts_with(prefix))
 }
 
 /// The last of the messages of a topic after a position that follow each other, unless that is the last one of the log. It looks at
@@ -228,7 +225,7 @@ impl Logs {
         let step = step as usize;
         let missed_to = self.partitions.entry(name.partition).or_default().topics.missed_to;
         let has_one_topic = name.has_one_topic();
-        let (topics, mut examined) = self.list_topics(name, step / 16);
+        let (topics, mut examined) = self.list_topics(name, step);
 
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
@@ -243,7 +240,9 @@ impl Logs {
                 return Some((Page { to, replay: Some(next), ..page }, examined + sought));
             }
             Some(ReplayKind::Skip) => return Some((Page { to: to.max(after.offset), ..page }, examined)),
-            Some(ReplayKind::Values) => unreachable!("values are read by read_values"),
+            Some(ReplayKind::Values | ReplayKind::AllValues) => {
+                unreachable!("values are read by read_values")
+            }
             // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss is a new one.
             Some(ReplayKind::All(_)) if has_one_topic => {
                 let gone = own_log.map_or(Losses::uncertain(evicted_to), Losses::of_topic);
@@ -295,21 +294,14 @@ impl Logs {
         Some((page, examined))
     }
 
-    /// The topics that a log selects, and the number of names examined. There is no list for a wide filter, which has more than
-    /// `count_max` candidates.
-    fn list_topics(&self, name: &TopicLogName, count_max: usize) -> (Option<Vec<LogSlot>>, usize) {
-        let names = &self.partitions[&name.partition].topics.names;
-        let mut topics: Vec<LogSlot> = if name.has_one_topic() {
-            names.get(&name.text).copied().into_iter().collect()
-        } else {
-            with_prefix_of(names, &name.text, "").map(|(_, slot)| *slot).take(count_max + 1).collect()
-        };
-        let examined = topics.len();
-        if !name.has_one_topic() && examined > count_max {
-            return (None, examined);
+    /// The topics that a log selects, and the number of names examined. There is no list for a wide filter.
+    fn list_topics(&self, name: &TopicLogName, step: usize) -> (Option<Vec<LogSlot>>, usize) {
+        let (mut topics, examined) =
+            list_matches(&self.partitions[&name.partition].topics.names, &name.text, step);
+        if let Some(topics) = &mut topics {
+            topics.retain(|slot| name.lane.has_topic(&self[*slot].text));
         }
-        topics.retain(|slot| name.selects(&self[*slot].text));
-        (Some(topics), examined)
+        (topics, examined)
     }
 
     /// Adds the messages up to an offset to a page, until it is full. Returns it with the number of entries examined.
@@ -360,10 +352,11 @@ impl Logs {
         now: Time,
     ) -> Option<(Page, usize)> {
         let PageRequest { name, after, replay } = request;
-        let to = replay.filter(|replay| replay.kind == ReplayKind::Values)?.to.min(end);
+        let to = replay.filter(|replay| replay.is_of_values())?.to.min(end);
         let (messages, to, examined) =
             self.values.read(&name.text, name.partition, after.offset, to, step as usize, now);
-        Some((Page { to, messages, losses: Losses::default(), replay: *replay }, examined))
+        let replay = replay.filter(|replay| replay.kind == ReplayKind::Values || to < end);
+        Some((Page { to, messages, losses: Losses::default(), replay }, examined))
     }
 
     /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts their topics into `topics`. Returns the
@@ -413,7 +406,7 @@ impl Logs {
         let tracker = self.trackers.get_mut(&slot)?;
         if let Some(from) = tracker.unexamined.take() {
             let mut candidates =
-                with_prefix_of(&self.partitions[&name.partition].topics.names, &name.text, &from);
+                candidates(&self.partitions[&name.partition].topics.names, &name.text, &from);
             for (_, slot) in candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic)) {
                 tracker.all = tracker
                     .all

@@ -53,6 +53,11 @@ impl IndexEntry {
         self.ttl_and_start as u32 & START_MASK
     }
 
+    /// When its publisher's node received it.
+    pub(super) fn received_at(&self) -> Time {
+        self.ingress.at_age(Duration::ZERO)
+    }
+
     /// When its time to live is over, if it has one.
     pub(super) fn expires_at(&self) -> Option<Time> {
         (self.ttl_ms() > 0).then(|| self.ingress.at_age(Duration::from_millis(self.ttl_ms())))
@@ -159,6 +164,12 @@ impl Segment {
         self.frame_bytes() + self.entries.len() * ENTRY_BYTES
     }
 
+    /// As [`Segment::memory_used`], for the messages from `at` on.
+    pub(super) fn memory_used_from(&self, at: usize) -> usize {
+        let Some(first) = self.entry(at) else { return 0 };
+        self.bytes.len() - self.byte_index(first.at()) + self.large_bytes() + (self.len() - at) * ENTRY_BYTES
+    }
+
     fn byte_index(&self, at: u32) -> usize {
         (at.wrapping_sub(self.base) & START_MASK) as usize
     }
@@ -208,12 +219,6 @@ impl Segment {
     /// The bytes of the buffer that a further frame can't use.
     pub(super) fn occupied_bytes(&self) -> usize {
         if self.is_worth_compacting() { self.frame_bytes() } else { self.bytes.len() }
-    }
-
-    /// Whether a frame of this length can be added without more memory.
-    pub(super) fn has_capacity(&self, frame_bytes: usize) -> bool {
-        self.occupied_bytes() + frame_bytes <= self.bytes.capacity()
-            && self.entries.len() < self.entries.capacity()
     }
 
     /// Prefetches the memory for the next message, and the entries that will be evicted for it.

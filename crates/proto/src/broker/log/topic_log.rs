@@ -23,9 +23,10 @@ pub(crate) use reader::{NextSent, Reader, ReaderCursor};
 use super::blocks::Block;
 use super::idle::Kept;
 use super::losses::Losses;
+use super::marks::Marks;
 use super::memory::{Owner, PoolKind};
 use crate::broker::base::body::SharedBody;
-use crate::broker::base::entry::{Entry, QOS_HEADER, exceeds_frame, is_moved_value};
+use crate::broker::base::entry::{Entry, exceeds_frame, is_at_most_once, is_moved_value};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
@@ -118,8 +119,8 @@ pub(crate) struct TopicLog {
     pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
     #[allow(clippy::box_collection, reason = "most topic logs have none; a box takes one word")]
     readers: Option<Box<Vec<ReaderCursor>>>,
-    /// How many logs the shard had queued as idle when it queued this one. It decides which of them is evicted first.
-    pub(super) queued: u64,
+    /// When it became idle, or got a later message. It decides which idle topic is evicted first.
+    pub(super) idle_since: Time,
     /// The tick at which its first messages expire, or 0 if no expiry is scheduled.
     pub(crate) expires: u32,
     generation: Generation,
@@ -175,14 +176,14 @@ impl TopicLog {
             lane: name.lane,
             kept: Kept::ForUsers,
             owner: Owner::NOBODY,
-            pool: PoolKind::Retained,
+            pool: PoolKind::Young,
             is_indexed: false,
             waking: Waking::Done,
             is_progress_queued: false,
             pending_replies: 0,
             subscribers: SmallVec::new(),
             readers: None,
-            queued: 0,
+            idle_since: Time(0),
             expires: 0,
             generation: state.generation,
             start: state.start,
@@ -245,6 +246,7 @@ impl TopicLog {
             let (entry, stored) = self.message(index).expect("the index is in the log");
             let delivery = Delivery { position: self.position(entry.offset), ..stored };
             let frames = relabelled.get_or_insert_default();
+            frames.at_most_once = self.at_most_once();
             match self.large_body(index) {
                 None => frames.push(&delivery, entry.ingress, entry.ttl_ms()),
                 Some(body) => {
@@ -333,6 +335,7 @@ impl TopicLog {
             body: &entry.body,
         };
         let frames = self.frames.get_or_insert_default();
+        frames.at_most_once += usize::from(is_at_most_once(&entry.properties.headers));
         let ttl_ms = entry.properties.ttl_ms;
         match entry.large_body() {
             None => frames.push(&delivery, entry.ingress, ttl_ms),
@@ -370,10 +373,10 @@ impl TopicLog {
 
     /// As [`TopicLog::evict`], for a message that no subscriber can expect any more. Its gap has the reason `Expired`.
     pub(super) fn evict_spent(&mut self) -> bool {
-        let Some(IndexEntry { offset, .. }) = self.frames.as_mut().and_then(|frames| frames.pop_front())
-        else {
-            return false;
-        };
+        let was_at_most_once = self.is_first_at_most_once();
+        let Some(frames) = &mut self.frames else { return false };
+        let Some(IndexEntry { offset, .. }) = frames.pop_front() else { return false };
+        frames.at_most_once -= usize::from(was_at_most_once);
         self.first_index += 1;
         if !mutations::on(Mutation::FloorNotRaised) {
             self.start = offset;
@@ -403,25 +406,53 @@ impl TopicLog {
     }
 
     /// Whether the oldest message was published with QoS 0.
+    #[inline]
     pub(super) fn is_first_at_most_once(&self) -> bool {
-        self.message(self.first_index).is_some_and(|(_, delivery)| {
-            delivery.metadata.headers.iter().any(|header| header == (QOS_HEADER, "0"))
-        })
+        match self.at_most_once() {
+            0 => false,
+            count if count == self.len() => true,
+            _ => self
+                .message(self.first_index)
+                .is_some_and(|(_, first)| is_at_most_once(first.metadata.headers.as_bytes())),
+        }
     }
 
-    /// Frees the unused memory if that is at least a quarter. Otherwise it evicts the older half of the messages, but no more than
-    /// [`GIVEN_BACK_BYTES_MAX`], and only while `may_evict` holds. Returns the number of evicted messages.
+    /// The number of messages with QoS 0.
+    pub(super) fn at_most_once(&self) -> usize {
+        self.frames().map_or(0, |frames| frames.at_most_once)
+    }
+
+    /// Evicts the oldest message, and further ones while `may_evict` holds, but no more than half of the log or [`GIVEN_BACK_BYTES_MAX`].
+    /// It then frees the unused memory, and returns the number of evicted messages.
     pub(super) fn give_back(&mut self, may_evict: impl Fn(&Self) -> bool) -> usize {
-        let memory = self.memory();
-        self.shrink();
-        if 4 * self.memory() <= 3 * memory {
-            return 0;
-        }
         let used = self.memory_used();
         let kept = used - used.div_ceil(2).min(GIVEN_BACK_BYTES_MAX);
-        let evicted = self.evict_while(|log| log.memory_used() > kept && may_evict(log));
+        // Freeing memory alone would not last, because the next message makes the log grow again.
+        let evicted =
+            usize::from(self.evict()) + self.evict_while(|log| log.memory_used() > kept && may_evict(log));
         self.shrink();
         evicted
+    }
+
+    /// Whether [`TopicLog::shrink`] would free much of its memory.
+    pub(super) fn has_slack(&self) -> bool {
+        self.frames().is_some_and(|frames| 8 * frames.slack() > self.memory())
+    }
+
+    pub(super) fn listed_at(&self) -> Time {
+        self.frames().map_or(Time(0), |frames| frames.listed_at)
+    }
+
+    pub(super) fn set_listed_at(&mut self, time: Time) {
+        if let Some(frames) = &mut self.frames {
+            frames.listed_at = time;
+        }
+    }
+
+    pub(super) fn set_marks(&mut self, marks: Marks) {
+        if let Some(frames) = &mut self.frames {
+            frames.marks = marks;
+        }
     }
 
     /// Frees the unused memory if most of the memory is unused.
@@ -432,7 +463,7 @@ impl TopicLog {
     }
 
     /// Frees unused memory.
-    fn shrink(&mut self) {
+    pub(super) fn shrink(&mut self) {
         self.frames.take_if(|frames| frames.is_empty());
         if let Some(frames) = &mut self.frames {
             frames.shrink();

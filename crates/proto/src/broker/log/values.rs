@@ -4,7 +4,7 @@
 //! it is replaced or deleted, when its time to live is over, or with its generation. To keep their memory within a budget, the leader
 //! refuses new ones, first those of the users that have most.
 
-use super::pages::with_prefix_of;
+use super::matching::list_matches;
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
@@ -284,7 +284,10 @@ impl Values {
         prefix: &'a str,
     ) -> impl Iterator<Item = &'a Entry> {
         self.partitions.get(&partition).into_iter().flat_map(move |values| {
-            with_prefix_of(&values.by_topic, prefix, "").map(|(_, offset)| &*values.by_offset[offset])
+            let topics = values.by_topic.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            topics
+                .take_while(move |(topic, _)| topic.starts_with(prefix))
+                .map(|(_, offset)| &*values.by_offset[offset])
         })
     }
 
@@ -300,17 +303,10 @@ impl Values {
         now: Time,
     ) -> (Vec<(Offset, Arc<Entry>)>, Offset, usize) {
         let Some(values) = self.partitions.get(&partition) else { return (Vec::new(), to, 0) };
-        // If few topics have the literal beginning of the filter, only those are examined.
-        let mut offsets: Vec<Offset> = if TopicFilter::has_wildcard(text) {
-            with_prefix_of(&values.by_topic, text, "")
-                .map(|(_, offset)| *offset)
-                .take(step / 16 + 2)
-                .collect()
-        } else {
-            values.by_topic.get(text).copied().into_iter().collect()
-        };
-        let is_narrow = offsets.len() < step / 16 + 2;
-        offsets.retain(|offset| is_narrow && *offset > after);
+        let (matches, listed) = list_matches(&values.by_topic, text, step);
+        let is_narrow = matches.is_some();
+        let mut offsets = matches.unwrap_or_default();
+        offsets.retain(|offset| *offset > after);
         offsets.sort_unstable();
         let named = offsets.into_iter().map(|offset| (offset, &values.by_offset[&offset]));
         let candidates = named.chain(self.after(partition, after).take_while(|_| !is_narrow));
@@ -319,7 +315,7 @@ impl Values {
         let mut bytes = 0;
         for (offset, value) in candidates.take_while(|(offset, _)| *offset <= to) {
             if examined == step || bytes >= 16 * step {
-                return (found, Offset(offset.0 - 1), examined);
+                return (found, Offset(offset.0 - 1), listed + examined);
             }
             examined += 1;
             if TopicFilter::selects(text, &value.topic) && value.expires_at().is_none_or(|at| now < at) {
@@ -327,7 +323,7 @@ impl Values {
                 found.push((offset, Arc::clone(value)));
             }
         }
-        (found, to, examined)
+        (found, to, listed + examined)
     }
 
     /// For the snapshot chunk from one offset to another: the offsets of all values up to its end, each as the distance from the one
@@ -369,9 +365,9 @@ impl Values {
         self.bytes.iter().map(Shares::total).sum()
     }
 
-    /// The smallest `values_bytes_max` at which each of the budgets holds its values.
-    pub(super) fn budget_used(&self) -> usize {
-        self.bytes.iter().zip(BUDGET_PARTS).map(|(bytes, part)| part * bytes.total()).max().unwrap_or(0)
+    /// For each budget, the smallest `values_bytes_max` at which it holds its values.
+    pub(super) fn budgets_used(&self) -> [usize; BUDGET_PARTS.len()] {
+        std::array::from_fn(|budget| BUDGET_PARTS[budget] * self.bytes[budget].total())
     }
 
     pub(super) fn invariants(&self) {

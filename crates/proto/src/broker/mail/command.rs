@@ -471,6 +471,8 @@ impl PublishRequest {
 pub(crate) struct Attempt {
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(crate) retry_of: Option<Generation>,
+    /// The client has sent the message only once, so no attempt was made before the message's arrival at its node.
+    pub(crate) is_resent_by_node: bool,
     pub(crate) predecessor: Option<Predecessor>,
 }
 

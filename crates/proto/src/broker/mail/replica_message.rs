@@ -4,6 +4,7 @@
 //! read after one of the next link.
 
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
+use crate::broker::base::identity::is_idempotency_key;
 use crate::broker::log::losses::Losses;
 use crate::broker::mail::store::WriteFault;
 use multibeam_wire::{Generation, Offset, ProducerId};
@@ -65,6 +66,28 @@ impl EntryId {
     }
 }
 
+/// A producer that gives up old sequence numbers keeps at least this many.
+pub(crate) const NUMBERS_KEPT_MIN: usize = 4;
+
+/// What deduplication has to know of a stored message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct StoredNumber {
+    pub producer: ProducerId,
+    pub number: u64,
+    pub offset: Offset,
+    /// When it was stored, in milliseconds since 1970. It is 0 unless the producer stands for an idempotency key.
+    pub time_ms: u64,
+    /// The producer may have stored earlier numbers that are not known any more.
+    pub follows_dropped: bool,
+}
+
+impl StoredNumber {
+    pub(crate) const fn of(entry: &Entry, offset: Offset) -> Self {
+        let time_ms = if is_idempotency_key(entry.producer) { entry.time_ms } else { 0 };
+        Self { producer: entry.producer, number: entry.number, offset, time_ms, follows_dropped: false }
+    }
+}
+
 /// A chunk of a snapshot, for a replica that is catching up: the committed state of the partition after `from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotChunk<E = Arc<Entry>> {
@@ -73,6 +96,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub to: Offset,
     /// Sorted by offset.
     pub retained: Vec<Retained<E>>,
+    /// The offsets of those that are owed to a session or a group. The copy may fill a budget before the replica's own census has ended.
+    pub owed: Vec<Offset>,
     /// Topics whose messages up to an offset are not retained, each with that offset. Those without any message are always listed.
     pub emptied: Vec<(String, Offset)>,
     /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by `TopicStart::listed_at`.
@@ -82,7 +107,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     /// Whether the chunk covers a damaged block on disk whose messages no replica had.
     pub is_incomplete: bool,
     /// Sequence numbers of producers, including those of evicted messages, sorted by offset.
-    pub numbers: Vec<(ProducerId, u64, Offset)>,
+    pub numbers: Vec<StoredNumber>,
     /// Whether producers were evicted from the deduplication table, so that `numbers` is incomplete.
     pub has_evicted_producers: bool,
     /// The last values that were set after `from`, sorted by offset.
@@ -112,7 +137,8 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     /// Leader → replica: the next entries, and the new commit offset.
     Entries { commit: Offset, entries: Vec<E> },
     /// Replica → leader: it has all entries up to `last`. With a `fault`, it may not be able to store the next one.
-    Ack { leader_epoch: u64, last: Offset, fault: Option<WriteFault> },
+    /// Its shard sets `free_key_bytes` if it is short of memory for idempotency keys.
+    Ack { leader_epoch: u64, last: Offset, fault: Option<WriteFault>, free_key_bytes: Option<u32> },
     /// Replica on disk → leader: it has synced the snapshot up to `to`. It sends no `Ack` while it copies, so this reports its `fault` too.
     Copied { to: Offset, fault: Option<WriteFault> },
     /// Replica → leader: it has accepted a later leader.
@@ -144,7 +170,9 @@ impl<E> ReplicaMessage<E> {
             Self::Entries { commit, entries } => {
                 ReplicaMessage::Entries { commit, entries: entries.into_iter().map(entry).collect() }
             }
-            Self::Ack { leader_epoch, last, fault } => ReplicaMessage::Ack { leader_epoch, last, fault },
+            Self::Ack { leader_epoch, last, fault, free_key_bytes } => {
+                ReplicaMessage::Ack { leader_epoch, last, fault, free_key_bytes }
+            }
             Self::Copied { to, fault } => ReplicaMessage::Copied { to, fault },
             Self::Refused { accepted_epoch } => ReplicaMessage::Refused { accepted_epoch },
         }
@@ -174,6 +202,7 @@ impl<E> SnapshotChunk<E> {
             from,
             to,
             retained,
+            owed,
             emptied,
             starts,
             evicted_to,
@@ -194,6 +223,7 @@ impl<E> SnapshotChunk<E> {
             from,
             to,
             retained,
+            owed,
             emptied,
             starts,
             evicted_to,

@@ -11,12 +11,11 @@ pub use shares::{CellKey, RefusedUsers, UserAmounts};
 
 use super::replica_message::SnapshotChunk;
 use crate::broker::base::entry::{Clock, Entry};
-use crate::broker::log::{Page, PageRequest, hash};
+use crate::broker::log::{Page, PageRequest};
 use crate::class::{ClassSet, PartitionId};
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, Offset};
 use serde::{Deserialize, Serialize};
-use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -148,38 +147,15 @@ pub struct StoreStatus {
     pub space: Space,
     /// Why the partitions should not depend on this store now.
     pub fault: Option<WriteFault>,
-    /// The key for the two sets of users.
+    /// The key for the set of refused users.
     pub cell_key: CellKey,
     /// The users that have used up their share of the space. Leaders refuse their publishes.
     pub refused_bytes: RefusedUsers,
-    /// The users that have used up their share of the topics. Leaders refuse their publishes to topics that are not known.
-    pub refused_topics: RefusedUsers,
-    /// The topics that the store had a few seconds ago, while it is near their limit.
-    pub known_topics: Option<Arc<KnownTopics>>,
     /// A time that has passed by the store's own record, in whole minutes as milliseconds since 1970. A wall clock that is wrong for a
     /// while hardly moves it.
     pub trusted_ms: Option<u64>,
     /// At most one block of each partition.
     pub damaged: BTreeSet<Damage>,
-}
-
-/// A set of topic names, as their hashes with a secret key.
-#[derive(Debug, PartialEq, Eq, Hash)]
-pub struct KnownTopics {
-    secret: u64,
-    sorted: Vec<u64>,
-}
-
-impl KnownTopics {
-    pub fn new(secret: u64, topics: impl Iterator<Item = SmolStr>) -> Self {
-        let mut sorted: Vec<u64> = topics.map(|topic| hash(secret, &topic, 0)).collect();
-        sorted.sort_unstable();
-        Self { secret, sorted }
-    }
-
-    pub(crate) fn contains(&self, topic: &str) -> bool {
-        self.sorted.binary_search(&hash(self.secret, topic, 0)).is_ok()
-    }
 }
 
 /// What a shard needs of a replica that the store had when the node started.

@@ -9,7 +9,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use listed::list_session;
+pub(crate) use listed::{list_session, session_cursors};
 pub use record::session_topic;
 pub(super) use record::{SessionKey, Will};
 

@@ -9,6 +9,7 @@ use super::requests::REPLY_SLOT_MAX;
 use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, InTail, Progress, Publish};
 use super::{Origin, Partitions, Reply};
+use crate::broker::base::identity::is_idempotency_key;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
@@ -150,7 +151,7 @@ impl Partitions<'_> {
     fn append(
         &mut self,
         partition: PartitionId,
-        Attempt { retry_of, predecessor }: Attempt,
+        attempt: Attempt,
         now: Time,
     ) -> Result<Option<Offset>, ErrorCode> {
         let trusted_ms = self.state.storage.status.trusted_ms;
@@ -158,7 +159,7 @@ impl Partitions<'_> {
         let entry = known.stamp_next(self.turn.wall_ms(now), trusted_ms);
         let may_be_lost =
             |first| first < known.generation() && !self.turn.is_first_generation_since(partition, first);
-        if retry_of.is_some_and(may_be_lost) && !mutations::on(Mutation::FirstGenerationIgnored) {
+        if attempt.retry_of.is_some_and(may_be_lost) && !mutations::on(Mutation::FirstGenerationIgnored) {
             return Err(ErrorCode::DedupExpired);
         }
         let in_tail = if mutations::on(Mutation::TailNotDeduplicated) {
@@ -169,14 +170,11 @@ impl Partitions<'_> {
         let history = known.history(partition);
         let producer = entry.producer;
         let number = entry.number;
-        match (
-            self.state.producers.look_up(history, producer, number, || entry.content(), retry_of.is_some()),
-            in_tail,
-        ) {
+        match (self.state.dedup.look_up(history, &entry, attempt), in_tail) {
             (Verdict::Fresh, InTail::No) => {}
             (Verdict::Fresh, InTail::At(offset)) | (Verdict::Stored(offset), _) => {
                 self.turn.stats.add(Stat::Duplicates, 1);
-                self.state.producers.retried(history, producer);
+                self.state.dedup.handle_retry(history, producer);
                 return Ok(Some(offset));
             }
             // MQTT takes `NumberReused` as proof that the first attempt is stored, but that one is not committed yet.
@@ -185,7 +183,7 @@ impl Partitions<'_> {
             (Verdict::Fresh, InTail::Passed) | (Verdict::Passed, _) => return Err(ErrorCode::NumberPassed),
             (Verdict::Expired, _) => return Err(ErrorCode::DedupExpired),
         }
-        if let Some(predecessor) = predecessor
+        if let Some(predecessor) = attempt.predecessor
             && !self.may_follow(partition, predecessor)
             && !mutations::on(Mutation::PredecessorIgnored)
         {
@@ -232,7 +230,7 @@ impl Partitions<'_> {
         let history = known.history(partition);
         known.has_reached(producer, number)
             || (is_dropped_if_full && known.was_full(producer, number))
-            || self.state.producers.has_reached(history, producer, number)
+            || self.state.dedup.has_reached(history, producer, number)
     }
 
     /// `is_disk_full` says whether the partition depends on a replica whose disk is full.
@@ -244,9 +242,12 @@ impl Partitions<'_> {
         is_disk_full: bool,
     ) -> Result<(), ErrorCode> {
         if self.state.known(partition).replication.is_on_disk() {
-            let is_known =
-                || self.logs.find_topic(&entry.topic).is_some_and(|slot| self.logs[slot].len() > 0);
-            self.state.storage.check_capacity(entry, is_disk_full, is_known)?;
+            self.state.storage.check_capacity(entry, is_disk_full)?;
+        }
+        if is_idempotency_key(entry.producer)
+            && !self.state.dedup.keys.has_capacity(partition, entry.producer, self.turn.now)
+        {
+            return Err(ErrorCode::DedupFull);
         }
         let fits = || {
             self.logs.values.has_capacity(partition, entry, self.logs.budgets.values)
@@ -290,14 +291,7 @@ impl Partitions<'_> {
                 if entry.is_purge() && known.replication.is_on_disk() {
                     self.state.storage.purges.insert(partition, Position { generation, offset: *offset });
                 }
-                self.state.producers.set_time(self.turn.now);
-                self.state.producers.stored(
-                    history,
-                    entry.producer,
-                    entry.number,
-                    *offset,
-                    Some(entry.content()),
-                );
+                self.state.dedup.handle_commit(history, *offset, entry, self.turn.now);
                 // Not those of probes and groups, so that an idle node shows none.
                 if !is_internal(&entry.topic) {
                     let is_unpartitioned = self.turn.config.classes.class(partition.class).partitions == 1;
@@ -354,14 +348,14 @@ impl Partitions<'_> {
         self.turn.work += work::of_bytes(entry.content_bytes()) + work::of_subscribers(log.subscribers.len());
         let head = log.head();
         if offset <= head.offset {
-            self.logs.touch(slot);
+            self.logs.charge_if_idle(slot);
             return false;
         }
         let prev =
             prev.unwrap_or(self.state.known(log.partition).applied_snapshot.uncertain_to).max(head.offset);
         let position = Position { offset, ..head };
         self.logs.append(slot, &Arrival { position, prev, entry });
-        self.logs.touch(slot);
+        self.logs.charge_if_idle(slot);
         true
     }
 

@@ -1,24 +1,32 @@
 //! Deduplication: recognises retried publishes by their producer and sequence number.
 //!
-//! Producers give their messages increasing sequence numbers. For each producer and partition, the shard remembers the last
-//! [`DEDUP_WINDOW`] stored sequence numbers with their offsets. A higher number is new, and a remembered one is a duplicate. Any
-//! other number within the window was overtaken by a later one and will never be stored, because a producer's messages must stay
-//! in order. A hash of the content detects a producer that reuses a number for a different message.
+//! Producers give their messages increasing sequence numbers. A higher number than the last stored one is new, and a remembered one is a
+//! duplicate. Any other recent number was overtaken by a later one and will never be stored, because a producer's messages must stay in
+//! order. A hash of the content detects a producer that reuses a number for a different message.
 //!
-//! All producers share one memory budget. At the limit, producers that have been idle for an hour are evicted first. Then those of
-//! a user with more than an eighth of the budget follow, so that a flood of new producers evicts its own, and then the least recently used.
+//! An idempotency key stands for a producer too. It has few messages and has to last for a stated time, whereas a connection has many, of
+//! which only the latest matter. So the two kinds have separate tables and budgets.
 
-use crate::broker::base::budget::{Budget, Shares};
-use crate::broker::base::identity::owner_of;
-use crate::broker::base::slot_index::SlotIndex;
+mod keys;
+mod producers;
+
+pub(crate) use keys::KEY_BYTES;
+pub(crate) use producers::{NUMBER_BYTES, PRODUCER_BYTES};
+
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::entry::Entry;
+use crate::broker::base::identity::is_idempotency_key;
+use crate::broker::mail::command::Attempt;
+use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::class::PartitionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_random::mix;
-use multibeam_wire::limits::DEDUP_WINDOW;
+use keys::Keys;
 use multibeam_wire::{Offset, ProducerId};
-use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use producers::Producers;
+use std::time::Duration;
+
+/// A message may be this many seconds older than it seems, because its age leaves out the time on a link. No link survives such a delay.
+const LINK_DELAY_S: u32 = 60;
 
 /// Identifies a partition since its last reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,515 +51,114 @@ pub(crate) enum Verdict {
     Expired,
 }
 
-/// The recent sequence numbers of all producers.
 #[derive(Debug)]
-pub(crate) struct Producers {
-    index: SlotIndex,
-    /// Key of the hash, secret because clients choose their ids.
-    secret: u64,
-    recent: Vec<Recent>,
-    /// The record that was found last, cached because each publish looks up its producer twice.
-    found: Cell<usize>,
-    /// The two ends of the LRU list.
-    oldest: usize,
-    newest: usize,
-    budget: Budget,
-    /// The bytes of each user.
-    owners: Shares<u64>,
-    /// Where the search for a producer of a large user continues.
-    hand: usize,
-    /// The monotonic clock in seconds.
-    now_s: u32,
-    /// Partitions from which a producer was evicted. In these, an unknown producer may have stored messages before.
-    evicted_from: BTreeSet<History>,
-    /// Partitions and users of evicted producers. They are kept separately so that a flood does not make the retries of other users uncertain.
-    evicted_owners: BTreeSet<(History, u64)>,
+pub(super) struct Dedup {
+    producers: Producers,
+    pub(super) keys: Keys,
 }
 
-/// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last message or retry.
-#[derive(Debug)]
-struct Recent {
-    producer: ProducerId,
-    history: History,
-    /// Whether `stored` has all sequence numbers that the producer ever stored in the partition.
-    is_complete: bool,
-    /// It has stored or retried a message since it was added, or since [`Producers::hand`] has passed it.
-    is_active: bool,
-    /// When it last stored or retried a message.
-    used_s: u32,
-    /// The highest stored number. Kept here because most lookups need nothing else, which saves a cache miss.
-    last: u64,
-    /// Sorted by sequence number, and so also by offset.
-    stored: VecDeque<Numbered>,
-    older: usize,
-    newer: usize,
+/// The monotonic clock in whole seconds.
+const fn seconds(time: Time) -> u32 {
+    (time.0 / 1_000_000) as u32
 }
 
-/// The sequence number of a stored message.
-#[derive(Clone, Copy, Debug)]
-struct Numbered {
-    number: u64,
-    offset: Offset,
-    /// [`crate::broker::partition::replication::Entry::content`] of the message, or `None` if this replica never had it.
-    content: Option<u32>,
-}
-
-/// Bytes per producer for its record, its index entry and the entry of its user, without its sequence numbers.
-pub(crate) const PRODUCER_BYTES: usize = size_of::<Recent>() + size_of::<u32>() + 1 + 32;
-
-/// Bytes per remembered sequence number.
-pub(crate) const NUMBER_BYTES: usize = size_of::<Numbered>();
-
-/// A producer that has stored nothing for this many seconds is probably gone for good.
-const IDLE_S: u32 = 3600;
-
-/// A user with more than this part of the budget loses producers before others do.
-const SHARE_PART: usize = 8;
-
-/// Users and partitions whose evictions are remembered separately. This is enough for one user in all partitions.
-const EVICTED_OWNERS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
-
-const NONE: usize = usize::MAX;
-
-impl Recent {
-    fn bytes(&self) -> usize {
-        PRODUCER_BYTES + self.stored.capacity() * NUMBER_BYTES
-    }
-}
-
-impl Producers {
-    pub(crate) fn new(secret: u64, bytes_max: usize) -> Self {
-        let budget = Budget::evictable(bytes_max).sparing(SHARE_PART);
+impl Dedup {
+    pub(super) fn new(secret: u64, config: &ShardConfig) -> Self {
         Self {
-            index: SlotIndex::default(),
-            secret,
-            recent: Vec::new(),
-            found: Cell::new(0),
-            oldest: NONE,
-            newest: NONE,
-            budget,
-            owners: Shares::of_large_users(budget),
-            hand: 0,
-            now_s: 0,
-            evicted_from: BTreeSet::new(),
-            evicted_owners: BTreeSet::new(),
+            producers: Producers::new(secret, config.dedup_bytes_max),
+            keys: Keys::new(secret, config.dedup_bytes_max, config.idempotency_window),
         }
     }
 
-    /// Sets the time of the messages that are stored from now on.
-    pub(crate) fn set_time(&mut self, now: Time) {
-        self.now_s = (now.0 / 1_000_000) as u32;
+    /// The memory of the producers that are not keys.
+    pub(super) fn producer_bytes(&self) -> usize {
+        self.producers.bytes()
     }
 
-    /// Memory of all producers.
-    pub(crate) fn bytes(&self) -> usize {
-        self.owners.total()
+    /// The number of those producers, each counted for every partition to which it publishes.
+    pub(super) fn producer_count(&self) -> usize {
+        self.producers.len()
     }
 
-    fn hash(secret: u64, history: History, producer: ProducerId) -> u64 {
-        let high = (producer.0 >> 64) as u64;
-        let low = producer.0 as u64;
-        let history = u64::from(history.partition.number()) << 16 | u64::from(history.resets);
-        mix(mix(secret ^ high) ^ low ^ history.rotate_left(16))
-    }
-
-    fn find(&self, history: History, producer: ProducerId) -> Option<usize> {
-        let is_wanted = |known: &Recent| known.producer == producer && known.history == history;
-        if self.recent.get(self.found.get()).is_some_and(is_wanted) {
-            return Some(self.found.get());
-        }
-        let hash = Self::hash(self.secret, history, producer);
-        let found = self.index.find(hash, |at| is_wanted(&self.recent[*at as usize]))? as usize;
-        self.found.set(found);
-        Some(found)
-    }
-
-    /// Looks up `number`; `is_retry` means that it may have been sent before. `content` is only called if the number
-    /// was stored.
-    pub(crate) fn look_up(
-        &self,
-        history: History,
-        producer: ProducerId,
-        number: u64,
-        content: impl FnOnce() -> u32,
-        is_retry: bool,
-    ) -> Verdict {
-        let Some(at) = self.find(history, producer) else {
-            return if is_retry && self.may_have_evicted(history, producer) {
-                Verdict::Expired
-            } else {
-                Verdict::Fresh
-            };
+    /// Whether a message is stored already.
+    pub(super) fn look_up(&self, history: History, entry: &Entry, attempt: Attempt) -> Verdict {
+        let Entry { producer, number, .. } = *entry;
+        // An old node has always evicted something. That does not matter if the first attempt is known to be later than all of it.
+        let may_be_evicted = |evicted_s: u32| {
+            attempt.retry_of.is_some()
+                && !(attempt.is_resent_by_node
+                    && seconds(entry.ingress.at_age(Duration::ZERO)) > evicted_s + LINK_DELAY_S)
         };
-        let Recent { last, stored, is_complete, .. } = &self.recent[at];
-        if *last < number {
-            return Verdict::Fresh;
-        }
-        match stored.binary_search_by_key(&number, |known| known.number) {
-            Ok(_) if mutations::on(Mutation::RetryStoredTwice) => Verdict::Fresh,
-            Ok(at) if stored[at].content.is_some_and(|known| known != content()) => Verdict::Reused,
-            Ok(at) => Verdict::Stored(stored[at].offset),
-            Err(0) if !is_complete => Verdict::Expired,
-            Err(_) => Verdict::Passed,
+        if is_idempotency_key(producer) {
+            let may_be_evicted = may_be_evicted(self.keys.newest_evicted_s());
+            self.keys.look_up(history, producer, number, || entry.content(), may_be_evicted)
+        } else {
+            let may_be_evicted = may_be_evicted(self.producers.newest_evicted_s());
+            self.producers.look_up(history, producer, number, || entry.content(), may_be_evicted)
         }
     }
 
     /// Whether the producer is known to have stored a message with this sequence number or a higher one.
-    pub(crate) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
-        self.find(history, producer).is_some_and(|at| self.recent[at].last >= number)
+    pub(super) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
+        if is_idempotency_key(producer) {
+            self.keys.has_reached(history, producer, number)
+        } else {
+            self.producers.has_reached(history, producer, number)
+        }
     }
 
     /// Counts a retry as a use of its producer, because further retries may follow.
-    pub(crate) fn retried(&mut self, history: History, producer: ProducerId) {
-        if let Some(at) = self.find(history, producer) {
-            self.use_now(at);
-            self.recent[at].is_active = true;
-            self.recent[at].used_s = self.now_s;
+    pub(super) fn handle_retry(&mut self, history: History, producer: ProducerId) {
+        self.producers.retried(history, producer);
+    }
+
+    /// Remembers the sequence number of a message that has just been committed.
+    #[inline]
+    pub(super) fn handle_commit(&mut self, history: History, offset: Offset, entry: &Entry, now: Time) {
+        if is_idempotency_key(entry.producer) {
+            self.keys.add(history, &StoredNumber::of(entry, offset), Some(entry.content()), 0, now);
+        } else {
+            self.producers.set_time(now);
+            self.producers.stored(history, entry.producer, entry.number, offset, Some(entry.content()));
         }
     }
 
-    /// Remembers the sequence number of a stored message.
-    pub(crate) fn stored(
-        &mut self,
-        history: History,
-        producer: ProducerId,
-        number: u64,
-        offset: Offset,
-        content: Option<u32>,
-    ) {
-        let at = match self.find(history, producer) {
-            Some(at) => at,
-            None => self.add(history, producer),
-        };
-        self.use_now(at);
-        let recent = &mut self.recent[at];
-        if !recent.stored.is_empty() && number <= recent.last {
-            // The leader had evicted the producer, and so accepted an earlier sequence number as new.
-            recent.stored.clear();
-            recent.is_complete = false;
+    /// Remembers the sequence numbers of a chunk from another replica or from the disk.
+    pub(super) fn handle_chunk(&mut self, history: History, chunk: &SnapshotChunk, now: Time) {
+        self.producers.set_time(now);
+        for stored in &chunk.numbers {
+            let retained = chunk.retained.binary_search_by_key(&stored.offset, |retained| retained.offset);
+            let content = retained.ok().map(|at| chunk.retained[at].entry.content());
+            if is_idempotency_key(stored.producer) {
+                // The age counts only up to the last message, so neither downtime nor the clock of this node shortens a key's time.
+                self.keys.add(history, stored, content, chunk.time_ms.saturating_sub(stored.time_ms), now);
+            } else {
+                self.producers.add_copied(history, stored, content);
+            }
         }
-        let before = recent.bytes();
-        recent.last = number;
-        recent.is_active = !recent.stored.is_empty();
-        recent.used_s = self.now_s;
-        if recent.stored.len() == DEDUP_WINDOW {
-            recent.stored.pop_front();
-            recent.is_complete = false;
+        if chunk.has_evicted_producers {
+            self.producers.mark_evicted(history);
+            self.keys.mark_evicted(history, now);
         }
-        recent.stored.push_back(Numbered { number, offset, content });
-        let after = recent.bytes();
-        if after != before {
-            self.book(producer, before, after);
-        }
-        while self.budget.is_short(self.bytes()) && self.oldest != self.newest {
-            let at = self.next_evicted();
-            self.evict(at);
-        }
-        self.invariants();
     }
 
-    /// Number of producers, each counted for every partition to which it publishes.
-    pub(crate) fn len(&self) -> usize {
-        self.recent.len()
-    }
-
-    /// The sequence numbers of messages stored after `after` and up to `to`, in any order.
-    pub(crate) fn numbers_between(
+    /// The sequence numbers of the messages after one offset and up to another, in any order. Of those with keys, it has only the first
+    /// `keys_max`. `wall_ms` is the wall clock at the time `now`.
+    pub(super) fn numbers_between(
         &self,
         history: History,
-        after: Offset,
-        to: Offset,
-    ) -> Vec<(ProducerId, u64, Offset)> {
-        let mut numbers = Vec::new();
-        for known in self.recent.iter().filter(|known| known.history == history) {
-            let first = known.stored.partition_point(|stored| stored.offset <= after);
-            let new = known.stored.iter().skip(first).take_while(|stored| stored.offset <= to);
-            numbers.extend(new.map(|stored| (known.producer, stored.number, stored.offset)));
-        }
+        (after, to): (Offset, Offset),
+        keys_max: usize,
+        (now, wall_ms): (Time, u64),
+    ) -> Vec<StoredNumber> {
+        let mut numbers = self.producers.numbers_between(history, after, to);
+        let keyed = self.keys.numbers_after(history, after, now, wall_ms);
+        numbers.extend(keyed.take_while(|stored| stored.offset <= to).take(keys_max));
         numbers
     }
 
-    /// Whether producers of this partition were evicted, so that their sequence numbers are unknown.
-    pub(crate) fn has_evicted(&self, history: History) -> bool {
-        self.evicted_from.contains(&history)
-            || self.evicted_owners.range((history, 0)..=(history, u64::MAX)).next().is_some()
-    }
-
-    fn may_have_evicted(&self, history: History, producer: ProducerId) -> bool {
-        self.evicted_from.contains(&history) || self.evicted_owners.contains(&(history, owner_of(producer)))
-    }
-
-    /// Records that another replica has evicted producers of this partition.
-    pub(crate) fn mark_evicted(&mut self, history: History) {
-        self.evicted_from.insert(history);
-    }
-
-    fn add(&mut self, history: History, producer: ProducerId) -> usize {
-        let at = self.recent.len();
-        let is_complete = !self.may_have_evicted(history, producer);
-        let stored = VecDeque::new();
-        let older = NONE;
-        let newer = NONE;
-        self.recent.push(Recent {
-            producer,
-            history,
-            is_complete,
-            is_active: false,
-            used_s: 0,
-            last: 0,
-            stored,
-            older,
-            newer,
-        });
-        self.book(producer, 0, PRODUCER_BYTES);
-        let secret = self.secret;
-        let recent = &self.recent;
-        self.index.insert(Self::hash(secret, history, producer), at as u32, |at| {
-            let known = &recent[*at as usize];
-            Self::hash(secret, known.history, known.producer)
-        });
-        self.link_newest(at);
-        at
-    }
-
-    fn book(&mut self, producer: ProducerId, released: usize, charged: usize) {
-        self.owners.adjust(owner_of(producer), released, charged);
-    }
-
-    /// The oldest producer, or one of the user with more than its share. That is found as by the clock algorithm, which needs no list
-    /// for each user: a new record takes the slot of the evicted one, and so is the last that the hand reaches again.
-    fn next_evicted(&mut self) -> usize {
-        let largest = self.owners.largest();
-        let oldest = &self.recent[self.oldest];
-        let is_idle = self.now_s.saturating_sub(oldest.used_s) >= IDLE_S;
-        let Some(owner) = largest.filter(|owner| !is_idle && *owner != owner_of(oldest.producer)) else {
-            return self.oldest;
-        };
-        for _ in 0..2 * self.recent.len() {
-            self.hand = if self.hand + 1 < self.recent.len() { self.hand + 1 } else { 0 };
-            let recent = &mut self.recent[self.hand];
-            if owner_of(recent.producer) == owner
-                && self.hand != self.newest
-                && !std::mem::take(&mut recent.is_active)
-            {
-                return self.hand;
-            }
-        }
-        self.oldest
-    }
-
-    fn evict(&mut self, at: usize) {
-        self.unlink(at);
-        self.remove_from_index(at);
-        // The last record moves into the freed slot.
-        let end = self.recent.len() - 1;
-        if at != end {
-            let Recent { older, newer, .. } = self.recent[end];
-            self.remove_from_index(end);
-            self.recent.swap(at, end);
-            match self.recent.get_mut(older) {
-                Some(before) => before.newer = at,
-                None => self.oldest = at,
-            }
-            match self.recent.get_mut(newer) {
-                Some(next) => next.older = at,
-                None => self.newest = at,
-            }
-        }
-        let Some(gone) = self.recent.pop() else { return };
-        self.book(gone.producer, gone.bytes(), 0);
-        let evicted = (gone.history, owner_of(gone.producer));
-        if self.evicted_owners.len() < EVICTED_OWNERS_MAX {
-            self.evicted_owners.insert(evicted);
-        } else if !self.evicted_owners.contains(&evicted) {
-            self.evicted_from.insert(gone.history);
-        }
-        if at != end {
-            let secret = self.secret;
-            let recent = &self.recent;
-            let hash_of = |at: &u32| {
-                let known = &recent[*at as usize];
-                Self::hash(secret, known.history, known.producer)
-            };
-            self.index.insert(hash_of(&(at as u32)), at as u32, hash_of);
-        }
-        if self.recent.len() < self.recent.capacity() / 4 {
-            self.recent.shrink_to(2 * self.recent.len());
-        }
-    }
-
-    fn remove_from_index(&mut self, at: usize) {
-        let secret = self.secret;
-        let recent = &self.recent;
-        let hash_of = |at: &u32| {
-            let known = &recent[*at as usize];
-            Self::hash(secret, known.history, known.producer)
-        };
-        self.index.remove(hash_of(&(at as u32)), at as u32, hash_of);
-    }
-
-    fn use_now(&mut self, at: usize) {
-        if self.newest != at {
-            self.unlink(at);
-            self.link_newest(at);
-        }
-    }
-
-    fn unlink(&mut self, at: usize) {
-        let Recent { older, newer, .. } = self.recent[at];
-        match self.recent.get_mut(older) {
-            Some(before) => before.newer = newer,
-            None => self.oldest = newer,
-        }
-        match self.recent.get_mut(newer) {
-            Some(next) => next.older = older,
-            None => self.newest = older,
-        }
-    }
-
-    fn link_newest(&mut self, at: usize) {
-        let older = std::mem::replace(&mut self.newest, at);
-        match self.recent.get_mut(older) {
-            Some(before) => before.newer = at,
-            None => self.oldest = at,
-        }
-        self.recent[at].older = older;
-        self.recent[at].newer = NONE;
-    }
-
-    fn invariants(&self) {
-        debug_assert_eq!(self.index.len(), self.recent.len());
-        debug_assert!(!self.budget.is_short(self.bytes()) || self.recent.len() == 1);
-        debug_assert!(self.oldest != NONE && self.recent[self.newest].newer == NONE);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::class::ClassId;
-    use proptest::prelude::*;
-    use std::collections::BTreeMap;
-
-    const P: ProducerId = ProducerId(1);
-    const A: History = History { partition: PartitionId { class: ClassId(0), index: 0 }, resets: 0 };
-    const B: History = History { partition: PartitionId { class: ClassId(0), index: 1 }, resets: 0 };
-
-    fn producers() -> Producers {
-        Producers::new(1, 1 << 20)
-    }
-
-    /// This happens when the leader has evicted the producer and another replica has not.
-    #[test]
-    fn leader_may_store_an_earlier_number() {
-        let history = History { partition: PartitionId::default(), resets: 0 };
-        let mut producers = Producers::new(1, 1 << 20);
-        let producer = ProducerId(7);
-        producers.stored(history, producer, 100, Offset(1), None);
-        producers.stored(history, producer, 1, Offset(2), None);
-        let known = |number| producers.look_up(history, producer, number, || 0, true);
-        assert_eq!([known(1), known(2)], [Verdict::Stored(Offset(2)), Verdict::Fresh]);
-    }
-
-    #[test]
-    fn number_below_the_window_is_expired() {
-        let mut producers = producers();
-        let last = DEDUP_WINDOW as u64 + 1;
-        for number in 1..=last {
-            assert_eq!(producers.look_up(A, P, number, || 0, false), Verdict::Fresh);
-            producers.stored(A, P, number, Offset(number * 10), Some(0));
-        }
-        assert_eq!(producers.look_up(A, P, 1, || 0, true), Verdict::Expired);
-        assert_eq!(producers.look_up(A, P, 2, || 0, true), Verdict::Stored(Offset(20)));
-        assert_eq!(producers.look_up(A, P, last, || 0, true), Verdict::Stored(Offset(last * 10)));
-    }
-
-    #[test]
-    fn number_that_was_skipped_is_passed_for_good() {
-        let mut producers = producers();
-        producers.stored(A, P, 2, Offset(1), Some(0));
-        producers.stored(A, P, 5, Offset(2), Some(0));
-        for number in [1, 3, 4] {
-            assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Passed, "{number}");
-        }
-        assert_eq!(producers.look_up(B, P, 1, || 0, true), Verdict::Fresh, "another partition");
-    }
-
-    #[test]
-    fn first_number_may_be_zero_or_the_maximum() {
-        for number in [0, u64::MAX] {
-            let mut producers = producers();
-            assert_eq!(producers.look_up(A, P, number, || 0, false), Verdict::Fresh);
-            producers.stored(A, P, number, Offset(5), Some(0));
-            assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Stored(Offset(5)));
-        }
-    }
-
-    #[test]
-    fn least_recently_used_producer_is_evicted() {
-        let mut producers = Producers::new(1, 2 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
-        let id = |n| ProducerId(n);
-        for (at, producer) in (1..).zip([1, 2, 1, 3]) {
-            producers.stored(A, id(producer), at, Offset(at), Some(0));
-        }
-        assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Stored(Offset(3)));
-        assert_eq!(producers.look_up(A, id(3), 4, || 0, true), Verdict::Stored(Offset(4)));
-        assert_eq!(producers.look_up(A, id(2), 2, || 0, true), Verdict::Expired);
-        assert_eq!(producers.look_up(A, id(2), 3, || 0, false), Verdict::Fresh, "it may continue");
-        assert_eq!(
-            producers.look_up(B, id(2), 2, || 0, true),
-            Verdict::Fresh,
-            "nothing of this partition was evicted"
-        );
-        producers.stored(A, id(2), 5, Offset(5), Some(0));
-        assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Expired);
-        assert_eq!(
-            producers.look_up(A, id(2), 2, || 0, true),
-            Verdict::Expired,
-            "its earlier numbers are unknown"
-        );
-    }
-
-    #[test]
-    fn evictions_of_one_user_leave_the_retries_of_others_certain() {
-        let mut producers = Producers::new(1, 4 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
-        let of = |user: u128, number| ProducerId(user << 100 | number);
-        (1..10).for_each(|number| producers.stored(A, of(1, number), 1, Offset(number as u64), None));
-        let verdicts = [1, 2].map(|user| producers.look_up(A, of(user, 99), 1, || 0, true));
-        assert_eq!(verdicts, [Verdict::Expired, Verdict::Fresh]);
-    }
-
-    proptest! {
-        /// Compares with a list of all numbers ever stored, per producer and partition.
-        #[test]
-        fn agrees_with_lists(
-            steps in proptest::collection::vec((0u128..6, any::<bool>(), 0u64..600), 1..900),
-            records in 2usize..20,
-        ) {
-            let mut producers = Producers::new(7, records * (PRODUCER_BYTES + 64 * NUMBER_BYTES));
-            let mut lists: BTreeMap<_, Vec<u64>> = BTreeMap::new();
-            for (producer, second, number) in steps {
-                let producer = ProducerId(producer);
-                let partition = if second { A } else { B };
-                let list = lists.entry((producer, partition)).or_default();
-                let stored = list.iter().position(|known| *known == number);
-                let is_higher = list.last().is_none_or(|last| *last < number);
-                let verdict = producers.look_up(partition, producer, number, || 0, true);
-                match verdict {
-                    Verdict::Fresh => prop_assert!(is_higher),
-                    Verdict::Stored(offset) => prop_assert_eq!(stored, Some(offset.0 as usize - 1)),
-                    Verdict::Passed => prop_assert!(stored.is_none() && !is_higher),
-                    Verdict::Reused => prop_assert!(false, "all messages have the same content"),
-                    Verdict::Expired => {}
-                }
-                if !producers.has_evicted(partition) && list.len() <= DEDUP_WINDOW {
-                    prop_assert_ne!(verdict, Verdict::Expired);
-                }
-                if is_higher {
-                    list.push(number);
-                    producers.stored(partition, producer, number, Offset(list.len() as u64), Some(0));
-                }
-            }
-        }
+    /// Whether producers or keys of this partition were evicted, so that their sequence numbers are unknown.
+    pub(super) fn has_evicted(&self, history: History) -> bool {
+        self.producers.has_evicted(history) || self.keys.has_evicted(history)
     }
 }

@@ -42,6 +42,9 @@ impl Partitions<'_> {
         message: ReplicaMessage,
         now: Time,
     ) {
+        if let ReplicaMessage::Ack { free_key_bytes, .. } = message {
+            self.state.dedup.keys.handle_report(partition, from.node, free_key_bytes, now);
+        }
         let bytes_max = ShardConfig::unsynced_bytes_max(self.turn.config.messages_bytes_max);
         let is_memory_short = self.state.storage.received_bytes() > bytes_max;
         let known = self.state.known(partition);
@@ -132,7 +135,12 @@ impl Partitions<'_> {
             Some(after) => Some(self.next_chunk(partition, to, after, now)?),
             None => None,
         };
-        Some(self.state.known(partition).replication.poll_message(to, |_| chunk.take().unwrap_or_default()))
+        let mut message =
+            self.state.known(partition).replication.poll_message(to, |_| chunk.take().unwrap_or_default());
+        if let Some(ReplicaMessage::Ack { free_key_bytes, .. }) = &mut message {
+            *free_key_bytes = self.state.dedup.keys.report(now);
+        }
+        Some(message)
     }
 
     /// The next publish to forward to a node, if that node leads.

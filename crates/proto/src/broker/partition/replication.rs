@@ -300,7 +300,7 @@ impl Replication {
                     leader.copied(from, to, fault, readable, self.applied, now);
                 }
             }
-            ReplicaMessage::Ack { leader_epoch, last, fault } => {
+            ReplicaMessage::Ack { leader_epoch, last, fault, .. } => {
                 let tail = TailRange { applied: self.applied, end: self.end() };
                 if let Some(leader) = &mut self.leader {
                     leader.acked(from, leader_epoch, last, fault, tail, now);
@@ -355,7 +355,7 @@ impl Replication {
         chunk.retained.retain(|retained| retained.offset > self.applied);
         chunk.starts.retain(|start| start.listed_at > self.applied);
         chunk.values.retain(|(offset, _)| *offset > self.applied);
-        chunk.numbers.retain(|(_, _, offset)| *offset > self.applied);
+        chunk.numbers.retain(|stored| stored.offset > self.applied);
         if let Some(disk) = &mut self.disk {
             disk.record_commit(self.applied);
             disk.record(Change::Snapshot(Box::new(chunk.clone())));
@@ -445,9 +445,10 @@ impl Replication {
         let fault = self.write_fault();
         // A stalled replica says so at once, so that a new leader need not wait for its sync.
         match self.durable().or((fault == Some(WriteFault::Stalled)).then_some(Offset(0))) {
-            Some(last) => {
-                self.answer(to, ReplicaMessage::Ack { leader_epoch: self.accepted_epoch, last, fault })
-            }
+            Some(last) => self.answer(
+                to,
+                ReplicaMessage::Ack { leader_epoch: self.accepted_epoch, last, fault, free_key_bytes: None },
+            ),
             // The OPEN has made any earlier answer obsolete.
             None => self.answers.retain(|(node, _)| *node != to),
         }

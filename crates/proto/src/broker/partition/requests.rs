@@ -72,7 +72,7 @@ impl Partitions<'_> {
             entry.properties.set(properties);
             entry.body.set(publish.body);
         });
-        let attempt = Attempt { retry_of: publish.retry_of, predecessor };
+        let attempt = Attempt { retry_of: publish.retry_of, is_resent_by_node: false, predecessor };
         self.admit(target.partition, state::Publish::new(entry, attempt, origin, now, now), false);
     }
 
@@ -193,8 +193,11 @@ impl Partitions<'_> {
                 entry.properties.set(properties.borrowed());
                 if missing == 1 { entry.take_body(body) } else { entry.body.set_from(body) }
             });
-            let attempt =
-                Attempt { retry_of, predecessor: predecessors.get(index as usize).copied().flatten() };
+            let attempt = Attempt {
+                retry_of,
+                is_resent_by_node: false,
+                predecessor: predecessors.get(index as usize).copied().flatten(),
+            };
             let origin = Origin::Request { slot, index };
             self.admit(
                 target.partition,

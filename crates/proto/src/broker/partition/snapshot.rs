@@ -138,7 +138,8 @@ impl Partitions<'_> {
         let time_ms = known.times.last_ms();
         let last_entry = known.replication.last_committed();
         let mut evicted_to = self.logs.evicted_to(partition, known.generation());
-        let mut looked_at = self.state.producers.len() + self.logs.values.kept_len_max(partition, from);
+        let mut looked_at =
+            self.state.dedup.producer_count() + self.logs.values.kept_len_max(partition, from);
         if stored.is_none() && evicted_to > from {
             // The replica has to look at all its topics for such a chunk.
             looked_at += self.logs.count_of_partition(partition);
@@ -153,16 +154,18 @@ impl Partitions<'_> {
             found = self.logs.find_chunk(partition, from, to, scale * EXAMINED_MAX);
             to = found.to;
         }
-        self.turn.work += (self.state.producers.len() + found.examined + found.messages.len()) as u64;
-        let mut numbers = self.state.producers.numbers_between(history, from, to);
+        self.turn.work += (self.state.dedup.producer_count() + found.examined + found.messages.len()) as u64;
+        let clock = (self.turn.now, self.turn.wall_ms(self.turn.now));
+        let mut numbers = self.state.dedup.numbers_between(history, (from, to), NUMBERS_MAX + 1, clock);
         if mutations::on(Mutation::NumbersNotSent) {
             numbers.clear();
         }
-        cut(&mut numbers, NUMBERS_MAX, |(_, _, offset)| *offset, &mut to);
+        cut(&mut numbers, NUMBERS_MAX, |stored| stored.offset, &mut to);
         cut(&mut found.starts, scale * EMPTIED_MAX, |(listed_at, _)| *listed_at, &mut to);
         let mut values = self.read_values(partition, from, &mut to, bytes_max);
         found.messages.sort_unstable();
         let mut retained = Vec::new();
+        let mut owed = Vec::new();
         let mut bytes = 0;
         for (offset, slot, index) in found.messages {
             if offset > to || bytes >= bytes_max {
@@ -175,6 +178,7 @@ impl Partitions<'_> {
             entry.copy_content(&delivery, log.large_body(index), stored.ttl_ms(), log.user());
             bytes += entry.bytes();
             self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
+            owed.extend(log.is_owed_at(offset).then_some(offset));
             retained.push(Retained { offset, prev: delivery.prev, entry: Arc::new(entry) });
         }
         let (starts, mut emptied) = self.read_starts(&found.starts, to);
@@ -184,15 +188,16 @@ impl Partitions<'_> {
             emptied =
                 stored.emptied.into_iter().map(|(topic, removed_to)| (topic, removed_to.min(to))).collect();
         }
-        numbers.retain(|(_, _, offset)| *offset <= to);
+        numbers.retain(|stored| stored.offset <= to);
         values.retain(|(offset, _)| *offset <= to);
         let kept_values = self.logs.values.kept(partition, from, to);
         self.turn.work += kept_values.as_ref().map_or(0, Vec::len) as u64;
-        let has_evicted_producers = self.state.producers.has_evicted(history);
+        let has_evicted_producers = self.state.dedup.has_evicted(history);
         SnapshotChunk {
             from,
             to,
             retained,
+            owed,
             emptied,
             starts,
             evicted_to: evicted_to.min(to),
@@ -303,20 +308,21 @@ impl Partitions<'_> {
             losses.extend((lost > log.head().offset).then_some((slot, lost)));
         }
         self.turn.work += chunk.numbers.len() as u64;
-        for (producer, number, offset) in &chunk.numbers {
-            let retained = chunk.retained.binary_search_by_key(offset, |retained| retained.offset).ok();
-            let content = retained.map(|at| chunk.retained[at].entry.content());
-            self.state.producers.stored(history, *producer, *number, *offset, content);
-        }
-        if chunk.has_evicted_producers {
-            self.state.producers.mark_evicted(history);
-        }
+        self.state.dedup.handle_chunk(history, chunk, self.turn.now);
         losses
     }
 
-    /// Applies the values of a chunk, and records up to where the topics that have no log here may have had messages.
+    /// Applies the marks and the values of a chunk, and records up to where the topics that have no log here may have had messages.
     pub(crate) fn end_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
         self.state.known(partition).times.push(chunk.time_ms, chunk.to);
+        for Retained { offset, prev, entry } in &chunk.retained {
+            if chunk.owed.binary_search(offset).is_ok()
+                && let Some(slot) = self.logs.find_topic(&entry.topic)
+                && self.logs[slot].partition == partition
+            {
+                self.logs.mark_after(slot, self.logs[slot].position(*prev));
+            }
+        }
         if let Some(kept) = &chunk.kept_values {
             self.turn.work += kept.len() as u64;
             self.logs.values.keep_only(partition, kept, chunk.to);

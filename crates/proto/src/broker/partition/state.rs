@@ -226,6 +226,7 @@ impl Partition {
         for publish in self.publishes.iter_mut().take(self.in_progress) {
             publish.progress = Progress::Waiting;
             if !mutations::on(Mutation::AttemptForgotten) {
+                publish.attempt.is_resent_by_node |= publish.attempt.retry_of.is_none();
                 publish.attempt.retry_of.get_or_insert(publish.sent_in);
             }
         }

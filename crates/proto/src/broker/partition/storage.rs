@@ -173,25 +173,15 @@ impl Storage {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }
 
-    /// Whether a leader may store a message. `is_disk_full` says whether it depends on a replica whose disk is full, and `is_known`
-    /// whether the topic is known to have had a message.
-    pub(super) fn check_capacity(
-        &self,
-        entry: &Entry,
-        is_disk_full: bool,
-        is_known: impl FnOnce() -> bool,
-    ) -> Result<(), ErrorCode> {
+    /// Whether a leader may store a message. `is_disk_full` says whether it depends on a replica whose disk is full.
+    pub(super) fn check_capacity(&self, entry: &Entry, is_disk_full: bool) -> Result<(), ErrorCode> {
         let status = &*self.status;
         let user = entry.properties.user;
         // Purges and the progress of groups may use half of the reserve, so that workers can go on and operators can clean up.
         let uses_reserve = || status.space < Space::Full && (entry.is_purge() || is_internal(&entry.topic));
-        let is_new =
-            || !status.known_topics.as_ref().is_some_and(|it| it.contains(&entry.topic)) && !is_known();
         let has_used_share = status.refused_bytes.contains(status.cell_key, user);
         if (is_disk_full || status.space > Space::Enough || has_used_share) && !uses_reserve() {
             Err(ErrorCode::DiskFull)
-        } else if status.refused_topics.contains(status.cell_key, user) && is_new() {
-            Err(ErrorCode::DiskTopicsMax)
         } else {
             Ok(())
         }

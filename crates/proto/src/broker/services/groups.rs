@@ -31,6 +31,7 @@ mod restart;
 pub(super) use ended::EndedGroups;
 pub(crate) use names::{hold_topic, is_hold_topic};
 pub use names::{move_progress, progress_topics};
+pub(super) use progress::group_cursor;
 pub(crate) use restart::Restart;
 
 use super::records::{Payer, Records};

@@ -31,11 +31,27 @@ pub(super) struct Record<'a> {
 pub(super) struct Totals {
     pub(super) messages: u64,
     pub(super) bytes: u64,
+    /// Those of the messages that have QoS 0.
+    pub(super) at_most_once: u64,
 }
 
 impl Totals {
     /// For a record that has come from another replica in a repair. No limit by count or size applies to it.
-    pub(super) const UNKNOWN: Self = Self { messages: u64::MAX, bytes: u64::MAX };
+    pub(super) const UNKNOWN: Self = Self { messages: u64::MAX, bytes: u64::MAX, at_most_once: u64::MAX };
+
+    /// The messages that do not have QoS 0.
+    pub(super) const fn reliable(self) -> u64 {
+        self.messages.saturating_sub(self.at_most_once)
+    }
+
+    /// The totals after one more record.
+    pub(super) fn with(self, record: &Record<'_>) -> Self {
+        Self {
+            messages: self.messages + 1,
+            bytes: self.bytes + record.bytes(),
+            at_most_once: self.at_most_once + u64::from(record.properties.is_at_most_once()),
+        }
+    }
 }
 
 impl<'a> Record<'a> {

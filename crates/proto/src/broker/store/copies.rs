@@ -1,6 +1,7 @@
 //! Copies: messages for a replica that catches up or has a damaged block, and the repair of such a block.
 
 use super::block::{Block, Record, Totals};
+use super::matches::{self, SortKey};
 use super::reader::{Reader, Scanned, Source};
 use super::stored_log::StoredLog;
 use super::sweep::Rewrite;
@@ -53,21 +54,18 @@ impl<S: Source> Reader<'_, S> {
                 Continue(())
             },
         )?;
-        let (evicted_to, mut swept) = self.source.with_log(|log| {
-            let listed_max = if is_repair { REPAIR_TOPICS_MAX } else { EMPTIED_MAX };
-            let mut swept = log.starts.range((Offset(from.0 + 1), SmolStr::default())..).cloned();
-            let mut listed: Vec<_> = swept.by_ref().take(listed_max + 1).collect();
-            // Topics with the same start have to be in the same chunk.
-            let last = listed.last().map(|(start, _)| *start);
-            listed.extend(swept.take_while(|(start, _)| Some(*start) == last));
-            (log.header.evicted_to, listed)
-        })?;
-        if swept.len() > REPAIR_TOPICS_MAX && is_repair {
+        let listed_max = if is_repair { REPAIR_TOPICS_MAX } else { EMPTIED_MAX };
+        let end = Offset(u64::MAX);
+        let (mut swept, listed_to) =
+            matches::sorted(self.source, None, SortKey::LogStart, (from, end), listed_max)?;
+        // This comes after the heads were read, so that it covers those that were deleted meanwhile.
+        let evicted_to = self.source.with_log(|log| log.header.evicted_to)?;
+        if listed_to < end && is_repair {
             chunk.evicted_to = chunk.to;
             swept = Vec::new();
-        } else if swept.len() > EMPTIED_MAX && !is_repair {
+        } else if listed_to < end {
             // The other topics follow in later chunks.
-            chunk.to = chunk.to.min(swept[EMPTIED_MAX - 1].0);
+            chunk.to = chunk.to.min(listed_to);
             swept.retain(|(start, _)| *start <= chunk.to);
         }
         for (start, topic) in swept {
@@ -86,7 +84,7 @@ impl<S: Source> Reader<'_, S> {
 
 impl StoredLog {
     /// Builds the replacement for a damaged block from the messages of another replica. The chunk may end before the block does, which
-    /// then stays as the damaged block of the remaining offsets.
+    /// then stays as the damaged block of the remaining offsets. The heads of the topics in `chunk.emptied` must be [loaded](super::load_heads).
     pub fn repair(&mut self, damage: &Damage, chunk: &SnapshotChunk, wall_ms: u64) -> Rewrite {
         let mut block = Block::at(damage.from);
         for (topic, to) in &chunk.emptied {

@@ -1,31 +1,34 @@
-//! [`Matches`]: what pages need to know of the topics that a filter matches, without visiting all their heads each time.
+//! [`Matches`]: what reads need to know of the many topics of a filter or a replica, without visiting all their heads each time.
 //!
-//! The first page of a filter visits the heads. If they are many, the result is kept and brought up to date with each change of a head,
-//! so that reading a backlog takes linear time however many topics there are. This is only a cache.
+//! The first read visits the heads and builds a *view* of them. If they are many, the view is kept and brought up to date with each change
+//! of a head, so that reading a backlog takes linear time however many topics there are. This is only a cache.
 
+use super::archive::{HeadBlock, HeadBlockId, Listing, read_head};
+use super::reader::Source;
+use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::log::TopicLogName;
-use crate::broker::log::pages::with_prefix_of;
+use crate::broker::log::matching::{candidates, next_candidate};
 use multibeam_wire::Offset;
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// The topics in each list of a [`Ranking`].
 pub(super) const RANKED_MAX: usize = 17;
 
-/// The filters of a replica whose rankings are kept. Each lane of a consumer group counts as one.
-const FILTERS_MAX: usize = 64;
+/// The rankings that a replica keeps. Each lane of a consumer group has its own.
+const RANKINGS_MAX: usize = 64;
 
-/// The lists of last messages that a replica keeps. Each takes two bytes for every topic.
-const LISTS_MAX: usize = 8;
+/// The windows that a replica keeps. Each takes about three bytes for every topic.
+const WINDOWS_MAX: usize = 8;
 
-/// The list of last messages has this part of the topics, so the heads are visited this often for a whole replay.
-const LISTED_PART: usize = 16;
-
-type Heads = BTreeMap<SmolStr, Head>;
+/// A window has this part of the topics, up to a limit, so the heads are visited this often for a whole replay or snapshot.
+const WINDOW_PART: usize = 16;
+const WINDOW_TOPICS_MAX: usize = 1 << 16;
 
 /// Topics with an offset each, sorted by that offset.
-type Listed = Vec<(Offset, SmolStr)>;
+pub(super) type Listed = Vec<(Offset, SmolStr)>;
 
 /// The matching topics with the highest offsets. The offsets of a head only grow, so a topic that has left a list returns only when its
 /// head changes.
@@ -38,154 +41,281 @@ pub(super) struct Ranking {
     pub(super) shortened: [Listed; 3],
 }
 
-#[derive(Debug)]
-struct Filter {
-    name: TopicLogName,
-    ranking: Ranking,
-    /// It is dropped after so many changes of heads without a read, which cost as much as visiting the heads again.
-    changes_left: usize,
+/// The offset of a head by which a [`Window`] sorts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SortKey {
+    LastMessage,
+    LogStart,
 }
 
-/// The last messages of all matching topics after one offset and up to another, when they were listed.
+/// All topics of a view whose key is at most `to`. When it has too many, `to` is lowered.
 #[derive(Debug)]
-struct LastMessages {
-    name: TopicLogName,
-    after: Offset,
+struct Window {
+    key: SortKey,
     to: Offset,
-    listed: Listed,
+    capacity: usize,
+    topics: BTreeSet<(Offset, SmolStr)>,
+}
+
+#[derive(Debug)]
+enum Content {
+    Ranking(Ranking),
+    Window(Window),
+}
+
+#[derive(Debug)]
+struct View {
+    /// `None` for all topics.
+    name: Option<TopicLogName>,
+    /// It may lack the topics whose offsets are not after this one.
+    after: Offset,
+    content: Content,
     /// The heads that were visited for it.
     visits: usize,
+    /// It is dropped after so many changes of heads without a read, which cost as much as visiting the heads again.
+    changes_left: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Matches {
-    /// The filter that was read last comes last.
-    filters: VecDeque<Filter>,
-    last_messages: VecDeque<LastMessages>,
+    /// The view that was read last comes last.
+    views: VecDeque<View>,
+    /// The views that readers are building, by their serial numbers. They get the changes of heads too.
+    unfinished: BTreeMap<u64, View>,
+    last_serial: u64,
     /// The heads that it has visited so far, for tests.
     pub(super) visits: usize,
 }
 
-impl Matches {
-    pub(super) fn ranking(&mut self, heads: &Heads, name: &TopicLogName) -> Ranking {
-        let known = self.filters.iter().position(|filter| filter.name == *name);
-        let (ranking, is_kept) = if let Some(filter) = known.and_then(|at| self.filters.remove(at)) {
-            (filter.ranking, true)
-        } else {
-            let mut ranking = Ranking::default();
-            let visits = self.visit(heads, name, |topic, head| ranking.update(topic, head));
-            (ranking, visits > RANKED_MAX)
-        };
-        if is_kept {
-            if self.filters.len() == FILTERS_MAX {
-                self.filters.pop_front();
-            }
-            self.filters.push_back(Filter {
-                name: name.clone(),
-                ranking: ranking.clone(),
-                changes_left: heads.len(),
-            });
-        }
-        ranking
-    }
-
-    /// The offsets of the last messages of up to `count` matching topics in a range, and the offset up to which none is left out. It
-    /// skips the topics for which `is_empty` is true.
-    pub(super) fn last_offsets(
-        &mut self,
-        heads: &Heads,
-        name: &TopicLogName,
-        (after, to): (Offset, Offset),
-        count: usize,
-        is_empty: impl Fn(&Head) -> bool,
-    ) -> (Vec<Offset>, Offset) {
-        let is_usable =
-            |known: &LastMessages| known.name == *name && known.after <= after && after < known.to;
-        let known =
-            self.last_messages.iter().position(is_usable).and_then(|at| self.last_messages.remove(at));
-        let list = known.unwrap_or_else(|| self.list_last_messages(heads, name, (after, to), count));
-        let mut to = to.min(list.to);
-        let rest = &list.listed[list.listed.partition_point(|(last, _)| *last <= after)..];
-        let is_current = |(last, topic): &&(Offset, SmolStr)| {
-            heads.get(topic).is_some_and(|head| head.last == *last && !is_empty(head))
-        };
-        let current = rest.iter().take_while(|(last, _)| *last <= to).filter(is_current);
-        let mut offsets: Vec<Offset> = current.map(|(last, _)| *last).take(count + 1).collect();
-        if offsets.len() > count {
-            to = Offset(offsets[count].0 - 1);
-            offsets.truncate(count);
-        }
-        if list.visits > RANKED_MAX {
-            if self.last_messages.len() == LISTS_MAX {
-                self.last_messages.pop_front();
-            }
-            self.last_messages.push_back(list);
-        }
-        (offsets, to)
-    }
-
-    /// The head of a topic has changed.
-    pub(super) fn update(&mut self, topic: &SmolStr, head: &Head) {
-        self.filters.retain_mut(|filter| {
-            if filter.name.selects(topic) {
-                filter.ranking.update(topic, head);
-            }
-            filter.changes_left = filter.changes_left.saturating_sub(1);
-            filter.changes_left > 0
-        });
-    }
-
-    /// Heads were evicted.
-    pub(super) fn clear(&mut self) {
-        self.filters.clear();
-    }
-
-    fn list_last_messages(
-        &mut self,
-        heads: &Heads,
-        name: &TopicLogName,
-        (after, mut to): (Offset, Offset),
-        count_min: usize,
-    ) -> LastMessages {
-        let mut found = Vec::new();
-        let visits = self.visit(heads, name, |topic, head| {
-            found.extend((after < head.last && head.last <= to).then_some((head.last, topic)))
-        });
-        let count = count_min.max(heads.len() / LISTED_PART);
-        if found.len() > count {
-            let (_, (first_omitted, _), _) = found.select_nth_unstable_by_key(count, |(last, _)| *last);
-            // Topics without messages may have the same offset, and the list has to reach beyond `after`.
-            to = Offset(first_omitted.0 - 1).max(Offset(after.0 + 1));
-        }
-        let within = found.into_iter().filter(|(last, _)| *last <= to);
-        let mut listed: Listed = within.map(|(last, topic)| (last, topic.clone())).collect();
-        listed.sort_unstable_by_key(|(last, _)| *last);
-        LastMessages { name: name.clone(), after, to, listed, visits }
-    }
-
-    /// Calls `visitor` for the matching topics. Returns how many heads it has visited.
-    fn visit<'a>(
-        &mut self,
-        heads: &'a Heads,
-        name: &'a TopicLogName,
-        mut visitor: impl FnMut(&'a SmolStr, &Head),
-    ) -> usize {
-        let mut visits = 0;
-        for (topic, head) in
-            with_prefix_of(heads, &name.text, "").take(if name.has_one_topic() { 1 } else { usize::MAX })
+/// The ranking of the topics of a filter. Only its offsets after `after` are reliable.
+pub(super) fn ranking<S: Source>(
+    source: &mut S,
+    name: &TopicLogName,
+    after: Offset,
+) -> Result<Ranking, S::Error> {
+    if name.has_one_topic() {
+        let mut ranking = Ranking::default();
+        if name.selects(&name.text)
+            && let Some(head) = read_head(source, &name.text)?
         {
-            visits += 1;
-            if name.selects(topic) {
-                visitor(topic, head);
+            ranking.update(&name.text, &head);
+        }
+        return Ok(ranking);
+    }
+    let read = |content: &Content, _| match content {
+        Content::Ranking(ranking) => Some(ranking.clone()),
+        Content::Window(_) => None,
+    };
+    read_view(source, Some(name), after, |_| Content::Ranking(Ranking::default()), read)
+}
+
+/// The first `count` topics whose key is after one offset and up to another, and further ones with the same key as the last of them. Also
+/// returns the offset up to which no topic is left out.
+pub(super) fn sorted<S: Source>(
+    source: &mut S,
+    name: Option<&TopicLogName>,
+    key: SortKey,
+    (after, to): (Offset, Offset),
+    count: usize,
+) -> Result<(Listed, Offset), S::Error> {
+    let new = |topics: usize| {
+        let capacity = count + (topics / WINDOW_PART).min(WINDOW_TOPICS_MAX).max(count);
+        Content::Window(Window { key, to, capacity, topics: BTreeSet::new() })
+    };
+    let read = |content: &Content, is_new: bool| match content {
+        Content::Window(window) if window.key == key => {
+            let (listed, end) = window.first_topics(after, to, count);
+            (is_new || end == to || listed.len() >= count).then_some((listed, end))
+        }
+        Content::Window(_) | Content::Ranking(_) => None,
+    };
+    read_view(source, name, after, new, read)
+}
+
+/// Returns what `read` finds in a view that was kept, or else in a new one, for which it gets true and has to succeed. `new` makes the
+/// content of that view for a replica with so many topics.
+fn read_view<S: Source, T>(
+    source: &mut S,
+    name: Option<&TopicLogName>,
+    after: Offset,
+    new: impl FnOnce(usize) -> Content,
+    read: impl Fn(&Content, bool) -> Option<T>,
+) -> Result<T, S::Error> {
+    let kept = source.with_log(|log| {
+        let views = log.matches.views.iter().enumerate();
+        let mut suitable = views.filter(|(_, view)| view.name.as_ref() == name && view.after <= after);
+        let (at, result) = suitable.find_map(|(at, view)| Some((at, read(&view.content, false)?)))?;
+        let view = log.matches.views.remove(at)?;
+        log.matches.keep(view, log.header.topics);
+        Some(result)
+    })?;
+    if let Some(result) = kept {
+        return Ok(result);
+    }
+    let serial = source.with_log(|log| {
+        let content = new(log.header.topics as usize);
+        // A ranking only leaves out archived heads.
+        let is_whole = log.archive.is_empty() && matches!(content, Content::Ranking(_));
+        let after = if is_whole { Offset(0) } else { after };
+        let matches = &mut log.matches;
+        matches.last_serial += 1;
+        let view = View { name: name.cloned(), after, content, visits: 0, changes_left: 0 };
+        matches.unfinished.insert(matches.last_serial, view);
+        matches.last_serial
+    })?;
+    let mut from = SmolStr::default();
+    let mut fetched = None;
+    while let Some((next, id)) = source.with_log(|log| log.visit_heads(serial, &from, fetched.take()))? {
+        from = next;
+        fetched = source.head_block(id)?.map(|block| (id, block));
+    }
+    source.with_log(|log| {
+        let view = log.matches.unfinished.remove(&serial).expect("only its reader removes the view");
+        let result = read(&view.content, true).expect("a new view has the answer");
+        log.matches.visits += view.visits;
+        log.matches.keep(view, log.header.topics);
+        result
+    })
+}
+
+impl StoredLog {
+    /// Adds the heads from a name on to an unfinished view, until it needs another head block than the one that is `fetched`. Returns that
+    /// block, and the name with which it has to go on.
+    ///
+    /// Memory and archive are visited together for each range of names, so a head that moves between them is never missed.
+    fn visit_heads(
+        &mut self,
+        serial: u64,
+        from: &str,
+        fetched: Option<(HeadBlockId, Arc<HeadBlock>)>,
+    ) -> Option<(SmolStr, HeadBlockId)> {
+        let view = self.matches.unfinished.get_mut(&serial).expect("only its reader removes the view");
+        let filter = view.name.as_ref().map_or(SmolStr::new_static(">"), |name| name.text.clone());
+        let from = &*next_candidate(from, &filter)?;
+        let mut next: Option<(SmolStr, HeadBlockId)> = None;
+        let mut blocks = self.archive.blocks_from(from).peekable();
+        while next.is_none()
+            && let Some((first, listing)) = blocks.next()
+            && let Some(candidate) = next_candidate(from.max(first), &filter)
+        {
+            if !view.may_need(listing) || blocks.peek().is_some_and(|(end, _)| end.as_str() <= &*candidate) {
+                continue;
+            }
+            let Some((_, block)) = fetched.as_ref().filter(|(id, _)| *id == listing.id) else {
+                next = Some((from.max(first).into(), listing.id));
+                continue;
+            };
+            for (topic, head) in block.heads().filter(|(topic, _)| !self.heads.contains_key(*topic)) {
+                view.visits += 1;
+                view.update(topic, None, &head, self.header.evicted_to);
             }
         }
-        self.visits += visits;
-        visits
+        let is_reached = |topic: &SmolStr| next.as_ref().is_none_or(|(end, _)| topic < end);
+        for (topic, head) in candidates(&self.heads, &filter, from).take_while(|(topic, _)| is_reached(topic))
+        {
+            view.visits += 1;
+            view.update(topic, None, head, self.header.evicted_to);
+        }
+        next
+    }
+}
+
+impl Matches {
+    /// The head of a topic has changed. `evicted_to` is that of the replica.
+    pub(super) fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
+        self.unfinished.values_mut().for_each(|view| view.update(topic, before, head, evicted_to));
+        self.views.retain_mut(|view| {
+            view.update(topic, before, head, evicted_to);
+            view.changes_left = view.changes_left.saturating_sub(1);
+            view.changes_left > 0
+        });
+    }
+
+    /// Keeps a view that has just been read, unless it is cheap to build again.
+    fn keep(&mut self, view: View, topics: u64) {
+        if view.visits <= RANKED_MAX {
+            return;
+        }
+        let is_window = |view: &View| matches!(view.content, Content::Window(_));
+        let count_max = if is_window(&view) { WINDOWS_MAX } else { RANKINGS_MAX };
+        let mut alike =
+            (0..self.views.len()).rev().filter(|at| is_window(&self.views[*at]) == is_window(&view));
+        if let Some(oldest) = alike.nth(count_max - 1) {
+            self.views.remove(oldest);
+        }
+        self.views.push_back(View { changes_left: topics, ..view });
+    }
+}
+
+impl View {
+    fn may_need(&self, listing: &Listing) -> bool {
+        match self.content {
+            Content::Window(Window { key: SortKey::LogStart, .. }) => listing.start_max > self.after,
+            Content::Window(_) | Content::Ranking(_) => listing.last_max > self.after,
+        }
+    }
+
+    fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
+        if self.name.as_ref().is_some_and(|name| !name.selects(topic)) {
+            return;
+        }
+        match &mut self.content {
+            Content::Ranking(ranking) => ranking.update(topic, head),
+            Content::Window(window) => {
+                let (key, to) = (window.key, window.to);
+                let key_of =
+                    |head: &Head| key.of(head, evicted_to).filter(|key| self.after < *key && *key <= to);
+                if let Some(key) = before.and_then(key_of) {
+                    window.topics.remove(&(key, topic.into()));
+                }
+                if let Some(key) = key_of(head) {
+                    window.insert(key, topic);
+                }
+            }
+        }
+    }
+}
+
+impl SortKey {
+    fn of(self, head: &Head, evicted_to: Offset) -> Option<Offset> {
+        match self {
+            Self::LastMessage => (!head.is_empty()).then_some(head.last),
+            // Every new topic starts where the deleted heads end. Its first message says so too, and there could be any number of them.
+            Self::LogStart => (head.start > evicted_to || head.is_empty()).then_some(head.start),
+        }
+    }
+}
+
+impl Window {
+    fn insert(&mut self, key: Offset, topic: &str) {
+        self.topics.insert((key, topic.into()));
+        if self.topics.len() > self.capacity
+            && let (Some(&(first, _)), Some(&(last, _))) = (self.topics.first(), self.topics.last())
+            && first < last
+        {
+            self.to = Offset(last.0 - 1);
+            while self.topics.last().is_some_and(|(key, _)| *key == last) {
+                self.topics.pop_last();
+            }
+        }
+    }
+
+    /// See [`sorted`].
+    fn first_topics(&self, after: Offset, to: Offset, count: usize) -> (Listed, Offset) {
+        let mut listed = Listed::new();
+        let later = self.topics.range((Offset(after.0.saturating_add(1)), SmolStr::default())..);
+        for (key, topic) in later.take_while(|(key, _)| *key <= to) {
+            if listed.len() >= count && listed.last().is_some_and(|(last, _)| last < key) {
+                return (listed, Offset(key.0 - 1));
+            }
+            listed.push((*key, topic.clone()));
+        }
+        (listed, to.min(self.to))
     }
 }
 
 impl Ranking {
-    fn update(&mut self, topic: &SmolStr, head: &Head) {
+    fn update(&mut self, topic: &str, head: &Head) {
         rank(&mut self.newest, topic, head.last);
         let [removed, overflowed, emptied] = &mut self.shortened;
         rank(removed, topic, head.start);
@@ -197,7 +327,7 @@ impl Ranking {
 }
 
 /// Gives a topic its place among those with the highest offsets.
-fn rank(listed: &mut Listed, topic: &SmolStr, offset: Offset) {
+fn rank(listed: &mut Listed, topic: &str, offset: Offset) {
     let lowest = if listed.len() == RANKED_MAX { listed[0].0 } else { Offset(0) };
     if offset <= lowest {
         return;
@@ -206,5 +336,5 @@ fn rank(listed: &mut Listed, topic: &SmolStr, offset: Offset) {
     if listed.len() == RANKED_MAX {
         listed.remove(0);
     }
-    listed.insert(listed.partition_point(|(known, _)| *known <= offset), (offset, topic.clone()));
+    listed.insert(listed.partition_point(|(known, _)| *known <= offset), (offset, topic.into()));
 }

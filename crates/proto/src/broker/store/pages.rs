@@ -3,10 +3,10 @@
 //! If only a few matching topics have messages after the cursor, their records are followed backwards from their heads, or from
 //! [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks are scanned forwards from the cursor.
 
+use super::archive::{read_head, with_heads};
 use super::block::{Block, Record};
-use super::matches::RANKED_MAX;
+use super::matches::{self, Listed, RANKED_MAX, SortKey};
 use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Rule, Scanned, Source};
-use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::losses::{Baseline, Losses};
@@ -20,16 +20,6 @@ use std::sync::Arc;
 
 /// A filter is read by following the records of each topic if at most this many have messages for it.
 const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
-
-/// The heads of the topics in a list of a ranking whose offsets come after `after`.
-fn heads_after(
-    log: &StoredLog,
-    listed: Vec<(Offset, SmolStr)>,
-    after: Offset,
-) -> impl Iterator<Item = (SmolStr, Head)> {
-    let later = listed.into_iter().filter(move |(offset, _)| *offset > after);
-    later.filter_map(|(_, topic)| log.heads.get(&topic).map(|head| (topic, *head)))
-}
 
 /// What was found by following the records of a topic back from an offset.
 struct Walk {
@@ -97,6 +87,7 @@ impl LossCounter {
             earlier.totals.messages = head.totals.messages.saturating_sub(later);
             earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
             earlier.start = Offset(0);
+            earlier.reliable_removed = 0;
             Rule { wall_ms, aged_to: Offset(0), ..self.rule }.retains(&earlier, record)
         };
         self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
@@ -123,7 +114,9 @@ impl<S: Source> Reader<'_, S> {
         let mut is_first_page = false;
         match page.replay.as_mut().map(|replay| (replay.to, &mut replay.kind)) {
             None => {}
-            Some((_, ReplayKind::Values)) => unreachable!("values are read from memory"),
+            Some((_, ReplayKind::Values | ReplayKind::AllValues)) => {
+                unreachable!("values are read from memory")
+            }
             Some((_, ReplayKind::Skip)) => return Ok(page),
             Some((_, ReplayKind::Seek(seek))) => {
                 let next = self.seek(name, *seek, after, to)?;
@@ -172,11 +165,16 @@ impl<S: Source> Reader<'_, S> {
         name: &TopicLogName,
         after: Offset,
     ) -> Result<Option<Vec<(SmolStr, Head)>>, S::Error> {
-        let heads: Vec<_> = self.source.with_log(|log| {
-            let newest = log.matches.ranking(&log.heads, name).newest;
-            heads_after(log, newest, after).collect()
-        })?;
-        Ok((heads.len() <= FOLLOWED_TOPICS_MAX).then_some(heads))
+        let mut newest = matches::ranking(self.source, name, after)?.newest;
+        newest.retain(|(last, _)| *last > after);
+        (newest.len() <= FOLLOWED_TOPICS_MAX).then(|| self.heads_of(&newest)).transpose()
+    }
+
+    /// The present heads of the listed topics, without those that have been deleted.
+    fn heads_of(&mut self, listed: &Listed) -> Result<Vec<(SmolStr, Head)>, S::Error> {
+        with_heads(self.source, listed.iter().map(|(_, topic)| topic.as_str()), |log, fetched| {
+            listed.iter().filter_map(|(_, topic)| Some((topic.clone(), log.head(topic, fetched)?))).collect()
+        })
     }
 
     /// The offsets of the retained messages in a range, or in a first part of it, and the end of that part. `None` if the blocks have to
@@ -241,9 +239,10 @@ impl<S: Source> Reader<'_, S> {
         let rule = self.rule;
         // No page holds more, even of empty messages.
         let count = self.page_bytes_max() / size_of::<Entry>() + 1;
-        self.source.with_log(|log| {
-            log.matches.last_offsets(&log.heads, name, (after, to), count, |head| rule.is_empty(head))
-        })
+        let (listed, to) =
+            matches::sorted(self.source, Some(name), SortKey::LastMessage, (after, to), count)?;
+        let heads = self.heads_of(&listed)?.into_iter().map(|(_, head)| head);
+        Ok((heads.filter(|head| head.last <= to && !rule.is_empty(head)).map(|head| head.last).collect(), to))
     }
 
     fn fill(&mut self, page: Page, offsets: Vec<Offset>) -> Result<Page, S::Error> {
@@ -297,7 +296,7 @@ impl<S: Source> Reader<'_, S> {
         let bytes_max = self.page_bytes_max();
         let mut bytes = 0;
         // A topic has nothing before its log start offset.
-        let start = self.source.with_log(|log| log.heads.get(&name.text).map_or(after, |head| head.start))?;
+        let start = read_head(self.source, &name.text)?.map_or(after, |head| head.start);
         page.to = self.scan(
             start.clamp(after, page.to),
             page.to,
@@ -325,15 +324,15 @@ impl<S: Source> Reader<'_, S> {
             },
         )?;
         // This comes after the scan, so that it covers what a sweep has removed meanwhile.
-        self.source.with_log(|log| {
-            let (removed_to, removed_ms) = log.header.sweeps.removed;
-            if removed_to > after {
-                let shortened = log.matches.ranking(&log.heads, name).shortened;
-                for (_, head) in shortened.into_iter().flat_map(|listed| heads_after(log, listed, after)) {
-                    counter.add(&head, head.start, None, removed_ms);
-                }
+        if self.source.with_log(|log| log.header.sweeps.removed.0)? > after {
+            let mut shortened = matches::ranking(self.source, name, after)?.shortened.concat();
+            shortened.retain(|(start, _)| *start > after);
+            let heads = self.heads_of(&shortened)?;
+            let removed_ms = self.source.with_log(|log| log.header.sweeps.removed.1)?;
+            for (_, head) in heads {
+                counter.add(&head, head.start, None, removed_ms);
             }
-        })?;
+        }
         Ok(page)
     }
 

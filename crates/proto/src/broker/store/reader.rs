@@ -1,10 +1,11 @@
 //! [`Reader`]: the two ways through the records of a replica, by topic and by offset, and the rule for which of them are retained.
 
+use super::archive::{HeadBlock, HeadBlockId, with_heads};
 use super::block::{Block, Record};
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::mail::store::{Read, ReadKind, ReadResult};
-use crate::class::{BURST_BYTES_MAX, Retention};
+use crate::class::{BURST_BYTES_MAX, Class, Overflow, Retention};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::ops::ControlFlow;
@@ -36,6 +37,12 @@ pub trait Source {
     /// See [`Source::Error`].
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Self::Error>;
 
+    /// A block of archived heads, whose checksum has been checked. It may return `None` if the block has been replaced.
+    ///
+    /// # Errors
+    /// See [`Source::Error`].
+    fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Self::Error>;
+
     /// Calls `work` with the state in memory. No change is applied meanwhile, so it must be short.
     ///
     /// # Errors
@@ -48,9 +55,9 @@ pub trait Source {
 /// # Errors
 /// Those of the source.
 pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
-    let retention = read.context.classes.class(read.partition.class).retain;
+    let class = read.context.classes.class(read.partition.class);
     let (commit, aged_to) = source.with_log(|log| (log.header.commit, log.header.aged_to))?;
-    let rule = Rule { retention, wall_ms: horizon_ms, aged_to };
+    let rule = Rule::new(class, horizon_ms, aged_to);
     let mut reader = Reader { source, read, end: commit.min(read.end), rule };
     Ok(match &read.kind {
         ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
@@ -66,9 +73,15 @@ pub(super) struct Rule {
     pub(super) wall_ms: u64,
     /// The messages up to here are too old, whatever their times are.
     pub(super) aged_to: Offset,
+    /// In a class that conflates, messages with QoS 0 displace others too.
+    pub(super) conflates: bool,
 }
 
 impl Rule {
+    pub(super) fn new(class: &Class, wall_ms: u64, aged_to: Offset) -> Self {
+        Self { retention: class.retain, wall_ms, aged_to, conflates: class.overflow == Overflow::Conflate }
+    }
+
     pub(super) fn is_too_old(self, time_ms: u64) -> bool {
         self.retention.age.is_some_and(|age| u128::from(time_ms) + age.as_millis() <= self.wall_ms.into())
     }
@@ -90,9 +103,14 @@ impl Rule {
     /// Whether a record is within the limits of its topic for the number and the bytes of messages.
     pub(super) fn fits(self, head: &Head, record: &Record<'_>) -> bool {
         let later = head.totals.messages.saturating_sub(record.totals.messages);
+        let count_max = u64::from(self.retention.messages);
+        // Messages with QoS 0 do not displace others (K6). A log has no holes, so they stay too while an earlier one of those does.
+        let reliable = record.totals.reliable();
+        let is_spared = !self.conflates
+            && reliable > head.reliable_removed
+            && head.totals.reliable().saturating_sub(reliable) < count_max;
         later == 0
-            || (later < self.retention.messages.into()
-                && bytes_from(head, record) <= self.retention.bytes.into())
+            || ((later < count_max || is_spared) && bytes_from(head, record) <= self.retention.bytes.into())
     }
 
     fn is_young(self, time_ms: u64) -> bool {
@@ -237,17 +255,17 @@ impl<S: Source> Reader<'_, S> {
     ) -> Result<Vec<(Record<'b>, Head)>, S::Error> {
         let is_wanted =
             |record: &Record<'_>| after < record.offset && record.offset <= to && is_selected(record.topic);
-        let mut found: Vec<_> =
-            block.records().filter(is_wanted).map(|record| (record, Head::default())).collect();
-        if !found.is_empty() {
-            self.source.with_log(|log| {
-                for (record, head) in &mut found {
-                    // Only the head of a topic that retains nothing is evicted.
-                    let evicted = Head { last: record.offset, start: record.offset, ..Head::default() };
-                    *head = log.heads.get(record.topic).copied().unwrap_or(evicted);
-                }
-            })?;
+        let records: Vec<_> = block.records().filter(is_wanted).collect();
+        if records.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(found)
+        with_heads(self.source, records.iter().map(|record| record.topic), |log, fetched| {
+            let with_head = |record: &Record<'b>| {
+                // Only the head of a topic that retains nothing is deleted.
+                let deleted = Head { last: record.offset, start: record.offset, ..Head::default() };
+                (*record, log.head(record.topic, fetched).unwrap_or(deleted))
+            };
+            records.iter().map(with_head).collect()
+        })
     }
 }

@@ -1,13 +1,15 @@
 //! [`SalvagedLog`]: builds a replica anew from the summaries and the blocks that can still be read.
 
+use super::archive::{HeadBlock, HeadBlockId};
 use super::block::{Block, Record, Totals};
 use super::stored_log::StoredLog;
-use super::summary::{Head, Summary};
+use super::summary::{Head, ReplicaState, Summary};
 use crate::broker::base::entry::Clock;
 use crate::broker::mail::store::{CellKey, UserAmounts};
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// A replica that is being copied into a new file.
 #[derive(Debug)]
@@ -28,21 +30,23 @@ impl SalvagedLog {
             summary.merge(flush.summary);
             flush.blocks
         });
-        summary.heads = log.heads;
+        summary.heads = log.heads.into_iter().map(|(topic, head)| (topic, Some(head))).collect();
         (Self::new(summary, log.cell_key, false), blocks)
     }
 
-    /// Begins with those summaries of a replica that could be read.
+    /// Begins with those summaries of a replica that could be read, to which the readable head blocks were added.
     #[must_use]
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;
         summary.has_evicted_producers = true;
+        summary.directory.clear();
         Self::new(summary, cell_key, true)
     }
 
     fn new(mut summary: Summary, cell_key: CellKey, lacks_summaries: bool) -> Self {
         summary.header.sweeps.bytes = 0;
         summary.header.bytes_by_user = UserAmounts::default();
+        summary.header.topics = 0;
         Self { summary, cell_key, lacks_summaries, messages: 0 }
     }
 
@@ -52,6 +56,19 @@ impl SalvagedLog {
         self.messages + self.summary.header.tail.len() as u64
     }
 
+    /// The head blocks that have to be copied.
+    #[must_use]
+    pub fn head_blocks(&self) -> Vec<HeadBlockId> {
+        self.summary.head_blocks()
+    }
+
+    /// Counts the heads of one of those blocks.
+    pub fn count_heads(&mut self, block: &HeadBlock) {
+        for (topic, head) in block.heads().filter(|(topic, _)| !self.summary.heads.contains_key(*topic)) {
+            count_head(&mut self.summary.header, topic, &head);
+        }
+    }
+
     /// Returns the part of the next block after an offset, without the records that were purged or removed.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
         let mut copy = Block::at(after);
@@ -59,7 +76,9 @@ impl SalvagedLog {
             if self.lacks_summaries {
                 self.restore_head(&record);
             }
-            if self.summary.heads.get(record.topic).is_some_and(|head| record.offset > head.start) {
+            // If its head may be archived, a later sweep decides.
+            let head = self.summary.heads.get(record.topic).copied().flatten();
+            if head.map_or(!self.summary.directory.is_empty(), |head| record.offset > head.start) {
                 let user = self.cell_key.cells(record.properties.user());
                 self.summary.header.bytes_by_user.add(user, record.share_bytes());
                 self.messages += 1;
@@ -74,7 +93,7 @@ impl SalvagedLog {
 
     fn restore_head(&mut self, record: &Record<'_>) {
         let creator = self.cell_key.cells(record.properties.user());
-        let known = self.summary.heads.get(record.topic).copied();
+        let known = self.summary.heads.get(record.topic).copied().flatten();
         let mut head = known.unwrap_or(Head { creator, ..Head::default() });
         if record.offset <= head.last {
             return;
@@ -87,7 +106,7 @@ impl SalvagedLog {
         }
         head.last = record.offset;
         head.time_ms = record.time_ms;
-        self.summary.heads.insert(record.topic.into(), head);
+        self.summary.heads.insert(record.topic.into(), Some(head));
         let entry = record.to_entry(Clock { now: Time(0), wall_ms: record.time_ms });
         if entry.properties.is_last_value {
             self.summary.values.insert(record.topic.into(), (record.offset, entry));
@@ -109,7 +128,15 @@ impl SalvagedLog {
             header.tail.clear();
             header.last_entry = None;
         }
-        self.summary.trim(0, usize::MAX);
+        for (topic, head) in &self.summary.heads {
+            head.iter().for_each(|head| count_head(header, topic, head));
+        }
+        self.summary.trim(0, usize::MAX, Duration::ZERO);
         self.summary
     }
+}
+
+fn count_head(header: &mut ReplicaState, topic: &str, head: &Head) {
+    header.topics += 1;
+    header.bytes_by_user.add(head.creator, Head::share_bytes(topic));
 }

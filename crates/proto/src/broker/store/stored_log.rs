@@ -1,20 +1,29 @@
 //! [`StoredLog`]: the part of a replica on disk that the store keeps in memory.
 
-use super::block::{Block, Blocks, Record, Totals};
+use super::archive::{Archive, HeadBlock, HeadBlockId};
+use super::block::{Block, Blocks, Record};
 use super::matches::Matches;
 use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
-use super::topic_usage::TopicUsage;
 use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
-use crate::broker::mail::replica_message::SnapshotChunk;
+use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{CellKey, Change, LogExtent, UserAmounts};
 use crate::class::Retention;
 use multibeam_wire::{Generation, Offset};
 use smol_str::SmolStr;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// Memory of a head with a short name, including the unused capacity of its tree.
+const HEAD_BYTES: usize = 220;
+
+/// A name of up to this many bytes is part of its entry.
+const INLINE_NAME_BYTES: usize = 23;
+
+/// What the allocation of a longer name takes beside its text.
+const NAME_OVERHEAD: usize = 32;
 
 /// One generation of a replica: its heads, its tail, and what was committed since the last flush.
 ///
@@ -22,10 +31,10 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct StoredLog {
     pub(super) header: ReplicaState,
+    /// The heads in memory. A topic that is missing here may have an archived one, see [`super::archive`].
     pub(super) heads: BTreeMap<SmolStr, Head>,
-    /// The topics that have lost messages, by their log start offsets. A snapshot lists them in this order.
-    pub(super) starts: BTreeSet<(Offset, SmolStr)>,
-    topic_usage: TopicUsage,
+    head_bytes: usize,
+    pub(super) archive: Archive,
     pub(super) cell_key: CellKey,
     /// The blocks that are not flushed yet.
     pub(super) unflushed: Blocks,
@@ -41,6 +50,8 @@ pub struct StoredLog {
 pub struct Flush {
     pub blocks: Vec<Arc<Block>>,
     pub summary: Summary,
+    pub head_blocks: BTreeMap<HeadBlockId, Arc<HeadBlock>>,
+    pub replaced_head_blocks: Vec<HeadBlockId>,
 }
 
 impl StoredLog {
@@ -50,8 +61,8 @@ impl StoredLog {
         Self {
             header: ReplicaState { generation, ..ReplicaState::default() },
             heads: BTreeMap::new(),
-            starts: BTreeSet::new(),
-            topic_usage: TopicUsage::default(),
+            head_bytes: 0,
+            archive: Archive::default(),
             cell_key,
             unflushed: Blocks::new(Offset(0), block_bytes),
             changes: Some(Summary::default()),
@@ -65,17 +76,16 @@ impl StoredLog {
     #[must_use]
     pub fn restore(summary: &mut Summary, block_bytes: usize, cell_key: CellKey) -> Self {
         let header = summary.header.clone();
-        let mut heads = std::mem::take(&mut summary.heads);
-        heads.retain(|_, head| !head.is_evicted(&header));
-        let mut topic_usage = TopicUsage::default();
-        heads.iter().for_each(|(topic, head)| topic_usage.add(head.creator, topic));
-        let shortened = heads.iter().filter(|(_, head)| head.start > Offset(0));
+        let heads = std::mem::take(&mut summary.heads).into_iter();
+        let heads: BTreeMap<_, _> = heads.filter_map(|(topic, head)| Some((topic, head?))).collect();
+        let directory =
+            summary.directory.iter().filter_map(|(first, listing)| Some((first.clone(), listing.clone()?)));
         Self {
-            starts: shortened.map(|(topic, head)| (head.start, topic.clone())).collect(),
+            head_bytes: heads.keys().map(|topic| head_bytes(topic)).sum(),
+            archive: Archive::new(directory.collect()),
             unflushed: Blocks::new(header.commit, block_bytes),
             header,
             heads,
-            topic_usage,
             cell_key,
             changes: None,
             sweep: None,
@@ -106,9 +116,22 @@ impl StoredLog {
         &self.header.bytes_by_user
     }
 
+    /// The memory of the heads that are not archived, in bytes.
     #[must_use]
-    pub const fn topic_usage(&self) -> &TopicUsage {
-        &self.topic_usage
+    pub const fn head_bytes(&self) -> usize {
+        self.head_bytes
+    }
+
+    /// The memory of the directory of archived heads, in bytes.
+    #[must_use]
+    pub fn directory_bytes(&self) -> usize {
+        self.archive.memory_bytes()
+    }
+
+    /// The space that archived heads take in the file, in bytes.
+    #[must_use]
+    pub const fn archive_bytes(&self) -> u64 {
+        self.archive.file_bytes()
     }
 
     /// The last committed offset.
@@ -130,8 +153,29 @@ impl StoredLog {
         }
     }
 
-    pub fn topics(&self) -> impl ExactSizeIterator<Item = &SmolStr> {
-        self.heads.keys()
+    #[must_use]
+    pub const fn topics(&self) -> u64 {
+        self.header.topics
+    }
+
+    /// A head block, unless it has been flushed.
+    #[must_use]
+    pub fn unflushed_head_block(&self, id: HeadBlockId) -> Option<Arc<HeadBlock>> {
+        self.archive.unflushed.get(&id).cloned()
+    }
+
+    /// Whether a head block has not been replaced. This takes time for each block of the replica.
+    #[must_use]
+    pub fn has_head_block(&self, id: HeadBlockId) -> bool {
+        self.archive.has_block(id)
+    }
+
+    /// Lets the next flush store a head block again, because one of its copies is damaged.
+    pub fn repair_head_block(&mut self, id: HeadBlockId, block: Arc<HeadBlock>) {
+        if self.has_head_block(id) {
+            self.archive.unflushed.insert(id, block);
+            self.changes();
+        }
     }
 
     /// The blocks up to here are in the file.
@@ -156,6 +200,7 @@ impl StoredLog {
     }
 
     /// Applies a change. `retention` is that of the class, if it is known; it only serves to estimate when a sweep will pay.
+    /// [`StoredLog::load_heads_for`] must have found no head missing, under the same lock.
     ///
     /// # Panics
     /// If the change does not continue the replica, or is one that replaces it.
@@ -182,7 +227,7 @@ impl StoredLog {
                     let offset = self.header.commit;
                     self.header.last_entry = Some(EntryId::new(offset, &entry));
                     self.add_message(offset, Offset(0), &entry, retention);
-                    self.changes().numbers.push((entry.producer, entry.number, offset));
+                    self.changes().numbers.push(StoredNumber::of(&entry, offset));
                     if entry.properties.is_last_value {
                         self.set_value(offset, &entry);
                     }
@@ -255,7 +300,7 @@ impl StoredLog {
         let user = self.cell_key.cells(entry.properties.user);
         self.header.bytes_by_user.add(user, record.share_bytes());
         self.header.expiring.add(&record);
-        let totals = Totals { messages: head.totals.messages + 1, bytes: head.totals.bytes + record.bytes() };
+        let totals = head.totals.with(&record);
         record.totals = totals;
         let bytes = self.unflushed.push(&record) as u64;
         let sweeps = &mut self.header.sweeps;
@@ -279,22 +324,46 @@ impl StoredLog {
         self.changes().values.insert(entry.topic.clone(), (offset, Arc::new(entry.clone())));
     }
 
-    fn set_head(&mut self, topic: SmolStr, head: Head) {
-        self.changes().heads.insert(topic.clone(), head);
-        self.matches.update(&topic, &head);
-        self.topic_usage.add(head.creator, &topic);
+    /// Changes a head that is in memory, or adds that of a new topic.
+    pub(super) fn set_head(&mut self, topic: SmolStr, head: Head) {
         let before = self.heads.insert(topic.clone(), head);
+        self.matches.update(&topic, before.as_ref(), &head, self.header.evicted_to);
+        self.header.bytes_by_user.add(head.creator, Head::share_bytes(&topic));
         if let Some(before) = before {
-            self.topic_usage.remove(before.creator, &topic);
+            self.header.bytes_by_user.subtract(before.creator, Head::share_bytes(&topic));
+        } else {
+            self.header.topics += 1;
+            self.head_bytes += head_bytes(&topic);
         }
-        let start_before = before.map_or(Offset(0), |before| before.start);
-        if head.start != start_before {
-            self.starts.remove(&(start_before, topic.clone()));
-            self.starts.insert((head.start, topic));
+        self.changes().heads.insert(topic, Some(head));
+    }
+
+    /// Brings the present head of a topic into memory, if it is archived.
+    pub(super) fn load_head(&mut self, topic: &str, head: Head) {
+        if !self.heads.contains_key(topic) {
+            let topic = SmolStr::from(topic);
+            self.head_bytes += head_bytes(&topic);
+            self.heads.insert(topic.clone(), head);
+            // The next move of its block drops the archived copy.
+            self.changes().heads.insert(topic, Some(head));
         }
     }
 
-    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head.
+    /// Takes a head out of memory, for the archive.
+    pub(super) fn unload_head(&mut self, topic: &SmolStr) -> Head {
+        self.head_bytes -= head_bytes(topic);
+        self.changes().heads.insert(topic.clone(), None);
+        self.heads.remove(topic).expect("only a move takes heads out of memory")
+    }
+
+    /// A topic without messages has lost its head. Subscribers whose cursor is before its last message get a gap.
+    pub(super) fn handle_deleted_head(&mut self, topic: &str, head: &Head) {
+        self.header.evicted_to = self.header.evicted_to.max(head.last);
+        self.header.topics -= 1;
+        self.header.bytes_by_user.subtract(head.creator, Head::share_bytes(topic));
+    }
+
+    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head, which must not be archived.
     pub(super) fn remove_up_to(&mut self, topic: &str, to: Offset, wall_ms: u64) -> Head {
         self.raise_start(topic, to, wall_ms, false)
     }
@@ -311,6 +380,9 @@ impl StoredLog {
             head.expired_offsets = u32::try_from(to.0 - overflow_to.0).unwrap_or(u32::MAX);
             head.start = to;
             head.last = head.last.max(to);
+            if head.is_empty() {
+                head.reliable_removed = head.totals.reliable();
+            }
             let (highest, at_ms) = self.header.sweeps.removed;
             self.header.sweeps.removed = (highest.max(to), at_ms.max(wall_ms));
             self.set_head(name, head);
@@ -322,20 +394,6 @@ impl StoredLog {
     pub(super) fn note_aged(&mut self, to: Offset) {
         if to > self.header.aged_to {
             self.header.aged_to = to;
-            self.changes();
-        }
-    }
-
-    /// Evicts the heads of the topics without messages. Subscribers whose cursor is before the last of them get a gap.
-    pub fn evict_empty_topics(&mut self) {
-        let evicted = self.heads.extract_if(.., |_, head| head.is_empty());
-        let evicted = evicted.inspect(|(topic, head)| {
-            self.topic_usage.remove(head.creator, topic);
-            self.starts.remove(&(head.start, topic.clone()));
-        });
-        if let Some(last) = evicted.map(|(_, head)| head.last).max() {
-            self.header.evicted_to = self.header.evicted_to.max(last);
-            self.matches.clear();
             self.changes();
         }
     }
@@ -355,12 +413,22 @@ impl StoredLog {
     pub fn begin_flush(&mut self) -> Option<Flush> {
         let summary = Summary { header: self.header.clone(), ..self.changes.take()? };
         self.unflushed.seal();
-        Some(Flush { blocks: self.unflushed.sealed.iter().cloned().collect(), summary })
+        Some(Flush {
+            blocks: self.unflushed.sealed.iter().cloned().collect(),
+            summary,
+            head_blocks: self.archive.unflushed.clone(),
+            replaced_head_blocks: std::mem::take(&mut self.archive.replaced),
+        })
     }
 
-    /// The first `count` blocks are stored.
-    pub fn end_flush(&mut self, count: usize) {
-        self.unflushed.sealed.drain(..count);
+    /// The result of [`StoredLog::begin_flush`] is stored.
+    pub fn end_flush(&mut self, flush: &Flush) {
+        self.archive.unflushed.retain(|id, _| !flush.head_blocks.contains_key(id));
+        self.unflushed.sealed.drain(..flush.blocks.len());
         self.unflushed.sealed.shrink_to_fit();
     }
+}
+
+const fn head_bytes(topic: &str) -> usize {
+    HEAD_BYTES + if topic.len() > INLINE_NAME_BYTES { topic.len() + NAME_OVERHEAD } else { 0 }
 }

@@ -2,20 +2,25 @@
 //!
 //! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged into one, its checkpoint.
 
+use super::archive::{HeadBlock, HeadBlockId, Listing};
 use super::block::Totals;
 use super::expiry::Expiring;
+use super::numbers;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
-use crate::broker::mail::replica_message::SnapshotChunk;
+use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{RestoredReplica, UserAmounts, UserCells};
 use crate::class::Retention;
 use crate::mutations::{self, Mutation};
-use multibeam_wire::limits::DEDUP_WINDOW;
-use multibeam_wire::{Generation, Offset, ProducerId};
+use multibeam_wire::{Generation, Offset};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The usual size of an encoded head without its name.
+const ENCODED_HEAD_BYTES: usize = 20;
 
 /// What is known of a topic without reading a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +36,8 @@ pub(super) struct Head {
     pub(super) creator: UserCells,
     /// The number of offsets before `start` whose messages had all expired.
     pub(super) expired_offsets: u32,
+    /// [`Totals::reliable`] of the last record that is known to be removed.
+    pub(super) reliable_removed: u64,
 }
 
 impl Head {
@@ -43,9 +50,9 @@ impl Head {
         Offset(self.start.0 - self.expired_offsets as u64)
     }
 
-    /// Whether the topic needs no head, because it has no messages and [`ReplicaState::evicted_to`] covers those that it had.
-    pub(super) fn is_evicted(&self, header: &ReplicaState) -> bool {
-        self.is_empty() && self.last <= header.evicted_to
+    /// The size of a topic's head in the share of its creator. A head is stored twice.
+    pub(super) const fn share_bytes(topic: &str) -> u64 {
+        2 * (ENCODED_HEAD_BYTES + topic.len()) as u64
     }
 }
 
@@ -72,8 +79,11 @@ pub(super) struct ReplicaState {
     pub(super) aged_to: Offset,
     pub(super) sweeps: Sweeps,
     pub(super) expiring: Expiring,
-    /// The size of the records of each user.
+    /// The size of the records and heads of each user.
     pub(super) bytes_by_user: UserAmounts,
+    /// The number of topics that have a head, in memory or archived.
+    pub(super) topics: u64,
+    pub(super) last_head_block: HeadBlockId,
 }
 
 /// What sweeps have done, and what decides when the next one is due.
@@ -103,9 +113,11 @@ pub(super) struct Sweeps {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub(super) header: ReplicaState,
-    pub(super) heads: BTreeMap<SmolStr, Head>,
+    /// The heads in memory, and the directory of the archive. In both, `None` removes the entry of an earlier summary.
+    pub(super) heads: BTreeMap<SmolStr, Option<Head>>,
+    pub(super) directory: BTreeMap<SmolStr, Option<Listing>>,
     /// The sequence numbers of producers, sorted by offset.
-    pub(super) numbers: Vec<(ProducerId, u64, Offset)>,
+    pub(super) numbers: Vec<StoredNumber>,
     pub(super) has_evicted_producers: bool,
     /// The last values by topic. One with an empty body deletes that of an earlier summary.
     pub(super) values: BTreeMap<SmolStr, (Offset, Arc<Entry>)>,
@@ -127,6 +139,7 @@ impl Summary {
         } else {
             self.heads.extend(later.heads);
         }
+        self.directory.extend(later.directory);
         self.numbers.extend(later.numbers);
         self.has_evicted_producers |= later.has_evicted_producers;
         self.values.extend(later.values);
@@ -136,37 +149,32 @@ impl Summary {
     }
 
     /// Removes what a checkpoint does not need, once all summaries are merged: deleted values, those whose time to live ended before
-    /// `wall_ms`, the heads of evicted topics, and the least recent producers beyond `numbers_max` sequence numbers.
-    pub fn trim(&mut self, wall_ms: u64, numbers_max: usize) {
-        self.heads.retain(|_, head| !head.is_evicted(&self.header));
+    /// `wall_ms`, and the sequence numbers beyond `numbers_max`, except those of idempotency keys within their `window`.
+    pub fn trim(&mut self, wall_ms: u64, numbers_max: usize, window: Duration) {
+        self.heads.retain(|_, head| head.is_some());
+        self.directory.retain(|_, listing| listing.is_some());
         self.values.retain(|_, (_, value)| {
             let ttl_ms = value.properties.ttl_ms;
             !value.body.is_empty() && (ttl_ms == 0 || wall_ms < value.time_ms + ttl_ms)
         });
-        // A producer is kept with its whole window or not at all, because a part would make stored messages look refused.
-        let mut windows: BTreeMap<ProducerId, (usize, Offset)> = BTreeMap::new();
-        self.numbers.reverse();
-        self.numbers.retain(|(producer, _, offset)| {
-            let (count, _) = windows.entry(*producer).or_insert((0, *offset));
-            *count += 1;
-            // One more than the window tells the shard that there were earlier ones.
-            *count <= DEDUP_WINDOW + 1
-        });
-        self.numbers.reverse();
-        let mut excess = self.numbers.len().saturating_sub(numbers_max);
-        if excess == 0 {
-            return;
+        let young_after_ms = self.header.time_ms.saturating_sub(window.as_millis() as u64);
+        self.has_evicted_producers |= numbers::trim(&mut self.numbers, numbers_max, young_after_ms);
+    }
+
+    /// The head blocks of a merged summary.
+    #[must_use]
+    pub fn head_blocks(&self) -> Vec<HeadBlockId> {
+        self.directory.values().flatten().map(|listing| listing.id).collect()
+    }
+
+    /// Adds the heads of a block, unless it has later versions of them.
+    pub fn add_heads(&mut self, block: &HeadBlock) {
+        for (topic, head) in block.heads() {
+            let own = self.heads.entry(topic.into()).or_default();
+            if own.is_none_or(|own| (own.last, own.start) < (head.last, head.start)) {
+                *own = Some(head);
+            }
         }
-        let mut by_age: Vec<_> =
-            windows.values().map(|(count, last)| (*last, (*count).min(DEDUP_WINDOW + 1))).collect();
-        by_age.sort_unstable();
-        let oldest_kept = by_age.into_iter().find_map(|(last, count)| {
-            let is_kept = excess == 0;
-            excess = excess.saturating_sub(count);
-            is_kept.then_some(last)
-        });
-        self.numbers.retain(|(producer, ..)| oldest_kept.is_some_and(|oldest| windows[producer].1 >= oldest));
-        self.has_evicted_producers = true;
     }
 
     /// Takes the last values out of a merged summary, sorted by offset.

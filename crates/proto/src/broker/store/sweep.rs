@@ -4,12 +4,14 @@
 //! complete one runs when about half of the records have been displaced by newer ones and may no longer be young, when about half have
 //! outlived their time to live, and once a week to find damaged blocks.
 
+use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
 use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, Rule, Source};
 use super::stored_log::StoredLog;
+use super::summary::Head;
 use crate::broker::base::entry::WRONG_LEAD_MS;
-use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, Retention, is_internal, is_session_record};
+use crate::class::{BURST_BYTES_MAX, Class, GROUP_KEY_PREFIX, Retention, is_internal, is_session_record};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::sync::Arc;
@@ -23,6 +25,9 @@ const EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Obsolete records are kept for one day, so that subscribers and other nodes see them.
 const OBSOLETE_AFTER_MS: u64 = 86_400_000;
+
+/// What the lookup of an archived head counts for in the bytes of a step. It may bring that head into memory.
+const LOOKUP_BYTES: usize = 512;
 
 /// Sizes and times of sweeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +98,7 @@ impl StoredLog {
             || retention.bytes < applied.bytes
             || since_checked >= interval;
         let overdue = Retention { age: retention.age.map(|age| age + age / AGE_SLACK_PART), ..retention };
-        let overdue = Rule { retention: overdue, wall_ms, aged_to: Offset(0) };
+        let overdue = Rule { retention: overdue, wall_ms, aged_to: Offset(0), conflates: false };
         let has_aged = sweeps.oldest_ms.is_some_and(|time_ms| overdue.is_too_old(time_ms));
         if is_complete {
             sweeps.complete = Some((wall_ms, retention));
@@ -115,10 +120,10 @@ impl StoredLog {
     }
 
     /// Marks the records of a block that are not retained as removed. Returns for each record whether it stays.
-    fn mark(&mut self, block: &Block, rule: Rule, wall_ms: u64) -> Vec<bool> {
+    fn mark(&mut self, block: &Block, fetched: &FetchedHeads, rule: Rule, wall_ms: u64) -> Vec<bool> {
         let mut stays = Vec::new();
         for record in block.records() {
-            let head = self.heads.get(record.topic).copied();
+            let head = self.head(record.topic, fetched);
             let is_displaced_by_tail = || self.header.tail.iter().any(|entry| entry.topic == record.topic);
             let is_retained = head.is_some_and(|head| rule.retains(&head, &record))
                 && !is_obsolete(&record, rule.wall_ms)
@@ -133,8 +138,15 @@ impl StoredLog {
                 let user = self.cell_key.cells(record.properties.user());
                 self.header.bytes_by_user.subtract(user, record.share_bytes());
             }
-            if !is_retained && head.is_some() {
-                self.raise_start(record.topic, record.offset, wall_ms, is_expired);
+            if !is_retained && let Some(head) = head.filter(|head| record.offset > head.start) {
+                self.load_head(record.topic, head);
+                let head = self.raise_start(record.topic, record.offset, wall_ms, is_expired);
+                if record.totals.reliable() > head.reliable_removed {
+                    self.set_head(
+                        record.topic.into(),
+                        Head { reliable_removed: record.totals.reliable(), ..head },
+                    );
+                }
             }
             let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
             if is_complete && is_retained && !record.has_expired(rule.wall_ms) {
@@ -160,7 +172,7 @@ impl StoredLog {
 /// Those of the source. The blocks before the one that could not be read are done, and the next step begins with that one.
 pub fn sweep<S: Source>(
     source: &mut S,
-    retention: Retention,
+    class: &Class,
     horizon_ms: u64,
     wall_ms: u64,
     limits: &SweepLimits,
@@ -169,7 +181,7 @@ pub fn sweep<S: Source>(
     let (sweep, flushed_to, aged_to) =
         source.with_log(|log| (log.sweep, log.unflushed.start(), log.header.aged_to))?;
     let Some(mut sweep) = sweep else { return Ok(()) };
-    let rule = Rule { retention, wall_ms: horizon_ms, aged_to };
+    let rule = Rule::new(class, horizon_ms, aged_to);
     let end = sweep.complete_to.unwrap_or(flushed_to);
     let is_done =
         |sweep: &Sweep| sweep.reached >= end || (sweep.complete_to.is_none() && sweep.oldest_ms.is_some());
@@ -186,7 +198,10 @@ pub fn sweep<S: Source>(
                 break;
             }
         };
-        let stays = source.with_log(|log| log.mark(&block, rule, wall_ms))?;
+        let stays = with_heads(source, block.records().map(|record| record.topic), |log, fetched| {
+            read_bytes += LOOKUP_BYTES * fetched.len();
+            log.mark(&block, fetched, rule, wall_ms)
+        })?;
         let records = block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record));
         // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too old.
         let mut times = records.clone().map(|record| record.time_ms);

@@ -3,8 +3,8 @@
 //! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message over all pages.
 
 use super::{
-    Block, Change, Clock, Context, Read, ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary,
-    SweepLimits, read, sweep,
+    Block, Change, Clock, Context, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, Read, ReadKind,
+    ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, read, sweep,
 };
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
@@ -64,6 +64,8 @@ enum Event {
     },
     Flush,
     Sweep,
+    /// The replica on disk moves some heads to its file.
+    Archive,
     /// Both replicas forget the topics that have no messages.
     EvictEmptyTopics,
     /// The replica on disk continues with what it has flushed.
@@ -108,6 +110,7 @@ struct Disk {
     log: StoredLog,
     /// By their last offset.
     blocks: BTreeMap<Offset, Arc<Block>>,
+    head_blocks: BTreeMap<HeadBlockId, Arc<HeadBlock>>,
     /// All summaries that were flushed.
     summary: Summary,
     block_bytes: usize,
@@ -123,21 +126,46 @@ impl Source for Disk {
         Ok(self.log.unflushed_block(offset).unwrap_or_else(flushed))
     }
 
+    fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Infallible> {
+        Ok(Some(self.log.unflushed_head_block(id).unwrap_or_else(|| Arc::clone(&self.head_blocks[&id]))))
+    }
+
     fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Infallible> {
         Ok(work(&mut self.log))
     }
 }
 
 impl Disk {
+    fn apply(&mut self, change: &Change, retention: Retention) {
+        let mut fetched = FetchedHeads::default();
+        loop {
+            let mut missing = MissingHeads::new();
+            self.log.load_heads_for(change, &fetched, &mut missing);
+            if missing.is_empty() {
+                return self.log.apply(change, Some(retention));
+            }
+            let Ok(()) = fetched.fetch(missing, |id| self.head_block(id));
+        }
+    }
+
+    /// Advances the hand by some steps. It deletes the empty heads that are old at `horizon_ms`.
+    fn archive(&mut self, steps: usize, retention: Retention, horizon_ms: u64) {
+        for _ in 0..steps {
+            let Ok(_) = archive_heads(self, retention, horizon_ms, self.block_bytes);
+        }
+    }
+
     fn flush(&mut self) {
         let Some(flush) = self.log.begin_flush() else { return };
-        self.log.end_flush(flush.blocks.len());
+        self.log.end_flush(&flush);
+        self.head_blocks.retain(|id, _| !flush.replaced_head_blocks.contains(id));
+        self.head_blocks.extend(flush.head_blocks);
         self.blocks.extend(flush.blocks.into_iter().map(|block| (block.to, block)));
         self.summary.merge(flush.summary);
     }
 
     /// Sweeps all blocks that were flushed.
-    fn sweep(&mut self, retention: Retention, wall_ms: u64) {
+    fn sweep(&mut self, class: &Class, wall_ms: u64) {
         let limits = SweepLimits {
             block_bytes: self.block_bytes,
             step_bytes: usize::MAX,
@@ -146,8 +174,8 @@ impl Disk {
             purge_interval: Duration::ZERO,
         };
         let mut rewrite = Rewrite::default();
-        self.log.needs_sweep(retention, wall_ms, &limits);
-        let Ok(()) = sweep(self, retention, wall_ms, wall_ms, &limits, &mut rewrite);
+        self.log.needs_sweep(class.retain, wall_ms, &limits);
+        let Ok(()) = sweep(self, class, wall_ms, wall_ms, &limits, &mut rewrite);
         self.blocks.retain(|to, _| !rewrite.removed.contains(to));
         self.blocks.extend(rewrite.blocks.into_iter().map(|block| (block.to, block)));
     }
@@ -179,6 +207,7 @@ impl Replicas {
             disk: Disk {
                 log,
                 blocks: BTreeMap::new(),
+                head_blocks: BTreeMap::new(),
                 summary: Summary::default(),
                 block_bytes,
                 blocks_read: 0,
@@ -217,7 +246,8 @@ impl Replicas {
                     self.memory.expire(self.now);
                 }
                 Event::Flush => self.disk.flush(),
-                Event::Sweep => self.disk.sweep(self.retention, self.wall_ms()),
+                Event::Sweep => self.disk.sweep(self.classes.class(PARTITION.class), self.wall_ms()),
+                Event::Archive => self.disk.archive(2, self.retention, 0),
                 Event::EvictEmptyTopics => self.evict_empty_topics(),
                 Event::Restart => {
                     self.disk.flush();
@@ -248,8 +278,8 @@ impl Replicas {
         if entry.properties.is_last_value {
             self.memory.values.apply(PARTITION, offset, &entry);
         }
-        self.disk.log.apply(&Change::Append(vec![entry]), Some(self.retention));
-        self.disk.log.apply(&Change::Commit(offset), Some(self.retention));
+        self.disk.apply(&Change::Append(vec![entry]), self.retention);
+        self.disk.apply(&Change::Commit(offset), self.retention);
     }
 
     fn evict_empty_topics(&mut self) {
@@ -261,8 +291,8 @@ impl Replicas {
             }
         }
         self.disk.flush();
-        self.disk.sweep(self.retention, self.wall_ms());
-        self.disk.log.evict_empty_topics();
+        self.disk.sweep(self.classes.class(PARTITION.class), self.wall_ms());
+        self.disk.archive(TOPICS, self.retention, u64::MAX);
         // The disk may free an expired message before memory does, and then has an empty topic that memory has not.
         self.has_evicted_topics |= self.disk.log.header.evicted_to > Offset(0);
     }
@@ -310,7 +340,7 @@ impl Replicas {
     fn read_restored_values(&self, request: &PageRequest, step: u32) -> Page {
         let mut summary = self.disk.summary.clone();
         self.disk.log.add_unflushed_values(&mut summary);
-        summary.trim(self.wall_ms(), usize::MAX);
+        summary.trim(self.wall_ms(), usize::MAX, Duration::ZERO);
         let mut logs = Logs::new(1, &memory_config(&self.classes));
         for (offset, value) in summary.take_values() {
             logs.values.apply(PARTITION, offset, &value);
@@ -533,6 +563,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         3 => Just(Event::Flush),
         2 => Just(Event::Sweep),
         1 => Just(Event::EvictEmptyTopics),
+        8 => Just(Event::Archive),
         1 => Just(Event::Restart),
     ]
 }
@@ -645,7 +676,7 @@ fn filter_with_many_topics_is_read_in_linear_time() {
     let mut replicas = Replicas::new(retention, 4_000);
     (0..2 * COUNT)
         .for_each(|number| replicas.publish(FEW_TOPICS + number / 2, Properties::default(), vec![0; 100]));
-    replicas.apply(&[Event::Flush, Event::Sweep]);
+    replicas.apply(&[Event::Flush, Event::Sweep, Event::Archive, Event::Archive]);
     for replay in [None, Some(Replay::new(ReplayKind::Last, replicas.end()))] {
         replicas.disk.log.matches.visits = 0;
         let mut request = PageRequest { name: name_of("a.*"), after: position(Offset(0)), replay };
@@ -669,8 +700,29 @@ fn restored_replica_knows_its_last_entry_without_the_sequence_numbers() {
     log.apply(&Change::Append(vec![Arc::clone(&entry)]), None);
     log.apply(&Change::Commit(Offset(1)), None);
     let mut summary = log.begin_flush().unwrap().summary;
-    summary.trim(START_MS, 0);
+    summary.trim(START_MS, 0, Duration::ZERO);
     let committed = summary.into_restored().committed;
     assert!(committed.numbers.is_empty());
     assert_eq!(committed.last_entry, Some(crate::replication::EntryId::new(Offset(1), &entry)));
+}
+
+#[test]
+fn messages_at_qos_0_displace_only_each_other() {
+    let retention = Retention { messages: 2, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+    let mut replicas = Replicas::new(retention, 4_000);
+    let mut publish = |levels: &str| {
+        for level in levels.split(' ') {
+            let mut headers = Vec::new();
+            multibeam_wire::Headers::encode([(crate::broker::base::entry::QOS_HEADER, level)], &mut headers);
+            replicas.publish(0, Properties { headers, ..Properties::default() }, Vec::new());
+        }
+        replicas.apply(&[Event::Flush, Event::Sweep]);
+        let request = PageRequest { name: name_of("b.*"), after: position(Offset(0)), replay: None };
+        replicas.memory.open_home(&request.name, ShardId(0), position(replicas.end()));
+        [Replicas::read_memory, Replicas::read_disk]
+            .map(|read| read(&mut replicas, &request, 4096).messages[0].0)
+    };
+    assert_eq!(publish("0 0 0"), [Offset(2); 2]);
+    assert_eq!(publish("2 0 0 0 2 0 0 0"), [Offset(4); 2]);
+    assert_eq!(publish("2"), [Offset(8); 2]);
 }

@@ -40,6 +40,13 @@ const CLIENT_PAGES_MAX: usize = 8;
 /// Pause before a request is repeated that no replica could serve.
 const RETRY: Duration = Duration::from_millis(50);
 
+/// The number of the request that the shard makes for itself. Those of subscriptions begin at 1.
+const OWN_REQUEST: u64 = 0;
+
+/// No replica can serve a page at the moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unavailable;
+
 /// The subscriptions of a shard that read pages.
 #[derive(Debug, Default)]
 pub(super) struct CatchUps {
@@ -491,8 +498,18 @@ impl Subscriptions<'_> {
         self.clients.wake_subscriber(subscriber);
     }
 
+    /// Requests a page without a subscription. The answer has to be taken with
+    /// [`take_own_page`](super::SubscriptionsState::take_own_page) before the next call.
+    pub(crate) fn request_own_page(&mut self, request: PageRequest) {
+        self.feeds().request_page(OWN_REQUEST, Box::new(request));
+    }
+
     /// Handles the answer to a request for a page.
     pub(crate) fn handle_page(&mut self, number: u64, page: Option<Box<Page>>) {
+        if number == OWN_REQUEST {
+            self.state.own_page = Some(page.ok_or(Unavailable));
+            return;
+        }
         let catch_ups = &mut self.state.catch_ups;
         let subscribers = catch_ups.end_request(number);
         catch_ups.readers.end(number, page.as_deref(), self.turn.now);

@@ -59,7 +59,7 @@ impl Subscriptions<'_> {
             self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
             self.logs.evict_if_unneeded(slot, entry);
             self.logs.evict_idle();
-            self.logs.keep_within_budget(self.turn.now);
+            self.logs.keep_within_budget();
         }
     }
 
@@ -155,7 +155,7 @@ impl Subscriptions<'_> {
             self.add_chunk(partition, &chunk);
         } else {
             self.logs.relabel(partition, end);
-            self.logs.keep_within_budget(self.turn.now);
+            self.logs.keep_within_budget();
             self.feeds.begin_switch(partition);
         }
     }
@@ -184,7 +184,7 @@ impl Subscriptions<'_> {
             && self.feeds().append(slot, position, prev, entry)
         {
             self.begin_sample(slot, entry, stored_at);
-            self.logs.keep_within_budget(self.turn.now);
+            self.logs.keep_within_budget();
             self.notify(slot, entry);
         }
     }

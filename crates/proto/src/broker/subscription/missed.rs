@@ -43,7 +43,7 @@ impl Missed {
 }
 
 /// Estimates how many messages a subscriber has lost with a gap. `log` has the messages that follow it, and `messages_max` is an upper
-/// bound. A gap counts as at least one message, unless nothing was promised or `messages_max` is 0.
+/// bound. A gap counts as at least one message, unless nothing was promised, nothing is known to be lost (K7), or `messages_max` is 0.
 pub(super) fn count(
     log: &TopicLog,
     from: Position,
@@ -52,8 +52,8 @@ pub(super) fn count(
     messages_max: u64,
 ) -> u64 {
     match reason {
-        GapReason::Expired | GapReason::Conflated => 0,
-        GapReason::Generation | GapReason::Uncertain => 1,
+        GapReason::Expired | GapReason::Conflated | GapReason::Uncertain => 0,
+        GapReason::Generation => 1,
         GapReason::Overflow => {
             // The offsets of the gap also belong to other topics. The lost messages were probably as dense as those that are left.
             let offsets = to.offset.0 - from.offset.0;

@@ -360,6 +360,7 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn gap_sent(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
         self.record_gap(sub, to, reason);
         self.count(Stat::Gaps, 1);
+        self.count(Stat::UncertainGaps, (reason == GapReason::Uncertain).into());
         self.record_loss(sub, reason.label(), self.messages_in_gap(sub, to, reason));
         self.charge_one(sub, to, 0);
         self.move_cursor(sub, to, self.log(sub).index_after(to));

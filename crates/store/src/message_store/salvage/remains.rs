@@ -6,9 +6,10 @@ use crate::disk::Disk;
 use crate::error::{StorageError, catch_damage};
 use crate::read_only_disk::ReadOnlyDisk;
 use crate::tables::{self, BLOCKS, Key};
-use multibeam_proto::store::{Block, Summary};
+use multibeam_proto::store::{Block, HeadBlock};
 use multibeam_wire::Offset;
 use redb::{ReadOnlyDatabase, ReadTransaction, ReadableDatabase};
+use serde::de::DeserializeOwned;
 use std::cell::OnceCell;
 use std::sync::Arc;
 
@@ -50,11 +51,16 @@ impl Remains {
             .ok_or_else(|| StorageError::damaged("its list of partitions is lost"))
     }
 
-    pub(super) fn summary(&self, key: Key) -> Result<Option<Summary>, StorageError> {
+    pub(super) fn document<T: DeserializeOwned>(&self, key: Key) -> Result<Option<T>, StorageError> {
         match self.in_tree(|transaction| tables::read_document(transaction, key))? {
-            Some((summary, _)) => Ok(Some(summary)),
+            Some((document, _)) => Ok(Some(document)),
             None => Ok(self.loose()?.documents(key)?.pop()),
         }
+    }
+
+    /// A head block that has been readable before.
+    pub(super) fn head_block(&self, key: Key) -> Result<HeadBlock, StorageError> {
+        self.document(key)?.ok_or_else(|| StorageError::damaged("more of it has become unreadable"))
     }
 
     /// The first readable block of a replica that ends after one offset and up to another.

@@ -5,7 +5,7 @@ use multibeam_wire::TopicFilter;
 use smol_str::SmolStr;
 
 /// Name of a topic log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub struct TopicLogName {
     /// Topic name or filter.
     pub text: SmolStr,

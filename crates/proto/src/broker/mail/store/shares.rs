@@ -1,4 +1,4 @@
-//! Shares of the disk: how many bytes and topics each user has stored.
+//! Shares of the disk: how many bytes each user has stored.
 //!
 //! A store may have millions of users, so they are not counted one by one. [`UserAmounts`] is a count-min sketch (Cormode and
 //! Muthukrishnan, 2005): each user adds to one cell in each row, and the smallest of these cells is an upper bound for its amount.
@@ -44,11 +44,6 @@ impl UserAmounts {
         sum
     }
 
-    /// An upper bound for the amount of the largest user.
-    fn largest(&self) -> u64 {
-        self.0.iter().filter_map(|row| row.iter().copied().max()).min().unwrap_or(0)
-    }
-
     pub(crate) fn add(&mut self, user: UserCells, amount: u64) {
         self.cells(user).for_each(|cell| *cell += amount);
     }
@@ -78,28 +73,6 @@ impl RefusedUsers {
         Self(sum.0.map(mask))
     }
 
-    /// As [`RefusedUsers::new`], for a budget of `max` that is checked only from time to time. What the largest user has added beyond
-    /// its share meanwhile is left out, so that it does not take the rest from the other users.
-    pub fn after_overrun<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, max: u64) -> Self {
-        let share = Budget::lasting(max as usize).single_user_max() as u64;
-        if used <= share {
-            return Self::new(parts, used, max - used);
-        }
-        let sum = UserAmounts::sum(parts);
-        let counted = used - sum.largest().min(used).saturating_sub(share);
-        Self::new([&sum].into_iter(), counted, max.saturating_sub(counted))
-    }
-
-    /// The users that are in either set, and possibly a few more.
-    #[must_use]
-    pub fn including(self, other: Self) -> Self {
-        match (self.is_empty(), other.is_empty()) {
-            (true, _) => other,
-            (false, true) => self,
-            (false, false) => Self(std::array::from_fn(|row| self.0[row] | other.0[row])),
-        }
-    }
-
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0.contains(&0)
@@ -116,18 +89,6 @@ mod tests {
     use super::*;
 
     const KEY: CellKey = CellKey(7);
-
-    #[test]
-    fn user_that_has_overrun_a_budget_leaves_the_rest_to_others() {
-        let [large, small] = [0, 1].map(UserId::new);
-        let mut amounts = UserAmounts::default();
-        amounts.add(KEY.cells(large), 3_000);
-        amounts.add(KEY.cells(small), 10);
-        let refused = RefusedUsers::after_overrun([&amounts].into_iter(), 3_010, 1_000);
-        assert!(refused.contains(KEY, large) && !refused.contains(KEY, small));
-        amounts.add(KEY.cells(small), 115);
-        assert!(RefusedUsers::after_overrun([&amounts].into_iter(), 3_125, 1_000).contains(KEY, small));
-    }
 
     #[test]
     fn largest_user_is_refused_first() {

@@ -1,15 +1,18 @@
-//! [`list_session`]: a stored session as an operator sees it.
+//! Reads a stored session without owning it: [`list_session`] for an operator, and [`session_cursors`] for a census.
 
 use super::holder::StoredSession;
 use super::record::{SessionKey, SessionRecord};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::Routes;
+use crate::broker::log::TopicLogName;
 use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
 use crate::broker::mqtt::session::{Cursor, Session, Subscription};
 use crate::broker::mqtt::shared::holds_of;
+use crate::broker::services::census::StoredPosition;
 use crate::broker::services::records::{Holder, Record, eviction_of};
-use crate::class::{PartitionId, SESSION_SUFFIX};
+use crate::class::{Lane, LaneId, PartitionId, SESSION_SUFFIX};
 use crate::time::Time;
+use multibeam_wire::Position;
 
 /// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and its id.
 pub(crate) fn list_session(
@@ -41,6 +44,30 @@ pub(crate) fn list_session(
         holds: holds.into_iter().map(|(topic, _)| topic).collect(),
         eviction: owner.map(|owner| eviction_of(StoredSession::NAME, owner)),
     })
+}
+
+/// The positions up to which a session has acknowledged everything, if the last value is the record of one.
+pub(crate) fn session_cursors(value: &Entry) -> Vec<StoredPosition> {
+    let body = value.topic.ends_with(SESSION_SUFFIX).then_some(&value.body);
+    let Some(record) = body.and_then(|body| Record::<SessionRecord>::decode(body)) else { return Vec::new() };
+    let session = Session::decode(&record.content.state, true);
+    let mut cursors = Vec::new();
+    for subscription in &session.subscriptions {
+        for (source, text) in subscription.sources() {
+            for cursor in subscription.cursors.iter().filter(|cursor| cursor.place.source == source.0) {
+                // The retained messages of an unfinished replay are last values, which are never evicted.
+                let (position, replay_to) = session.in_flight.resume_point(cursor);
+                let position = Position { offset: replay_to.unwrap_or(position.offset), ..position };
+                let lane =
+                    LaneId { partition: PartitionId::from_number(cursor.place.partition), lane: Lane::WHOLE };
+                cursors.push(StoredPosition {
+                    name: TopicLogName::of_lane(text.as_str().into(), lane),
+                    position,
+                });
+            }
+        }
+    }
+    cursors
 }
 
 fn subscription_row(subscription: &Subscription) -> StoredSubscription {

@@ -228,7 +228,7 @@ fn claim_that_may_have_been_replaced_does_not_take_the_record_back() {
 #[test]
 fn will_waits_until_there_is_capacity_for_it() {
     let stored = Ok(Generation(1));
-    for code in [ErrorCode::DiskFull, ErrorCode::DiskTopicsMax, ErrorCode::ValuesFull] {
+    for code in [ErrorCode::DiskFull, ErrorCode::ValuesFull] {
         let session = Sessions::new(SCENARIOS[0]).holder(0);
         let ending = Ending { state: None, expiry_s: 60, will_after: Some(Duration::ZERO) };
         let full = Err(PublishRefusal { code, outcome: Outcome::NotStored });
@@ -240,10 +240,10 @@ fn will_waits_until_there_is_capacity_for_it() {
 }
 
 #[test]
-fn will_does_not_wait_for_a_topic_for_ever() {
+fn will_does_not_wait_for_capacity_for_ever() {
     let session = Sessions::new(SCENARIOS[0]).holder(0);
     let ending = Ending { state: None, expiry_s: 60, will_after: Some(Duration::ZERO) };
-    let full = Err(PublishRefusal { code: ErrorCode::DiskTopicsMax, outcome: Outcome::NotStored });
+    let full = Err(PublishRefusal { code: ErrorCode::ValuesFull, outcome: Outcome::NotStored });
     let results: Vec<_> = std::iter::once(Ok(Generation(1))).chain([full; 3_600]).collect();
     assert_eq!(after_close(session, |session| session.close(ending, Time(0)), &results), [News::Dropped]);
 }

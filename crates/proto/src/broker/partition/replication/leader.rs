@@ -954,7 +954,12 @@ mod tests {
             if follows {
                 leader.handle(
                     replica(3),
-                    ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0), fault: None },
+                    ReplicaMessage::Ack {
+                        leader_epoch: 1,
+                        last: Offset(0),
+                        fault: None,
+                        free_key_bytes: None,
+                    },
                     now,
                 );
             }
@@ -970,7 +975,7 @@ mod tests {
         let [own, next] = [1, 2].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
         let mut leader = Replication::new(own);
         let mut now = Time(1_000_000);
-        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last, fault: None };
+        let ack = |last| ReplicaMessage::Ack { leader_epoch: 1, last, fault: None, free_key_bytes: None };
         leader.update(PartitionInfo::of_two([own, next]), now);
         leader.connected(next);
         leader.poll_message(next.node, |_| unreachable!("it is in sync"));

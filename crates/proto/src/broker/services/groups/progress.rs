@@ -3,10 +3,13 @@
 #[cfg(test)]
 mod tests;
 
-use super::{GroupKey, progress_topic};
+use super::{GroupKey, is_hold_topic, progress_topic};
 use crate::broker::base::Turn;
+use crate::broker::base::entry::Entry;
+use crate::broker::log::TopicLogName;
+use crate::broker::services::census::StoredPosition;
 use crate::broker::services::records::{Content, Holder, Record};
-use crate::class::{Lane, LaneId, PartitionId};
+use crate::class::{GROUP_KEY_PREFIX, Lane, LaneId, PartitionId};
 use multibeam_wire::Position;
 use smol_str::SmolStr;
 use std::time::Duration;
@@ -39,6 +42,17 @@ impl Progress {
     pub(super) fn of_record(body: &[u8]) -> Option<Self> {
         Record::decode(body).map(|record| record.content)
     }
+}
+
+/// The position in a last value, if that is the progress of a lane.
+pub(in crate::broker::services) fn group_cursor(value: &Entry) -> Option<StoredPosition> {
+    if !value.topic.starts_with(GROUP_KEY_PREFIX) || is_hold_topic(&value.topic) {
+        return None;
+    }
+    let Progress { lane, position, text, .. } = Progress::of_record(&value.body)?;
+    // A log evicts from its beginning, so it keeps the messages of all lanes or of none.
+    let lane = LaneId { lane: lane.lane.with_all_offsets(), ..lane };
+    Some(StoredPosition { name: TopicLogName::of_lane(text, lane), position: position? })
 }
 
 impl Content for Progress {

@@ -398,10 +398,7 @@ impl<H: Holder> Claim<H> {
 
 /// Whether a publish would be refused again if it were repeated soon.
 const fn is_lack_of_capacity(code: ErrorCode) -> bool {
-    matches!(
-        code,
-        ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::DiskTopicsMax | ErrorCode::BodyTooLong
-    )
+    matches!(code, ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::BodyTooLong)
 }
 
 /// Whether the disk takes no writes until an operator has acted, or until it answers again.

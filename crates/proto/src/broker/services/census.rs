@@ -1,0 +1,201 @@
+//! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that they are evicted last (K2).
+//!
+//! ```text
+//!  read all records by pages ─► measure each backlog ─► rank them ─► mark those that fit ─► replace the former marks
+//!           `scan`                                        `backlogs`
+//! ```
+//!
+//! Each home shard takes its own census, whether it leads its partitions or follows, so a failover changes nothing. The records of
+//! connected sessions count too. Their cursors may be a few seconds old, which only protects more.
+
+mod backlogs;
+mod scan;
+
+use super::Services;
+use super::groups::group_cursor;
+use crate::broker::base::entry::Entry;
+use crate::broker::base::stats::Stat;
+use crate::broker::base::wake::Wake;
+use crate::broker::base::{LogSlot, Turn, work};
+use crate::broker::log::budgets::StoredBytes;
+use crate::broker::log::{Logs, TopicLogName};
+use crate::time::Time;
+use backlogs::Backlogs;
+use multibeam_wire::Position;
+use scan::{Scan, Scanned};
+use std::time::Duration;
+
+/// A shard takes censuses while it uses more than one part in this many of its equal part of a budget.
+const USED_PART: usize = 4;
+
+/// The next census is due when the shard has stored one part in this many of its limit.
+const STORED_PART: usize = 16;
+
+/// The pause for each unit of work, which takes about 20 ns. So a census takes about a twentieth of the time of its shard.
+const PAUSE_PER_WORK: Duration = Duration::from_nanos(380);
+
+/// A census may be this far ahead of that pace, so that a small one never waits for a timer.
+const LEAD_MAX: Duration = Duration::from_millis(20);
+
+/// The least time from the beginning of one census to that of the next.
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+
+/// The pause before a page that was not available is requested again.
+const RETRY: Duration = Duration::from_millis(100);
+
+/// The position up to which a stored subscription or a lane of a group has acknowledged the messages of one partition.
+#[derive(Debug)]
+pub(crate) struct StoredPosition {
+    pub(crate) name: TopicLogName,
+    pub(crate) position: Position,
+}
+
+/// Returns the positions in a last value, if that is the record of a session. Only the protocol knows its encoding.
+pub(crate) type SessionCursors = fn(&Entry) -> Vec<StoredPosition>;
+
+#[derive(Debug)]
+pub(super) struct Census {
+    session_cursors: SessionCursors,
+    phase: Phase,
+    /// When the present or the last census began, and [`Logs::added`] at that time.
+    began_at: Time,
+    added_before: StoredBytes,
+    /// The last scan has read all partitions of records.
+    is_complete: bool,
+    paused_until: Time,
+    /// The backlogs that were not marked, since the start.
+    refused: u64,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Idle,
+    Reading(Scan, Backlogs),
+    Marking(Backlogs),
+    /// The logs from this slot on still have the marks of both censuses.
+    Settling(LogSlot),
+}
+
+impl Census {
+    pub(super) fn new(session_cursors: SessionCursors) -> Self {
+        Self {
+            session_cursors,
+            phase: Phase::Idle,
+            began_at: Time(0),
+            added_before: StoredBytes::default(),
+            is_complete: true,
+            paused_until: Time(0),
+            refused: 0,
+        }
+    }
+
+    pub(super) const fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    pub(super) fn wake(&self, logs: &Logs, has_page: bool, turn: &Turn) -> Wake {
+        let has_work = match &self.phase {
+            Phase::Idle => self.is_due(logs, turn),
+            Phase::Reading(scan, _) => has_page || !scan.awaits_page(),
+            Phase::Marking(_) | Phase::Settling(_) => true,
+        };
+        match has_work {
+            false => Wake::Idle,
+            true if self.paused_until <= turn.now => Wake::Now,
+            true => Wake::At(self.paused_until),
+        }
+    }
+
+    fn is_due(&self, logs: &Logs, turn: &Turn) -> bool {
+        let is_due = |bytes: fn(StoredBytes) -> usize| {
+            bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART
+                && bytes(logs.used()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
+        };
+        is_due(|bytes| bytes.messages) || is_due(|bytes| bytes.topics)
+    }
+
+    fn pause_after(&mut self, work: u64, now: Time) {
+        let earliest = Time(now.0.saturating_sub(LEAD_MAX.as_micros() as u64));
+        self.paused_until = self.paused_until.max(earliest) + PAUSE_PER_WORK * work as u32;
+    }
+}
+
+impl Services<'_> {
+    /// Continues the census, or begins one that is due, within one share of the turn.
+    pub(super) fn advance_census(&mut self) {
+        let work_before = self.turn.work;
+        let work_max = self.turn.end_of_share();
+        while self.turn.work < work_max
+            && self.state.wake_for_census(self.logs, self.subscriptions, self.turn) == Wake::Now
+        {
+            self.turn.work += 1;
+            let phase = std::mem::replace(&mut self.state.census.phase, Phase::Idle);
+            self.state.census.phase = self.step_census(phase);
+        }
+        if self.turn.work > work_before {
+            self.state.census.pause_after(self.turn.work - work_before, self.turn.now);
+        }
+    }
+
+    /// Takes one short step, and returns the phase after it.
+    fn step_census(&mut self, phase: Phase) -> Phase {
+        let census = &mut self.state.census;
+        match phase {
+            Phase::Idle => {
+                census.began_at = self.turn.now;
+                census.added_before = self.logs.added();
+                Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs))
+            }
+            Phase::Reading(scan, backlogs) => self.read_records(scan, backlogs),
+            Phase::Marking(mut backlogs) => {
+                if backlogs.step(self.logs, self.turn) {
+                    return Phase::Marking(backlogs);
+                }
+                census.refused += backlogs.refused();
+                Phase::Settling(0)
+            }
+            Phase::Settling(slot) if slot < self.logs.end() => {
+                self.turn.work += work::MATCH;
+                self.logs.settle_marks(slot, census.is_complete);
+                Phase::Settling(slot + 1)
+            }
+            Phase::Settling(_) => {
+                if census.is_complete {
+                    self.logs.handle_census(census.began_at);
+                    self.turn.stats.add(Stat::Censuses, 1);
+                }
+                census.paused_until = census.paused_until.max(census.began_at + INTERVAL_MIN);
+                Phase::Idle
+            }
+        }
+    }
+
+    fn read_records(&mut self, mut scan: Scan, mut backlogs: Backlogs) -> Phase {
+        if backlogs.add_next(self.logs, self.turn) {
+            return Phase::Reading(scan, backlogs);
+        }
+        match scan.step(self.subscriptions.take_own_page(), self.turn) {
+            Scanned::Request(request) => self.subscriptions().request_own_page(request),
+            Scanned::Unavailable => self.state.census.paused_until = self.turn.now + RETRY,
+            Scanned::Record(record) => {
+                self.turn.work += work::FRAME + work::of_parsed(record.body.len());
+                let mut cursors = (self.state.census.session_cursors)(&record);
+                cursors.extend(group_cursor(&record));
+                for cursor in cursors {
+                    let partition = cursor.name.partition;
+                    // Only a partition whose home is this shard has an end here.
+                    if let Some(end) = self.partitions().applied(partition)
+                        && !self.turn.is_on_disk(partition.class)
+                    {
+                        backlogs.push(record.properties.user, cursor, end);
+                    }
+                }
+            }
+            Scanned::End { is_complete } => {
+                self.state.census.is_complete = is_complete;
+                return Phase::Marking(backlogs);
+            }
+        }
+        Phase::Reading(scan, backlogs)
+    }
+}

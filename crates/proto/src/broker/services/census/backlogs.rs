@@ -1,0 +1,220 @@
+//! [`Backlogs`]: decides which backlogs of one census are protected, and marks their logs.
+//!
+//! A *backlog* is all that the topics of a subscription hold after its cursor. Each user's backlogs are sorted by size, and all are
+//! admitted in the order of these running totals while they fit into half of both budgets. This is max-min fairness: the largest backlog
+//! of the largest user is the first that counts as mere history. Bytes that several backlogs share count once.
+
+use super::StoredPosition;
+use crate::broker::base::budget::{Budget, Shares};
+use crate::broker::base::identity::UserId;
+use crate::broker::base::{LogSlot, Turn, work};
+use crate::broker::log::budgets::StoredBytes;
+use crate::broker::log::idle::LOG_BYTES;
+use crate::broker::log::{Logs, TopicLogName};
+use crate::mutations::{self, Mutation};
+use multibeam_wire::{Generation, Offset, Position};
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The topics that one step examines.
+const STEP: usize = 16;
+
+/// The filters of one user may examine each topic of the shard this often, beside one step each. That suffices for a group with all
+/// its lanes. The user's further backlogs are not protected, so that it can't delay the census of others for long.
+const PASSES_PER_USER: usize = 32;
+
+/// An index in [`Backlogs::all`].
+type BacklogId = usize;
+
+#[derive(Debug)]
+pub(super) struct Backlogs {
+    /// The cursors of the last record that are not added yet, each with its user and the end of its partition.
+    incoming: Vec<(UserId, StoredPosition, Offset)>,
+    all: Vec<Backlog>,
+    /// Cursors share a backlog if they have the same name and generation, and the same binary logarithm of their lag.
+    ids: BTreeMap<(TopicLogName, Generation, Option<u32>), BacklogId>,
+    /// The backlogs of each user pass through these three sets in turn. Each step moves one, so none has to sort them all.
+    unmeasured: BTreeSet<(UserId, BacklogId)>,
+    by_size: BTreeSet<(UserId, u64, BacklogId)>,
+    by_total: BTreeSet<(u64, BacklogId)>,
+    /// The number of backlogs of each user. There may be as many as topics fit into their budget.
+    counts: Shares<UserId>,
+    counts_budget: Budget,
+    /// The user whose backlogs are being measured, and the topics that they have examined.
+    examined: (UserId, usize),
+    /// The user whose backlogs are being ranked, and their size so far.
+    total: (UserId, u64),
+    walk: Option<Walk>,
+    /// What is left of the halves of the budgets.
+    free: StoredBytes,
+    refused: u64,
+    found: Vec<LogSlot>,
+}
+
+#[derive(Debug)]
+struct Backlog {
+    cursor: StoredPosition,
+    size: Option<StoredBytes>,
+    is_decided: bool,
+}
+
+/// A pass over the topics of one backlog.
+#[derive(Debug)]
+struct Walk {
+    id: BacklogId,
+    purpose: Purpose,
+    /// The name with which it goes on.
+    from: SmolStr,
+    /// The unmarked bytes that it has found.
+    bytes: StoredBytes,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Measure,
+    /// The backlog only fits if others have marked a part of it.
+    MeasureRest,
+    Mark,
+}
+
+impl Backlogs {
+    pub(super) fn new(logs: &Logs) -> Self {
+        Self {
+            incoming: Vec::new(),
+            all: Vec::new(),
+            ids: BTreeMap::new(),
+            unmeasured: BTreeSet::new(),
+            by_size: BTreeSet::new(),
+            by_total: BTreeSet::new(),
+            counts: Shares::default(),
+            counts_budget: Budget::lasting(logs.budgets.topics / LOG_BYTES),
+            examined: Default::default(),
+            total: Default::default(),
+            walk: None,
+            free: StoredBytes {
+                messages: logs.budgets.messages / 2,
+                topics: logs.budgets.topics / 2,
+                values: 0,
+            },
+            refused: 0,
+            found: Vec::new(),
+        }
+    }
+
+    /// The number of backlogs that it has not protected.
+    pub(super) const fn refused(&self) -> u64 {
+        self.refused
+    }
+
+    /// Queues a cursor of a user for [`Backlogs::add_next`]. Its partition ends at `end`.
+    pub(super) fn push(&mut self, user: UserId, cursor: StoredPosition, end: Offset) {
+        self.incoming.push((user, cursor, end));
+    }
+
+    /// Adds the backlog of one queued cursor, unless it is plainly empty. Returns false if no cursor was queued.
+    pub(super) fn add_next(&mut self, logs: &Logs, turn: &mut Turn) -> bool {
+        let Some((user, cursor, end)) = self.incoming.pop() else { return false };
+        let (examined, rest) = logs.find_topics(&cursor.name, "", STEP, &mut self.found);
+        turn.work += work::SUBSCRIPTION * (1 + examined as u64);
+        let has_messages =
+            self.found.drain(..).any(|slot| logs.unmarked_after(slot, cursor.position).messages > 0);
+        if !has_messages && rest.is_none() {
+            return true;
+        }
+        if !self.counts_budget.admits(self.counts.usage(user).with(1)) {
+            self.refused += 1;
+            return true;
+        }
+        let Position { generation, offset } = cursor.position;
+        let lag = end.0.saturating_sub(offset.0).checked_ilog2();
+        let id = *self.ids.entry((cursor.name.clone(), generation, lag)).or_insert(self.all.len());
+        match self.all.get_mut(id) {
+            Some(known) => known.cursor.position = known.cursor.position.min(cursor.position),
+            None => self.all.push(Backlog { cursor, size: None, is_decided: false }),
+        }
+        self.counts.adjust(user, 0, self.unmeasured.insert((user, id)).into());
+        true
+    }
+
+    /// Takes one step after all cursors are added. Returns false once all backlogs are marked or refused.
+    pub(super) fn step(&mut self, logs: &mut Logs, turn: &mut Turn) -> bool {
+        turn.work += work::SUBSCRIPTION;
+        if let Some(walk) = self.walk.take() {
+            self.continue_walk(walk, logs, turn);
+        } else if let Some((user, id)) = self.unmeasured.first().copied() {
+            self.measure(user, id, logs);
+        } else if let Some((user, size, id)) = self.by_size.pop_first() {
+            self.total = (user, size + if self.total.0 == user { self.total.1 } else { 0 });
+            self.by_total.insert((self.total.1, id));
+        } else if let Some((_, id)) = self.by_total.pop_first() {
+            self.admit(id);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Begins to measure the first of the unmeasured backlogs, or passes it on if its size is known.
+    fn measure(&mut self, user: UserId, id: BacklogId, logs: &Logs) {
+        if self.examined.0 != user {
+            self.examined = (user, 0);
+        }
+        let Backlog { cursor, size, .. } = &self.all[id];
+        match size {
+            Some(size) => {
+                // The larger of its shares of the two budgets, as a fraction of 2^32.
+                let share = |bytes: usize, max: usize| (((bytes as u128) << 32) / max.max(1) as u128) as u64;
+                let size = share(size.messages, self.free.messages).max(share(size.topics, self.free.topics));
+                self.by_size.extend((size > 0).then_some((user, size, id)));
+            }
+            None if self.examined.1 > PASSES_PER_USER * logs.len() && !cursor.name.has_one_topic() => {
+                self.refused += 1
+            }
+            None => return self.begin_walk(id, Purpose::Measure),
+        }
+        self.unmeasured.pop_first();
+    }
+
+    fn admit(&mut self, id: BacklogId) {
+        if !std::mem::replace(&mut self.all[id].is_decided, true) {
+            let fits = self.all[id].size.is_some_and(|size| self.fits(size));
+            self.begin_walk(id, if fits { Purpose::Mark } else { Purpose::MeasureRest });
+        }
+    }
+
+    const fn fits(&self, size: StoredBytes) -> bool {
+        size.messages <= self.free.messages && size.topics <= self.free.topics
+    }
+
+    fn begin_walk(&mut self, id: BacklogId, purpose: Purpose) {
+        self.walk = Some(Walk { id, purpose, from: SmolStr::default(), bytes: StoredBytes::default() });
+    }
+
+    fn continue_walk(&mut self, mut walk: Walk, logs: &mut Logs, turn: &mut Turn) {
+        let StoredPosition { name, position } = &self.all[walk.id].cursor;
+        let (examined, rest) = logs.find_topics(name, &walk.from, STEP, &mut self.found);
+        turn.work += work::SUBSCRIPTION * examined as u64;
+        for slot in self.found.drain(..) {
+            let bytes = logs.unmarked_after(slot, *position);
+            walk.bytes.messages += bytes.messages;
+            walk.bytes.topics += bytes.topics;
+            if walk.purpose == Purpose::Mark && !mutations::on(Mutation::OwedNotMarked) {
+                logs.mark_after(slot, *position);
+            }
+        }
+        match (walk.purpose, rest) {
+            (Purpose::MeasureRest, _) if !self.fits(walk.bytes) => self.refused += 1,
+            (_, Some(from)) => {
+                self.examined.1 += examined;
+                self.walk = Some(Walk { from, ..walk });
+            }
+            (Purpose::Measure, None) => self.all[walk.id].size = Some(walk.bytes),
+            (Purpose::MeasureRest, None) => self.begin_walk(walk.id, Purpose::Mark),
+            (Purpose::Mark, None) => {
+                // The backlog may have grown since it was measured.
+                self.free.messages = self.free.messages.saturating_sub(walk.bytes.messages);
+                self.free.topics = self.free.topics.saturating_sub(walk.bytes.topics);
+            }
+        }
+    }
+}

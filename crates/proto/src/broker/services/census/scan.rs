@@ -1,0 +1,98 @@
+//! [`Scan`]: reads the records of all sessions and groups of the cluster, one page at a time.
+
+use crate::broker::base::Turn;
+use crate::broker::base::entry::Entry;
+use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::{Page, PageRequest, TopicLogName};
+use crate::broker::subscription::Unavailable;
+use crate::class::PartitionId;
+use multibeam_wire::{Offset, Position};
+use smol_str::SmolStr;
+use std::sync::Arc;
+
+/// It matches the topics of all records.
+const RECORDS: SmolStr = SmolStr::new_static("$.>");
+
+/// After this many failed requests, a scan skips each partition that fails, so that the sessions in the others are still protected.
+const FAILURES_MAX: u8 = 4;
+
+#[derive(Debug)]
+pub(super) struct Scan {
+    /// The partitions that are not read to their end yet. It reads the last one.
+    partitions: Vec<PartitionId>,
+    after: Position,
+    /// The rest of the last page.
+    records: Vec<(Offset, Arc<Entry>)>,
+    awaits_page: bool,
+    failures: u8,
+}
+
+/// The result of one step.
+pub(super) enum Scanned {
+    /// The next step needs the answer to this request.
+    Request(PageRequest),
+    /// The last request has failed, and is repeated by the next step.
+    Unavailable,
+    Record(Arc<Entry>),
+    End {
+        is_complete: bool,
+    },
+}
+
+impl Scan {
+    pub(super) fn new(turn: &Turn) -> Self {
+        let classes = &turn.config.classes;
+        let of_class =
+            |class| (0..classes.class(class).partitions).map(move |index| PartitionId { class, index });
+        let partitions = classes.internal_class().into_iter().flat_map(of_class).collect();
+        Self { partitions, after: Position::default(), records: Vec::new(), awaits_page: false, failures: 0 }
+    }
+
+    pub(super) const fn awaits_page(&self) -> bool {
+        self.awaits_page
+    }
+
+    /// `answer` has to be set if it [awaits a page](Scan::awaits_page).
+    pub(super) fn step(&mut self, answer: Option<Result<Box<Page>, Unavailable>>, turn: &Turn) -> Scanned {
+        assert_eq!(std::mem::take(&mut self.awaits_page), answer.is_some());
+        match answer {
+            None => {}
+            Some(Ok(page)) => {
+                self.records = page.messages;
+                self.after.offset = page.to;
+                if page.replay.is_none() {
+                    self.next_partition();
+                }
+            }
+            Some(Err(Unavailable)) => {
+                self.failures = self.failures.saturating_add(1);
+                if self.failures <= FAILURES_MAX {
+                    return Scanned::Unavailable;
+                }
+                self.next_partition();
+            }
+        }
+        if let Some((_, record)) = self.records.pop() {
+            return Scanned::Record(record);
+        }
+        match self.partitions.last() {
+            Some(partition) => Scanned::Request(self.request(*partition, turn)),
+            None => Scanned::End { is_complete: self.failures <= FAILURES_MAX },
+        }
+    }
+
+    fn next_partition(&mut self) {
+        self.partitions.pop();
+        self.after = Position::default();
+    }
+
+    fn request(&mut self, partition: PartitionId, turn: &Turn) -> PageRequest {
+        let generation = turn.routes().partition(partition).generation;
+        if self.after.generation != generation {
+            self.after = Position { generation, offset: Offset(0) };
+        }
+        self.awaits_page = true;
+        let replay = Some(Replay::new(ReplayKind::AllValues, Offset(u64::MAX)));
+        PageRequest { name: TopicLogName::of_filter(RECORDS, partition), after: self.after, replay }
+    }
+}

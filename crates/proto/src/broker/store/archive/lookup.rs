@@ -1,0 +1,140 @@
+//! Finds the heads of topics by name, whether they are in memory or archived.
+//!
+//! The file is never read while the replica is locked. So a caller asks which heads are missing, reads their blocks without the lock, and
+//! asks again, because heads may have moved meanwhile. It does its work under the same lock under which nothing was missing.
+
+use super::{HeadBlock, HeadBlockId};
+use crate::broker::mail::store::Change;
+use crate::broker::store::reader::Source;
+use crate::broker::store::stored_log::StoredLog;
+use crate::broker::store::summary::Head;
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// The names that have to be looked up in each head block.
+pub type MissingHeads = BTreeMap<HeadBlockId, BTreeSet<SmolStr>>;
+
+/// The results of lookups. Each holds for as long as its block is not replaced.
+#[derive(Debug, Default)]
+pub struct FetchedHeads(BTreeMap<SmolStr, (HeadBlockId, Option<Head>)>);
+
+impl FetchedHeads {
+    /// Looks up the missing heads. `read` is as [`Source::head_block`].
+    ///
+    /// # Errors
+    /// Those of `read`.
+    pub fn fetch<E>(
+        &mut self,
+        missing: MissingHeads,
+        mut read: impl FnMut(HeadBlockId) -> Result<Option<Arc<HeadBlock>>, E>,
+    ) -> Result<(), E> {
+        for (id, topics) in missing {
+            let Some(block) = read(id)? else { continue };
+            let mut heads = block.heads().peekable();
+            for topic in topics {
+                while heads.next_if(|(name, _)| *name < topic.as_str()).is_some() {}
+                let head = heads.next_if(|(name, _)| *name == topic.as_str()).map(|(_, head)| head);
+                self.0.insert(topic, (id, head));
+            }
+        }
+        Ok(())
+    }
+
+    pub(in crate::broker::store) fn len(&self) -> usize {
+        self.0.len()
+    }
+}
+
+impl StoredLog {
+    /// Brings the heads that a change needs into memory, and adds those that are not fetched yet to `missing`.
+    pub fn load_heads_for(&mut self, change: &Change, fetched: &FetchedHeads, missing: &mut MissingHeads) {
+        if self.archive.is_empty() {
+            return;
+        }
+        let topics: Vec<SmolStr> = match change {
+            // A later change of the same batch may commit these entries.
+            Change::Append(entries) | Change::Open { entries, .. } => {
+                entries.iter().map(|entry| entry.topic.clone()).collect()
+            }
+            Change::Commit(_) => self.header.tail.iter().map(|entry| entry.topic.clone()).collect(),
+            Change::Snapshot(chunk) => {
+                let retained = chunk.retained.iter().map(|retained| retained.entry.topic.clone());
+                retained.chain(chunk.emptied.iter().map(|(topic, _)| topic.into())).collect()
+            }
+            Change::Relabel(_) | Change::Reset(_) | Change::Delete => return,
+        };
+        for topic in topics {
+            match self.find_head(&topic, fetched) {
+                Ok(Some(head)) => self.load_head(&topic, head),
+                Ok(None) => {}
+                Err(id) => _ = missing.entry(id).or_default().insert(topic),
+            }
+        }
+    }
+
+    /// The head of one of the topics that were given to [`with_heads`].
+    pub(in crate::broker::store) fn head(&self, topic: &str, fetched: &FetchedHeads) -> Option<Head> {
+        // Taking an archived head for a missing one would lose its messages.
+        self.find_head(topic, fetched).expect("the head was fetched")
+    }
+
+    /// The head of a topic if it has one, or else the block that has to be read to tell.
+    fn find_head(&self, topic: &str, fetched: &FetchedHeads) -> Result<Option<Head>, HeadBlockId> {
+        if let Some(head) = self.heads.get(topic) {
+            return Ok(Some(*head));
+        }
+        let Some(id) = self.archive.block_of(topic, self.cell_key) else { return Ok(None) };
+        fetched.0.get(topic).filter(|(from, _)| *from == id).map(|(_, head)| *head).ok_or(id)
+    }
+}
+
+/// As [`Source::with_log`], at a moment at which [`StoredLog::head`] knows the heads of these topics.
+pub(in crate::broker::store) fn with_heads<'a, S: Source, T>(
+    source: &mut S,
+    topics: impl Iterator<Item = &'a str> + Clone,
+    mut work: impl FnMut(&mut StoredLog, &FetchedHeads) -> T,
+) -> Result<T, S::Error> {
+    let mut fetched = FetchedHeads::default();
+    loop {
+        let mut missing = MissingHeads::new();
+        let result = source.with_log(|log| {
+            if !log.archive.is_empty() {
+                for topic in topics.clone() {
+                    if let Err(id) = log.find_head(topic, &fetched) {
+                        missing.entry(id).or_default().insert(topic.into());
+                    }
+                }
+            }
+            missing.is_empty().then(|| work(log, &fetched))
+        })?;
+        match result {
+            Some(result) => return Ok(result),
+            None => fetched.fetch(missing, |id| source.head_block(id))?,
+        }
+    }
+}
+
+pub(in crate::broker::store) fn read_head<S: Source>(
+    source: &mut S,
+    topic: &str,
+) -> Result<Option<Head>, S::Error> {
+    with_heads(source, std::iter::once(topic), |log, fetched| log.head(topic, fetched))
+}
+
+/// Brings the heads of these topics into memory, where they stay until the next call of [`super::archive_heads`].
+///
+/// # Errors
+/// Those of the source.
+pub fn load_heads<'a, S: Source>(
+    source: &mut S,
+    topics: impl Iterator<Item = &'a str> + Clone,
+) -> Result<(), S::Error> {
+    with_heads(source, topics.clone(), |log, fetched| {
+        for topic in topics.clone() {
+            if let Some(head) = log.head(topic, fetched) {
+                log.load_head(topic, head);
+            }
+        }
+    })
+}

@@ -1,0 +1,82 @@
+//! Decides which sequence numbers a checkpoint keeps. As in memory, producers give up old numbers before any of them is evicted.
+
+use crate::broker::base::identity::is_idempotency_key;
+use crate::broker::mail::replica_message::{NUMBERS_KEPT_MIN, StoredNumber};
+use multibeam_wire::limits::DEDUP_WINDOW;
+use multibeam_wire::{Offset, ProducerId};
+use std::collections::BTreeMap;
+
+/// One part in this many of the limit is for the latest numbers, whose publishes may still be in flight.
+const LATEST_PART: usize = 4;
+
+/// The numbers of one producer.
+#[derive(Default)]
+struct Producer {
+    count: usize,
+    last: Offset,
+    /// It stands for an idempotency key that is within its window.
+    is_young_key: bool,
+    /// The number before its next one was dropped.
+    has_dropped: bool,
+}
+
+/// Shortens a list that is sorted by offset to `count_max`, not counting the keys with messages after `young_after_ms`. Returns whether it
+/// has evicted a whole producer.
+pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_after_ms: u64) -> bool {
+    let mut producers: BTreeMap<ProducerId, Producer> = BTreeMap::new();
+    for stored in &*numbers {
+        let producer = producers.entry(stored.producer).or_default();
+        producer.count += 1;
+        producer.last = stored.offset;
+        producer.is_young_key |= is_idempotency_key(stored.producer) && stored.time_ms >= young_after_ms;
+    }
+    let counted = producers.values().filter(|producer| !producer.is_young_key);
+    let count: usize = counted.map(|producer| producer.count.min(DEDUP_WINDOW)).sum();
+    let mut excess = count.saturating_sub(count_max);
+    let old_to = numbers.iter().nth_back(count_max / LATEST_PART).map_or(Offset(0), |stored| stored.offset);
+    numbers.retain_mut(|stored| {
+        let producer = producers.get_mut(&stored.producer).expect("all producers are counted");
+        let is_beyond_window = producer.count > DEDUP_WINDOW;
+        let is_old = stored.offset <= old_to && producer.count > NUMBERS_KEPT_MIN;
+        let is_given_up = !is_beyond_window && excess > 0 && is_old && !is_idempotency_key(stored.producer);
+        let is_dropped = is_beyond_window || is_given_up;
+        excess -= usize::from(is_given_up);
+        producer.count -= usize::from(is_dropped);
+        stored.follows_dropped |= std::mem::replace(&mut producer.has_dropped, is_dropped);
+        !is_dropped
+    });
+    if excess == 0 {
+        return false;
+    }
+    let mut by_age: Vec<_> = producers.values_mut().filter(|producer| !producer.is_young_key).collect();
+    by_age.sort_unstable_by_key(|producer| producer.last);
+    for producer in by_age {
+        if excess > 0 {
+            excess = excess.saturating_sub(std::mem::take(&mut producer.count));
+        }
+    }
+    numbers.retain(|stored| producers[&stored.producer].count > 0);
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_numbers_go_before_producers_and_young_keys_stay() {
+        let key = StoredNumber { producer: ProducerId(u128::MAX), time_ms: 5, ..StoredNumber::default() };
+        let of_devices = (0..1000).map(|index| StoredNumber {
+            producer: ProducerId((index % 10).into()),
+            number: index / 10,
+            offset: Offset(index + 1),
+            ..StoredNumber::default()
+        });
+        let mut numbers: Vec<_> = std::iter::once(key).chain(of_devices).collect();
+        assert!(!trim(&mut numbers, 50, 5));
+        assert_eq!((numbers.len(), numbers.iter().filter(|it| it.follows_dropped).count()), (51, 10));
+        assert!(trim(&mut numbers, 0, 5));
+        assert_eq!(numbers, [key]);
+        assert!(trim(&mut numbers, 0, 6) && numbers.is_empty());
+    }
+}

@@ -1,0 +1,125 @@
+//! Keeps the heads of topics within their budget, and finds the archived ones that a batch needs (K3).
+
+use super::source::{ReplicaSource, Unreadable};
+use super::state::State;
+use super::{MessageStore, lock};
+use crate::catalog::head_block_key;
+use crate::error::StorageError;
+use crate::journal::Batch;
+use crate::tables::Key;
+use multibeam_proto::PartitionId;
+use multibeam_proto::store::{self, Context, FetchedHeads, HeadBlock, MissingHeads, Source};
+use std::collections::BTreeMap;
+use std::sync::{Arc, MutexGuard};
+
+/// The distance between two levels of [`Pressure`] is an eighth of the budget, and at least this.
+const LEVEL_BYTES_MIN: usize = 32 << 10;
+
+/// How full the budget for heads is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pressure {
+    None,
+    /// Over three quarters are used. The next maintenance archives heads.
+    Archiving,
+    /// Maintenance does not wait for its interval.
+    Urgent,
+    /// Writes wait for maintenance.
+    Full,
+}
+
+impl State {
+    pub(super) fn head_pressure(&self, bytes_max: usize) -> Pressure {
+        let bytes: usize = self.logs().map(|(_, log)| log.head_bytes()).sum();
+        let directory_bytes: usize = self.logs().map(|(_, log)| log.directory_bytes()).sum();
+        // Moves would take too few heads for each block if the directories could use up the whole budget.
+        let used = bytes + directory_bytes.min(bytes_max / 2);
+        match used.saturating_sub(bytes_max - bytes_max / 4).div_ceil((bytes_max / 8).max(LEVEL_BYTES_MIN)) {
+            0 => Pressure::None,
+            1 => Pressure::Archiving,
+            2 => Pressure::Urgent,
+            _ => Pressure::Full,
+        }
+    }
+
+    /// Applies a batch of the journal while no other thread uses the store. `read` returns a head block of the file.
+    pub(super) fn replay(
+        &mut self,
+        batch: &Batch,
+        block_bytes: usize,
+        read: impl Fn(Key) -> Result<HeadBlock, StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut fetched = BTreeMap::new();
+        for (partition, missing) in self.load_heads(batch, &fetched) {
+            let (number, _) = self.replicas[&partition];
+            let read = |id| read(head_block_key(number, id)).map(|block| Some(Arc::new(block)));
+            fetched.entry(partition).or_default().fetch(missing, read)?;
+        }
+        let missing = self.load_heads(batch, &fetched);
+        assert!(missing.is_empty(), "no head has moved meanwhile");
+        self.apply(batch, block_bytes);
+        Ok(())
+    }
+
+    /// Brings the heads that a batch needs into memory. Returns those that have to be fetched first.
+    fn load_heads(
+        &mut self,
+        batch: &Batch,
+        fetched: &BTreeMap<PartitionId, FetchedHeads>,
+    ) -> BTreeMap<PartitionId, MissingHeads> {
+        let nothing = FetchedHeads::default();
+        let mut all = BTreeMap::new();
+        for (partition, change) in &batch.changes {
+            let Some((_, log)) = self.replicas.get_mut(partition) else { continue };
+            let mut missing: MissingHeads = all.remove(partition).unwrap_or_default();
+            log.load_heads_for(change, fetched.get(partition).unwrap_or(&nothing), &mut missing);
+            all.extend((!missing.is_empty()).then_some((*partition, missing)));
+        }
+        all
+    }
+}
+
+impl MessageStore {
+    /// Locks the state at a moment at which it has all heads that a batch needs in memory.
+    pub(super) fn lock_with_heads(&self, batch: &Batch) -> Result<MutexGuard<'_, State>, StorageError> {
+        let mut fetched = BTreeMap::new();
+        loop {
+            let mut state = lock(&self.state);
+            let missing = state.load_heads(batch, &fetched);
+            if missing.is_empty() {
+                return Ok(state);
+            }
+            drop(state);
+            for (partition, missing) in missing {
+                let mut source = ReplicaSource::new(self, partition).expect("only a write removes a replica");
+                let result = fetched.entry(partition).or_default().fetch(missing, |id| source.head_block(id));
+                result.or_else(Unreadable::into_failure)?;
+            }
+        }
+    }
+
+    /// Archives heads of the replicas that have most, until enough memory is free or it has used the bytes of one step. Returns whether it
+    /// has done anything. The catalog has to be locked.
+    pub(super) fn archive_heads(&self, context: &Context, horizon_ms: u64) -> Result<bool, StorageError> {
+        let free_bytes = lock(&self.state).metrics.usage.map_or(u64::MAX, |usage| usage.free_bytes);
+        // The replaced blocks are freed only after the flush.
+        let bytes_max = (self.settings.sweeps.step_bytes as u64).min(free_bytes / 4) as usize;
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(partition) = self.next_archived()
+        {
+            let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
+            let retention = context.classes.class(partition.class).retain;
+            match store::archive_heads(&mut source, retention, horizon_ms, self.settings.sweeps.block_bytes) {
+                Ok(written) => bytes += written,
+                Err(error) => error.into_failure()?,
+            }
+        }
+        Ok(bytes > 0)
+    }
+
+    fn next_archived(&self) -> Option<PartitionId> {
+        let state = lock(&self.state);
+        let (largest, _) = state.logs().max_by_key(|(_, log)| log.head_bytes())?;
+        (state.head_pressure(self.settings.topics_bytes_max) > Pressure::None).then_some(largest)
+    }
+}
