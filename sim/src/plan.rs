@@ -82,6 +82,9 @@ pub struct Plan {
     /// The size of the crowd of idle devices among them.
     #[serde(default)]
     pub idle_devices: usize,
+    /// The budgets for messages and topics are small, and meters keep them full.
+    #[serde(default)]
+    pub has_meters: bool,
     /// What an operator does at the admin servers meanwhile.
     #[serde(default)]
     pub operator: Vec<Duty>,

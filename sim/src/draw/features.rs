@@ -110,20 +110,23 @@ pub(super) fn add_clients(plan: &mut Plan) {
     if let Some(mut random) = Feature::Transports.draw(seed, 30) {
         add_transports(plan, &mut random);
     }
-    // The users of a room need tokens.
-    if let Some(mut random) = Feature::Tokens.draw(seed, if plan.has_rooms { 100 } else { 15 }) {
+    // The users of a room need tokens, and so do the meters, to be a user of their own.
+    if let Some(mut random) =
+        Feature::Tokens.draw(seed, if plan.has_rooms || plan.has_meters { 100 } else { 15 })
+    {
         add_tokens(plan, &mut random);
     }
     if let Some(mut random) = Feature::Http.draw(seed, 35) {
         interfaces::add_http(plan, &mut random);
     }
-    if let Some(mut random) = Feature::Mqtt.draw(seed, 35) {
+    if let Some(mut random) = Feature::Mqtt.draw(seed, if plan.has_meters { 100 } else { 35 }) {
         interfaces::add_mqtt(plan, &mut random);
     }
     if let Some(mut random) = Feature::Operator.draw(seed, 45) {
         add_operator(plan, &mut random);
     }
-    if let Some(mut random) = Feature::LargeMessages.draw(seed, 18) {
+    // Large messages would take more than an equal share of the small budget of a plan with meters.
+    if let Some(mut random) = Feature::LargeMessages.draw(seed, if plan.has_meters { 0 } else { 18 }) {
         for publisher in &mut plan.workload.publishers {
             publisher.large_percent = random.pick(&[1, 2, 4]);
         }

@@ -28,6 +28,8 @@ const ORDINARY_KERNEL_FAULTS: [&str; 8] = [
 ];
 /// The most messages of one burst. That is three times what a topic retains by its count.
 const BURST_MESSAGES_MAX: u64 = 3_000;
+/// The budget for messages in a plan with meters. It is the smallest that the settings allow for two shards.
+const METERS_MESSAGES_BYTES: usize = 2 << 20;
 
 pub(super) fn draw(seed: u64) -> Plan {
     let random = &mut Random::new(seed, "production");
@@ -40,7 +42,12 @@ pub(super) fn draw(seed: u64) -> Plan {
     // The default is the number of cores.
     let shards = if nodes == 3 { random.pick(&[1, 1, 2, 2, 2, 4, 4, 8]) } else { random.pick(&[1, 1, 2]) };
     settings.set("the plan", "shards", &shards.to_string());
-    let mut plan = Plan::with_settings(seed, settings, nodes);
+    let has_meters = shards <= 2 && Random::new(seed, "meters").chance(20);
+    if has_meters {
+        settings.set("the plan", "limits.messages_bytes_max", &METERS_MESSAGES_BYTES.to_string());
+        settings.set("the plan", "limits.topics_bytes_max", &(METERS_MESSAGES_BYTES / 2).to_string());
+    }
+    let mut plan = Plan { has_meters, ..Plan::with_settings(seed, settings, nodes) };
     add_machines(&mut plan, random);
     add_workload(&mut plan, random);
     add_faults(&mut plan, is_on_disk, random);
@@ -112,7 +119,7 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
         .clients_mut()
         .filter(|client| client.interface != Interface::Sdk)
         .for_each(|client| client.backoff_ms_max = 1_000);
-    if random.chance(15) {
+    if random.chance(15) && !plan.has_meters {
         add_bursts(plan);
     }
 }

@@ -32,6 +32,12 @@ fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
 }
 
 fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
+    // A node that has evicted whole topics can't tell which filters they matched. The oracle for devices still wants each message.
+    if known.plan.has_meters
+        && matches!(entry.what, What::Device(DeviceEvent::Gap { reason: GapReason::Uncertain, .. }))
+    {
+        return false;
+    }
     let (What::Gap { subscription, partition, from, to, reason: Some(reason) }
     | What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason })) = entry.what
     else {

@@ -7,6 +7,7 @@ use super::known::{Known, MessageId, PublishInfo};
 use super::reasons::COARSE_US;
 use crate::history::{End, Period};
 use crate::oracles::Excuse;
+use crate::plan::OverflowPlan;
 
 /// The bytes of young messages that a topic keeps.
 const BURST_BYTES: usize = 64 << 20;
@@ -42,11 +43,22 @@ impl Known<'_> {
     /// Whether a message and the later ones of its topic fit into the bytes of a burst, and into the limits of their class.
     fn fits_burst_and_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> (bool, bool) {
         let class = self.plan.class(message.1);
-        let sizes: Vec<usize> =
-            self.later(message, now_us).chain([own]).map(|asked| size(self, message.1, asked)).collect();
+        let sizes: Vec<usize> = self
+            .later(message, now_us)
+            .map(|(_, asked)| asked)
+            .chain([own])
+            .map(|asked| size(self, message.1, asked))
+            .collect();
         let bytes: usize = sizes.iter().sum();
+        // Messages with QoS 0 displace only each other (K6).
+        let is_spared = class.overflow != OverflowPlan::Conflate && !self.is_at_most_once(message);
+        let count = self
+            .later(message, now_us)
+            .filter(|(later, _)| !(is_spared && self.is_at_most_once(*later)))
+            .count()
+            + 1;
         let fits_limits =
-            sizes.len() == 1 || (sizes.len() <= class.messages as usize && bytes <= class.bytes as usize);
+            sizes.len() == 1 || (count <= class.messages as usize && bytes <= class.bytes as usize);
         (bytes <= BURST_BYTES, fits_limits)
     }
 
@@ -65,10 +77,12 @@ impl Known<'_> {
         if class.is_on_disk {
             return may_have_expired;
         }
-        let is_at_most_once =
-            self.plan.mqtt_publisher(message.0.publisher).is_some_and(|knobs| knobs.qos == 0);
         let burst_ms = class.effective_burst_ms();
-        burst_ms > 0 && may_have_age(burst_ms) && (is_at_most_once || may_have_expired)
+        burst_ms > 0 && may_have_age(burst_ms) && (self.is_at_most_once(message) || may_have_expired)
+    }
+
+    fn is_at_most_once(&self, message: MessageId) -> bool {
+        self.plan.mqtt_publisher(message.0.publisher).is_some_and(|knobs| knobs.qos == 0)
     }
 
     /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. On disk, they forget
@@ -101,17 +115,21 @@ impl Known<'_> {
     }
 
     /// The publishes that may be stored after a message in its topic.
-    fn later(&self, message: MessageId, now_us: u64) -> impl Iterator<Item = &PublishInfo> {
+    fn later(&self, message: MessageId, now_us: u64) -> impl Iterator<Item = (MessageId, &PublishInfo)> {
         let own = self.publishes.get(&message.0);
         let others =
             self.of_topic.get(&message.1).into_iter().flatten().filter(move |publish| **publish != message.0);
         let others = others.filter_map(move |publish| {
             let asked = self.publishes.get(publish).filter(|asked| asked.invoked_us <= now_us + COARSE_US)?;
-            (!lies_before(self, (*publish, message.1), asked, message, own?)).then_some(asked)
+            (!lies_before(self, (*publish, message.1), asked, message, own?))
+                .then_some(((*publish, message.1), asked))
         });
         // Each repetition of an MQTT client may be stored as well.
-        let own_copies = own.into_iter().flat_map(|own| std::iter::repeat_n(own, own.repeats));
-        others.flat_map(|asked| std::iter::repeat_n(asked, 1 + asked.repeats)).chain(own_copies)
+        let own_copies =
+            own.into_iter().flat_map(move |own| std::iter::repeat_n((message, own), own.repeats));
+        others
+            .flat_map(|(other, asked)| std::iter::repeat_n((other, asked), 1 + asked.repeats))
+            .chain(own_copies)
     }
 }
 

@@ -66,13 +66,13 @@ impl Run {
     }
 }
 
-async fn join(link: &mut Link, filter: &str) -> Option<()> {
+pub(super) async fn join(link: &mut Link, filter: &str) -> Option<()> {
     link.subscribe(SUBSCRIBE_ID, &[(filter, Options(1))], Properties::NONE).await?;
     wait_for(link, |packet| matches!(packet, Packet::SubAck { .. }).then_some(())).await
 }
 
 /// Reads packets until `select` returns something for one.
-async fn wait_for<T>(link: &mut Link, select: impl Fn(Packet<'_>) -> Option<T>) -> Option<T> {
+pub(super) async fn wait_for<T>(link: &mut Link, select: impl Fn(Packet<'_>) -> Option<T>) -> Option<T> {
     let until = Instant::now() + ANSWER_MAX;
     loop {
         let bytes = link.poll(until).await??;
