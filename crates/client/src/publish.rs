@@ -73,7 +73,7 @@ impl Publish {
 
     /// Sets a key of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated with the same key and content,
     /// by any client of that user or over HTTP, the message is stored only once and has the same receipt. Without a token, the user is
-    /// the client's IP address. A node evicts old keys when its memory for them is full.
+    /// the client's IP address. By default, a key lasts for at least two minutes.
     ///
     /// The client needs no key for its own retries. Use one if the application repeats a publish, for example after a restart. Wait
     /// for the result before the next publish if their order matters.

@@ -161,9 +161,11 @@ impl MessageStore {
     pub fn has_backlog<'a>(&self, writes: impl Iterator<Item = &'a Write>) -> bool {
         let state = lock(&self.state);
         if state.can_flush() {
+            // Maintenance needs the context of a write, so the first write never waits for heads.
+            let pressure =
+                state.context.as_ref().map(|_| state.head_pressure(self.settings.topics_bytes_max));
             return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.journal_bytes_max
-// Maintenance needs the context of a write.
-|| (state.context.is_some() && state.head_pressure(self.settings.topics_bytes_max) == Pressure::Full);
+                || pressure == Some(Pressure::Full);
         }
         // A batch that does not fit into the ring would need a flush, and that would end the process.
         let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();

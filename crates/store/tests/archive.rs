@@ -50,3 +50,23 @@ fn salvage_copies_the_archive() {
     assert!(node.salvage().unwrap().rebuilt.is_empty());
     assert_eq!((node.store().metrics().topics, node.messages().unwrap()), (200, Some(node.expected())));
 }
+
+#[test]
+fn heads_that_were_archived_without_messages_are_deleted_on_a_quiet_node() {
+    let mut node = Node::new(Retention { age: Some(Duration::from_hours(1)), ..KEEP_ALL });
+    node.keep_two_heads();
+    let properties = Properties { ttl_ms: 1000, ..Properties::default() };
+    let reply = |number| Entry {
+        properties: properties.clone(),
+        ..(*node.entry(&format!("reply.{number}"))).clone()
+    };
+    node.write(vec![
+        Change::Append((0..100).map(reply).map(Arc::new).collect()),
+        Change::Commit(Offset(100)),
+    ])
+    .unwrap();
+    node.settle();
+    assert_eq!((node.store().metrics().message_bytes, node.store().metrics().topics), (0, 100));
+    (0..8).for_each(|_| node.settle());
+    assert!(node.store().metrics().topics <= 2);
+}

@@ -186,6 +186,19 @@ fn full_node_keeps_new_messages_that_make_their_topic_the_largest() {
     });
 }
 
+/// K1. The order of eviction learns of these messages only when it reaches their topics.
+#[test]
+fn new_messages_in_many_of_the_oldest_topics_are_kept() {
+    let config = ShardConfig { topics_bytes_max: 600 * footprint().idle_topic, ..shard_config() };
+    let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+    for devices in [0..600, 0..300, 600..610] {
+        fill(&mut node, 1, &mut number, devices.map(|n| format!("chat.{n}.0")), b"command");
+        node.advance(std::time::Duration::from_secs(1));
+    }
+    assert_eq!(node.stat(Stat::TopicsEvicted), 10);
+    assert_eq!(retained(&mut node, "chat.0.0"), 2);
+}
+
 #[test]
 fn flood_of_small_topics_leaves_the_messages_of_a_larger_one() {
     let config = ShardConfig { messages_bytes_max: 64 << 10, ..shard_config() };

@@ -501,7 +501,8 @@ impl Logs {
         let logs = || self.table.iter().map(|(slot, _, topic_log)| (slot, topic_log));
         self.pools.invariants(logs().map(|(slot, topic_log)| (slot, Self::messages_of(topic_log))));
         assert!(
-            self.message_bytes() <= self.budgets.messages || self.messages == 0,
+            self.message_bytes() <= self.budgets.messages + self.budgets.messages / eviction::OVERRUN_PART
+                || self.messages == 0,
             "{} bytes of messages",
             self.message_bytes()
         );

@@ -105,7 +105,7 @@ impl MessageStore {
         let bytes_max = (self.settings.sweeps.step_bytes as u64).min(free_bytes / 4) as usize;
         let mut bytes = 0;
         while bytes < bytes_max
-            && let Some(partition) = self.next_archived()
+            && let Some(partition) = self.next_archived(context, horizon_ms)
         {
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let retention = context.classes.class(partition.class).retain;
@@ -117,9 +117,15 @@ impl MessageStore {
         Ok(bytes > 0)
     }
 
-    fn next_archived(&self) -> Option<PartitionId> {
+    fn next_archived(&self, context: &Context, horizon_ms: u64) -> Option<PartitionId> {
         let state = lock(&self.state);
-        let (largest, _) = state.logs().max_by_key(|(_, log)| log.head_bytes())?;
-        (state.head_pressure(self.settings.topics_bytes_max) > Pressure::None).then_some(largest)
+        let next = if state.head_pressure(self.settings.topics_bytes_max) > Pressure::None {
+            state.logs().max_by_key(|(_, log)| log.head_bytes())
+        } else {
+            state
+                .logs()
+                .find(|(id, log)| log.has_obsolete_heads(context.classes.class(id.class).retain, horizon_ms))
+        };
+        next.map(|(partition, _)| partition)
     }
 }

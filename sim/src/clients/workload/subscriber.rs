@@ -39,6 +39,7 @@ const FOREIGN: &[&str] = &[
     "plant.",
     "commands.",
     "door.",
+    "meters.",
 ];
 
 /// Deliveries of a message after which it is always acknowledged.

@@ -9,8 +9,11 @@ use super::memory::PoolKind;
 use crate::broker::base::LogSlot;
 use crate::time::Time;
 
-/// The logs whose times are corrected before one is evicted, so that an eviction takes a bounded time. The oldest of them goes then.
+/// The logs whose times are corrected in one call, which bounds its time. The next call goes on with the eviction.
 const CORRECTIONS_MAX: usize = 256;
+
+/// Until then, a budget may be exceeded by one part in this many.
+pub(super) const OVERRUN_PART: usize = 256;
 
 /// The logs of each budget that become old in one turn.
 const AGED_MAX: usize = 256;
@@ -26,8 +29,9 @@ impl Logs {
     /// Evicts messages until their memory is within the budget.
     #[inline]
     pub(crate) fn keep_within_budget(&mut self) {
-        while self.pools.is_short(0, self.budgets.messages) {
-            let slot = self.next_victim(Charged::Messages);
+        while self.pools.is_short(0, self.budgets.messages)
+            && let Some(slot) = self.next_victim(Charged::Messages)
+        {
             self.evict_messages(slot);
         }
     }
@@ -35,8 +39,9 @@ impl Logs {
     /// Evicts idle topics until their memory is within the budget.
     #[inline]
     pub(crate) fn evict_idle(&mut self) {
-        while self.idle.is_short(0, self.budgets.topics) {
-            let slot = self.next_victim(Charged::IdleTopics);
+        while self.idle.is_short(0, self.budgets.topics)
+            && let Some(slot) = self.next_victim(Charged::IdleTopics)
+        {
             self.evict_idle_topic(slot);
         }
     }
@@ -63,10 +68,14 @@ impl Logs {
         if time < old_before { PoolKind::Old } else { PoolKind::Young }
     }
 
-    /// The log that has to give way in a budget that is exceeded.
-    fn next_victim(&mut self, charged: Charged) -> LogSlot {
-        let mut oldest = (Time(u64::MAX), 0);
-        for _ in 0..CORRECTIONS_MAX {
+    /// The log that has to give way in a budget that is exceeded. `None` if that takes long to find, and can wait.
+    fn next_victim(&mut self, charged: Charged) -> Option<LogSlot> {
+        let (pools, bytes_max) = match charged {
+            Charged::Messages => (&self.pools, self.budgets.messages),
+            Charged::IdleTopics => (&self.idle, self.budgets.topics),
+        };
+        let is_urgent = pools.is_short(0, bytes_max + bytes_max / OVERRUN_PART);
+        for _ in 0..if is_urgent { usize::MAX } else { CORRECTIONS_MAX } {
             let slot = match charged {
                 Charged::Messages => {
                     self.pools.next_victim(self.budgets.messages, |class| self.ages.superseded_before(class))
@@ -74,23 +83,22 @@ impl Logs {
                 Charged::IdleTopics => self.idle.next_victim(self.budgets.topics, |_| Time(0)),
             };
             let slot = slot.expect("a budget that is exceeded has a log");
-            match self.relist(charged, slot) {
-                Some(time) => oldest = oldest.min((time, slot)),
-                None => return slot,
+            if !self.relist(charged, slot) {
+                return Some(slot);
             }
         }
-        oldest.1
+        None
     }
 
-    /// Lists a log with its true time. Returns that time if the log has moved in the order.
-    fn relist(&mut self, charged: Charged, slot: LogSlot) -> Option<Time> {
+    /// Lists a log with its true time. Returns whether it has moved in the order.
+    fn relist(&mut self, charged: Charged, slot: LogSlot) -> bool {
         match charged {
             Charged::Messages => self.relist_messages(slot),
             Charged::IdleTopics => self.relist_idle(slot),
         }
     }
 
-    fn relist_messages(&mut self, slot: LogSlot) -> Option<Time> {
+    fn relist_messages(&mut self, slot: LogSlot) -> bool {
         let log = &self[slot];
         let before = Self::messages_of(log);
         let time = log.first().map_or(Time(0), |first| first.received_at()).max(log.listed_at());
@@ -100,7 +108,7 @@ impl Logs {
         }
         let after = Self::messages_of(&self[slot]);
         self.pools.update(slot, before, after);
-        (before != after).then_some(time)
+        before != after
     }
 
     fn evict_messages(&mut self, slot: LogSlot) {

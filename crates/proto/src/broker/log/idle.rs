@@ -162,20 +162,20 @@ impl Logs {
         }
     }
 
-    /// Lists an idle topic with the time of its last message. Returns that time if the topic has moved in the order of eviction.
-    pub(super) fn relist_idle(&mut self, slot: LogSlot) -> Option<Time> {
+    /// Lists an idle topic with the time of its last message. Returns whether the topic has moved in the order of eviction.
+    pub(super) fn relist_idle(&mut self, slot: LogSlot) -> bool {
         let log = &self[slot];
         let last = log.next_index().checked_sub(1).and_then(|index| log.entry(index));
         let time = last.map_or(Time(0), |last| last.received_at()).max(log.idle_since);
         let kept = Kept::Idle(log.idle_pool(self.pool_by_age(slot, time)));
         if (kept, time) == (log.kept, log.idle_since) {
-            return None;
+            return false;
         }
         self.recharge(slot, |log| {
             log.kept = kept;
             log.idle_since = time;
         });
-        Some(time)
+        true
     }
 
     /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only ever read as a last value, so

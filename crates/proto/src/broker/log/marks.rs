@@ -30,7 +30,7 @@ impl Default for Marks {
 }
 
 impl TopicLog {
-    fn marks(&self) -> Marks {
+    pub(super) fn marks(&self) -> Marks {
         self.frames().map(|frames| frames.marks).unwrap_or_default()
     }
 
@@ -99,11 +99,19 @@ impl Logs {
         }
     }
 
-    /// Ends a census for the log in this slot, if there is one. Only a complete census replaces the former mark.
-    pub(crate) fn settle_marks(&mut self, slot: LogSlot, is_complete: bool) {
-        if let Some(Marks { present, next }) = self.at(slot).map(TopicLog::marks) {
-            self.set_marks(slot, Marks { present: if is_complete { next } else { present }, next: UNMARKED });
-        }
+    /// Marks a message as owed because the replica from which it was copied has. A census still has to measure its backlog.
+    pub(crate) fn mark_copied(&mut self, slot: LogSlot, offset: Offset) {
+        let marks = self[slot].marks();
+        self.set_marks(slot, Marks { present: marks.present.min(offset), ..marks });
+    }
+
+    /// Ends a census for the log in this slot, if there is one. Only a complete census replaces the former mark, and only if it began after
+    /// the log was copied.
+    pub(crate) fn settle_marks(&mut self, slot: LogSlot, is_complete: bool, began_at: Time) {
+        let Some(log) = self.at(slot) else { return };
+        let Marks { present, next } = log.marks();
+        let replaces = is_complete && log.listed_at() <= began_at;
+        self.set_marks(slot, Marks { present: if replaces { next } else { present }, next: UNMARKED });
     }
 
     /// A complete census that began at this time has settled all marks.

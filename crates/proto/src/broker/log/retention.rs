@@ -175,7 +175,8 @@ fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) -> usiz
     // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics by pages.
     let purged = if arrival.entry.is_purge() { topic_log.evict_while(|_| true) } else { 0 };
     // Evict first, because one message above the limit would double the memory of the index.
-    let counts = !is_at_most_once(&arrival.entry.properties.headers) || topic_log.is_first_at_most_once();
+    let counts =
+        !is_at_most_once(&arrival.entry.properties.headers) || topic_log.at_most_once() == topic_log.len();
     let evicted = purged + evict_displaced(topic_log, limits, counts.into(), now);
     if arrival.prev > topic_log.last().offset {
         topic_log.note_overflow(arrival.prev);

@@ -247,6 +247,7 @@ impl TopicLog {
             let delivery = Delivery { position: self.position(entry.offset), ..stored };
             let frames = relabelled.get_or_insert_default();
             frames.at_most_once = self.at_most_once();
+            frames.marks = self.marks();
             match self.large_body(index) {
                 None => frames.push(&delivery, entry.ingress, entry.ttl_ms()),
                 Some(body) => {

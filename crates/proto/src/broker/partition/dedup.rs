@@ -83,7 +83,7 @@ impl Dedup {
     /// Whether a message is stored already.
     pub(super) fn look_up(&self, history: History, entry: &Entry, attempt: Attempt) -> Verdict {
         let Entry { producer, number, .. } = *entry;
-        // An old node has always evicted something. That does not matter if the first attempt is known to be later than all of it.
+        // A full table has always evicted something. That does not matter if the first attempt is known to be later than all of it.
         let may_be_evicted = |evicted_s: u32| {
             attempt.retry_of.is_some()
                 && !(attempt.is_resent_by_node

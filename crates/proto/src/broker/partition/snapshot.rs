@@ -155,7 +155,8 @@ impl Partitions<'_> {
             to = found.to;
         }
         self.turn.work += (self.state.dedup.producer_count() + found.examined + found.messages.len()) as u64;
-        let clock = (self.turn.now, self.turn.wall_ms(self.turn.now));
+        // A former leader may have left the time of the log ahead of this clock.
+        let clock = (self.turn.now, self.turn.wall_ms(self.turn.now).max(time_ms));
         let mut numbers = self.state.dedup.numbers_between(history, (from, to), NUMBERS_MAX + 1, clock);
         if mutations::on(Mutation::NumbersNotSent) {
             numbers.clear();
@@ -315,12 +316,12 @@ impl Partitions<'_> {
     /// Applies the marks and the values of a chunk, and records up to where the topics that have no log here may have had messages.
     pub(crate) fn end_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
         self.state.known(partition).times.push(chunk.time_ms, chunk.to);
-        for Retained { offset, prev, entry } in &chunk.retained {
+        for Retained { offset, entry, .. } in &chunk.retained {
             if chunk.owed.binary_search(offset).is_ok()
                 && let Some(slot) = self.logs.find_topic(&entry.topic)
                 && self.logs[slot].partition == partition
             {
-                self.logs.mark_after(slot, self.logs[slot].position(*prev));
+                self.logs.mark_copied(slot, *offset);
             }
         }
         if let Some(kept) = &chunk.kept_values {

@@ -156,7 +156,7 @@ impl Services<'_> {
             }
             Phase::Settling(slot) if slot < self.logs.end() => {
                 self.turn.work += work::MATCH;
-                self.logs.settle_marks(slot, census.is_complete);
+                self.logs.settle_marks(slot, census.is_complete, census.began_at);
                 Phase::Settling(slot + 1)
             }
             Phase::Settling(_) => {

@@ -66,6 +66,8 @@ pub(super) struct Archive {
     pub(super) replaced: Vec<HeadBlockId>,
     /// The name with which the next move begins.
     hand: SmolStr,
+    /// No archived head without messages is older. It is exact whenever the hand has gone round.
+    oldest_empty_ms: Option<u64>,
 }
 
 impl HeadBlock {
@@ -121,9 +123,18 @@ fn bloom_bits(topic: &str, secret: CellKey) -> [(usize, u64); BLOOM_PROBES] {
     })
 }
 
+fn oldest_empty_ms(directory: &BTreeMap<SmolStr, Listing>) -> Option<u64> {
+    directory.values().filter_map(|listing| listing.oldest_empty_ms).min()
+}
+
 impl Archive {
     pub(super) fn new(directory: BTreeMap<SmolStr, Listing>) -> Self {
-        Self { file_bytes: directory.values().map(Listing::file_bytes).sum(), directory, ..Self::default() }
+        Self {
+            file_bytes: directory.values().map(Listing::file_bytes).sum(),
+            oldest_empty_ms: oldest_empty_ms(&directory),
+            directory,
+            ..Self::default()
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {

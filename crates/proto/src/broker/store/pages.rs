@@ -407,7 +407,7 @@ impl<S: Source> Reader<'_, S> {
             }
             let block = self.source.block(to)?;
             let rule = self.rule;
-            let records = self.select(&block, block.from, to, |topic| name.selects(topic))?;
+            let records = self.select(&block, block.from, to, &mut bytes, |topic| name.selects(topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
                 rule.retains(head, record) && record.is_delivered(rule.wall_ms)
             };

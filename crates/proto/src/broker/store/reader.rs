@@ -26,6 +26,9 @@ const SCAN_BYTES_PER_STEP: usize = 256;
 /// What reading a block counts for, beside its records.
 pub(super) const BLOCK_OVERHEAD: usize = 256;
 
+/// What the lookup of an archived head counts for.
+pub(super) const LOOKUP_BYTES: usize = 512;
+
 /// Access to one generation of a replica, which other threads change meanwhile.
 pub trait Source {
     /// The block is damaged, the replica is gone, or the disk has failed.
@@ -228,7 +231,7 @@ impl<S: Source> Reader<'_, S> {
             if block.is_incomplete && visit(Scanned::Incomplete(block.to.min(to))).is_break() {
                 break;
             }
-            for (record, head) in self.select(&block, reached, to, &is_selected)? {
+            for (record, head) in self.select(&block, reached, to, &mut bytes, &is_selected)? {
                 if visit(Scanned::Record(record, head)).is_break() {
                     return Ok(Offset(record.offset.0 - 1));
                 }
@@ -245,12 +248,14 @@ impl<S: Source> Reader<'_, S> {
         SCAN_BYTES_PER_STEP * self.read.step as usize
     }
 
-    /// The records of the selected topics in a block, after one offset and up to another, each with the head of its topic.
+    /// The records of the selected topics in a block, after one offset and up to another, each with the head of its topic. It adds the
+    /// cost of its lookups to `read_bytes`.
     pub(super) fn select<'b>(
         &mut self,
         block: &'b Block,
         after: Offset,
         to: Offset,
+        read_bytes: &mut usize,
         is_selected: impl Fn(&str) -> bool,
     ) -> Result<Vec<(Record<'b>, Head)>, S::Error> {
         let is_wanted =
@@ -260,6 +265,7 @@ impl<S: Source> Reader<'_, S> {
             return Ok(Vec::new());
         }
         with_heads(self.source, records.iter().map(|record| record.topic), |log, fetched| {
+            *read_bytes += LOOKUP_BYTES * fetched.len();
             let with_head = |record: &Record<'b>| {
                 // Only the head of a topic that retains nothing is deleted.
                 let deleted = Head { last: record.offset, start: record.offset, ..Head::default() };

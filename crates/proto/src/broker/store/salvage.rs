@@ -39,7 +39,10 @@ impl SalvagedLog {
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;
         summary.has_evicted_producers = true;
-        summary.directory.clear();
+        if !std::mem::take(&mut summary.directory).is_empty() {
+            // A lost head block may have had the only trace of removed messages.
+            summary.header.evicted_to = summary.header.evicted_to.max(summary.header.sweeps.removed.0);
+        }
         Self::new(summary, cell_key, true)
     }
 

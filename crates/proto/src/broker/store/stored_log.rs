@@ -234,7 +234,12 @@ impl StoredLog {
                 }
             }
             Change::Snapshot(chunk) => self.apply_chunk(chunk, retention),
-            Change::Relabel(generation) => self.header.generation = *generation,
+            Change::Relabel(generation) => {
+                if std::mem::replace(&mut self.header.generation, *generation) != *generation {
+                    // The reads of the former generation end without finishing their views.
+                    self.matches = Matches::default();
+                }
+            }
             Change::Reset(_) | Change::Delete => unreachable!("the store replaces or removes the replica"),
         }
     }

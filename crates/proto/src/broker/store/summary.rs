@@ -157,7 +157,7 @@ impl Summary {
             let ttl_ms = value.properties.ttl_ms;
             !value.body.is_empty() && (ttl_ms == 0 || wall_ms < value.time_ms + ttl_ms)
         });
-        let young_after_ms = self.header.time_ms.saturating_sub(window.as_millis() as u64);
+        let young_after_ms = self.header.time_ms.min(wall_ms).saturating_sub(window.as_millis() as u64);
         self.has_evicted_producers |= numbers::trim(&mut self.numbers, numbers_max, young_after_ms);
     }
 

@@ -7,7 +7,7 @@
 use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
 use super::expiry::Expiring;
-use super::reader::{BLOCK_OVERHEAD, Rule, Source};
+use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Rule, Source};
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::base::entry::WRONG_LEAD_MS;
@@ -18,16 +18,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A sweep for age waits until the oldest record is this part of the age overdue, so that it has something to do.
-const AGE_SLACK_PART: u32 = 16;
+pub(super) const AGE_SLACK_PART: u32 = 16;
 
 /// A sweep for few expired records waits for this long after the last complete one.
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Obsolete records are kept for one day, so that subscribers and other nodes see them.
 const OBSOLETE_AFTER_MS: u64 = 86_400_000;
-
-/// What the lookup of an archived head counts for in the bytes of a step. It may bring that head into memory.
-const LOOKUP_BYTES: usize = 512;
 
 /// Sizes and times of sweeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,10 +13,10 @@ use multibeam_wire::mqtt::{Connect, Packet, Properties, Publish, Qos, Version, r
 const SUBJECT: &str = "meters";
 const COMMAND: &str = "meters/valve/command";
 
-/// These make about 4,000 topics and 4 MB in 15 s, unless the faults end earlier.
-const BATCHES: u32 = 100;
-const BATCH_MESSAGES: u16 = 50;
-const PAUSE_MS: u64 = 100;
+/// These make about 4,800 topics and 4 MB in 10 s, unless the faults end earlier.
+const BATCHES: u32 = 30;
+const BATCH_MESSAGES: u16 = 200;
+const PAUSE_MS: u64 = 400;
 
 impl Run {
     pub(super) async fn meters(self) {

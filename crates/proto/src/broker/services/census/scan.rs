@@ -6,15 +6,20 @@ use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::{Page, PageRequest, TopicLogName};
 use crate::broker::subscription::Unavailable;
 use crate::class::PartitionId;
+use crate::time::Time;
 use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// It matches the topics of all records.
 const RECORDS: SmolStr = SmolStr::new_static("$.>");
 
 /// After this many failed requests, a scan skips each partition that fails, so that the sessions in the others are still protected.
 const FAILURES_MAX: u8 = 4;
+
+/// Each save moves a record to the end of its partition, so busy sessions can outrun a scan. It follows them for this long.
+const CHASE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct Scan {
@@ -25,6 +30,10 @@ pub(super) struct Scan {
     records: Vec<(Offset, Arc<Entry>)>,
     awaits_page: bool,
     failures: u8,
+    /// When it began to read this partition, and when it first met a record that was saved after that.
+    began_at: Time,
+    chases_since: Option<Time>,
+    is_complete: bool,
 }
 
 /// The result of one step.
@@ -45,7 +54,16 @@ impl Scan {
         let of_class =
             |class| (0..classes.class(class).partitions).map(move |index| PartitionId { class, index });
         let partitions = classes.internal_class().into_iter().flat_map(of_class).collect();
-        Self { partitions, after: Position::default(), records: Vec::new(), awaits_page: false, failures: 0 }
+        Self {
+            partitions,
+            after: Position::default(),
+            records: Vec::new(),
+            awaits_page: false,
+            failures: 0,
+            began_at: turn.now,
+            chases_since: None,
+            is_complete: true,
+        }
     }
 
     pub(super) const fn awaits_page(&self) -> bool {
@@ -60,8 +78,17 @@ impl Scan {
             Some(Ok(page)) => {
                 self.records = page.messages;
                 self.after.offset = page.to;
-                if page.replay.is_none() {
-                    self.next_partition();
+                if self
+                    .records
+                    .last()
+                    .is_some_and(|(_, last)| last.ingress.at_age(Duration::ZERO) > self.began_at)
+                {
+                    self.chases_since.get_or_insert(turn.now);
+                }
+                let is_outrun = self.chases_since.is_some_and(|since| turn.now > since + CHASE_MAX);
+                if page.replay.is_none() || is_outrun {
+                    self.is_complete &= page.replay.is_none();
+                    self.next_partition(turn.now);
                 }
             }
             Some(Err(Unavailable)) => {
@@ -69,7 +96,8 @@ impl Scan {
                 if self.failures <= FAILURES_MAX {
                     return Scanned::Unavailable;
                 }
-                self.next_partition();
+                self.is_complete = false;
+                self.next_partition(turn.now);
             }
         }
         if let Some((_, record)) = self.records.pop() {
@@ -77,11 +105,13 @@ impl Scan {
         }
         match self.partitions.last() {
             Some(partition) => Scanned::Request(self.request(*partition, turn)),
-            None => Scanned::End { is_complete: self.failures <= FAILURES_MAX },
+            None => Scanned::End { is_complete: self.is_complete },
         }
     }
 
-    fn next_partition(&mut self) {
+    fn next_partition(&mut self, now: Time) {
+        self.began_at = now;
+        self.chases_since = None;
         self.partitions.pop();
         self.after = Position::default();
     }

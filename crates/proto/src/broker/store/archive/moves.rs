@@ -3,10 +3,11 @@
 //! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of one block at a time, so that
 //! a block is rewritten once for many heads.
 
-use super::{HeadBlock, HeadBlockId, Listing};
+use super::{HeadBlock, HeadBlockId, Listing, oldest_empty_ms};
 use crate::broker::store::reader::{BLOCK_OVERHEAD, Source};
 use crate::broker::store::stored_log::StoredLog;
 use crate::broker::store::summary::Head;
+use crate::broker::store::sweep::AGE_SLACK_PART;
 use crate::class::Retention;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -59,8 +60,19 @@ pub fn archive_heads<S: Source>(
 }
 
 impl StoredLog {
+    /// Whether archived heads are overdue for deletion at `horizon_ms`, so that the hand has to go round although memory is not short.
+    #[must_use]
+    pub fn has_obsolete_heads(&self, retention: Retention, horizon_ms: u64) -> bool {
+        let age = retention.age.unwrap_or(EMPTY_KEPT_FOR);
+        let overdue_ms = (age + age / AGE_SLACK_PART).as_millis() as u64;
+        self.archive.oldest_empty_ms.is_some_and(|time_ms| time_ms + overdue_ms < horizon_ms)
+    }
+
     /// Advances the hand. Returns `None` if there is nothing to do in the range that it has passed.
     fn plan_move(&mut self, deleted_to_ms: u64, block_bytes: usize) -> Option<Move> {
+        if self.archive.hand.is_empty() {
+            self.archive.oldest_empty_ms = oldest_empty_ms(&self.archive.directory);
+        }
         let archive = &self.archive;
         let heads_per_block_max =
             block_bytes.div_ceil(BLOCK_BYTES_PER_HEAD).max(archive.directory.len() / BLOCKS_PER_HEAD);
@@ -128,6 +140,8 @@ impl StoredLog {
         let file_bytes = listing.file_bytes();
         let (first, _) = &heads[0];
         self.archive.file_bytes += file_bytes;
+        self.archive.oldest_empty_ms =
+            self.archive.oldest_empty_ms.into_iter().chain(listing.oldest_empty_ms).min();
         self.archive.unflushed.insert(listing.id, Arc::new(block));
         self.archive.directory.insert(first.clone(), listing.clone());
         self.changes().directory.insert(first.clone(), Some(listing));
