@@ -191,6 +191,8 @@ impl<K: Kernel> Loop<K> {
         self.sends = sends;
         self.sends.clear();
         self.staged_bytes.clear();
+        // The last send of a turn may pass the limit, which would double the buffer for good.
+        self.staged_bytes.shrink_to(self.limits.stage_bytes + 2 * self.limits.send_bytes);
         self.staged_frames.clear();
     }
 
