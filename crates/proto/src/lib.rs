@@ -28,8 +28,8 @@ pub use broker::{
     ShardCommand, ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity, Staged, Stall, Stat,
     StatKind, Stats, StoreCommand, Stored, StoredBytes, StoredCursor, StoredSessionRow, StoredSubscription,
     StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList, TopicLogName,
-    TopicLogState, TopicOrder, TopicRow, Usage, User, UserId, UserKey, UserRow, Wake, bound_producer,
-    footprint, move_progress, progress_topics, session_topic,
+    TopicLogState, TopicOrder, TopicRow, UnprotectedBacklogs, Usage, User, UserId, UserKey, UserRow, Wake,
+    bound_producer, footprint, move_progress, progress_topics, session_topic,
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{

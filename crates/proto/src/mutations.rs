@@ -368,6 +368,10 @@ mutations! {
     EndedGroupKept "ended-group-kept",
     /// A new message counts as old, so a full node may evict it at once (K1).
     YoungEvicted "young-evicted",
+    /// A full node evicts the young topic that it has used last, instead of the oldest one (K1).
+    NewestEvicted "newest-evicted",
+    /// A full node evicts idempotency keys that are still within their window (K5).
+    YoungKeyEvicted "young-key-evicted",
     /// A census marks nothing, so a full node evicts what sessions and groups have not read (K2).
     OwedNotMarked "owed-not-marked",
     /// MQTT sessions take the budget for last values (P11).

@@ -65,3 +65,24 @@ fn system_subscription_ahead_of_everything_starts_with_new_messages() {
     while answer(&mut node, home(shards).into(), 4).is_some() {}
     assert_eq!(node.stat(Stat::Subscriptions), 1);
 }
+
+/// K1: a full node may have evicted the message from a copy, although the topic still has it.
+#[test]
+fn subscriber_asks_for_a_page_if_the_copy_of_a_conflating_topic_lacks_its_message() {
+    let mut node = Node::with_idle_shards(1, shard_config(), LoopLimits::default(), Caps::default());
+    let mut topics = (0..).map(|number| format!("device.{number}.telem"));
+    let topic =
+        topics.find(|topic| example_class_set(Vec::new()).partition_of(topic).home(2).0 == 1).unwrap();
+    let mut client = node.client();
+    while answer(&mut node, 1, 0).is_some() {}
+    client.send(&mut node, &subscribe(1, &topic, Start::After(Position::new(1, 0))));
+    let mut home = node.mailbox_of(1);
+    let Some((from, ShardCommand::Follow { topic_log, .. })) = home.receive() else { panic!("no request") };
+    let state =
+        TopicLogState { generation: Generation(1), start: Offset(1), head: Offset(1), ..TopicLogState::default() };
+    home.send_to_shard(from, ShardCommand::Followed { topic_log, result: Ok(state) });
+    home.flush();
+    node.run();
+    assert!(!client.receive(&mut node).iter().any(|frame| frame.starts_with("Gap")));
+    assert!(matches!(home.receive(), Some((_, ShardCommand::ReadPage(..)))));
+}

@@ -286,6 +286,13 @@ impl<K: Kernel> Loop<K> {
     }
 
     fn log_losses(&mut self, now: Time) {
+        if let Some(unprotected) = self.shard.poll_unprotected() {
+            tracing::warn!(
+                subscriptions = unprotected.count,
+                largest = unprotected.topic.as_str(),
+                "unread messages of stored sessions or groups may be evicted; delete those that nobody needs, or store the class on disk"
+            );
+        }
         while let Some(Loss { client, mqtt_id, topic, reason, messages, .. }) = self.shard.poll_loss() {
             if let Some(omitted) = self.loss_log.count(now) {
                 tracing::warn!(

@@ -38,7 +38,7 @@ use crate::broker::trace::Trace;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use census::{Census, SessionCursors};
+use census::{Census, SessionCursors, UnprotectedBacklogs};
 use connection_events::ConnectionEvents;
 use groups::{EndedGroups, Groups};
 use moved_values::MovedValues;
@@ -171,6 +171,14 @@ impl ServicesState {
     /// The backlogs that a census has not protected, since the start.
     pub(crate) const fn backlogs_refused(&self) -> u64 {
         self.census.refused()
+    }
+
+    pub(crate) const fn poll_unprotected(&mut self) -> Option<UnprotectedBacklogs> {
+        self.census.poll_report()
+    }
+
+    pub(crate) const fn census_bytes(&self) -> usize {
+        self.census.bytes()
     }
 
     /// The number of tasks that wait for the internal client.

@@ -479,7 +479,10 @@ impl Shard {
         let StoredBytes { messages, topics, values } = self.logs.budgets;
         let stored = self.logs.message_bytes() + self.logs.values.bytes() + self.partitions.dedup_bytes();
         Memory {
-            charged: self.clients.ledger.bytes() + self.logs.topic_bytes() + stored,
+            charged: self.clients.ledger.bytes()
+                + self.logs.topic_bytes()
+                + self.services.census_bytes()
+                + stored,
             in_transit: self.partitions.publish_bytes()
                 + self.partitions.snapshot_bytes()
                 + self.subscriptions.page_bytes()

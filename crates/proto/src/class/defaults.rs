@@ -108,7 +108,8 @@ pub fn built_in_with(everything: Class) -> Vec<Class> {
         internal("$presence.>", KEYED_PARTITIONS_DEFAULT, recent),
         internal("$connections.>", KEYED_PARTITIONS_DEFAULT, recent),
         internal(LIVE_PATTERN, 8, latest),
-        Class { storage: Storage::Disk, ..internal(OWN_PATTERN, 8, latest) },
+        // Sessions can use the memory and the time of only those shards that have one of these partitions.
+        Class { storage: Storage::Disk, ..internal(OWN_PATTERN, 64, latest) },
         everything,
     ]
 }

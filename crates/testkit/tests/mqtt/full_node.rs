@@ -93,6 +93,20 @@ fn message_is_owed_while_it_is_in_flight_and_not_after_its_acknowledgement() {
 }
 
 #[test]
+fn gap_in_the_parent_topic_of_a_filter_names_that_topic() {
+    let node = &mut node();
+    let mut valve = Device::subscribed(node, session("valve"), "cmd/7/#", Qos::AtLeastOnce);
+    valve.subscribe(node, "$gap", Qos::AtMostOnce);
+    send_replies(node);
+    send_command(node);
+    assert_eq!(valve.receive(node), ["cmd/7/valve close q1 #1"]);
+    valve.acknowledge(node, AckKind::PubAck, 1);
+    valve.vanish(node);
+    let (_, received) = Device::connect(node, session("valve"));
+    assert!(matches!(&received[1..], [gap] if gap.contains(r#""topic":"cmd/7""#)), "{received:?}");
+}
+
+#[test]
 fn session_to_which_nothing_was_sent_counts_no_loss() {
     let node = &mut node();
     Device::subscribed(node, session("valve"), "cmd/7/#", Qos::AtLeastOnce).vanish(node);

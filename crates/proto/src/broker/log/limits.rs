@@ -1,11 +1,10 @@
 //! [`Limits`]: which messages one topic log keeps.
 //!
 //! Only the log of a topic in a replica in memory has history. Other logs are *caches* of the latest messages: the copies on other
-//! shards and nodes, the logs of filters, and the logs of topics on disk. A subscriber that is behind a cache reads pages. The logs of a
-//! topic that conflates are all alike instead, so that conflation needs no page.
+//! shards and nodes, the logs of filters, and the logs of topics on disk. A subscriber that is behind a cache reads pages. The caches of
+//! a topic that conflates have the limits of its history, so that conflation needs no page while memory is plentiful.
 
 use super::frames::IndexEntry;
-use super::memory::PoolKind;
 use super::topic_log::{Source, TopicLog};
 use crate::class::{BURST_BYTES_MAX, Class, Overflow, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Storage};
 use crate::mutations::{self, Mutation};
@@ -59,14 +58,23 @@ pub(super) struct Limits {
 }
 
 impl TopicLog {
-    /// Whether the log has only the latest messages, so that earlier ones may still be retained elsewhere. A copy stays a cache
-    /// if its class begins to conflate.
+    /// Whether the log only repeats messages that are retained elsewhere.
     #[inline]
     pub(crate) fn is_cache(&self, class: &Class) -> bool {
-        self.filter
-            || self.pool == PoolKind::Cache
-            || class.storage == Storage::Disk
-            || (self.source != Source::Replica && class.overflow != Overflow::Conflate)
+        self.filter || class.storage == Storage::Disk || self.source != Source::Replica
+    }
+
+    /// Whether the messages that are missing in this log are retained nowhere else.
+    #[inline]
+    pub(crate) fn has_whole_history(&self, class: &Class) -> bool {
+        let is_full_copy = || {
+            class.overflow == Overflow::Conflate
+                && !self.filter
+                && class.storage == Storage::Memory
+                && class.retain.burst.is_zero()
+                && self.len() >= class.retain.messages as usize
+        };
+        !self.is_cache(class) || is_full_copy()
     }
 }
 

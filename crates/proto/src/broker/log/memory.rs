@@ -14,6 +14,7 @@ use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::class::ClassId;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,6 +212,11 @@ impl Pools {
     }
 
     fn next_victim_in(&self, class: ClassId, superseded_before: Time) -> Option<LogSlot> {
+        if mutations::on(Mutation::NewestEvicted)
+            && let Some((_, slot)) = self.unowed(class).find_map(|pool| pool.by_age.last())
+        {
+            return Some(*slot);
+        }
         let total = self.unowed_bytes(class);
         let bytes_of = |owner: Owner| self.unowed(class).map(|pool| pool.owners.of(owner)).sum::<usize>();
         let mut largest = self.unowed(class).filter_map(|pool| pool.owners.largest());

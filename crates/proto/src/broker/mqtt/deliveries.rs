@@ -2,7 +2,7 @@
 
 use super::connection::{Connection, Terms};
 use super::output::Limits;
-use super::session::{GAP_FILTER, Packet, Place, Stage, Subscription, can_overlap, number_of};
+use super::session::{GAP_FILTER, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of};
 use super::{Buffers, message};
 use crate::broker::base::body::UnsentBody;
 use crate::broker::base::entry::is_moved_value;
@@ -231,8 +231,12 @@ impl<'a> Deliveries<'a> {
         if self.was_delivered(gap.to) {
             return Ok(());
         }
+        let filter = &self.connection.session.subscriptions[self.source.index].filter;
+        // The topic `a` of the filter `a/#` has its own cursor. Its gap may cover messages of `a/b` that the client has received.
+        let parent =
+            filter.strip_suffix("/#").filter(|_| is_parent(SubscriptionId(self.source.place.source)));
         let event = Event::Gap {
-            topic: &self.connection.session.subscriptions[self.source.index].filter,
+            topic: parent.unwrap_or(filter),
             partition: self.source.partition,
             from: gap.from,
             to: gap.to,

@@ -11,6 +11,8 @@
 mod backlogs;
 mod scan;
 
+pub use backlogs::UnprotectedBacklogs;
+
 use super::Services;
 use super::groups::group_cursor;
 use crate::broker::base::entry::Entry;
@@ -43,6 +45,9 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The pause before a page that was not available is requested again.
 const RETRY: Duration = Duration::from_millis(100);
 
+/// Each census refuses the backlog of an abandoned session again, so that is reported only this often.
+const REPORT_INTERVAL: Duration = Duration::from_mins(5);
+
 /// The position up to which a stored subscription or a lane of a group has acknowledged the messages of one partition.
 #[derive(Debug)]
 pub(crate) struct StoredPosition {
@@ -65,6 +70,9 @@ pub(super) struct Census {
     paused_until: Time,
     /// The backlogs that were not marked, since the start.
     refused: u64,
+    /// Those of the last census, until they are polled.
+    report: Option<UnprotectedBacklogs>,
+    next_report_at: Time,
 }
 
 #[derive(Debug)]
@@ -86,11 +94,25 @@ impl Census {
             is_complete: true,
             paused_until: Time(0),
             refused: 0,
+            report: None,
+            next_report_at: Time(0),
         }
     }
 
     pub(super) const fn refused(&self) -> u64 {
         self.refused
+    }
+
+    pub(super) const fn poll_report(&mut self) -> Option<UnprotectedBacklogs> {
+        self.report.take()
+    }
+
+    /// The memory of the running census.
+    pub(super) const fn bytes(&self) -> usize {
+        match &self.phase {
+            Phase::Reading(_, backlogs) | Phase::Marking(backlogs) => backlogs.bytes(),
+            Phase::Idle | Phase::Settling(_) => 0,
+        }
     }
 
     pub(super) fn wake(&self, logs: &Logs, has_page: bool, turn: &Turn) -> Wake {
@@ -112,6 +134,14 @@ impl Census {
                 && bytes(logs.used()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
         };
         is_due(|bytes| bytes.messages) || is_due(|bytes| bytes.topics)
+    }
+
+    fn handle_refused(&mut self, refused: UnprotectedBacklogs, now: Time) {
+        self.refused += refused.count;
+        if now >= self.next_report_at {
+            self.next_report_at = now + REPORT_INTERVAL;
+            self.report = Some(refused);
+        }
     }
 
     fn pause_after(&mut self, work: u64, now: Time) {
@@ -151,7 +181,9 @@ impl Services<'_> {
                 if backlogs.step(self.logs, self.turn) {
                     return Phase::Marking(backlogs);
                 }
-                census.refused += backlogs.refused();
+                if let Some(refused) = backlogs.into_refused() {
+                    census.handle_refused(refused, self.turn.now);
+                }
                 Phase::Settling(0)
             }
             Phase::Settling(slot) if slot < self.logs.end() => {

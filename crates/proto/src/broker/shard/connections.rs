@@ -300,6 +300,11 @@ impl Shard {
         std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
     }
 
+    /// The next report of unread messages that the shard can't protect from eviction. There is at most one in five minutes.
+    pub const fn poll_unprotected(&mut self) -> Option<crate::UnprotectedBacklogs> {
+        self.services.poll_unprotected()
+    }
+
     /// The next report of messages that a client has missed. Only a few are kept, so they have to be polled in each turn.
     pub fn poll_loss(&mut self) -> Option<Loss> {
         let loss = self.subscriptions.poll_loss()?;

@@ -25,7 +25,7 @@ impl Reads {
     /// How a subscription reads a log of this class, unless it reads pages.
     #[inline]
     pub(super) fn of(log: &TopicLog, class: &Class) -> Self {
-        if log.is_cache(class) { Self::Latest } else { Self::Topic }
+        if log.has_whole_history(class) { Self::Topic } else { Self::Latest }
     }
 }
 

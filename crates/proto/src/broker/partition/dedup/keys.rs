@@ -260,7 +260,9 @@ impl Keys {
         while self.is_short()
             && evicted < EVICTED_MAX
             && let Some((young_until_s, history)) = self.by_age.first().copied()
-            && (young_until_s <= seconds(now) || self.bytes() > self.bytes_max + OVERRUN_BYTES)
+            && (young_until_s <= seconds(now)
+                || self.bytes() > self.bytes_max + OVERRUN_BYTES
+                || mutations::on(Mutation::YoungKeyEvicted))
         {
             self.by_age.pop_first();
             let queue = self.queues.get_mut(&history).expect("each listed queue exists");

@@ -9,7 +9,6 @@ use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::budgets::StoredBytes;
-use crate::broker::log::idle::LOG_BYTES;
 use crate::broker::log::{Logs, TopicLogName};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset, Position};
@@ -22,6 +21,21 @@ const STEP: usize = 16;
 /// The filters of one user may examine each topic of the shard this often, beside one step each. That suffices for a group with all
 /// its lanes. The user's further backlogs are not protected, so that it can't delay the census of others for long.
 const PASSES_PER_USER: usize = 32;
+
+/// The memory of a backlog without its name, with its entry in [`Backlogs::ids`], and that for each user who has it.
+const BACKLOG_BYTES: usize = 176;
+const READER_BYTES: usize = 64;
+
+/// A census takes at most one part in this many of the budget for topics, which suffices for a backlog in each topic that it can protect.
+const MEMORY_PART: usize = 2;
+
+/// The backlogs that one census has not protected.
+#[derive(Clone, Debug)]
+pub struct UnprotectedBacklogs {
+    pub count: u64,
+    /// The topic or filter of the last of them in the order of admission.
+    pub topic: SmolStr,
+}
 
 /// An index in [`Backlogs::all`].
 type BacklogId = usize;
@@ -37,9 +51,9 @@ pub(super) struct Backlogs {
     unmeasured: BTreeSet<(UserId, BacklogId)>,
     by_size: BTreeSet<(UserId, u64, BacklogId)>,
     by_total: BTreeSet<(u64, BacklogId)>,
-    /// The number of backlogs of each user. There may be as many as topics fit into their budget.
-    counts: Shares<UserId>,
-    counts_budget: Budget,
+    /// The memory of all this, by user.
+    memory: Shares<UserId>,
+    memory_budget: Budget,
     /// The user whose backlogs are being measured, and the topics that they have examined.
     examined: (UserId, usize),
     /// The user whose backlogs are being ranked, and their size so far.
@@ -47,7 +61,7 @@ pub(super) struct Backlogs {
     walk: Option<Walk>,
     /// What is left of the halves of the budgets.
     free: StoredBytes,
-    refused: u64,
+    refused: Option<UnprotectedBacklogs>,
     found: Vec<LogSlot>,
 }
 
@@ -86,8 +100,8 @@ impl Backlogs {
             unmeasured: BTreeSet::new(),
             by_size: BTreeSet::new(),
             by_total: BTreeSet::new(),
-            counts: Shares::default(),
-            counts_budget: Budget::lasting(logs.budgets.topics / LOG_BYTES),
+            memory: Shares::default(),
+            memory_budget: Budget::lasting(logs.budgets.topics / MEMORY_PART),
             examined: Default::default(),
             total: Default::default(),
             walk: None,
@@ -96,14 +110,17 @@ impl Backlogs {
                 topics: logs.budgets.topics / 2,
                 values: 0,
             },
-            refused: 0,
+            refused: None,
             found: Vec::new(),
         }
     }
 
-    /// The number of backlogs that it has not protected.
-    pub(super) const fn refused(&self) -> u64 {
+    pub(super) fn into_refused(self) -> Option<UnprotectedBacklogs> {
         self.refused
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.memory.total()
     }
 
     /// Queues a cursor of a user for [`Backlogs::add_next`]. Its partition ends at `end`.
@@ -121,18 +138,24 @@ impl Backlogs {
         if !has_messages && rest.is_none() {
             return true;
         }
-        if !self.counts_budget.admits(self.counts.usage(user).with(1)) {
-            self.refused += 1;
+        let backlog_bytes = BACKLOG_BYTES + cursor.name.text.len();
+        if !self.memory_budget.admits(self.memory.usage(user).with(backlog_bytes + READER_BYTES)) {
+            self.refuse(cursor.name.text);
             return true;
         }
         let Position { generation, offset } = cursor.position;
         let lag = end.0.saturating_sub(offset.0).checked_ilog2();
         let id = *self.ids.entry((cursor.name.clone(), generation, lag)).or_insert(self.all.len());
         match self.all.get_mut(id) {
-            Some(known) => known.cursor.position = known.cursor.position.min(cursor.position),
-            None => self.all.push(Backlog { cursor, size: None, is_decided: false }),
+            Some(shared) => shared.cursor.position = shared.cursor.position.min(cursor.position),
+            None => {
+                self.all.push(Backlog { cursor, size: None, is_decided: false });
+                self.memory.adjust(user, 0, backlog_bytes);
+            }
         }
-        self.counts.adjust(user, 0, self.unmeasured.insert((user, id)).into());
+        if self.unmeasured.insert((user, id)) {
+            self.memory.adjust(user, 0, READER_BYTES);
+        }
         true
     }
 
@@ -168,7 +191,7 @@ impl Backlogs {
                 self.by_size.extend((size > 0).then_some((user, size, id)));
             }
             None if self.examined.1 > PASSES_PER_USER * logs.len() && !cursor.name.has_one_topic() => {
-                self.refused += 1
+                self.refuse(cursor.name.text.clone());
             }
             None => return self.begin_walk(id, Purpose::Measure),
         }
@@ -180,6 +203,11 @@ impl Backlogs {
             let fits = self.all[id].size.is_some_and(|size| self.fits(size));
             self.begin_walk(id, if fits { Purpose::Mark } else { Purpose::MeasureRest });
         }
+    }
+
+    fn refuse(&mut self, topic: SmolStr) {
+        let count = 1 + self.refused.as_ref().map_or(0, |refused| refused.count);
+        self.refused = Some(UnprotectedBacklogs { count, topic });
     }
 
     const fn fits(&self, size: StoredBytes) -> bool {
@@ -203,7 +231,7 @@ impl Backlogs {
             }
         }
         match (walk.purpose, rest) {
-            (Purpose::MeasureRest, _) if !self.fits(walk.bytes) => self.refused += 1,
+            (Purpose::MeasureRest, _) if !self.fits(walk.bytes) => self.refuse(name.text.clone()),
             (_, Some(from)) => {
                 self.examined.1 += examined;
                 self.walk = Some(Walk { from, ..walk });
