@@ -22,7 +22,7 @@ use crate::platform::{Phase, World};
 use availability::ServiceCheck;
 use multibeam_client::{Client, ErrorCode, MemoryCursorStore, PublishError, Published, RefusalError};
 use multibeam_testkit::core::{ClassSet, PartitionId, session_topic};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -54,6 +54,8 @@ pub(crate) struct Controls {
     pub(crate) flood_until_us: RefCell<Vec<u64>>,
     /// The number of messages that a publisher has to send at once to a topic, by the index of the topic.
     pub(crate) bursts: RefCell<BTreeMap<usize, u64>>,
+    /// Set while the budgets of an aged plan are being filled, before its first fault.
+    pub(crate) is_filling: Cell<bool>,
     /// By subscriber.
     pub(crate) restarts: Vec<Restart>,
     /// By client: publishers first, then subscribers.
@@ -115,6 +117,7 @@ impl Shared {
             slow_until_us: RefCell::new(vec![0; subscribers.len()]),
             flood_until_us: RefCell::new(vec![0; publishers.len()]),
             bursts: RefCell::default(),
+            is_filling: Cell::new(world.plan.is_aged),
             restarts: subscribers.iter().map(|_| Restart::default()).collect(),
             connections: (0..clients).map(|_| ConnectionFaults::default()).collect(),
         };

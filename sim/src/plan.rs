@@ -1,6 +1,7 @@
 //! Plan of a run: everything that a seed decides in advance, as plain data that can be printed, reduced,
 //! stored and run again.
 
+pub mod aged;
 mod classes;
 mod cluster;
 mod defaults;
@@ -82,9 +83,9 @@ pub struct Plan {
     /// The size of the crowd of idle devices among them.
     #[serde(default)]
     pub idle_devices: usize,
-    /// The budgets for messages and topics are small, and meters keep them full.
+    /// The nodes have the settings of [`aged`], and clients fill their budgets before the first fault.
     #[serde(default)]
-    pub has_meters: bool,
+    pub is_aged: bool,
     /// What an operator does at the admin servers meanwhile.
     #[serde(default)]
     pub operator: Vec<Duty>,

@@ -4,6 +4,7 @@ mod availability;
 mod backlogs;
 mod client_deadlines;
 mod departure;
+mod filling;
 mod operations;
 mod outcome;
 mod phases;
@@ -209,7 +210,7 @@ fn add_client_hosts(sim: &mut Sim<'_>, shared: &Rc<Shared>) -> Vec<&'static str>
     }
     names.push(add_clients(sim, CLIENT_HOSTS[HOSTILE_HOST], shared, hostile::run_host));
     let plan = &shared.plan;
-    if plan.scenario.is_some() || plan.has_journal || plan.has_rooms || plan.has_devices {
+    if plan.scenario.is_some() || plan.has_journal || plan.has_rooms || plan.has_devices || plan.is_aged {
         names.push(add_clients(sim, scenarios::HOST, shared, scenarios::run_host));
     }
     if !plan.operator.is_empty() {

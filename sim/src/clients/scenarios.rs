@@ -3,8 +3,9 @@
 //! A few stress plans have one. Its cluster has no hostile clients and few faults, so that the oracle can demand more: no repeated
 //! message, or no second refusal. With `is_rough` a node is killed meanwhile. Only the `neighbour` has hostile clients, which flood its node.
 //!
-//! The stories of the `journal` and the `devices` are different: they run in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
+//! The stories of the `journal`, the `devices` and `aging` are different: they run in ordinary plans, with all their faults. That of the `rooms` runs in both ways.
 
+mod aging;
 mod broadcast;
 pub(crate) mod devices;
 pub(crate) mod groups;
@@ -71,6 +72,9 @@ pub(crate) async fn run_host(shared: Rc<Shared>) {
     if shared.plan.has_devices {
         shared.set_awaited(devices::ORACLE, Some(Awaited::unfinished()));
         spawn_local(devices::run(Rc::clone(&stage)));
+    }
+    if shared.plan.is_aged {
+        aging::spawn(&stage);
     }
     if shared.plan.has_journal {
         shared.set_awaited(journal::NAME, Some(Awaited::unfinished()));

@@ -154,7 +154,7 @@ fn listed() -> Vec<Listed> {
     add(CLUSTERS, is_stressed_cluster);
     add(PROXIES, |plan| is_stressed_cluster(plan) && plan.cluster.nodes > plan.cluster.replicas);
     add(DEVICES, |plan| is_stressed_cluster(plan) && Feature::Mqtt.is_in(plan));
-    add(&[Mutation::OwedNotMarked], |plan| plan.has_meters);
+    add(&[Mutation::OwedNotMarked, Mutation::NewestEvicted, Mutation::YoungKeyEvicted], |plan| plan.is_aged);
     add(JOURNAL, |plan| is_stressed_cluster(plan) && Feature::Journal.is_in(plan));
     add(CLASS_CHANGES, |plan| {
         Feature::Cluster.is_in(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))

@@ -30,6 +30,8 @@ pub enum Feature {
     Disaster,
     /// All clients leave at the end.
     Departure,
+    /// The budgets are full before the first fault. Only production plans have this.
+    Age,
 }
 
 impl Feature {
@@ -48,6 +50,7 @@ impl Feature {
         Self::LinkTls,
         Self::Disaster,
         Self::Departure,
+        Self::Age,
     ];
 
     /// Its name in the report of a sweep.
@@ -68,6 +71,7 @@ impl Feature {
             Self::LinkTls => "TLS between nodes",
             Self::Disaster => "a disaster",
             Self::Departure => "a departure of all clients",
+            Self::Age => "full budgets from the start",
         }
     }
 
@@ -84,6 +88,7 @@ impl Feature {
             }),
             Self::Mqtt => plan.has_devices,
             Self::Departure => plan.has_departure,
+            Self::Age => plan.is_aged,
             Self::Journal => plan.has_journal,
             Self::Rooms => plan.has_rooms,
             Self::Operator => !plan.operator.is_empty(),
@@ -110,23 +115,23 @@ pub(super) fn add_clients(plan: &mut Plan) {
     if let Some(mut random) = Feature::Transports.draw(seed, 30) {
         add_transports(plan, &mut random);
     }
-    // The users of a room need tokens, and so do the meters, to be a user of their own.
+    // The users of a room need tokens, and so do those that fill the budgets, to be users of their own.
     if let Some(mut random) =
-        Feature::Tokens.draw(seed, if plan.has_rooms || plan.has_meters { 100 } else { 15 })
+        Feature::Tokens.draw(seed, if plan.has_rooms || plan.is_aged { 100 } else { 15 })
     {
         add_tokens(plan, &mut random);
     }
     if let Some(mut random) = Feature::Http.draw(seed, 35) {
         interfaces::add_http(plan, &mut random);
     }
-    if let Some(mut random) = Feature::Mqtt.draw(seed, if plan.has_meters { 100 } else { 35 }) {
+    if let Some(mut random) = Feature::Mqtt.draw(seed, 35) {
         interfaces::add_mqtt(plan, &mut random);
     }
     if let Some(mut random) = Feature::Operator.draw(seed, 45) {
         add_operator(plan, &mut random);
     }
-    // Large messages would take more than an equal share of the small budget of a plan with meters.
-    if let Some(mut random) = Feature::LargeMessages.draw(seed, if plan.has_meters { 0 } else { 18 }) {
+    // Large messages would take more than an equal share of the small budget of an aged plan.
+    if let Some(mut random) = Feature::LargeMessages.draw(seed, if plan.is_aged { 0 } else { 18 }) {
         for publisher in &mut plan.workload.publishers {
             publisher.large_percent = random.pick(&[1, 2, 4]);
         }

@@ -4,7 +4,7 @@ use super::cluster::{self, failover_ms};
 use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, workload};
 use crate::plan::{
-    ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure, Settings, Target, Workload,
+    ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure, Settings, Target, Workload, aged,
 };
 use crate::random::Random;
 
@@ -28,26 +28,21 @@ const ORDINARY_KERNEL_FAULTS: [&str; 8] = [
 ];
 /// The most messages of one burst. That is three times what a topic retains by its count.
 const BURST_MESSAGES_MAX: u64 = 3_000;
-/// The budget for messages in a plan with meters. It is the smallest that the settings allow for two shards.
-const METERS_MESSAGES_BYTES: usize = 2 << 20;
 
 pub(super) fn draw(seed: u64) -> Plan {
     let random = &mut Random::new(seed, "production");
     let nodes = random.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 9]);
-    let mut settings = settings(random);
+    let settings = settings(random);
     let is_on_disk = random.chance(40);
+    // The default is the number of cores.
+    let shards = if nodes == 3 { random.pick(&[1, 1, 2, 2, 2, 4, 4, 8]) } else { random.pick(&[1, 1, 2]) };
+    let is_aged = shards <= aged::SHARDS_MAX && nodes <= 5 && Feature::Age.draw(seed, 25).is_some();
+    let mut settings = if is_aged { aged::settings() } else { settings };
     if is_on_disk {
         settings.set("the plan", "storage", "disk");
     }
-    // The default is the number of cores.
-    let shards = if nodes == 3 { random.pick(&[1, 1, 2, 2, 2, 4, 4, 8]) } else { random.pick(&[1, 1, 2]) };
     settings.set("the plan", "shards", &shards.to_string());
-    let has_meters = shards <= 2 && Random::new(seed, "meters").chance(20);
-    if has_meters {
-        settings.set("the plan", "limits.messages_bytes_max", &METERS_MESSAGES_BYTES.to_string());
-        settings.set("the plan", "limits.topics_bytes_max", &(METERS_MESSAGES_BYTES / 2).to_string());
-    }
-    let mut plan = Plan { has_meters, ..Plan::with_settings(seed, settings, nodes) };
+    let mut plan = Plan { is_aged, ..Plan::with_settings(seed, settings, nodes) };
     add_machines(&mut plan, random);
     add_workload(&mut plan, random);
     add_faults(&mut plan, is_on_disk, random);
@@ -119,7 +114,7 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
         .clients_mut()
         .filter(|client| client.interface != Interface::Sdk)
         .for_each(|client| client.backoff_ms_max = 1_000);
-    if random.chance(15) && !plan.has_meters {
+    if random.chance(15) && !plan.is_aged {
         add_bursts(plan);
     }
 }

@@ -29,14 +29,15 @@ fn half_of_the_plans_are_production_plans_with_three_replicas_and_random_faults(
     }
     assert!(percent(&plans, |plan| plan.node.shards >= 4) >= 15);
     assert!(percent(&plans, |plan| plan.cluster.nodes == 9) >= 4);
+    assert!(percent(&plans, |plan| plan.is_aged) >= 15);
 }
 
 #[test]
 fn default_settings_meet_each_fault_that_the_guarantees_promise_to_survive() {
     let has_defaults =
         |plan: &&Plan| plan.settings.as_ref().is_some_and(|it| !it.has("listen") && !it.has("storage"));
-    let plans: Vec<&Plan> = PLANS.iter().filter(has_defaults).collect();
-    assert!(plans.len() >= PLANS.len() / 8);
+    let plans: Vec<&Plan> = PLANS.iter().filter(has_defaults).filter(|plan| !plan.is_aged).collect();
+    assert!(plans.len() >= PLANS.len() / 10);
     let drawn: BTreeSet<&str> =
         plans.iter().flat_map(|plan| &plan.faults).map(|(_, fault)| fault.label()).collect();
     let missing: Vec<&str> = FaultEvent::labels().filter(|label| !drawn.contains(label)).collect();
@@ -60,6 +61,11 @@ fn each_pair_of_features_occurs_in_both_kinds_of_plan() {
         let plans = of_kind(kind);
         for first in Feature::ALL {
             for second in Feature::ALL {
+                // Stress plans have small budgets of their own, and a large message does not fit into those of an aged plan.
+                let has = |feature| [*first, *second].contains(&feature);
+                if has(Feature::Age) && (kind == PlanKind::Stress || has(Feature::LargeMessages)) {
+                    continue;
+                }
                 assert!(
                     plans.iter().any(|plan| first.is_in(plan) && second.is_in(plan)),
                     "no plan of the kind {kind:?} has {first:?} and {second:?}"

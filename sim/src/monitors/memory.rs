@@ -89,7 +89,7 @@ impl Memory {
             .insert(index, (own.charged + IN_TRANSIT_FACTOR * (own.in_transit + own.unsynced)) as u64);
         self.charged_max = self.charged_max.max(self.charged.values().sum());
         let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
-        let of_mqtt = if world.plan.has_devices { MQTT_OVERHEAD_BYTES } else { 0 };
+        let of_mqtt = if world.plan.has_devices || world.plan.is_aged { MQTT_OVERHEAD_BYTES } else { 0 };
         let held = incarnation.account.bytes();
         let charged = self.charged_max;
         let of_replicas = REPLICA_BYTES * shard.replicas().count() as u64;

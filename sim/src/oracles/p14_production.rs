@@ -33,7 +33,7 @@ fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
 
 fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
     // A node that has evicted whole topics can't tell which filters they matched. The oracle for devices still wants each message.
-    if known.plan.has_meters
+    if known.plan.is_aged
         && matches!(entry.what, What::Device(DeviceEvent::Gap { reason: GapReason::Uncertain, .. }))
     {
         return false;

@@ -50,7 +50,7 @@ impl Plan {
             has_devices: false,
             has_departure: false,
             idle_devices: 0,
-            has_meters: false,
+            is_aged: false,
             operator: Vec::new(),
             routine: Vec::new(),
             rehearsal: None,

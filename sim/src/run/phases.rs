@@ -2,6 +2,7 @@
 
 use super::availability::Availability;
 use super::client_deadlines::ClientDeadlines;
+use super::filling::Filling;
 use super::recovery::{ClusterWait, Recovery};
 use super::routine::Routine;
 use super::schedule::Schedule;
@@ -20,6 +21,8 @@ const STATUS_EACH_MS: u64 = 20;
 enum Stage {
     /// The cluster has not formed yet, so no fault may begin.
     Forming(ClusterWait),
+    /// The clients of an aged plan fill the budgets first.
+    Filling(Filling),
     Faults,
     /// The faults have ended. An operator begins its routine only with a healthy cluster.
     BeforeRoutine(ClusterWait),
@@ -94,12 +97,14 @@ impl Stage {
     ) -> Option<Self> {
         let world = &shared.world;
         match self {
+            Self::Forming(wait) if world.plan.is_aged => {
+                wait.has_regrouped(world, cluster, now_ms).then(|| Self::Filling(Filling::new(now_ms)))
+            }
             Self::Forming(wait) => {
-                if !wait.has_regrouped(world, cluster, now_ms) {
-                    return None;
-                }
-                schedule.begin_plan(now_ms.saturating_sub(QUIET_MS), now_ms);
-                Some(Self::Faults)
+                wait.has_regrouped(world, cluster, now_ms).then(|| Self::begin_faults(schedule, now_ms))
+            }
+            Self::Filling(filling) => {
+                filling.advance(shared, now_ms).then(|| Self::begin_faults(schedule, now_ms))
             }
             Self::Faults if !schedule.is_plan_over(now_ms) => None,
             Self::Faults if !world.plan.routine.is_empty() => {
@@ -127,6 +132,11 @@ impl Stage {
                 None
             }
         }
+    }
+
+    const fn begin_faults(schedule: &mut Schedule, now_ms: u64) -> Self {
+        schedule.begin_plan(now_ms.saturating_sub(QUIET_MS), now_ms);
+        Self::Faults
     }
 
     /// Ends the last fault.

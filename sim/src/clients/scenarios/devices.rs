@@ -12,11 +12,9 @@
 //! - After the faults, a shared subscription ends with its last session, so that a later member gets no old command.
 //! - A connection gets the messages of a partition in one order, across its subscriptions.
 //! - Each idle device gets back in.
-//! - A sleeping device gets its command, although meters have filled the budgets since.
 
 mod doors;
 mod idle;
-mod meters;
 mod pairs;
 mod shifts;
 mod workers;
@@ -89,8 +87,6 @@ struct Pending {
     shared_id: Option<String>,
     /// What went wrong in the last change of shifts. `None` once one has succeeded after the faults.
     failed_shift: Option<String>,
-    /// The sleeping device has not got its command yet.
-    has_command: bool,
 }
 
 /// The part of a session that the client keeps.
@@ -128,9 +124,6 @@ pub(super) async fn run(stage: Rc<Stage>) {
     for index in 0..run.shared().plan.idle_devices {
         spawn_local(run.clone().idle_device(index));
     }
-    if run.shared().plan.has_meters {
-        spawn_local(run.clone().meters());
-    }
     spawn_local(run.clone().observe_positions());
     let shared = run.shared();
     shared.world.wait_for_phase(Phase::Healing).await;
@@ -158,7 +151,6 @@ impl Pending {
             self.shared_id.iter().map(|id| format!("two MQTT connections have the client id {id}")),
         );
         all.extend(self.failed_shift.clone());
-        all.extend(self.has_command.then(|| "the sleeping device lacks its command (P15)".to_owned()));
         all.extend((0..self.missing).map(|_| "an idle MQTT device has not got back in".to_owned()));
         all.extend((0..self.open).map(|_| "an MQTT client waits for an acknowledgement".to_owned()));
         let unsubscribed = (0..RECEIVERS).filter(|receiver| !self.is_subscribed[*receiver]);

@@ -119,7 +119,7 @@ pub async fn next_chunk(body: &mut Incoming) -> Option<Option<Bytes>> {
 }
 
 /// The status and the body of a response, if it is complete. A body that is not JSON is returned as a string.
-async fn read_json(mut response: Response<Incoming>) -> Option<(StatusCode, Value)> {
+pub(crate) async fn read_json(mut response: Response<Incoming>) -> Option<(StatusCode, Value)> {
     let mut bytes = Vec::new();
     while let Some(chunk) = next_chunk(response.body_mut()).await? {
         bytes.extend_from_slice(&chunk);

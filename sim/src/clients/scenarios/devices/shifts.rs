@@ -2,13 +2,8 @@
 //!
 //! A fault can keep a session alive after its client has left. So only the rounds after the faults count, and one of them has to succeed.
 
-use super::{Run, SUBSCRIBE_ID, Session};
-use crate::clients::workload::mqtt::Link;
-use multibeam_wire::mqtt::{Options, Packet, Properties, Publish, Qos, Version, reason};
-use std::time::Duration;
-use tokio::time::Instant;
-
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+use super::{Run, Session};
+use multibeam_wire::mqtt::{Packet, Publish, Qos, Version, reason};
 
 /// Time for the node to store the end of a session.
 const BREAK_MS: u64 = 500;
@@ -48,36 +43,20 @@ impl Run {
         };
 
         let (mut early, _) = self.connect("early", Version::V5, Session::Clean, None).await?;
-        join(&mut early, &filter).await?;
+        early.join(&filter, Qos::AtLeastOnce).await?;
         early.disconnect(reason::SUCCESS).await;
         self.stage.pause(BREAK_MS..=BREAK_MS).await;
 
         let (mut late, _) = self.connect("late", Version::V3, Session::Clean, None).await?;
         late.send(&command(1, b"old")).await?;
-        wait_for(&mut late, |packet| matches!(packet, Packet::Ack(_)).then_some(())).await?;
-        join(&mut late, &filter).await?;
+        late.wait_for(|packet| matches!(packet, Packet::Ack(_)).then_some(())).await?;
+        late.join(&filter, Qos::AtLeastOnce).await?;
         late.send(&command(2, b"new")).await?;
         let payload_of = |packet: Packet<'_>| {
             if let Packet::Publish(publish) = packet { Some(publish.payload.to_vec()) } else { None }
         };
-        let first = wait_for(&mut late, payload_of).await?;
+        let first = late.wait_for(payload_of).await?;
         late.disconnect(reason::SUCCESS).await;
         Some(first)
-    }
-}
-
-pub(super) async fn join(link: &mut Link, filter: &str) -> Option<()> {
-    link.subscribe(SUBSCRIBE_ID, &[(filter, Options(1))], Properties::NONE).await?;
-    wait_for(link, |packet| matches!(packet, Packet::SubAck { .. }).then_some(())).await
-}
-
-/// Reads packets until `select` returns something for one.
-pub(super) async fn wait_for<T>(link: &mut Link, select: impl Fn(Packet<'_>) -> Option<T>) -> Option<T> {
-    let until = Instant::now() + ANSWER_MAX;
-    loop {
-        let bytes = link.poll(until).await??;
-        if let Some(selected) = select(link.decode(&bytes)) {
-            return Some(selected);
-        }
     }
 }

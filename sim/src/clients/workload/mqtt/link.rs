@@ -4,7 +4,7 @@ use crate::clients::Shared;
 use crate::clients::transport::Transports;
 use crate::plan::{CLIENT_PORT, TransportKind};
 use multibeam_wire::mqtt::{
-    Connect, Filters, Options, Packet, Properties, Property, Value, Version, decode, reason,
+    Connect, Filters, Options, Packet, Properties, Property, Qos, Value, Version, decode, reason,
 };
 use multibeam_wire::{Direction, Step};
 use std::time::Duration;
@@ -119,6 +119,23 @@ impl Link {
         let mut buffer = Vec::new();
         self.send(&Packet::Subscribe { id, properties, filters: Filters::encode(&filters, &mut buffer) })
             .await
+    }
+
+    /// Subscribes to one filter, and waits for the SUBACK.
+    pub(crate) async fn join(&mut self, filter: &str, qos: Qos) -> Option<()> {
+        self.subscribe(u16::MAX, &[(filter, Options(qos as u8))], Properties::NONE).await?;
+        self.wait_for(|packet| matches!(packet, Packet::SubAck { .. }).then_some(())).await
+    }
+
+    /// Reads packets until `select` returns something for one. Returns `None` if that takes too long.
+    pub(crate) async fn wait_for<T>(&mut self, mut select: impl FnMut(Packet<'_>) -> Option<T>) -> Option<T> {
+        let until = Instant::now() + SILENCE_MAX;
+        loop {
+            let bytes = self.poll(until).await??;
+            if let Some(selected) = select(self.decode(&bytes)) {
+                return Some(selected);
+            }
+        }
     }
 
     pub(crate) async fn unsubscribe(&mut self, id: u16, filters: &[&str]) -> Option<()> {

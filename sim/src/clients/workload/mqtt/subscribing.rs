@@ -221,7 +221,11 @@ impl Subscriber {
     /// Returns `None` if the gap is invalid.
     fn handle_gap(&self, payload: &[u8]) -> Option<()> {
         let (topic, partition, [from, to], reason) = parse_gap(payload)?;
-        if topic != SPARE_FILTER {
+        // The gap for the topic `a` of a filter `a/#` names that topic. No filter of the workload has such a topic with messages.
+        let is_of = |filter: &str| filter.strip_suffix("/#") == Some(&topic);
+        let is_of_parent =
+            is_of(SPARE_FILTER) || self.subscriptions.iter().any(|(_, own)| is_of(&mqtt_name(own)));
+        if topic != SPARE_FILTER && !is_of_parent {
             let &(subscription, _) = self.subscriptions.iter().find(|(_, own)| topic == mqtt_name(own))?;
             self.record(MqttEvent::Gap { subscription, partition, from, to, reason });
         }
