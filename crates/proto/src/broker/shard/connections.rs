@@ -10,6 +10,7 @@ use crate::broker::interface::socket::{Needs, Received, SocketProtocol, SocketSt
 use crate::broker::mail::login::Login;
 use crate::broker::mail::query::SocketId;
 use crate::broker::native::{FrameRange, Output, Staged};
+use crate::broker::services::census::UnprotectedBacklogs;
 use crate::broker::sse::StreamRules;
 use crate::broker::subscription::{Loss, SubscriptionsState};
 use crate::ids::ConnectionId;
@@ -301,7 +302,7 @@ impl Shard {
     }
 
     /// The next report of unread messages that the shard can't protect from eviction. There is at most one in five minutes.
-    pub const fn poll_unprotected(&mut self) -> Option<crate::UnprotectedBacklogs> {
+    pub const fn poll_unprotected(&mut self) -> Option<UnprotectedBacklogs> {
         self.services.poll_unprotected()
     }
 
