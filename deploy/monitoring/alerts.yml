@@ -83,6 +83,14 @@ groups:
           summary: "{{ $value }} partitions accept no publishes because too few replicas are in sync"
           description: "Start the missing nodes, or add a node. Publishing resumes when min_in_sync replicas have caught up."
           runbook: docs/operations/runbook.md#multibeamtoofewreplicas
+      - alert: MultibeamUnderReplicated
+        expr: max by (job) (multibeam_cluster_partitions_under_replicated) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} partitions have fewer copies than their classes ask for"
+          description: "Run 'multibeam cluster status', which says whether a node or space on a disk is missing."
+          runbook: docs/operations/runbook.md#multibeamunderreplicated
       - alert: MultibeamLeasesLost
         expr: increase(multibeam_cluster_leases_lost_total[15m]) > 2
         labels: {severity: warning}

@@ -12,11 +12,13 @@
 //! calls, which are always below it in the order of `docs/internals/architecture.md`. [`Cluster`] only creates the owners,
 //! starts their tasks, and passes calls on to them.
 
+mod backups;
 mod balance;
 mod base;
 pub mod certificates;
 mod clock;
 mod commands;
+mod disk;
 mod drain;
 mod fences;
 mod identity;
@@ -63,11 +65,13 @@ use crate::platform::Platform;
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::StorageWatch;
+use backups::Backups;
 use balance::Balancer;
 use base::{Base, Failure};
 use certificates::Certificates;
 use clock::WallClock;
 use commands::RequestServer;
+use disk::DiskReporter;
 use drain::Drain;
 use fences::Fences;
 use lease::Lease;
@@ -115,6 +119,7 @@ pub struct Cluster<P: Platform> {
     balancer: Rc<Balancer<P>>,
     standing: Rc<OwnStanding<P>>,
     queries: Rc<Queries<P>>,
+    backups: Rc<Backups<P>>,
     monitoring: Rc<Monitoring<P>>,
     membership: Rc<Membership<P>>,
     reporter: Rc<Reporter<P>>,
@@ -220,6 +225,7 @@ impl<P: Platform> Cluster<P> {
         let fences = Rc::new(Fences::open(&base, fences)?);
         let queries = Rc::new(Queries::new(&base));
         let logs = Rc::new(StoredLogs::new(&queries, Weak::clone(&threads.store)));
+        let backups = Rc::new(Backups::new(&base, &logs, Weak::clone(&threads.store)));
         let monitoring = Rc::new(Monitoring::new(&base, &queries, threads.monitor.clone()));
         let parts = Parts {
             lease: Rc::clone(&lease),
@@ -231,6 +237,7 @@ impl<P: Platform> Cluster<P> {
             standing: Rc::clone(&standing),
             balancer: Rc::clone(&balancer),
             queries: Rc::clone(&queries),
+            backups: Rc::clone(&backups),
             logs: Rc::clone(&logs),
             monitoring: Rc::clone(&monitoring),
         };
@@ -271,6 +278,7 @@ impl<P: Platform> Cluster<P> {
             balancer,
             standing,
             queries,
+            backups,
             monitoring,
             membership,
             reporter,
@@ -296,6 +304,7 @@ impl<P: Platform> Cluster<P> {
         let ticker = Ticker {
             base: Rc::clone(&self.base),
             clock: Rc::clone(&self.clock),
+            disk: DiskReporter::new(&self.base, &self.proposer),
             tickets: Rc::clone(&self.tickets),
             monitoring: Rc::clone(&self.monitoring),
             membership: Rc::clone(&self.membership),
@@ -336,6 +345,7 @@ impl<P: Platform> Cluster<P> {
             platform: self.base.platform.clone(),
             reloader: Rc::clone(&self.reloader),
             queries: Rc::clone(&self.queries),
+            backups: Rc::clone(&self.backups),
             monitoring: Rc::clone(&self.monitoring),
             reporter: Rc::clone(&self.reporter),
             operator: Rc::clone(&self.operator),

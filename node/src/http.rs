@@ -97,9 +97,9 @@ const INDEX: &str = "Multibeam node
 /cluster/abandon    POST: give up the replicas of offline partitions, like 'multibeam cluster abandon'
 /cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like 'multibeam cluster recover'
 /cluster/backup     POST: returns topic classes and revocations, like 'multibeam backup --metadata-only'
-/cluster/restore    POST such a backup: load it, like 'multibeam cluster restore'
+/cluster/restore    POST such a backup: load it, like 'multibeam restore'
 /backup             POST: begins a backup with the messages on disk; use 'multibeam backup'
-/backup/page        one page of such a backup
+/backup/page        POST a cursor: one page of such a backup
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
                     nodes, like 'multibeam classes apply'; ?discard=true allows discarding messages on disk
 /groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
@@ -288,9 +288,13 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record));
     // Only the beginning of a backup is audited.
-    let backup_pages = Router::new().route("/backup/page", get(backup::page)).route_layer(
-        middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record_refusal),
-    );
+    let backup_pages = Router::new()
+        .route("/backup/page", post(backup::page))
+        .route_layer(middleware::from_fn(origin::check_command))
+        .route_layer(middleware::from_fn_with_state(
+            Restricted::new(&admin, Manage::Admin),
+            audit::record_refusal,
+        ));
     let limits = server::Limits {
         connections: settings.load().config.http_connections_max,
         bytes: crate::config::capacity::api_bytes(&settings.load().config),

@@ -36,6 +36,55 @@ impl<R: Read> BackupFile<R> {
     pub fn open(name: String, mut input: R) -> io::Result<Self> {
         Ok(Self { name, manifest: read_manifest(&mut input)?, pages: input })
     }
+
+    /// Reads the whole backup as a restore would, but writes nothing. `progress` gets the number of messages so far.
+    ///
+    /// # Errors
+    /// The backup can't be read, is incomplete, or is damaged.
+    pub fn check(self, progress: impl Fn(u64)) -> Result<Counts, Box<dyn Error>> {
+        ClusterMetadata::restored(&self.manifest.metadata)?;
+        let classes = self.manifest.classes.clone();
+        let mut counts = Counts::new(&classes, self.manifest.partitions.len());
+        self.for_each_page(|partition, _, page| {
+            counts.add(&classes, partition, &page);
+            progress(counts.messages);
+            Ok(())
+        })?;
+        Ok(counts)
+    }
+
+    /// Reads all pages, and checks that those of each partition continue each other.
+    fn for_each_page(
+        self,
+        mut visit: impl FnMut(PartitionId, Generation, Page) -> Result<(), Box<dyn Error>>,
+    ) -> Result<(), Box<dyn Error>> {
+        let Self { name, manifest, mut pages } = self;
+        for (partition, commit) in manifest.partitions {
+            let mut reached = Offset(0);
+            let mut has_more = true;
+            while has_more {
+                let page: Page =
+                    read_frame(&mut pages).map_err(|error| format!("can't read {name}: {error}"))?;
+                has_more = page.next.is_some();
+                let is_in_order = page.chunks.iter().all(|chunk| {
+                    let is_valid =
+                        chunk.is_ordered() || (chunk.from == chunk.to && chunk.retained.is_empty());
+                    is_valid && std::mem::replace(&mut reached, chunk.to) == chunk.from
+                });
+                if !is_in_order || (!has_more && reached < commit.offset) {
+                    return Err(format!("the pages of {name} are incomplete or out of order").into());
+                }
+                visit(partition, commit.generation, page)?;
+            }
+        }
+        if pages.read(&mut [0])? > 0 {
+            return Err(format!(
+                "{name} has more data after its backup; list several backups as separate files"
+            )
+            .into());
+        }
+        Ok(())
+    }
 }
 
 /// Restores backups of one cluster into an empty data directory. A partition is taken from the backup that has most of it. `progress` gets
@@ -129,30 +178,19 @@ fn load<P: Platform, R: Read>(
     // The progress of groups is loaded last, when the ends of their partitions are known.
     let mut group_pages = Vec::new();
     let mut counts = Counts::new(&newest.classes, sources.len());
-    for (file, BackupFile { name, manifest, mut pages }) in backups.into_iter().enumerate() {
-        for (partition, Position { generation, .. }) in manifest.partitions {
-            let mut has_more = true;
-            while has_more {
-                let page: Page =
-                    read_frame(&mut pages).map_err(|error| format!("can't read {name}: {error}"))?;
-                has_more = page.next.is_some();
-                if sources[&partition].1 != file {
-                    continue;
-                } else if Some(partition.class) == newest.classes.internal_class() {
-                    group_pages.push((partition, generation, page));
-                } else {
-                    counts.add(&newest.classes, partition, &page);
-                    loader.write(partition, generation, page)?;
-                    progress(counts.messages);
-                }
+    for (file, backup) in backups.into_iter().enumerate() {
+        backup.for_each_page(|partition, generation, page| {
+            if sources[&partition].1 != file {
+                return Ok(());
             }
-        }
-        if pages.read(&mut [0])? > 0 {
-            return Err(format!(
-                "{name} has more data after its backup; list several backups as separate files"
-            )
-            .into());
-        }
+            if Some(partition.class) == newest.classes.internal_class() {
+                group_pages.push((partition, generation, page));
+                return Ok(());
+            }
+            counts.add(&newest.classes, partition, &page);
+            progress(counts.messages);
+            loader.write(partition, generation, page)
+        })?;
     }
     for (partition, generation, mut page) in group_pages {
         page.chunks.iter_mut().for_each(|chunk| loader.move_groups(chunk));
@@ -171,7 +209,7 @@ struct Loader<'a, P> {
     classes: Arc<ClassSet>,
     /// How far each partition is loaded, as a position in the former cluster.
     ends: BTreeMap<PartitionId, Position>,
-    /// See [`Page::values_at`], for the partition that is being loaded.
+    /// See [`Page::values_at`], for the first page of the partition that is being loaded.
     values_at: Offset,
 }
 
@@ -185,17 +223,11 @@ impl<P: Platform> Loader<'_, P> {
         let mut changes = Vec::new();
         let end = self.ends.entry(partition).or_insert_with(|| {
             changes.push((partition, Change::Reset(self.metadata.records()[&partition].generation)));
+            self.values_at = page.values_at;
             Position { generation, offset: Offset(0) }
         });
-        if page.chunks.iter().all(|chunk| chunk.to == Offset(0)) {
-            self.values_at = page.values_at;
-        }
         for mut chunk in page.chunks {
-            let is_valid = chunk.is_ordered() || (chunk.from == chunk.to && chunk.retained.is_empty());
-            if std::mem::replace(&mut end.offset, chunk.to) != chunk.from || !is_valid {
-                return Err("the pages of the backup are out of order".into());
-            }
-
+            end.offset = chunk.to;
             let values = chunk
                 .retained
                 .iter()

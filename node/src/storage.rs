@@ -16,7 +16,7 @@ pub(crate) use files::{check_files, stop_reason};
 use crate::platform::{LinkThread, Platform, RuntimeMailbox};
 use multibeam_proto::latency::Histogram;
 use multibeam_proto::store::{
-    ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault, WriteHealth,
+    DiskState, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault, WriteHealth,
 };
 use multibeam_proto::{ShardCommand, StoreCommand, Time};
 use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
@@ -35,6 +35,7 @@ pub struct Storage {
     /// How long each batch took to be written and synced.
     sync_times: Arc<Mutex<Histogram>>,
     is_stalled: Arc<Mutex<bool>>,
+    disk_state: Arc<Mutex<DiskState>>,
 }
 
 impl Storage {
@@ -60,6 +61,7 @@ impl Storage {
                 messages,
                 sync_times: Arc::default(),
                 is_stalled: Arc::default(),
+                disk_state: Arc::default(),
             },
             restored,
         ))
@@ -72,6 +74,7 @@ impl Storage {
             store: Arc::downgrade(&self.store),
             sync_times: self.sync_times,
             is_stalled: self.is_stalled,
+            disk_state: self.disk_state,
         }
     }
 }
@@ -82,6 +85,7 @@ pub struct StorageWatch {
     store: Weak<MessageStore>,
     sync_times: Arc<Mutex<Histogram>>,
     is_stalled: Arc<Mutex<bool>>,
+    disk_state: Arc<Mutex<DiskState>>,
 }
 
 impl StorageWatch {
@@ -91,9 +95,8 @@ impl StorageWatch {
         *self.is_stalled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` once the node has closed the store.
-    pub(crate) fn store(&self) -> Option<Arc<MessageStore>> {
-        self.store.upgrade()
+    pub(crate) fn disk_state(&self) -> DiskState {
+        *self.disk_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[must_use]
@@ -136,7 +139,8 @@ struct StoreTask<M> {
     health: WriteHealth,
     /// When the batch that is being written began.
     writing_since: Option<Time>,
-    is_maintaining: bool,
+    /// When the running step of maintenance began.
+    maintaining_since: Option<Time>,
     /// The status that each shard has got last.
     told: Vec<Arc<StoreStatus>>,
 }
@@ -167,7 +171,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         blocked_since: BTreeMap::new(),
         health: WriteHealth::default(),
         writing_since: None,
-        is_maintaining: false,
+        maintaining_since: None,
         told,
     };
     let mut timer = pin!(sleep_until(&thread, Time(0)));
@@ -237,7 +241,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             }));
         }
         if self.next_maintenance().is_some_and(|at| at <= now) {
-            self.is_maintaining = true;
+            self.maintaining_since = Some(now);
             self.storage.messages.run(self.job(move |store| store.maintain(now).map(|()| Done::Maintained)));
         }
         let has_told_all = self.tell_status(now);
@@ -250,6 +254,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         let blocked_since = self.blocked_since.values().min().copied();
         let oldest = [self.writing_since, self.waiting_since, blocked_since].into_iter().flatten().min();
         let fault = self.health.update(status.space, oldest, now);
+        *self.storage.disk_state.lock().unwrap_or_else(PoisonError::into_inner) =
+            self.health.disk_state(status);
         let is_stalled = fault == Some(WriteFault::Stalled);
         let mut was_stalled = self.storage.is_stalled.lock().unwrap_or_else(PoisonError::into_inner);
         match (std::mem::replace(&mut *was_stalled, is_stalled), is_stalled) {
@@ -263,7 +269,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     }
 
     fn next_maintenance(&self) -> Option<Time> {
-        self.storage.store.next_maintenance().filter(|_| !self.is_maintaining)
+        self.storage.store.next_maintenance().filter(|_| self.maintaining_since.is_none())
     }
 
     fn job(
@@ -317,7 +323,11 @@ impl<M: RuntimeMailbox> StoreTask<M> {
                 self.blocked_since.remove(&shard);
                 reply(shard, StoreReply::Read(number, result));
             }
-            Done::Maintained | Done::Closed => self.is_maintaining = false,
+            Done::Maintained => {
+                let began = self.maintaining_since.take().expect("a step of maintenance was running");
+                self.storage.store.handle_maintenance_time(now.since(began));
+            }
+            Done::Closed => {}
         }
     }
 }

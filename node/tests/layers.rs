@@ -458,7 +458,7 @@ fn checks_of_the_simulator_do_not_read_the_faults_of_a_plan() {
 }
 
 /// The modules of `node/src/control`. Each one imports only itself and those that are listed before it.
-const CONTROL_MODULES: [&str; 24] = [
+const CONTROL_MODULES: [&str; 26] = [
     "identity",
     "certificates",
     "requests",
@@ -468,6 +468,7 @@ const CONTROL_MODULES: [&str; 24] = [
     "logins",
     "clock",
     "proposals",
+    "disk",
     "tickets",
     "routes",
     "lease",
@@ -477,6 +478,7 @@ const CONTROL_MODULES: [&str; 24] = [
     "fences",
     "queries",
     "logs",
+    "backups",
     "monitoring",
     "membership",
     "report",

@@ -18,8 +18,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Maximum size of a response. The status of a cluster with the maximum number of partitions has about 4 MB.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of a response. The status of a cluster with the maximum number of partitions has about 4 MB, and a page of
+/// a backup may end with a message of 16 MiB.
+const ANSWER_BYTES_MAX: usize = 32 << 20;
 
 /// Options of all commands that use an admin server.
 #[derive(Debug, Args)]

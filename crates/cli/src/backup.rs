@@ -1,30 +1,32 @@
-//! `multibeam backup` and `restore`: save the messages on disk of a running node, and load them into a new one.
+//! `multibeam backup`: saves the messages on disk of a running cluster, through any of its nodes.
 
 mod metadata;
 
 use super::Failure;
 use super::admin_client::{AdminArgs, Question, ask_for_bytes, print_answer};
-use super::progress::Progress;
+use super::load::Stopwatch;
 use clap::Args;
-use multibeam_node::config::{NodeConfig, Overrides};
-use multibeam_node::linux::os::OsPlatform;
-use multibeam_node::restore::{self, BackupFile};
-use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, read_frame};
+use indicatif::HumanBytes;
+use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, Section, read_frame};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 const BACKUP_EXAMPLES: &str = "Examples:
   multibeam backup monday.backup
   multibeam backup - --admin 127.0.0.1:7490
   multibeam backup --metadata-only cluster.json";
 
-const RESTORE_EXAMPLES: &str = "Examples:
-  multibeam restore monday.backup
-  multibeam restore node1.backup node2.backup --data-dir /var/lib/multibeam";
+/// Interval between the lines that tell the progress. They are also printed without a terminal, for the log of a scheduled job.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A page is requested again for this long, which outlasts a failover or the repair of a block.
+const RETRY_FOR: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// File name that stands for standard output or standard input.
 pub(super) const STANDARD: &str = "-";
@@ -34,7 +36,7 @@ pub(super) const STANDARD: &str = "-";
 pub(super) struct BackupArgs {
     /// New file to write the backup to, or - for standard output. The backup contains no keys, and no messages of classes in memory.
     file: PathBuf,
-    /// Save only the topic classes and revocations, for 'multibeam cluster restore'. The file may be an earlier backup of this kind, which is then replaced.
+    /// Save only the topic classes and revocations. The file may be an earlier backup of this kind, which is then replaced.
     #[arg(long)]
     metadata_only: bool,
     /// With --metadata-only, replace the file even if it holds a newer backup, or one of another cluster.
@@ -47,23 +49,6 @@ pub(super) struct BackupArgs {
     json: bool,
 }
 
-#[derive(Debug, Args)]
-#[command(after_help = RESTORE_EXAMPLES)]
-pub(super) struct RestoreArgs {
-    /// Files written by 'multibeam backup' at nodes of the same cluster, or - for standard input.
-    #[arg(required = true, value_name = "FILE")]
-    files: Vec<PathBuf>,
-    /// Configuration file of the node that will use the data directory [default: $MULTIBEAM_CONFIG].
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
-    /// Empty data directory to restore into. The default is the same as for 'multibeam serve'.
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<String>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
 pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     if args.metadata_only {
         return metadata::backup(args);
@@ -71,19 +56,24 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     let file = args.file.display().to_string();
     let failed = |error| format!("can't back up to {file}: {error}");
     if file == STANDARD {
-        eprintln!("multibeam: {}", saved(download(&args.admin, &mut io::stdout()).map_err(failed)?));
-        return Ok(());
+        let counts = download(&args.admin, &mut io::stdout()).map_err(failed)?;
+        eprintln!("multibeam: saved {counts}");
+        return check_complete(counts);
     } else if args.file.is_file() {
         return Err(format!("{file} exists; choose another name, or delete it").into());
     }
     let counts = save(&args.file, |output| download(&args.admin, output)).map_err(failed)?;
-    print_answer(&format!("{}\n", json!(counts)), args.json, |_| saved(counts) + "\n");
-    Ok(())
+    print_answer(&format!("{}\n", json!(counts)), args.json, |_| format!("saved {counts}\n"));
+    check_complete(counts)
 }
 
-fn saved(counts: Counts) -> String {
-    let advice = "; other nodes have the rest, so back them up too";
-    format!("saved {counts}{}", if counts.is_partial() { advice } else { "" })
+/// A backup without some partitions is better than none, but a script must not take it for a complete one.
+pub(super) fn check_complete(counts: Counts) -> Result<(), Failure> {
+    if counts.is_partial() {
+        let missing = counts.cluster_partitions - counts.partitions;
+        return Err(format!("the backup lacks {missing} partitions, of which no replica was available; see 'multibeam cluster status'").into());
+    }
+    Ok(())
 }
 
 /// Copies the frames of a backup from the node to `output`, and returns what they contain.
@@ -91,27 +81,48 @@ fn download(admin: &AdminArgs, output: &mut impl Write) -> io::Result<Counts> {
     let (manifest, frame): (Manifest, _) = request(admin, &Question::Change("/backup", json!({})))?;
     output.write_all(&[MAGIC, &frame].concat())?;
     let mut counts = Counts::new(&manifest.classes, manifest.partitions.len());
-    let progress = Progress::new(true, Some(counts.partitions as u64));
-    for (done, (partition, commit)) in (0..).zip(&manifest.partitions) {
-        let mut next = Some(Cursor::default());
-        while let Some(Cursor { is_in_messages, after }) = next {
-            progress.at(done);
-            let parameters = vec![
-                ("partition", partition.number().to_string()),
-                ("generation", commit.generation.0.to_string()),
-                ("commit", commit.offset.0.to_string()),
-                ("is_in_messages", is_in_messages.to_string()),
-                ("after", after.0.to_string()),
-            ];
-            let (page, frame): (Page, _) = request(admin, &Question::Query("/backup/page", parameters))?;
+    let mut bytes = 0;
+    let mut last_line = Stopwatch::start();
+    for (number, (partition, commit)) in (1..).zip(&manifest.partitions) {
+        let mut next = Some(Cursor::first(*partition, *commit));
+        while let Some(cursor) = next {
+            if last_line.elapsed() >= PROGRESS_INTERVAL {
+                last_line = Stopwatch::start();
+                let Counts { messages, partitions, .. } = counts;
+                let place = describe(&cursor);
+                eprintln!(
+                    "multibeam: {} with {messages} messages so far; {place} of partition {number} of {partitions}",
+                    HumanBytes(bytes)
+                );
+            }
+            let (page, frame) = request_page(admin, &cursor)?;
             output.write_all(&frame)?;
+            bytes += frame.len() as u64;
             counts.add(&manifest.classes, *partition, &page);
             next = page.next;
         }
     }
-    progress.end();
     output.flush()?;
     Ok(counts)
+}
+
+fn describe(cursor: &Cursor) -> String {
+    match cursor.section {
+        Section::Start | Section::Values { .. } => "at the last values".to_owned(),
+        Section::Messages { after } => format!("at {} %", 100 * after.0 / cursor.end.0.max(1)),
+    }
+}
+
+fn request_page(admin: &AdminArgs, cursor: &Cursor) -> io::Result<(Page, Vec<u8>)> {
+    let began = Stopwatch::start();
+    let question = Question::Change("/backup/page", json!(cursor));
+    let mut result = request(admin, &question);
+    while result.is_err() && began.elapsed() < RETRY_FOR {
+        std::thread::sleep(RETRY_PAUSE);
+        // The first error names the cause. The node may have stopped because of it since.
+        result = request(admin, &question).or(result);
+    }
+    result
 }
 
 /// Returns the value in the frame that the node answers with, and the frame itself.
@@ -137,41 +148,4 @@ pub(super) fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T
     let result = saved.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
     File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()?;
     Ok(result)
-}
-
-pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let mut overrides = Overrides::default();
-    if let Some(path) = &args.data_dir {
-        overrides.set("--data-dir", "data_dir", path)?;
-    }
-    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))
-        .map_err(|error| error.to_string())?;
-    let backups = args
-        .files
-        .iter()
-        .map(|path| open(path).map_err(|error| format!("can't restore {}: {error}", path.display())));
-    let backups = backups.collect::<Result<_, _>>()?;
-    let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
-    let progress = Progress::new(true, None);
-    let restored = restore::restore(&platform, &config, backups, |messages| progress.at(messages));
-    progress.end();
-    let counts = restored.map_err(|error| error.to_string())?;
-    print_answer(&format!("{}\n", json!(counts)), args.json, |_| {
-        let warning = "The other partitions are in none of the backups, and begin empty.\n";
-        format!(
-            "restored {counts} into {}\n{}Start this node, and then any other nodes with empty data directories.\n",
-            config.data_dir.display(),
-            if counts.is_partial() { warning } else { "" }
-        )
-    });
-    Ok(())
-}
-
-fn open(path: &Path) -> io::Result<BackupFile<Box<dyn Read>>> {
-    let input: Box<dyn Read> = if path == Path::new(STANDARD) {
-        Box::new(io::stdin())
-    } else {
-        Box::new(BufReader::new(File::open(path)?))
-    };
-    BackupFile::open(path.display().to_string(), input)
 }

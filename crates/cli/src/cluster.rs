@@ -7,7 +7,6 @@ mod init_ca;
 mod may_stop;
 mod recover;
 mod remove;
-mod restore;
 mod status;
 
 pub(super) use init_ca::issue_certificates;
@@ -38,8 +37,6 @@ enum ClusterCommand {
     Abandon(abandon::AbandonArgs),
     /// Rebuild the cluster from a surviving node after most voters have been lost permanently.
     Recover(recover::RecoverArgs),
-    /// Create a cluster from a backup, or load a backup into a running one.
-    Restore(restore::RestoreArgs),
     /// Create a test CA and certificates for TLS between nodes.
     InitCa(init_ca::InitCaArgs),
 }
@@ -53,7 +50,6 @@ pub(super) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
         ClusterCommand::Remove(args) => remove::remove(args),
         ClusterCommand::Abandon(args) => abandon::abandon(args),
         ClusterCommand::Recover(args) => recover::recover(args),
-        ClusterCommand::Restore(args) => restore::restore(args),
         ClusterCommand::InitCa(args) => init_ca::init_ca(args),
     }
 }

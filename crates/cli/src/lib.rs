@@ -25,6 +25,7 @@ mod progress;
 mod publish;
 mod purge;
 mod ready;
+mod restore;
 mod salvage;
 mod serve;
 mod sessions;
@@ -97,12 +98,12 @@ enum Command {
     Groups(groups::GroupsArgs),
     /// List the persistent MQTT sessions with their unread messages, or delete one.
     Sessions(sessions::SessionsArgs),
-    /// Create, inspect, repair and restore a cluster, and remove nodes from it.
+    /// Create, inspect and repair a cluster, and remove nodes from it.
     Cluster(cluster::ClusterArgs),
-    /// Save the messages on disk of a running node, with the topic classes and revocations.
+    /// Save the messages on disk, the topic classes and the revocations of a whole cluster while it runs.
     Backup(backup::BackupArgs),
-    /// Load backups into an empty data directory, from which a node then starts a new cluster.
-    Restore(backup::RestoreArgs),
+    /// Start a new cluster from a backup, or check a backup.
+    Restore(restore::RestoreArgs),
     /// Repair or shrink the message store of a stopped node, by copying all that is readable in it.
     Salvage(salvage::SalvageArgs),
     /// Mark a data directory that was restored from a volume snapshot. Run it on every node before you start any of them.
@@ -184,7 +185,7 @@ pub fn run() -> ExitCode {
         Some(Command::History(args)) => history::history(&args),
         Some(Command::Purge(args)) => purge::purge(&args),
         Some(Command::Backup(args)) => backup::backup(&args),
-        Some(Command::Restore(args)) => backup::restore(&args),
+        Some(Command::Restore(args)) => restore::restore(&args),
         Some(Command::Salvage(args)) => salvage::salvage(&args),
         Some(Command::MarkRestored(args)) => mark_restored::mark_restored(&args),
         Some(Command::Notice(args)) => notice::notice(&args),

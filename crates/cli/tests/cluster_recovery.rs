@@ -4,6 +4,7 @@ use crate::cluster_messages::history;
 use crate::command_line::{
     Ended, PROGRAM, client, multibeam, output, output_of, publish, scratch, wait_until,
 };
+use crate::disk::command;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, http, start, status};
@@ -122,6 +123,10 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
 
     // The member without a vote has not restarted.
     let members = agree(&[&nodes[0], &nodes[1]], 2);
+    wait_until("the status names what is missing", || {
+        let warnings = status(&nodes[0])["warnings"].to_string();
+        warnings.contains("of its 3 configured voters") && warnings.contains("fewer copies")
+    });
     let is_same =
         |member: &Value| members.iter().any(|(_, _, incarnation)| member["incarnation"] == *incarnation);
     assert_eq!(before["members"].as_array().unwrap().iter().filter(|member| is_same(member)).count(), 2);
@@ -209,13 +214,13 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     backup.epoch += 365 * 86_400_000;
     let ahead = backup.epoch;
     fs::write(&file, serde_json::to_vec(&backup).unwrap()).unwrap();
-    assert_refused(&cluster(&nodes[0], &["restore", name]), "is damaged");
+    assert_refused(&command(&nodes[0], &["restore", name]), "is damaged");
     drop(nodes);
     backup.checksum = backup.expected_checksum();
     fs::write(&file, serde_json::to_vec(&backup).unwrap()).unwrap();
 
     let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
-    wait_until("there are links to all", || cluster(&nodes[1], &["restore", name]).code == Some(0));
+    wait_until("there are links to all", || command(&nodes[1], &["restore", name]).code == Some(0));
     agree(&nodes.iter().collect::<Vec<_>>(), 3);
     all_ready(&nodes);
     assert_eq!(lasting(&nodes[2]), kept);
@@ -225,16 +230,16 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
     begin(&nodes);
     revoke(&nodes[0], "another");
-    assert_refused(&cluster(&nodes[0], &["restore", name, "--yes"]), "empty data directories");
+    assert_refused(&command(&nodes[0], &["restore", name, "--yes"]), "empty data directories");
     assert_refused(&back_up_metadata(&nodes[0], name), "a backup of another cluster");
     let admin = nodes[0].admin().to_string();
-    let unasked = output_of(multibeam(&["cluster", "restore", "-", "--admin", &admin]), sound.as_bytes());
+    let unasked = output_of(multibeam(&["restore", "-", "--admin", &admin]), sound.as_bytes());
     assert!(unasked.code == Some(1) && unasked.stderr.contains("discards the history"), "{unasked:?}");
-    output_of(multibeam(&["cluster", "restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
+    output_of(multibeam(&["restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
     let [classes, revocations] = lasting(&nodes[0]);
     assert_eq!((&classes, revocations.as_object().unwrap().len()), (&kept[0], 2));
     fs::write(&file, "{}").unwrap();
-    assert_refused(&output(multibeam(&["cluster", "restore", name, "--admin", &admin])), "is not a backup");
+    assert_refused(&output(multibeam(&["restore", name, "--admin", &admin])), "is not a backup");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::http_api::{Events, ask, token};
 use crate::mqtt::Device;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
-use crate::processes::{all_ready, cluster, config};
+use crate::processes::{all_ready, config};
 use multibeam_fixtures::{read, versions};
 use multibeam_wire::mqtt::Connect;
 use serde_json::Value;
@@ -149,7 +149,7 @@ fn metadata_backup_of_each_version_is_restored() {
         let voters = free_addresses(1);
         let node = NodeProcess::start_in(Command::new(PROGRAM), &config(voters[0], &voters, &auth), data_dir);
         let file = version.join("metadata.json");
-        wait_until("it is restored", || cluster(&node, &["restore", file.to_str().unwrap()]).code == Some(0));
+        wait_until("it is restored", || command(&node, &["restore", file.to_str().unwrap()]).code == Some(0));
         all_ready(std::slice::from_ref(&node));
         assert!(command(&node, &["backup", "--metadata-only", "-"]).good().stdout.contains("order.{id}"));
         check_revocation(&node);

@@ -6,7 +6,7 @@ use crate::command_line::{
 use crate::http_api::ask;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
-use crate::processes::{all_ready, begin, config, start};
+use crate::processes::{all_ready, begin, config, start, status};
 use serde_json::json;
 use std::fs;
 use std::path::Path;
@@ -401,6 +401,7 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     let restore = ["restore", file, "--data-dir", data_dir.to_str().unwrap()];
     let whole = fs::read(file).unwrap();
     fs::write(file, &whole[..whole.len() - 1]).unwrap();
+    fails(&["restore", file, "--check"], 1, &["incomplete"]);
     fails(&restore, 1, &["incomplete"]);
     start_fails(&data_dir, "", &["restore", "did not finish"]);
     fs::write(file, whole).unwrap();
@@ -426,4 +427,26 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     );
     drop(nodes);
     fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+#[ignore = "slow; run it with `just test-slow`"]
+fn backup_at_one_node_has_the_partitions_of_the_others() {
+    const TOPICS: usize = 100;
+    let class = "[[class]]\npattern = 'order.{id}'\nstorage = 'disk'\npartitions = 16\nreplicas = 1\nmin_in_sync = 1\n";
+    let voters = free_addresses(3);
+    let nodes: Vec<_> = voters.iter().map(|own| start(*own, &voters, class)).collect();
+    begin(&nodes);
+    wait_until("all replicas are in place", || status(&nodes[0])["partitions"]["moving"] == 0);
+    let message = |index| json!({ "topic": format!("order.{index}"), "text": "paid" });
+    let body = json!({ "messages": (0..TOPICS).map(message).collect::<Vec<_>>() }).to_string();
+    assert_eq!(ask(&nodes[0], "/v1/publish", "", &["--json", &body]).0, 200);
+    let stored = || nodes.iter().map(|node| node.metric("multibeam_disk_topics", "")).collect::<Vec<_>>();
+    wait_until("each node has some topics", || !stored().contains(&0));
+
+    let file = nodes[0].data_dir().join("cluster.backup");
+    let file = file.to_str().unwrap();
+    command(&nodes[0], &["backup", file]).good();
+    let counts = output(multibeam(&["restore", file, "--check", "--json"])).good().json().remove(0);
+    assert_eq!(counts["messages"], TOPICS);
 }

@@ -48,6 +48,7 @@ pub struct Gauges {
     pub slow_replicas: usize,
     pub partitions_offline: usize,
     pub partitions_below_min_in_sync: usize,
+    pub partitions_under_replicated: usize,
     pub clock_error: Duration,
     pub is_isolated: bool,
     /// The [`Recorder`] derives it from [`Reading::shards`].

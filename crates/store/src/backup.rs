@@ -7,14 +7,14 @@ use crate::tables::{self, Key};
 use multibeam_proto::cluster::metadata::{Backup, BadBackup};
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::{ClassSet, PartitionId};
-use multibeam_wire::{Offset, Position};
+use multibeam_wire::{Generation, Offset, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io::{self, Read};
 
 /// The beginning of a backup file. Increase the number with any change of the format.
-pub const MAGIC: &[u8] = b"multibeam backup 2\n";
+pub const MAGIC: &[u8] = b"multibeam backup 3\n";
 
 /// Frames have no key, so all checksums begin with this one.
 const KEY: Key = (0, 0);
@@ -25,7 +25,7 @@ pub struct Manifest {
     pub metadata: Backup,
     /// The classes of the metadata, with the ids by which partitions name them.
     pub classes: ClassSet,
-    /// The partitions on disk of which the node had an in-sync replica, each with its commit position when the backup began.
+    /// The partitions on disk of which an in-sync replica has answered, each with its commit position when the backup began.
     pub partitions: Vec<(PartitionId, Position)>,
 }
 
@@ -70,11 +70,38 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Where a page begins. The last values of a partition come before its messages.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Where a page begins. It has all that is needed to read the page, so each page may come from another replica.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    pub is_in_messages: bool,
-    pub after: Offset,
+    pub partition: PartitionId,
+    pub generation: Generation,
+    /// The backup has the messages up to here. It moves while last values are read, because none of those may be after it, and if a
+    /// sweep may have run since.
+    pub end: Offset,
+    pub section: Section,
+}
+
+/// The last values of a partition come before its messages.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Section {
+    Start,
+    /// The values of the topics after one name, up to the last name that had a value at the start. By name, a value that keeps being
+    /// replaced is still read only once.
+    Values {
+        after: String,
+        last: String,
+    },
+    Messages {
+        after: Offset,
+    },
+}
+
+impl Cursor {
+    /// The first page of a partition of a manifest.
+    #[must_use]
+    pub const fn first(partition: PartitionId, commit: Position) -> Self {
+        Self { partition, generation: commit.generation, end: commit.offset, section: Section::Start }
+    }
 }
 
 /// A few megabytes of one partition.
@@ -84,7 +111,7 @@ pub struct Page {
     pub chunks: Vec<SnapshotChunk>,
     /// `None` in the last page of the partition.
     pub next: Option<Cursor>,
-    /// In a page of last values: the commit offset at which they were read. Later ones are among the messages.
+    /// In a page of last values: the commit offset at which they were read. Any later ones are among the messages.
     pub values_at: Offset,
 }
 
@@ -105,7 +132,7 @@ pub fn read_manifest(input: &mut impl Read) -> io::Result<Manifest> {
         let line = String::from_utf8_lossy(&magic);
         let format = line.strip_prefix("multibeam backup ").and_then(|it| it.trim().parse().ok());
         return Err(match format.filter(|_| !MAGIC.starts_with(&magic)) {
-            Some(1) => io::Error::other("it is from a version before 0.1.0, which this one cannot read"),
+            Some(1 | 2) => io::Error::other("it is from a version before 0.1.0, which this one cannot read"),
             Some(format) => io::Error::other(BadBackup::Newer(format)),
             None => io::Error::other("it is not a file of 'multibeam backup'"),
         });

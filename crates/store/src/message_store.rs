@@ -162,9 +162,11 @@ impl MessageStore {
         let state = lock(&self.state);
         if state.can_flush() {
             // Maintenance needs the context of a write, so the first write never waits for heads.
-            let pressure =
-                state.context.as_ref().map(|_| state.head_pressure(self.settings.topics_bytes_max));
-            return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.journal_bytes_max
+            let pressure = state
+                .context
+                .as_ref()
+                .map(|_| Pressure::of(state.head_bytes, self.settings.topics_bytes_max));
+            return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.paced(state.journal_bytes_max)
                 || pressure == Some(Pressure::Full);
         }
         // A batch that does not fit into the ring would need a flush, and that would end the process.
@@ -179,7 +181,7 @@ impl MessageStore {
         state.context.as_ref()?;
         let is_urgent = state.is_flush_urgent()
             || !state.repairs.is_empty()
-            || state.head_pressure(self.settings.topics_bytes_max) >= Pressure::Urgent;
+            || Pressure::of(state.head_bytes, self.settings.topics_bytes_max) >= Pressure::Urgent;
         if (is_urgent && state.can_flush()) || state.failure.is_some() {
             return Some(Time(0));
         }
@@ -200,7 +202,7 @@ impl MessageStore {
     fn check_space(&self, now: Time) -> Result<(), StorageError> {
         let usage = self.disk.usage()?;
         let mut state = lock(&self.state);
-        state.set_usage(usage, &self.settings);
+        state.set_usage(usage, &self.settings, now);
         state.next_space_check = now + SPACE_INTERVAL;
         state.checked_bytes = state.metrics.written_bytes;
         // While publishes are refused there is no write, so only the maintenance can notice that the volume has space again.

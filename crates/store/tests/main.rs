@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod archive;
+mod backups;
 mod expiry;
 mod journal;
 mod salvaging;

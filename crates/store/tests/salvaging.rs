@@ -2,7 +2,7 @@
 
 use super::*;
 use multibeam_proto::replication::Retained;
-use multibeam_store::backup::Cursor;
+use multibeam_store::backup::{Cursor, Section};
 use multibeam_store::{Salvage, salvage};
 
 const NEW_ID: StoreId = StoreId(99);
@@ -74,8 +74,8 @@ fn store_is_not_closed_in_order_after_a_backup_has_met_a_zeroed_page() {
     node.zero_pages_of(MESSAGES, 100);
     node.start().unwrap();
     node.write(Vec::new()).unwrap();
-    let cursor = Cursor { is_in_messages: true, after: Offset(0) };
-    assert!(node.store().export(PARTITION, GENERATION, cursor).is_err());
+    let cursor = Cursor { section: Section::Messages { after: Offset(0) }, ..node.first_page() };
+    assert!(node.store().export(&cursor).is_err());
     assert!(matches!(node.store().close(Incarnation(1)), Err(StorageError::Damaged(_))));
 }
 

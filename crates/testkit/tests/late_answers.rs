@@ -78,8 +78,12 @@ fn subscriber_asks_for_a_page_if_the_copy_of_a_conflating_topic_lacks_its_messag
     client.send(&mut node, &subscribe(1, &topic, Start::After(Position::new(1, 0))));
     let mut home = node.mailbox_of(1);
     let Some((from, ShardCommand::Follow { topic_log, .. })) = home.receive() else { panic!("no request") };
-    let state =
-        TopicLogState { generation: Generation(1), start: Offset(1), head: Offset(1), ..TopicLogState::default() };
+    let state = TopicLogState {
+        generation: Generation(1),
+        start: Offset(1),
+        head: Offset(1),
+        ..TopicLogState::default()
+    };
     home.send_to_shard(from, ShardCommand::Followed { topic_log, result: Ok(state) });
     home.flush();
     node.run();

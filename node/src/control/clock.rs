@@ -74,7 +74,7 @@ impl<P: Platform> WallClock<P> {
                 "The cluster's epoch is {} s ahead of the voters' clocks. Epochs are taken from these clocks, so \
                  most of them are wrong now or were wrong earlier. Until the clocks have passed the epoch, do \
                  not restore copies of data directories; use 'multibeam backup --metadata-only' and 'multibeam \
-                 cluster restore' instead.",
+                 restore' instead.",
                 ahead_ms / 1000
             ));
         }

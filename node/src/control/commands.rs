@@ -9,6 +9,7 @@
 //! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run concurrently.
 
 use crate::config::Change;
+use crate::control::backups::{Backups, PageResult};
 use crate::control::monitoring::{Monitoring, Overviews, Recordings};
 use crate::control::operator::{
     AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, DrainProgress, MayStop, Operator,
@@ -22,6 +23,7 @@ use crate::platform::Platform;
 use multibeam_proto::Query;
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::{Class, NodeId};
+use multibeam_store::backup::{Cursor, Manifest};
 use multibeam_token::Revocations;
 use smol_str::SmolStr;
 use std::cell::Cell;
@@ -67,6 +69,8 @@ pub enum Request {
     Status(Reply<ClusterStatus>),
     Metrics(Reply<ClusterMetrics>),
     Backup(Reply<Option<Backup>>),
+    Manifest(Reply<Option<Manifest>>),
+    Page(Cursor, Reply<PageResult>),
     Query(Query, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
     Recordings(Duration, Reply<Recordings>),
@@ -111,6 +115,7 @@ pub(super) struct RequestServer<P: Platform> {
     pub(super) platform: P,
     pub(super) reloader: Rc<Reloader<P>>,
     pub(super) queries: Rc<Queries<P>>,
+    pub(super) backups: Rc<Backups<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
     pub(super) reporter: Rc<Reporter<P>>,
     pub(super) operator: Rc<Operator<P>>,
@@ -136,6 +141,12 @@ async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Re
             Request::Status(reply) => drop(reply.send(server.reporter.status())),
             Request::Metrics(reply) => drop(reply.send(server.reporter.metrics())),
             Request::Backup(reply) => drop(reply.send(server.operator.backup())),
+            Request::Manifest(reply) => {
+                answer_later(&server.platform, async move { own.backups.manifest().await }, reply)
+            }
+            Request::Page(cursor, reply) => {
+                answer_later(&server.platform, async move { own.backups.page(&cursor).await }, reply)
+            }
             Request::Query(query, reply) => {
                 answer_later(&server.platform, async move { own.queries.query(&query).await }, reply)
             }

@@ -7,6 +7,7 @@ mod events;
 mod handlers;
 mod leadership;
 
+use crate::control::backups::Backups;
 use crate::control::balance::Balancer;
 use crate::control::base::Base;
 use crate::control::drain::Drain;
@@ -64,6 +65,7 @@ pub(super) struct Parts<P: Platform> {
     pub(super) standing: Rc<OwnStanding<P>>,
     pub(super) balancer: Rc<Balancer<P>>,
     pub(super) queries: Rc<Queries<P>>,
+    pub(super) backups: Rc<Backups<P>>,
     pub(super) logs: Rc<StoredLogs<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
 }

@@ -44,6 +44,10 @@ pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 /// A node asks another one how far its logs on disk go, with no bytes. The answer is [`multibeam_proto::store::LogExtents`], or empty.
 pub(super) const LOGS: u16 = OWN_KINDS + 12;
 
+/// A node asks another one for the page of a backup at a [`multibeam_store::backup::Cursor`]. The answer is the frame of the page and the
+/// byte 1, the text of an error and the byte 0, or empty.
+pub(super) const BACKUP_PAGE: u16 = OWN_KINDS + 13;
+
 /// How many clients should leave, the client addresses of the nodes that they should use, and the addresses and free capacity of
 /// the other nodes.
 pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, SpareCapacity);
@@ -105,6 +109,7 @@ mod tests {
         check::<LinkReport>("request", LINK_REPORT);
         check::<Option<usize>>("response", ABANDON);
         check::<LogExtents>("response", LOGS);
+        check::<multibeam_store::backup::Cursor>("request", BACKUP_PAGE);
         check_samples::<Witness>("stored-witness");
     }
 }

@@ -91,7 +91,7 @@ impl<P: Platform> RouteSender<P> {
     }
 
     pub(super) fn partition_counts(&self) -> PartitionCounts {
-        PartitionCounts::of(&self.base.control.routes())
+        PartitionCounts::of(&self.base.control.routes(), !self.base.settings.is_configured())
     }
 
     pub(super) fn partitions(&self) -> Vec<PartitionStatus> {
@@ -126,6 +126,7 @@ mod tests {
             zone: "".into(),
             feature_level: 1,
             state: MemberState::Up,
+            disk_state: Default::default(),
             joined: 1,
             predecessor: None,
         };

@@ -2,6 +2,7 @@
 
 use crate::control::base::Base;
 use crate::control::clock::WallClock;
+use crate::control::disk::DiskReporter;
 use crate::control::membership::Membership;
 use crate::control::monitoring::Monitoring;
 use crate::control::report::Reporter;
@@ -16,6 +17,7 @@ use std::rc::Rc;
 pub(super) struct Ticker<P: Platform> {
     pub(super) base: Rc<Base<P>>,
     pub(super) clock: Rc<WallClock<P>>,
+    pub(super) disk: DiskReporter<P>,
     pub(super) tickets: Rc<TicketKeys<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
     pub(super) membership: Rc<Membership<P>>,
@@ -40,6 +42,7 @@ impl<P: Platform> Ticker<P> {
                 heartbeat_at = now.next_multiple(base.settings.times.heartbeat);
                 self.clock.read();
                 base.agent.borrow_mut().set_store_stalled(self.reporter.storage.is_stalled());
+                self.disk.update(self.reporter.storage.disk_state(), now);
                 // The age of the last quorum acknowledgement changes without a notification.
                 self.membership.update_consensus();
                 self.tickets.rotate();

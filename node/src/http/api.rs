@@ -112,7 +112,7 @@ impl AsRef<[u8]> for Charged {
 /// # Errors
 /// The response is larger than the charge, and the user has its share.
 fn respond(status: StatusCode, json: Vec<u8>, mut charge: Charge) -> Result<Response, Problem> {
-    charge.resize(json.capacity())?;
+    charge.resize_for_response(json.capacity())?;
     let body = Bytes::from_owner(Charged { json, _charge: charge });
     Ok((status, [(header::CONTENT_TYPE, JSON)], body).into_response())
 }

@@ -463,6 +463,7 @@ multibeam_c_total 4
             "partitions_with_leader 200",
             "partitions_offline 6",
             "partitions_below_min_in_sync 5",
+            "partitions_under_replicated 20",
             "partitions_moving 16",
             "slow_replicas 18",
             "slow_replicas_found_total 19",

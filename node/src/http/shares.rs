@@ -270,6 +270,13 @@ impl Charge {
         Ok(())
     }
 
+    /// As [`Charge::resize`], for a response. A stored message may be longer than this node's own limit allows, and must still be
+    /// readable. Such a response is charged over half of the budget, so that there is only one at a time.
+    pub(super) fn resize_for_response(&mut self, bytes: usize) -> Result<(), Problem> {
+        let charged_max = lock(&self.slot.shares.0).bytes_max / 8 * 5;
+        self.resize(bytes.min(charged_max))
+    }
+
     /// Waits until the user has fewer costly requests in progress. This one counts until the permit is dropped.
     ///
     /// # Errors

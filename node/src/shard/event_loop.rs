@@ -289,7 +289,7 @@ impl<K: Kernel> Loop<K> {
         if let Some(unprotected) = self.shard.poll_unprotected() {
             tracing::warn!(
                 subscriptions = unprotected.count,
-                largest = unprotected.topic.as_str(),
+                example = unprotected.topic.as_str(),
                 "unread messages of stored sessions or groups may be evicted; delete those that nobody needs, or store the class on disk"
             );
         }

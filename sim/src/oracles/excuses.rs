@@ -169,7 +169,7 @@ excuses! {
     /// A node stops before its partitions have moved, because another stop or a fault of nodes has happened since it was asked to stop.
     StopDisturbed { process: Replica, at_us: u64 },
     oracles: "P10", in_production: true,
-    permitted_by: "A drain also waits if too few replicas would be left while another node is away, until that node is back or removed.";
+    permitted_by: "A drain waits if too few replicas would be left while another node is away, until that node is back or removed.";
 
     /// The number of voters has dropped, because for each drop an operator has removed a node, or a disk was emptied or set back.
     VoterLost { drops: usize, period: Period },

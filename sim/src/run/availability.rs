@@ -158,11 +158,15 @@ impl Availability {
         self.stage = Stage::Checking;
     }
 
-    /// A drain may wait for a node whose disk hangs, or for a dead node if only one other would be left to hold the messages (R11). It
-    /// has to end once the operator has repaired that disk, or removed that node.
+    /// A drain may wait for a node whose disk hangs if too few healthy nodes are left to take the copies. It may also wait for a dead node if
+    /// only one other would be left to hold the messages (R11). It has to end once the operator has repaired that disk, or removed that node.
     fn handle_late_command(&mut self, now_ms: u64) {
         let is_drain = self.world.plan.lasting[self.next - 1].kind == LastingKind::Drain;
-        match self.stalled.pop().filter(|_| is_drain) {
+        match self
+            .stalled
+            .pop()
+            .filter(|_| is_drain && self.core.len() < self.world.plan.cluster.replicas.max(2))
+        {
             Some(node) => {
                 self.world.log(now_ms, &format!("operator: repairs the disk of {}", self.world.name(node)));
                 self.world.repair_disks(node);

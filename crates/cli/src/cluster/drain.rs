@@ -120,7 +120,7 @@ async fn warn_of_few_nodes(args: &DrainArgs) {
 }
 
 fn describe(progress: &DrainProgress) -> String {
-    let DrainProgress { leads, replicas, bytes_left, copying, has_vote, absent, .. } = progress;
+    let DrainProgress { leads, replicas, bytes_left, copying, blocked, has_vote, absent, .. } = progress;
     let mut line = format!(
         "draining: {} left to copy; the node still leads {leads} partitions and holds {replicas} in-sync replicas",
         HumanBytes(*bytes_left)
@@ -128,7 +128,12 @@ fn describe(progress: &DrainProgress) -> String {
     if *has_vote {
         line += " and a vote";
     }
-    if !copying.is_empty() {
+    if !blocked.is_empty() {
+        line += &format!(
+            "; no node can take some of the copies, because the disk of {} is full or hangs, so repair it or add a node",
+            blocked.join(" and ")
+        );
+    } else if !copying.is_empty() {
         line += &format!("; copying to {}", copying.join(", "));
     }
     if !absent.is_empty() && *bytes_left == 0 {

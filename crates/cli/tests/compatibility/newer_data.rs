@@ -150,6 +150,6 @@ fn newer_backups_are_refused_before_anything_is_written() {
     metadata["format"] = NEWER.into();
     metadata["unknown"] = true.into();
     fs::write(file, metadata.to_string()).unwrap();
-    fails(&["cluster", "restore", file, "--admin", "127.0.0.1:1"], 1, &reason);
+    fails(&["restore", file, "--admin", "127.0.0.1:1"], 1, &reason);
     fs::remove_dir_all(directory).unwrap();
 }

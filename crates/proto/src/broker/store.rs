@@ -22,6 +22,8 @@
 //! | `copies` | reads messages for other replicas, and repairs blocks with theirs |
 //! | `sweep` | removes the records that are no longer retained |
 //! | `expiry` | estimates how many records have outlived their time to live |
+//! | `pace` | makes the flushes of a slow disk smaller |
+//! | `headroom` | decides whether the disk is nearly full |
 //! | `archive` | moves idle heads to the file, and finds them there |
 //! | `salvage` | copies what is left of a replica in a damaged file |
 
@@ -29,8 +31,10 @@ mod archive;
 mod block;
 mod copies;
 mod expiry;
+mod headroom;
 mod matches;
 mod numbers;
+mod pace;
 mod pages;
 mod reader;
 mod salvage;
@@ -43,12 +47,14 @@ mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::mail::store::{
-    CellKey, Change, Context, Damage, LogExtent, LogExtents, Read, ReadKind, ReadResult, RefusedUsers,
-    Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts, Write, WriteFault,
-    WriteHealth,
+    CellKey, Change, Context, Damage, DiskState, LogExtent, LogExtents, Read, ReadKind, ReadResult,
+    RefusedUsers, Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts,
+    Write, WriteFault, WriteHealth,
 };
 pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads, load_heads};
 pub use block::Block;
+pub use headroom::Headroom;
+pub use pace::FlushPace;
 pub use reader::{Source, read};
 pub use salvage::SalvagedLog;
 pub use stored_log::{Flush, StoredLog};

@@ -11,6 +11,9 @@
 //!
 //! The order goes through all zones before it names a second node of any, so replicas are spread as evenly as the zones allow.
 //!
+//! For a partition on disk, nodes whose disks cannot take it come last, whatever their zones are. So they get a replica only if no
+//! other node can.
+//!
 //! The order begins with the leader. That is the first node by placement which does not lead more than its share of all
 //! partitions already: by hashing alone, one of a few nodes often leads 1.3 times the mean.
 
@@ -20,6 +23,7 @@ use super::metadata::{ClusterMetadata, Member, MemberState};
 use super::placement::{MEMBERS_MAX, Placement};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::Replica;
+use crate::store::DiskState;
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
@@ -106,6 +110,30 @@ fn has_disk(metadata: &ClusterMetadata) -> bool {
     metadata.classes().is_some_and(|classes| classes.iter().any(|(id, _)| classes.is_on_disk(id)))
 }
 
+fn is_in_sync(metadata: &ClusterMetadata, partition: PartitionId, node: NodeId) -> bool {
+    let record = metadata.records().get(&partition);
+    record.is_some_and(|record| record.in_sync.iter().any(|replica| replica.node == node))
+}
+
+/// Whether a drain or the publishers of a partition wait for another copy.
+fn awaits_copy(metadata: &ClusterMetadata, partition: PartitionId) -> bool {
+    let Some(record) = metadata.records().get(&partition) else { return true };
+    let holders = || record.in_sync.iter().filter_map(|replica| metadata.members().get(&replica.node));
+    holders().any(|member| member.state == MemberState::Draining)
+        || holders().filter(|member| member.disk_state < DiskState::Full).count() < record.min_in_sync.into()
+}
+
+/// The state of a node's disk, as far as it matters to a partition.
+fn disk_state_for(metadata: &ClusterMetadata, partition: PartitionId, node: NodeId) -> DiskState {
+    let member = metadata.members().get(&node).filter(|_| metadata.is_on_disk(partition));
+    match member.map_or(DiskState::Usable, |member| member.disk_state) {
+        DiskState::NearlyFull if is_in_sync(metadata, partition, node) => DiskState::Usable,
+        // Equal disks fill together. If the others copied the partitions of the first full one, they would all be full at once.
+        DiskState::NearlyFull if !awaits_copy(metadata, partition) => DiskState::Full,
+        state @ (DiskState::Usable | DiskState::NearlyFull | DiskState::Full | DiskState::Hanging) => state,
+    }
+}
+
 /// The placement among the members and the nodes that are expected back.
 #[derive(Clone, Debug, Default)]
 struct Layout {
@@ -175,10 +203,19 @@ impl Layout {
     }
 
     /// All nodes that may have replicas of a partition: the one that should lead, then in order of preference.
-    fn order(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        let leader = self.leaders.get(&partition).copied();
-        let preferred = self.placement.iter().flat_map(move |placement| placement.preferred_nodes(partition));
-        self.basis.zones.spread(leader.into_iter().chain(preferred.filter(move |node| Some(*node) != leader)))
+    fn order(&self, metadata: &ClusterMetadata, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+        let with_disk = move |state: DiskState| {
+            let leader = self.leaders.get(&partition).copied();
+            let preferred =
+                self.placement.iter().flat_map(move |placement| placement.preferred_nodes(partition));
+            let nodes = leader.into_iter().chain(preferred.filter(move |node| Some(*node) != leader));
+            self.basis
+                .zones
+                .spread(nodes.filter(move |node| disk_state_for(metadata, partition, *node) == state))
+        };
+        [DiskState::Usable, DiskState::NearlyFull, DiskState::Full, DiskState::Hanging]
+            .into_iter()
+            .flat_map(with_disk)
     }
 
     fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
@@ -189,13 +226,16 @@ impl Layout {
         let replicas = usize::from(replicas);
         let least = usize::from(metadata.min_in_sync(partition).max(recorded));
         let mut placed = Vec::new();
-        for (at, node) in self.order(partition).enumerate() {
-            if at >= replicas && placed.len() >= least {
+        for (at, node) in self.order(metadata, partition).enumerate() {
+            // A node that is away keeps its place, but a copy on another disk is not given up for it.
+            let has_copy = || metadata.is_on_disk(partition) && is_in_sync(metadata, partition, node);
+            let is_wanted = at < replicas || placed.len() < least || has_copy();
+            let member =
+                metadata.members().get(&node).filter(|member| is_wanted && member.state == MemberState::Up);
+            placed.extend(member.map(|member| Replica { node, incarnation: member.incarnation }));
+            if placed.len() >= replicas.max(least) {
                 break;
             }
-            let is_place = |member: &&Member| member.state == MemberState::Up;
-            let member = metadata.members().get(&node).filter(is_place);
-            placed.extend(member.map(|member| Replica { node, incarnation: member.incarnation }));
         }
         placed
     }
@@ -209,7 +249,7 @@ impl Layout {
         let is_up = |node: &NodeId| {
             metadata.members().get(node).is_some_and(|member| member.state == MemberState::Up)
         };
-        let preferred = || self.order(partition).filter(|node| in_sync.contains(node));
+        let preferred = || self.order(metadata, partition).filter(|node| in_sync.contains(node));
         preferred().find(is_up).or_else(|| preferred().next()).or(in_sync.first().copied())
     }
 }
@@ -286,6 +326,59 @@ pub(super) mod tests {
 
     fn remove(node: u64) -> Op {
         Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Failed }
+    }
+
+    #[test]
+    fn disk_that_is_full_or_hangs_gets_replicas_only_if_no_other_one_can() {
+        let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
+        cluster.apply([Op::SetClasses { classes: crate::built_in_with_disk() }]);
+        let on_disk_at_one = |cluster: &Cluster| {
+            let mut placed = cluster.placed();
+            assert!(placed.values().all(|nodes| nodes.len() == 3));
+            assert!(placed.iter().any(|(id, nodes)| !cluster.metadata.is_on_disk(*id) && nodes.contains(&1)));
+            placed.retain(|id, nodes| cluster.metadata.is_on_disk(*id) && nodes.contains(&1));
+            Vec::from_iter(placed.into_keys())
+        };
+        let report =
+            |node, state| Op::SetDiskState { node: NodeId(node), incarnation: Incarnation(1), state };
+        let before = on_disk_at_one(&cluster);
+        let in_sync = cluster.assignment.placed(&cluster.metadata, before[0]);
+        cluster.apply([Op::Create { partition: before[0], leader: NodeId(1), in_sync }]);
+        let cases = [
+            (DiskState::Usable, before.len()),
+            (DiskState::Hanging, 0),
+            (DiskState::Full, 0),
+            (DiskState::NearlyFull, 1),
+        ];
+        for (state, count) in cases {
+            cluster.apply([report(1, state)]);
+            assert_eq!(on_disk_at_one(&cluster), before[..count], "{state:?}");
+        }
+        cluster.apply([report(2, DiskState::Full)]);
+        assert!(on_disk_at_one(&cluster).len() > before.len());
+    }
+
+    #[test]
+    fn full_disk_is_not_replaced_by_a_nearly_full_one_and_its_replacement_outlasts_its_stop() {
+        let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
+        cluster.apply([Op::SetClasses { classes: crate::built_in_with_disk() }]);
+        let mut placed = cluster.placed();
+        placed.retain(|id, nodes| cluster.metadata.is_on_disk(*id) && !nodes.contains(&4));
+        let [early, late] = [(); 2].map(|()| placed.pop_first().unwrap().0);
+        let report =
+            |node, state| Op::SetDiskState { node: NodeId(node), incarnation: Incarnation(1), state };
+        for partition in [early, late] {
+            let in_sync = cluster.assignment.placed(&cluster.metadata, partition);
+            cluster.apply([Op::Create { partition, leader: NodeId(2), in_sync }, report(1, DiskState::Full)]);
+        }
+        cluster.apply([report(4, DiskState::NearlyFull)]);
+        assert!(!cluster.placed()[&early].contains(&4));
+        cluster.apply([Op::Remove {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            reason: Departure::Stopped,
+        }]);
+        assert!(cluster.placed()[&late].contains(&4));
     }
 
     #[test]

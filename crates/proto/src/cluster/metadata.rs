@@ -28,6 +28,7 @@ pub use tickets::TicketKey;
 use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
 use crate::replication::PartitionInfo;
+use crate::store::DiskState;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
 use multibeam_wire::link::StoreId;
@@ -113,6 +114,7 @@ pub struct Member {
     /// The group of nodes that may fail together, such as an availability zone. Empty if it is not set.
     pub zone: SmolStr,
     pub state: MemberState,
+    pub disk_state: DiskState,
     /// Highest [feature level](FEATURE_LEVEL) that it supports.
     pub feature_level: u16,
     /// The epoch in which it joined. Fencing votes about an earlier membership are decided.
@@ -321,6 +323,9 @@ impl ClusterMetadata {
             && placed.len() >= replicas
             && !record.in_sync.contains(&own)
             && placed.iter().all(|replica| record.in_sync.contains(replica));
+        let is_stopping = |replica: &&Replica| {
+            self.members.get(&replica.node).is_some_and(|member| member.state == MemberState::Stopping)
+        };
         PartitionInfo {
             generation: record.generation,
             partition_epoch: record.partition_epoch,
@@ -328,6 +333,7 @@ impl ClusterMetadata {
             leader: record.leader,
             in_sync: record.in_sync.clone(),
             absent: record.in_sync.iter().filter(|replica| !self.is_current(replica)).copied().collect(),
+            stopping: record.in_sync.iter().filter(is_stopping).copied().collect(),
             placed,
             min_in_sync: record.min_in_sync.into(),
             is_outdated: self.is_outdated(id, record),

@@ -15,7 +15,7 @@ const SILENT_MIN: Duration = Duration::from_secs(4);
 pub enum NotRecoverable {
     #[error(
         "this node has no cluster metadata to recover from; run the command on a node that has it, or use \
-         'multibeam cluster restore' with a backup"
+         'multibeam restore' with a backup"
     )]
     NoMetadata,
     #[error(

@@ -1,22 +1,27 @@
 //! Export: reads the pages of a backup while the node runs.
 //!
-//! The store keeps nothing between two pages. It reads them like the chunks for a replica that catches up, so they have only retained
-//! messages, and a slow client holds up neither flushes nor sweeps.
+//! The store reads them like the chunks for a replica that catches up, so a slow client holds up no flush. Only the sweeps of the
+//! partition that is being read wait, because they would remove messages whose replacements come after the end of the backup.
 
 use super::source::ReplicaSource;
 use super::{MessageStore, lock};
-use crate::backup::{Cursor, Page};
+use crate::backup::{Cursor, Page, Section};
 use crate::error::StorageError;
-use multibeam_proto::PartitionId;
-use multibeam_proto::replication::SnapshotChunk;
+use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Damage, Read, ReadKind, ReadResult, Source, Summary, Write,
 };
+use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::{Generation, Offset};
 use redb::ReadableDatabase;
+use std::sync::Arc;
+use std::time::Duration;
 
-/// A page of last values ends after this many bytes.
-const VALUES_BYTES_MAX: usize = 4 << 20;
+/// A page ends after this many bytes. It may share a link between two nodes with the consensus.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+
+/// Sweeps take a backup for abandoned if it has asked for no page for this long.
+const NEXT_PAGE_MAX: Duration = Duration::from_mins(2);
 
 /// A page of messages has up to this many chunks.
 const CHUNKS_MAX: usize = 16;
@@ -24,10 +29,27 @@ const CHUNKS_MAX: usize = 16;
 /// See [`Read::step`]. It limits a chunk to about 256 KiB.
 const READ_STEP: u32 = 4096;
 
+type Values = Vec<(Offset, Arc<Entry>)>;
+
+/// Keeps the sweeps of a replica waiting while a backup reads it.
+#[derive(Debug)]
+pub(super) struct SweepPause {
+    /// The commit offset when it began. No sweep has removed a message for the sake of a later one.
+    since: Offset,
+    /// `None` after each page, until the next maintenance, which knows the time.
+    until: Option<Time>,
+}
+
+impl SweepPause {
+    pub(super) fn continues(&mut self, now: Time) -> bool {
+        now < *self.until.get_or_insert(now + NEXT_PAGE_MAX)
+    }
+}
+
 /// Why a page of a backup can't be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    #[error("a partition has left this node or has been reset during the backup; repeat the command")]
+    #[error("the replica is behind, has moved to another node, or has begun a new generation")]
     Gone,
     #[error(
         "a block of messages is damaged, and is being repaired or given up; repeat the command in a few seconds"
@@ -69,15 +91,9 @@ impl MessageStore {
     ///
     /// # Errors
     /// See [`ExportError`].
-    pub fn export_offline(
-        &self,
-        context: &Context,
-        partition: PartitionId,
-        generation: Generation,
-        cursor: Cursor,
-    ) -> Result<Page, ExportError> {
+    pub fn export_offline(&self, context: &Context, cursor: &Cursor) -> Result<Page, ExportError> {
         loop {
-            match self.export(partition, generation, cursor) {
+            match self.export(cursor) {
                 Err(ExportError::Damaged) => {}
                 result => return result,
             }
@@ -98,59 +114,99 @@ impl MessageStore {
     ///
     /// # Errors
     /// See [`ExportError`].
-    pub fn export(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        cursor: Cursor,
-    ) -> Result<Page, ExportError> {
-        let page = if cursor.is_in_messages {
-            self.export_messages(partition, generation, cursor)
-        } else {
-            self.export_values(partition, cursor.after)
+    pub fn export(&self, cursor: &Cursor) -> Result<Page, ExportError> {
+        // A replica that is no longer needed here is emptied, and keeps its generation.
+        let has_all = || self.commit(cursor.partition, cursor.generation) >= Some(cursor.end);
+        let context = lock(&self.state).context.clone().ok_or(ExportError::Gone)?;
+        if !has_all() {
+            return Err(ExportError::Gone);
+        }
+        self.pause_sweeps(cursor)?;
+        let page = match &cursor.section {
+            Section::Start => self.export_values(cursor, "", None),
+            Section::Values { after, last } => self.export_values(cursor, after, Some(last)),
+            Section::Messages { after } => self.export_messages(&context, cursor, *after),
         };
         if let Err(ExportError::Failed(error)) = &page {
             lock(&self.state).failure.get_or_insert_with(|| error.clone());
         }
-        page
+        if page.as_ref().is_ok_and(|page| page.next.is_none()) {
+            lock(&self.state).exported.remove(&cursor.partition);
+        }
+        if has_all() { page } else { Err(ExportError::Gone) }
+    }
+
+    /// Begins or renews the pause of a replica's sweeps, and returns [`SweepPause::since`].
+    fn pause_sweeps(&self, cursor: &Cursor) -> Result<Offset, ExportError> {
+        if let Some(pause) = lock(&self.state).exported.get_mut(&cursor.partition) {
+            pause.until = None;
+            return Ok(pause.since);
+        }
+        // A step of a sweep that is running holds this lock.
+        let _catalog = lock(&self.catalog);
+        let since = self.commit(cursor.partition, cursor.generation).ok_or(ExportError::Gone)?;
+        lock(&self.state).exported.insert(cursor.partition, SweepPause { since, until: None });
+        Ok(since)
     }
 
     fn export_messages(
         &self,
-        partition: PartitionId,
-        generation: Generation,
-        cursor: Cursor,
+        context: &Context,
+        cursor: &Cursor,
+        mut after: Offset,
     ) -> Result<Page, ExportError> {
-        let context = lock(&self.state).context.clone().ok_or(ExportError::Gone)?;
+        let Cursor { partition, generation, end, .. } = *cursor;
         let mut chunks = Vec::new();
-        let mut after = cursor.after;
-        while chunks.len() < CHUNKS_MAX {
-            let context = context.clone();
-            let kind = ReadKind::Snapshot(after);
-            let chunk = match self.read(&Read {
-                context,
-                partition,
-                generation,
-                end: Offset(u64::MAX),
-                step: READ_STEP,
-                kind,
-            })? {
+        let mut bytes = 0;
+        while after < end && chunks.len() < CHUNKS_MAX && bytes < PAGE_BYTES_MAX {
+            let kind = ReadKind::Backup(after);
+            let read = Read { context: context.clone(), partition, generation, end, step: READ_STEP, kind };
+            let chunk = match self.read(&read)? {
                 ReadResult::Chunk(chunk) => *chunk,
                 ReadResult::Damaged => return Err(ExportError::Damaged),
                 ReadResult::Missing | ReadResult::Page(_) => return Err(ExportError::Gone),
             };
             after = chunk.to;
+            bytes += chunk.retained.iter().map(|retained| retained.entry.bytes()).sum::<usize>();
             chunks.push(chunk);
-            // Continue until the commit offset stops moving, because a newer message may have displaced one during the read.
-            if self.commit(partition, generation) == Some(after) {
-                return Ok(Page { chunks, ..Page::default() });
-            }
         }
-        Ok(Page { chunks, next: Some(Cursor { after, ..cursor }), values_at: Offset(0) })
+        // If the sweeps have not waited all the time, the backup needs the messages that have displaced those that it came for.
+        let end = end.max(self.pause_sweeps(cursor)?);
+        let next = (after < end).then_some(Cursor { end, section: Section::Messages { after }, ..*cursor });
+        Ok(Page { chunks, next, values_at: Offset(0) })
     }
 
+    /// Reads the values of the topics after one name, and up to `last` unless this is the first page.
+    fn export_values(&self, cursor: &Cursor, after: &str, last: Option<&str>) -> Result<Page, ExportError> {
+        let (mut values, values_at) = self.read_values(cursor.partition)?;
+        values.retain(|(_, value)| {
+            after < value.topic.as_str() && last.is_none_or(|last| value.topic.as_str() <= last)
+        });
+        values.sort_unstable_by(|(_, one), (_, other)| one.topic.cmp(&other.topic));
+        let mut bytes = 0;
+        let fitting = values.iter().take_while(|(_, value)| {
+            let fits = bytes < PAGE_BYTES_MAX;
+            bytes += value.bytes();
+            fits
+        });
+        let later = values.split_off(fitting.count());
+        let section = match values.last().zip(later.last()) {
+            Some(((_, after), (_, last))) => {
+                Section::Values { after: after.topic.to_string(), last: last.topic.to_string() }
+            }
+            None => Section::Messages { after: Offset(0) },
+        };
+        Ok(Page {
+            chunks: vec![SnapshotChunk { values, ..SnapshotChunk::default() }],
+            next: Some(Cursor { end: values_at, section, ..*cursor }),
+            values_at,
+        })
+    }
+
+    /// All last values of a replica, and its commit offset at that moment.
+    ///
     /// No flush runs meanwhile, so each value is either in the summaries or among the unflushed changes.
-    fn export_values(&self, partition: PartitionId, after: Offset) -> Result<Page, ExportError> {
+    fn read_values(&self, partition: PartitionId) -> Result<(Values, Offset), ExportError> {
         let mut catalog = lock(&self.catalog);
         let mut source = ReplicaSource::new(self, partition).ok_or(ExportError::Gone)?;
         let mut summary = match catalog.replicas.get_mut(&source.number) {
@@ -166,21 +222,6 @@ impl MessageStore {
             })
             .map_err(|_| ExportError::Gone)?;
         drop(catalog);
-        let mut values = summary.take_values();
-        let mut bytes = 0;
-        values.retain(|(offset, value)| {
-            let is_wanted = *offset > after && bytes < VALUES_BYTES_MAX;
-            bytes += if is_wanted { value.bytes() } else { 0 };
-            is_wanted
-        });
-        let next = match values.last() {
-            Some((after, _)) if bytes >= VALUES_BYTES_MAX => Cursor { is_in_messages: false, after: *after },
-            Some(_) | None => Cursor { is_in_messages: true, after: Offset(0) },
-        };
-        Ok(Page {
-            chunks: vec![SnapshotChunk { values, ..SnapshotChunk::default() }],
-            next: Some(next),
-            values_at,
-        })
+        Ok((summary.take_values(), values_at))
     }
 }

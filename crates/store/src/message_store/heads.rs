@@ -27,18 +27,28 @@ pub(super) enum Pressure {
     Full,
 }
 
+impl Pressure {
+    pub(super) fn of(used: usize, bytes_max: usize) -> Self {
+        match used.saturating_sub(bytes_max - bytes_max / 4).div_ceil((bytes_max / 8).max(LEVEL_BYTES_MIN)) {
+            0 => Self::None,
+            1 => Self::Archiving,
+            2 => Self::Urgent,
+            _ => Self::Full,
+        }
+    }
+}
+
 impl State {
-    pub(super) fn head_pressure(&self, bytes_max: usize) -> Pressure {
+    /// The memory that counts against the budget for heads. This visits all replicas.
+    pub(super) fn count_head_bytes(&self, bytes_max: usize) -> usize {
         let bytes: usize = self.logs().map(|(_, log)| log.head_bytes()).sum();
         let directory_bytes: usize = self.logs().map(|(_, log)| log.directory_bytes()).sum();
         // Moves would take too few heads for each block if the directories could use up the whole budget.
-        let used = bytes + directory_bytes.min(bytes_max / 2);
-        match used.saturating_sub(bytes_max - bytes_max / 4).div_ceil((bytes_max / 8).max(LEVEL_BYTES_MIN)) {
-            0 => Pressure::None,
-            1 => Pressure::Archiving,
-            2 => Pressure::Urgent,
-            _ => Pressure::Full,
-        }
+        bytes + directory_bytes.min(bytes_max / 2)
+    }
+
+    pub(super) fn head_pressure(&self, bytes_max: usize) -> Pressure {
+        Pressure::of(self.count_head_bytes(bytes_max), bytes_max)
     }
 
     /// Applies a batch of the journal while no other thread uses the store. `read` returns a head block of the file.
@@ -71,7 +81,9 @@ impl State {
         for (partition, change) in &batch.changes {
             let Some((_, log)) = self.replicas.get_mut(partition) else { continue };
             let mut missing: MissingHeads = all.remove(partition).unwrap_or_default();
+            let bytes_before = log.head_bytes();
             log.load_heads_for(change, fetched.get(partition).unwrap_or(&nothing), &mut missing);
+            self.head_bytes += log.head_bytes() - bytes_before;
             all.extend((!missing.is_empty()).then_some((*partition, missing)));
         }
         all

@@ -19,6 +19,9 @@ const DOUBT_AT_START: Duration = Duration::from_hours(1);
 /// A start takes a wall clock that is at most this far ahead for downtime, and believes it at once.
 const DOWNTIME_BELIEVED_MS: u64 = 86_400_000;
 
+/// The same if the disk is full. Doubt would then refuse publishes for the sake of messages that have most likely expired.
+const DOWNTIME_BELIEVED_IF_FULL_MS: u64 = 30 * DOWNTIME_BELIEVED_MS;
+
 /// Shards learn the horizon in steps of this size.
 const ANNOUNCED_STEP_MS: u64 = 60_000;
 
@@ -63,6 +66,16 @@ impl Horizon {
             None => self.ms,
         };
         wall_ms.min(latest_ms)
+    }
+
+    /// Believes a longer downtime at once, unless the horizon has already advanced since the start.
+    pub(super) fn handle_full_disk(&mut self, now: Time, wall_ms: u64) {
+        let downtime_ms = wall_ms.saturating_sub(self.ms);
+        if self.advanced_at.is_none()
+            && (DOWNTIME_BELIEVED_MS..=DOWNTIME_BELIEVED_IF_FULL_MS).contains(&downtime_ms)
+        {
+            self.doubt_ends_at = Some(now);
+        }
     }
 
     /// Follows the wall clock, and returns [`Horizon::at`]. A store without messages has nothing to lose, and believes any clock.
@@ -131,5 +144,16 @@ mod tests {
         let mut horizon = horizon_at(YEAR_MS);
         assert_eq!(horizon.advance(Time(0), 2 * YEAR_MS, false), YEAR_MS);
         assert_eq!(horizon.advance(Time(0) + DOUBT_AT_START, 2 * YEAR_MS, false), 2 * YEAR_MS);
+    }
+
+    #[test]
+    fn start_with_a_full_disk_believes_a_month_of_downtime_but_not_a_year() {
+        let month_later_ms = YEAR_MS + DOWNTIME_BELIEVED_IF_FULL_MS;
+        let believed = [month_later_ms, 2 * YEAR_MS].map(|wall_ms| {
+            let mut horizon = horizon_at(YEAR_MS);
+            horizon.handle_full_disk(Time(0), wall_ms);
+            horizon.advance(Time(0), wall_ms, false)
+        });
+        assert_eq!(believed, [month_later_ms, YEAR_MS]);
     }
 }

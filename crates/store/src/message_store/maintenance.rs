@@ -34,9 +34,16 @@ impl MessageStore {
         let Some(context) = state.context.clone() else { return Ok(()) };
         let wall_ms = context.clock.wall_ms + now.since(context.clock.now).as_millis() as u64;
         let is_empty = state.logs().all(|(_, log)| log.is_empty());
+        let is_full = state.status.space > Space::Enough;
+        if is_full || !state.status.refused_bytes.is_empty() {
+            state.horizon.handle_full_disk(now, wall_ms);
+        }
         let horizon_ms = state.horizon.advance(now, wall_ms, is_empty);
         catalog.horizon = state.horizon.stored();
         state.announce_horizon();
+        // Free space matters more than the fixed end of a backup.
+        state.exported.retain(|_, pause| pause.continues(now) && !is_full);
+        state.last_flush_bytes = 0;
         let can_flush = state.can_flush();
         drop(state);
         let has_more = can_flush && self.step(&mut catalog, &context, now, horizon_ms, wall_ms)?;
@@ -49,6 +56,12 @@ impl MessageStore {
         };
         state.next_maintenance = now + pause.min(self.settings.flush_interval);
         Ok(())
+    }
+
+    /// Tells the store how long the last call of [`MessageStore::maintain`] has taken, so that it can adapt the size of the next steps.
+    pub fn handle_maintenance_time(&self, time: Duration) {
+        let state = &mut *lock(&self.state);
+        state.pace.get_or_insert_default().handle_flush(state.last_flush_bytes, time);
     }
 
     /// Flushes the journal if the last write has brought other classes. The journal does not have them, and a salvage without the
@@ -204,9 +217,11 @@ impl MessageStore {
         // While publishes are refused, the space of purged messages is freed at once.
         let is_scarce = !state.status.refused_bytes.is_empty();
         let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
-        let step_bytes = self.settings.sweeps.step_bytes.max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
-        let partitions =
-            state.replicas.keys().filter(|id| context.classes.contains(**id) && !state.is_damaged(**id));
+        let step_bytes =
+            state.paced(self.settings.sweeps.step_bytes).max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
+        let partitions = state.replicas.keys().filter(|id| {
+            context.classes.contains(**id) && !state.is_damaged(**id) && !state.exported.contains_key(*id)
+        });
         let mut partitions: Vec<PartitionId> = partitions.copied().collect();
         // The partitions are served round-robin, so that a busy one does not keep the others from being swept.
         let first = partitions.partition_point(|id| *id < state.next_swept);
@@ -349,6 +364,7 @@ impl MessageStore {
         state.flushed = catalog.flushed;
         state.stored_classes = catalog.classes.clone().map(|(_, classes)| classes);
         state.unflushed_bytes -= batch_bytes;
+        state.last_flush_bytes = batch_bytes;
         state.summary_bytes = catalog.replicas.values().map(|listed| listed.bytes() as u64).sum();
         state.metrics.flushes += 1;
         Ok(flushes.into_iter().map(|(_, number, flush)| (number, flush.summary)).collect())

@@ -7,7 +7,9 @@ use crate::error::StorageError;
 use crate::journal::{Batch, Mark};
 use crate::settings::StoreSettings;
 use multibeam_proto::replication::SnapshotChunk;
-use multibeam_proto::store::{Change, Context, Damage, RefusedUsers, Space, StoreStatus, StoredLog};
+use multibeam_proto::store::{
+    Change, Context, Damage, FlushPace, Headroom, RefusedUsers, Space, StoreStatus, StoredLog,
+};
 use multibeam_proto::{ClassSet, PartitionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,6 +19,9 @@ const RESERVE_PART: u64 = 10;
 
 /// The journal is flushed when its batches reach this part of the reserve, so that a small volume always has space for the flush.
 const JOURNAL_PART: u64 = 16;
+
+/// A disk is nearly full when its messages can grow by less than this part, or by less than the reserve.
+const GROWTH_PART: u64 = 8;
 
 /// A flush may need this much space, beside twice the size of its batches.
 const FLUSH_BYTES_MIN: u64 = 4 << 20;
@@ -60,8 +65,15 @@ pub(super) struct State {
     pub(super) unflushed_bytes: usize,
     /// The size of the journal's file.
     pub(super) ring_bytes: u64,
-    /// The journal is flushed when it has this many bytes.
+    /// The journal is flushed at the latest when it has this many bytes.
     pub(super) journal_bytes_max: usize,
+    /// `None` if nobody measures the time of flushes, as in a restore.
+    pub(super) pace: Option<FlushPace>,
+    /// The size of the batches that the last step of maintenance has flushed.
+    pub(super) last_flush_bytes: usize,
+    headroom: Headroom,
+    /// The replicas that a backup is reading.
+    pub(super) exported: BTreeMap<PartitionId, super::export::SweepPause>,
     /// The newest context that a shard has sent.
     pub(super) context: Option<Context>,
     /// The classes that the last flush has stored.
@@ -71,6 +83,8 @@ pub(super) struct State {
     pub(super) failure: Option<StorageError>,
     pub(super) status: Arc<StoreStatus>,
     pub(super) metrics: StoreMetrics,
+    /// [`State::count_head_bytes`] at the last check of the space, and what writes have added since. Each write needs it.
+    pub(super) head_bytes: usize,
     /// The size of all summaries.
     pub(super) summary_bytes: u64,
     pub(super) horizon: Horizon,
@@ -133,10 +147,12 @@ impl State {
                 let log = StoredLog::new(*generation, block_bytes, self.status.cell_key);
                 self.insert(*partition, self.last_number, log);
             } else if let Some((_, log)) = self.replicas.get_mut(partition) {
+                let bytes_before = log.head_bytes();
                 log.apply(
                     change,
                     self.context.as_ref().map(|context| context.classes.class(partition.class).retain),
                 );
+                self.head_bytes += log.head_bytes() - bytes_before;
             }
         }
     }
@@ -161,9 +177,11 @@ impl State {
         }
     }
 
-    pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings) {
+    pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings, now: Time) {
         self.metrics.usage = usage;
+        self.head_bytes = self.count_head_bytes(settings.topics_bytes_max);
         let mut space = Space::Enough;
+        let mut is_nearly_full = false;
         let mut refused = RefusedUsers::default();
         // A node without classes on disk needs no space.
         if let Some(Usage { file_bytes, free_bytes, volume_bytes }) = usage.filter(|_| self.context.is_some())
@@ -180,6 +198,13 @@ impl State {
             } else if free_bytes + reusable_bytes.min(reserve / 3) < needed_bytes {
                 space = Space::Low;
             }
+            let margin_bytes = reserve.max(used_bytes / GROWTH_PART);
+            is_nearly_full = self.headroom.update(
+                free_bytes.saturating_sub(needed_bytes),
+                reusable_bytes,
+                margin_bytes,
+                now,
+            );
             let available_bytes =
                 if space == Space::Enough { free_bytes + reusable_bytes - needed_bytes } else { 0 };
             refused = RefusedUsers::new(
@@ -187,6 +212,9 @@ impl State {
                 used_bytes,
                 available_bytes,
             );
+        }
+        if is_nearly_full != self.status.is_nearly_full {
+            Arc::make_mut(&mut self.status).is_nearly_full = is_nearly_full;
         }
         if refused != self.status.refused_bytes {
             if self.status.refused_bytes.is_empty() && !refused.is_empty() && space == Space::Enough {
@@ -219,9 +247,15 @@ impl State {
             .is_none_or(|usage| usage.free_bytes >= FLUSH_BYTES_MIN + 2 * self.unflushed_bytes as u64)
     }
 
+    /// Lowers the size of a step of maintenance to what the disk can write in a short time.
+    pub(super) fn paced(&self, bytes: usize) -> usize {
+        self.pace.as_ref().map_or(bytes, |pace| pace.bytes().min(bytes))
+    }
+
     /// Whether enough is unflushed for a flush before its interval.
-    pub(super) const fn is_flush_urgent(&self) -> bool {
-        self.unflushed_bytes >= self.journal_bytes_max || self.ring_used_bytes() >= self.ring_bytes / 2
+    pub(super) fn is_flush_urgent(&self) -> bool {
+        self.unflushed_bytes >= self.paced(self.journal_bytes_max)
+            || self.ring_used_bytes() >= self.ring_bytes / 2
     }
 
     pub(super) const fn ring_used_bytes(&self) -> u64 {

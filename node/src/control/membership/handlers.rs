@@ -118,6 +118,10 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
             requests::LOGS => {
                 Reply::Bytes(self.parts.logs.own().map(|it| requests::encode(&it)).unwrap_or_default())
             }
+            requests::BACKUP_PAGE => match requests::decode(bytes) {
+                Some(cursor) => Reply::Bytes(self.parts.backups.answer(cursor).await),
+                None => Reply::Close,
+            },
             requests::OVERVIEW => Reply::Bytes(
                 self.parts.monitoring.overview().await.map(|it| requests::encode(&it)).unwrap_or_default(),
             ),
@@ -148,10 +152,10 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     }
 }
 
-/// A node proposes changes of the partitions that it leads, and those of its operator.
+/// A node proposes changes of the partitions that it leads, the state of its disk, and the changes of its operator.
 fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
-        Op::Change { proposer, .. } => *proposer == node,
+        Op::Change { proposer, .. } | Op::SetDiskState { node: proposer, .. } => *proposer == node,
         Op::SetClasses { .. } | Op::Drain { .. } | Op::DeclareLost { .. } | Op::Revoke(_) => true,
         Op::Join { .. }
         | Op::Remove { .. }

@@ -6,6 +6,7 @@ use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::cluster::MemberLogs;
 use multibeam_proto::cluster::metadata::{Departure, MemberState};
+use multibeam_proto::store::DiskState;
 use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -37,8 +38,10 @@ pub struct DrainProgress {
     pub replicas: usize,
     /// An estimate of the messages on disk that other nodes have still to copy for those partitions.
     pub bytes_left: u64,
-    /// Link addresses of the nodes that have still to copy some of those partitions. The drain waits for them, also if a disk hangs.
+    /// Link addresses of the nodes that have still to copy some of those partitions.
     pub copying: Vec<String>,
+    /// Those of them whose disks are full or hang. No other node can take their copies, so the drain waits for an operator.
+    pub blocked: Vec<String>,
     pub has_vote: bool,
     /// Link addresses of the nodes that are away. The drain may have to wait until they are back or removed.
     pub absent: Vec<String>,
@@ -76,12 +79,14 @@ impl<P: Platform> Operator<P> {
         let absent = metadata.departed().values().filter(|gone| gone.reason.may_return());
         let copies = self.missing_copies(node, &logs);
         let copying = copies.keys().filter_map(|node| metadata.members().get(node));
+        let blocked = copying.clone().filter(|member| member.disk_state >= DiskState::Full);
         Ok(DrainProgress {
             state,
             leads: metadata.records_of(node).filter(|(_, record)| record.leader == Some(node)).count(),
             replicas: metadata.records_of(node).count(),
             bytes_left: copies.values().sum(),
             copying: copying.map(|member| member.address.to_string()).collect(),
+            blocked: blocked.map(|member| member.address.to_string()).collect(),
             has_vote,
             absent: absent.map(|gone| gone.address.to_string()).collect(),
         })

@@ -4,8 +4,11 @@ use super::Reporter;
 use crate::control::base::millis;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Departed, Departure, PartitionRecord};
+use multibeam_proto::cluster::metadata::{
+    ClusterMetadata, Departed, Departure, MemberState, PartitionRecord,
+};
 use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
+use multibeam_proto::store::DiskState;
 use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
@@ -63,6 +66,69 @@ pub(super) fn warnings(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<
     }
     warnings.extend(risks(agent, config, now).into_iter().map(|(_, sentence)| sentence));
     warnings
+}
+
+/// Says what a configured cluster lacks of its voters and copies, and which disks cannot take more.
+pub(super) fn shortages(agent: &Agent, config: &ClusterConfig, under_replicated: usize) -> Vec<String> {
+    let metadata = agent.metadata();
+    let mut sentences = Vec::new();
+    let voters = agent.voters().present.disks().len();
+    if (1..config.voters).contains(&voters) {
+        let remedy = if metadata.members().len() >= config.voters {
+            "Further members get a vote as soon as they have caught up."
+        } else {
+            "Start more nodes with 'multibeam serve', or lower cluster.voters."
+        };
+        sentences.push(format!(
+            "The cluster has only {voters} of its {} configured voters. {remedy}",
+            config.voters
+        ));
+    }
+    if under_replicated > 0 {
+        let remedy = remedy_for_copies(metadata);
+        sentences.push(format!(
+            "{under_replicated} partitions have fewer copies than their classes ask for. {remedy}"
+        ));
+    }
+    for member in metadata.members().values() {
+        let consequence = match member.disk_state {
+            DiskState::Usable => continue,
+            DiskState::NearlyFull => {
+                "so it gets no further partitions that others can take. Enlarge its volume."
+            }
+            DiskState::Full => "so other nodes take its partitions if they can. Enlarge its volume.",
+            DiskState::Hanging => "so other nodes take its partitions if they can. Check that disk.",
+        };
+        sentences.push(format!(
+            "The disk of node {} is {}, {consequence}",
+            member.address,
+            member.disk_state.label()
+        ));
+    }
+    sentences
+}
+
+fn remedy_for_copies(metadata: &ClusterMetadata) -> String {
+    let classes = metadata.classes().into_iter().flat_map(|classes| classes.iter());
+    let replicas = classes.map(|(_, class)| class.replicas.into()).max().unwrap_or(0);
+    let usable = metadata
+        .members()
+        .values()
+        .filter(|member| member.state == MemberState::Up && member.disk_state < DiskState::Full)
+        .count();
+    if let Some(Departed { address, .. }) = metadata.departed().values().find(|gone| gone.reason.may_return())
+    {
+        format!(
+            "Start node {address} again, or run 'multibeam cluster remove {address}' if it is permanently gone."
+        )
+    } else if usable < replicas {
+        format!(
+            "That takes {replicas} nodes with usable disks, and the cluster has {usable}. Start more with 'multibeam serve', or \
+             lower the replicas with 'multibeam classes apply'."
+        )
+    } else {
+        "The members are copying them.".to_owned()
+    }
 }
 
 /// Says how many partitions accept no publishes because a node is away, and how to end the wait.

@@ -129,6 +129,7 @@ impl ClusterMetrics {
             slow_replicas: self.slow_replicas,
             partitions_offline: self.partitions.offline,
             partitions_below_min_in_sync: self.partitions.below_min_in_sync,
+            partitions_under_replicated: self.partitions.under_replicated,
             clock_error: Duration::from_millis(self.clock_error_ms),
             is_isolated: self.lease_status.isolated,
             has_certificate_error: certificates()
@@ -342,6 +343,11 @@ impl ClusterMetric {
             "Partitions that accept no publishes, because fewer than min_in_sync replicas are in sync.",
             |now| one(now.partitions.below_min_in_sync as u64),
         ),
+        gauge(
+            "partitions_under_replicated",
+            "Partitions with fewer in-sync replicas than the setting replicas of their class. It is 0 on a standalone node.",
+            |now| one(now.partitions.under_replicated as u64),
+        ),
         gauge("partitions_moving", "Partitions whose replicas are being moved to other nodes.", |now| {
             one(now.partitions.moving as u64)
         }),
@@ -524,6 +530,7 @@ impl ClusterMetrics {
                 offline: 6,
                 below_min_in_sync: 5,
                 moving: 16,
+                under_replicated: 20,
             },
             slow_replicas: 18,
             slow_replicas_found: 19,

@@ -240,6 +240,14 @@ impl<P: Platform> Reporter<P> {
         }
         let mut warnings =
             health::warnings(&self.base.agent.borrow(), &self.base.settings.times, self.base.now());
+        if self.base.settings.is_configured() {
+            let under_replicated = self.routes.partition_counts().under_replicated;
+            warnings.extend(health::shortages(
+                &self.base.agent.borrow(),
+                &self.base.settings.times,
+                under_replicated,
+            ));
+        }
         warnings.extend(self.reloader.certificates().warnings());
         warnings.extend(self.base.links.table.borrow().names.warning());
         warnings.extend(

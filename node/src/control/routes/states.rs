@@ -18,13 +18,18 @@ pub struct PartitionCounts {
     pub below_min_in_sync: usize,
     /// Partitions whose replicas are not those that they should have: messages are being copied, or will be.
     pub moving: usize,
+    /// Partitions with fewer in-sync replicas on members than their class asks for. It is 0 on a standalone node.
+    pub under_replicated: usize,
 }
 
 impl PartitionCounts {
     /// Counts partitions by their state.
-    pub(super) fn of(routes: &Routes) -> Self {
+    pub(super) fn of(routes: &Routes, is_standalone: bool) -> Self {
         let mut counts = Self::default();
-        for (_, facts) in routes.iter() {
+        let classes = routes.classes.as_ref().filter(|_| !is_standalone);
+        for (id, facts) in routes.iter() {
+            let replicas = classes.map_or(0, |classes| classes.class(id.class).replicas.into());
+            counts.under_replicated += usize::from(facts.in_sync.len() - facts.absent.len() < replicas);
             counts.total += 1;
             counts.with_leader += usize::from(facts.leader.is_some());
             match PartitionState::of(facts) {

@@ -78,7 +78,7 @@ async fn read(
     let topic = request.topic.clone();
     match admin.calls.call(caller, CallRequest::History(request), charge).await? {
         (CallResult::Page(page), mut charge) => {
-            charge.resize(page.bytes_max())?;
+            charge.resize_for_response(page.bytes_max())?;
             respond(StatusCode::OK, page.finish(), charge)
         }
         (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(admin, "subscribe", &topic)),

@@ -12,6 +12,7 @@ const CONSEQUENCES = [
   "MultibeamNoFaultTolerance",
   "MultibeamPartitionsOffline",
   "MultibeamTooFewReplicas",
+  "MultibeamUnderReplicated",
   "MultibeamZoneIsCritical",
 ];
 
@@ -59,7 +60,7 @@ export function showHealth(cluster, readiness, { alerts, silent_nodes: silent, e
     ),
   ];
   show("problems", ...problems.map(problemItem));
-  showVerdict(...verdict(nodes, down, problems, readiness));
+  showVerdict(...verdict(nodes, down, problems, readiness, cluster.partitions));
   const tolerated = cluster.failures_tolerated;
   const tolerance = tolerated > 0 && ` · tolerates ${counted(tolerated, "node failure")}`;
   show("facts", counted(cluster.partitions.total, "partition"), tolerance);
@@ -86,13 +87,14 @@ export function problemItem({ tone, title, remedy, name, detail }) {
   return element("li", tone, text, source);
 }
 
-function verdict(nodes, down, problems, readiness) {
+function verdict(nodes, down, problems, readiness, { under_replicated: lacking }) {
   const tone = ["bad", "warn"].find((tone) => problems.some((problem) => problem.tone === tone)) ?? "good";
   if (down.length)
     return [tone, `${down.length} of ${nodes.length} nodes ${down.length > 1 ? "are" : "is"} down`];
   if (!readiness.ready) return [tone, "This node is not ready"];
   const active = problems.filter((problem) => problem.tone !== "neutral").length;
   if (active) return [tone, counted(active, "active alert")];
+  if (lacking) return ["warn", `Copies of ${counted(lacking, "partition")} are missing`];
   return [tone, nodes.length > 1 ? `All ${nodes.length} nodes are healthy` : "This node is ready"];
 }
 

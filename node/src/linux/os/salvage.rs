@@ -104,9 +104,9 @@ impl<F: Fn(u64)> Job<'_, F> {
         };
         output.write_all(&[MAGIC, &frame(&manifest)].concat())?;
         for (partition, end) in &manifest.partitions {
-            let mut next = Some(Cursor::default());
+            let mut next = Some(Cursor::first(*partition, *end));
             while let Some(cursor) = next {
-                let page = store.export_offline(&context, *partition, end.generation, cursor)?;
+                let page = store.export_offline(&context, &cursor)?;
                 output.write_all(&frame(&page))?;
                 next = page.next;
             }

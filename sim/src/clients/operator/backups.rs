@@ -8,10 +8,10 @@ use crate::platform::SimPlatform;
 use multibeam_node::platform::Platform;
 use multibeam_node::restore::{BackupFile, restore};
 use multibeam_node::storage::Storage;
-use multibeam_store::backup::{Cursor, MAGIC, Manifest, Page, read_frame};
+use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, read_frame};
 use multibeam_testkit::core::PartitionId;
 use multibeam_testkit::core::store::{Clock, Context, Write};
-use multibeam_wire::{Generation, Offset};
+use multibeam_wire::{Generation, Offset, Position};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -39,18 +39,22 @@ pub(super) async fn run(operator: &Operator) {
         }
         operator.stage.pause(100..=500).await;
     }
-    // Only nodes with a replica on disk have a backup, so any of them will do.
     operator.insist(async || back_up(operator, &saved).await).await;
 }
 
-/// Returns an error if the backup could not be downloaded.
+/// Returns an error if the backup could not be downloaded, or lacks some partitions of the cluster.
 async fn back_up(operator: &Operator, saved: &BTreeMap<Place, String>) -> Result<(), String> {
     let node = operator.any_node();
     let (manifest, file) = download(operator, node).await?;
     if let Err(error) = restore_and_compare(operator, &manifest, &file, saved) {
         operator.fail(format!("the backup of {}: {error}", operator.shared().name(node)));
     }
-    Ok(())
+    let counts = Counts::new(&manifest.classes, manifest.partitions.len());
+    if counts.is_partial() {
+        Err(format!("a backup has only {} partitions", counts.partitions))
+    } else {
+        Ok(())
+    }
 }
 
 /// Gets a backup in the way of `multibeam backup`.
@@ -59,16 +63,9 @@ async fn download(operator: &Operator, node: usize) -> Result<(Manifest, Vec<u8>
     let manifest: Manifest = read_frame(&mut &frame[..]).map_err(|error| error.to_string())?;
     let mut file = [MAGIC, &frame].concat();
     for (partition, commit) in &manifest.partitions {
-        let mut next = Some(Cursor::default());
-        while let Some(Cursor { is_in_messages, after }) = next {
-            let target = format!(
-                "GET /backup/page?partition={}&generation={}&commit={}&is_in_messages={is_in_messages}&after={}",
-                partition.number(),
-                commit.generation.0,
-                commit.offset.0,
-                after.0
-            );
-            let frame = operator.call(node, &target, Value::Null).await?.body;
+        let mut next = Some(Cursor::first(*partition, *commit));
+        while let Some(cursor) = next {
+            let frame = operator.call(node, "POST /backup/page", serde_json::json!(cursor)).await?.body;
             next = read_frame::<Page>(&mut &frame[..]).map_err(|error| error.to_string())?.next;
             file.extend(frame);
         }
@@ -117,9 +114,9 @@ fn read_bodies(
     generation: Generation,
 ) -> Result<BTreeMap<Offset, Vec<u8>>, Box<dyn Error>> {
     let mut bodies = BTreeMap::new();
-    let mut next = Some(Cursor::default());
+    let mut next = Some(Cursor::first(partition, Position { generation, offset: Offset(0) }));
     while let Some(cursor) = next {
-        let page = storage.store.export(partition, generation, cursor)?;
+        let page = storage.store.export(&cursor)?;
         let messages = page.chunks.iter().flat_map(|chunk| &chunk.retained);
         bodies.extend(messages.map(|message| (message.offset, message.entry.body.to_vec())));
         next = page.next;

@@ -180,6 +180,11 @@ impl<K: Copy + Ord + Debug> Shares<K> {
         self.amounts.get(&user).copied().unwrap_or(0)
     }
 
+    /// The number of users that have anything.
+    pub(crate) fn users(&self) -> usize {
+        self.amounts.len()
+    }
+
     pub(crate) const fn total(&self) -> usize {
         self.total
     }

@@ -24,6 +24,8 @@ pub struct PartitionInfo {
     pub in_sync: Vec<Replica>,
     /// The replicas in `in_sync` that are currently not members of the cluster.
     pub absent: Vec<Replica>,
+    /// The replicas in `in_sync` whose nodes are stopping, and are expected back.
+    pub stopping: Vec<Replica>,
     /// The replicas that the partition should have, with the preferred leader first. All are members of the cluster.
     pub placed: Vec<Replica>,
     /// No publish is acknowledged while the in-sync set is smaller than this.

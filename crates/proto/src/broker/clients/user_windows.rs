@@ -6,7 +6,10 @@
 //! A shard has one set of windows for publishes to classes on disk, and another for large publishes and those with keys to classes in
 //! memory. A stalled disk therefore does not block classes in memory. Other publishes are not charged.
 //!
-//! The windows only bound memory. The intake of the home shard decides whose turn it is, see `partition/intake.rs`.
+//! The windows also shrink to what the partitions complete in about a second. So with a slow disk, publishes wait in their sockets, and
+//! not in queues in which they would pass their deadlines.
+//!
+//! The windows do not decide the order. The intake of the home shard decides whose turn it is, see `partition/intake.rs`.
 
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
@@ -22,12 +25,35 @@ const WINDOW_PART: usize = 8;
 /// When a full window has had no result for this long, the publishes of its user are refused.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
+/// All users together may have this much in flight beyond what has got a result in the last period. As in the slow start of TCP, that
+/// doubles with each round trip until the disk is the limit.
+const PACED_BYTES_MIN: usize = 2 << 20;
+const PACE_PERIOD: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Default)]
 pub(super) struct UserWindows {
+    completed: Completed,
     bytes: Shares<UserId>,
     waiting: BTreeMap<UserId, Waiting>,
     /// The users that have waited in vain, until their next result.
     stuck: BTreeSet<UserId>,
+}
+
+/// The bytes that have got a result in the present period, and in the one before it.
+#[derive(Debug, Default)]
+struct Completed {
+    present: usize,
+    before: usize,
+    ends_at: Time,
+}
+
+impl Completed {
+    fn add(&mut self, bytes: usize, now: Time) {
+        if now >= self.ends_at {
+            *self = Self { present: 0, before: self.present, ends_at: now + PACE_PERIOD };
+        }
+        self.present += bytes;
+    }
 }
 
 /// The clients that wait for the window of one user.
@@ -42,8 +68,10 @@ impl UserWindows {
     /// Whether a user may publish once more. While the budget of all users is short, each may have one publish in flight.
     pub(super) fn is_open(&self, user: UserId, budget: Budget) -> bool {
         let own = self.bytes.of(user);
+        let paced_bytes = PACED_BYTES_MIN + self.completed.present.max(self.completed.before);
+        let is_ahead = self.bytes.total() >= paced_bytes && own * self.bytes.users() >= paced_bytes;
         own == 0
-            || !(budget.sparing(WINDOW_PART).is_large(own) || budget.is_short(self.bytes.total()))
+            || !(is_ahead || budget.sparing(WINDOW_PART).is_large(own) || budget.is_short(self.bytes.total()))
             || mutations::on(Mutation::UserWindowUnlimited)
     }
 
@@ -89,6 +117,11 @@ impl UserWindows {
         mut resume: impl FnMut(ConnectionId) -> bool,
     ) {
         self.bytes.adjust(user, bytes, 0);
+        self.completed.add(bytes, now);
+        if self.bytes.total() == 0 {
+            // The disk may be slower when the next burst comes.
+            self.completed = Completed::default();
+        }
         let is_open = self.is_open(user, budget);
         self.stuck.remove(&user);
         let Some(Waiting { clients: queue, until }) = self.waiting.get_mut(&user) else { return };
@@ -117,6 +150,27 @@ mod tests {
 
     const BYTES_MAX: usize = 8_000;
     const BUDGET: Budget = Budget::evictable(BYTES_MAX);
+
+    #[test]
+    fn window_follows_the_rate_of_results_and_spares_small_users() {
+        const BYTES: usize = 64 << 10;
+        let [large, small] = [1, 2].map(UserId::new);
+        let budget = Budget::evictable(1 << 40);
+        let mut windows = UserWindows::default();
+        windows.charge(small, 100);
+        let mut now = Time(0);
+        for results_per_second in [1000, 50] {
+            for _ in 0..3000 {
+                while windows.is_open(large, budget) {
+                    windows.charge(large, BYTES);
+                }
+                assert!(windows.is_open(small, budget));
+                now = now + Duration::from_secs(1) / results_per_second;
+                windows.release(large, BYTES, budget, now, |_| true);
+            }
+            assert_eq!(windows.bytes.of(large) / BYTES / results_per_second as usize, 1);
+        }
+    }
 
     #[test]
     fn full_window_of_one_user_leaves_that_of_another_open() {

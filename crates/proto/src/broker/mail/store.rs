@@ -5,7 +5,7 @@
 mod health;
 mod shares;
 
-pub use health::{WriteFault, WriteHealth};
+pub use health::{DiskState, WriteFault, WriteHealth};
 pub(crate) use shares::UserCells;
 pub use shares::{CellKey, RefusedUsers, UserAmounts};
 
@@ -108,6 +108,8 @@ pub enum ReadKind {
     Snapshot(Offset),
     /// The messages after an offset, for a replica whose copy of them is damaged.
     Repair(Offset),
+    /// The messages after an offset, for a backup. They include those that only messages after [`Read::end`] have displaced.
+    Backup(Offset),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -145,6 +147,8 @@ pub enum Space {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StoreStatus {
     pub space: Space,
+    /// Whether so little space is left that the node should get no further replicas.
+    pub is_nearly_full: bool,
     /// Why the partitions should not depend on this store now.
     pub fault: Option<WriteFault>,
     /// The key for the set of refused users.

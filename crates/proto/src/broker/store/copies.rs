@@ -4,9 +4,10 @@ use super::block::{Block, Record, Totals};
 use super::matches::{self, SortKey};
 use super::reader::{Reader, Scanned, Source};
 use super::stored_log::StoredLog;
+use super::summary::Head;
 use super::sweep::Rewrite;
 use crate::broker::mail::replica_message::{EMPTIED_MAX, Retained, SnapshotChunk};
-use crate::broker::mail::store::Damage;
+use crate::broker::mail::store::{Damage, ReadKind};
 use multibeam_wire::Offset;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -22,8 +23,15 @@ const REPAIR_TOPICS_MAX: usize = 12 << 10;
 
 impl<S: Source> Reader<'_, S> {
     /// The retained messages after an offset. For each topic that has others there, the chunk says up to where they are removed.
-    pub(super) fn chunk(&mut self, from: Offset, is_repair: bool) -> Result<SnapshotChunk, S::Error> {
+    pub(super) fn chunk(&mut self, from: Offset) -> Result<SnapshotChunk, S::Error> {
+        let is_repair = matches!(self.read.kind, ReadKind::Repair(_));
+        let backup_end = matches!(self.read.kind, ReadKind::Backup(_)).then_some(self.end);
         let rule = self.rule;
+        let is_copied = |head: Head, record: &Record<'_>| {
+            // Messages that a backup will not have must not displace any. The restored store applies the limits of the topic anew.
+            let has_later = backup_end.is_some_and(|end| head.last > end);
+            rule.retains(&if has_later { Head { totals: record.totals, ..head } } else { head }, record)
+        };
         let clock = self.read.context.clock;
         let bytes_max = CHUNK_BYTES_PER_STEP * self.read.step as usize;
         let mut chunk = SnapshotChunk { from, ..SnapshotChunk::default() };
@@ -44,7 +52,7 @@ impl<S: Source> Reader<'_, S> {
                     Scanned::Record(..) if bytes >= bytes_max || removed.len() >= EMPTIED_MAX => {
                         return Break(());
                     }
-                    Scanned::Record(record, head) if rule.retains(&head, &record) => {
+                    Scanned::Record(record, head) if is_copied(head, &record) => {
                         let entry = record.to_entry(clock);
                         bytes += entry.bytes();
                         chunk.retained.push(Retained { offset: record.offset, prev: record.prev, entry });

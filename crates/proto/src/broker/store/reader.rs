@@ -64,8 +64,9 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
     let mut reader = Reader { source, read, end: commit.min(read.end), rule };
     Ok(match &read.kind {
         ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
-        ReadKind::Snapshot(from) => ReadResult::Chunk(Box::new(reader.chunk(*from, false)?)),
-        ReadKind::Repair(from) => ReadResult::Chunk(Box::new(reader.chunk(*from, true)?)),
+        ReadKind::Snapshot(from) | ReadKind::Repair(from) | ReadKind::Backup(from) => {
+            ReadResult::Chunk(Box::new(reader.chunk(*from)?))
+        }
     })
 }
 

@@ -26,9 +26,10 @@ impl Zones {
         zones
     }
 
-    /// Takes the first node of each zone in `order`, then the second of each, and so on. `order` names every node once, and is
+    /// Takes the first node of each zone in `order`, then the second of each, and so on. `order` names no node twice, and is
     /// read only as far as needed.
-    pub(super) fn spread(&self, mut order: impl Iterator<Item = NodeId>) -> impl Iterator<Item = NodeId> {
+    pub(super) fn spread(&self, order: impl Iterator<Item = NodeId>) -> impl Iterator<Item = NodeId> {
+        let mut order = order.fuse();
         let mut taken: SmallVec<[usize; 4]> = smallvec![0; self.sizes.len()];
         let mut skipped = Vec::new();
         std::iter::from_fn(move || {
@@ -38,7 +39,11 @@ impl Zones {
             let node = match skipped.iter().position(is_due) {
                 Some(at) => skipped.remove(at),
                 None => loop {
-                    let node = order.next()?;
+                    let Some(node) = order.next() else {
+                        // The order lacks the remaining nodes of the zones that are due.
+                        let at = (0..skipped.len()).min_by_key(|at| taken[self.of_node[&skipped[*at]]])?;
+                        break skipped.remove(at);
+                    };
                     if is_due(&node) {
                         break node;
                     }
@@ -63,5 +68,7 @@ mod tests {
         };
         assert_eq!(spread(["a", "a", "a", "b", "c", "b"]), [0, 3, 4, 1, 5, 2]);
         assert_eq!(spread([""; 6]), [0, 1, 2, 3, 4, 5]);
+        let zones = Zones::new((0..).map(NodeId).zip(["a", "a", "a", "b", "b", "c"]));
+        assert!(zones.spread((0..5).map(NodeId)).eq([0, 3, 1, 4, 2].map(NodeId)), "without the last zone");
     }
 }

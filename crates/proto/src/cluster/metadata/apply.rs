@@ -8,6 +8,7 @@ use super::{
 use crate::class::{Class, ClassSet, PartitionId};
 use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
 use crate::mutations::{self, Mutation};
+use crate::store::DiskState;
 use multibeam_token::{REVOCATIONS_MAX, Revocation};
 use multibeam_wire::Generation;
 use multibeam_wire::limits::ZONE_BYTES_MAX;
@@ -104,6 +105,8 @@ pub enum Op {
     /// If the batch makes an epoch, that is at least `to`. The controller ends each batch with the agreed time in
     /// milliseconds, so that no epoch is used twice even if the metadata goes back to a backup (R13).
     AdvanceEpoch { to: u64 },
+    /// A member reports the state of its disk.
+    SetDiskState { node: NodeId, incarnation: Incarnation, state: DiskState },
 }
 
 /// Why a partition begins a new generation (R3).
@@ -240,6 +243,7 @@ impl ClusterMetadata {
                     weight: *weight,
                     zone: zone.clone(),
                     state: MemberState::Up,
+                    disk_state: DiskState::Usable,
                     feature_level: *feature_level,
                     joined: self.epoch,
                     predecessor: None,
@@ -255,6 +259,11 @@ impl ClusterMetadata {
                 let disk = gone.disk;
                 self.lower_min_in_sync();
                 Ok(self.declare_lost(disk) || before != Departure::Lost)
+            }
+            Op::SetDiskState { node, incarnation, state } => {
+                let member = self.members.get_mut(node).filter(|member| member.incarnation == *incarnation);
+                let member = member.ok_or(Refusal::NoSuchMember(*node))?;
+                Ok(std::mem::replace(&mut member.disk_state, *state) != *state)
             }
             Op::SetClasses { classes } => self.set_classes(classes),
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
@@ -309,7 +318,12 @@ impl ClusterMetadata {
         let existing = self.members.get(&node);
         if existing.is_some_and(|existing| {
             *existing
-                == Member { joined: existing.joined, predecessor: existing.predecessor, ..member.clone() }
+                == Member {
+                    joined: existing.joined,
+                    predecessor: existing.predecessor,
+                    disk_state: existing.disk_state,
+                    ..member.clone()
+                }
         }) {
             return Ok(false);
         }
@@ -485,9 +499,13 @@ impl ClusterMetadata {
         Ok(true)
     }
 
-    /// Whether the operation expects a partition_epoch that is over, so that it would be refused (R1).
+    /// Whether the operation expects a partition_epoch that is over, so that it would be refused (R1), or repeats a report.
     #[must_use]
     pub fn is_obsolete(&self, op: &Op) -> bool {
+        if let Op::SetDiskState { node, state, .. } = op {
+            // A node whose disk hangs may not learn that its report was applied.
+            return self.members.get(node).is_none_or(|member| member.disk_state == *state);
+        }
         let Op::Change { partition, if_epoch, .. } = op else { return false };
         self.records.get(partition).is_some_and(|record| record.partition_epoch > *if_epoch)
     }

@@ -392,7 +392,11 @@ impl Model {
                 self.holders.values_mut().for_each(|holders| holders.retain(|holder| holder.node != *node));
             }
             Op::Drain { .. } | Op::Remove { .. } | Op::Elect { .. } | Op::SetClasses { .. } => {}
-            Op::RaiseFeatureLevel { .. } | Op::AddTicketKey(_) | Op::Revoke(_) | Op::AdvanceEpoch { .. } => {}
+            Op::SetDiskState { .. }
+            | Op::RaiseFeatureLevel { .. }
+            | Op::AddTicketKey(_)
+            | Op::Revoke(_)
+            | Op::AdvanceEpoch { .. } => {}
         }
     }
 }

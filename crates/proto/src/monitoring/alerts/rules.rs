@@ -106,6 +106,15 @@ pub const RULES: &[Rule] = &[
                  If the links between nodes are saturated, reduce the load.",
     },
     Rule {
+        name: "MultibeamUnderReplicated",
+        severity: Warning,
+        scope: Cluster,
+        condition: |now, _| now.partitions_under_replicated > 0,
+        pending_for: minutes(5),
+        summary: "Some partitions have fewer copies than their classes ask for.",
+        remedy: "Run `multibeam cluster status`, which says whether a node or space on a disk is missing.",
+    },
+    Rule {
         name: "MultibeamLeasesLost",
         severity: Warning,
         scope: Node,

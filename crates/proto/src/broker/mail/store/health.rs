@@ -1,12 +1,16 @@
 //! [`WriteHealth`]: decides when a store counts as unable to write, so that other nodes take over its partitions.
 
-use super::Space;
+use super::{Space, StoreStatus};
 use crate::time::Time;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// A store is stalled once a write has waited this long.
 const STALLED_AFTER: Duration = Duration::from_millis(1500);
+
+/// Once a write has waited this long, other nodes begin to copy the store's replicas. That has to leave time for a copy within the
+/// 10 s of P12, because a partition may need it to accept publishes.
+const HANGING_AFTER: Duration = Duration::from_secs(4);
 
 /// A store has to be healthy for this long before partitions use it again. Otherwise they would move with each slow write.
 const RECOVERED_AFTER: Duration = Duration::from_secs(5);
@@ -22,6 +26,32 @@ pub enum WriteFault {
     Stalled,
 }
 
+/// What placement knows of the disk of a member, from the best state to the worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum DiskState {
+    #[default]
+    Usable,
+    /// The member keeps its replicas, but gets further ones only if no other node can take them.
+    NearlyFull,
+    /// Only the reserve of its volume is left, so its replicas move to other nodes.
+    Full,
+    /// A write has been waiting for several seconds, so its replicas move to other nodes.
+    Hanging,
+}
+
+impl DiskState {
+    /// Name in status output and logs.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Usable => "usable",
+            Self::NearlyFull => "nearly full",
+            Self::Full => "full",
+            Self::Hanging => "hanging",
+        }
+    }
+}
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct WriteHealth {
@@ -29,6 +59,8 @@ pub struct WriteHealth {
     /// When the fault will change unless the store does.
     changes_at: Option<Time>,
     recovered_at: Time,
+    /// A write has waited for [`HANGING_AFTER`], and the store has not recovered since.
+    is_hanging: bool,
 }
 
 impl WriteHealth {
@@ -46,8 +78,25 @@ impl WriteHealth {
             (now < self.recovered_at).then_some(WriteFault::Recovering)
         };
         let recovers_at = (self.fault == Some(WriteFault::Recovering)).then_some(self.recovered_at);
-        self.changes_at = Time::earliest(stalls_at.filter(|at| *at > now), recovers_at);
+        let hangs_at = waiting_since.map(|since| since + HANGING_AFTER);
+        self.is_hanging = self.fault.is_some() && (self.is_hanging || hangs_at.is_some_and(|at| at <= now));
+        self.changes_at =
+            [stalls_at, hangs_at, recovers_at].into_iter().flatten().filter(|at| *at > now).min();
         self.fault
+    }
+
+    /// The state of a store with this status, as of the last [update](WriteHealth::update).
+    #[must_use]
+    pub fn disk_state(&self, status: &StoreStatus) -> DiskState {
+        if status.space > Space::Enough {
+            DiskState::Full
+        } else if self.is_hanging {
+            DiskState::Hanging
+        } else if status.is_nearly_full {
+            DiskState::NearlyFull
+        } else {
+            DiskState::Usable
+        }
     }
 
     /// When [`WriteHealth::update`] has to be called again.
@@ -60,6 +109,17 @@ impl WriteHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disk_hangs_from_a_long_stall_until_it_has_recovered() {
+        let at = |seconds: u64| Time(seconds * 1_000_000);
+        let mut health = WriteHealth::default();
+        let hangs = [(2, true), (4, true), (5, false), (10, false)].map(|(now, is_waiting)| {
+            health.update(Space::Enough, is_waiting.then_some(at(0)), at(now));
+            health.disk_state(&StoreStatus::default()) == DiskState::Hanging
+        });
+        assert_eq!(hangs, [false, true, true, false]);
+    }
 
     #[test]
     fn fault_ends_after_five_seconds_of_health() {

@@ -625,10 +625,14 @@ impl Leader {
 
     /// Whether a replica is no longer needed: it is not in the placement, and all that are in it are in sync or left out.
     fn is_surplus(&self, replica: Replica, now: Time) -> bool {
-        let PartitionInfo { placed, in_sync, .. } = &self.info;
+        let PartitionInfo { placed, in_sync, stopping, .. } = &self.info;
+        // A surplus copy is deleted, so it stays while a disk that should replace it cannot write. A node that only stops keeps its copy.
+        let is_awaited = |other: Replica| {
+            !self.is_left_out(other, now) || (!stopping.contains(&replica) && self.fault_of(other).is_some())
+        };
         !placed.is_empty()
             && !placed.contains(&replica)
-            && placed.iter().all(|other| in_sync.contains(other) || self.is_left_out(*other, now))
+            && placed.iter().all(|other| in_sync.contains(other) || !is_awaited(*other))
     }
 
     /// Whether a replica outside of the in-sync set has caught up, and is not left out.
@@ -968,6 +972,30 @@ mod tests {
         assert_eq!(proposed(&[1, 2, 4], true), None);
         assert_eq!(proposed(&[1, 2], false), None, "it may be the former leader");
         assert_eq!(proposed(&[1, 2], true), Some([1, 2].map(replica).into()));
+    }
+
+    #[test]
+    fn replica_that_is_not_stopping_stays_while_the_disk_of_its_replacement_is_full() {
+        let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
+        let is_dropped = |stopping| {
+            let info = PartitionInfo {
+                in_sync: [1, 2, 3].map(replica).into(),
+                placed: [1, 2, 4].map(replica).into(),
+                stopping,
+                ..PartitionInfo::of_two([replica(1), replica(2)])
+            };
+            let mut leader = Replication::new(replica(1));
+            let now = Time(1_000_000);
+            leader.update(info, now);
+            for (node, fault) in [(2, None), (3, None), (4, Some(WriteFault::Full))] {
+                leader.connected(replica(node));
+                let ack =
+                    ReplicaMessage::Ack { leader_epoch: 1, last: Offset(0), fault, free_key_bytes: None };
+                leader.handle(replica(node), ack, now);
+            }
+            leader.poll_proposal(true, &mut SlowReplicas::default(), now).is_some()
+        };
+        assert_eq!([vec![], vec![replica(3)]].map(is_dropped), [false, true]);
     }
 
     #[test]

@@ -1,0 +1,154 @@
+//! `multibeam restore`: checks a backup of either kind, or starts a cluster from it.
+
+use super::Failure;
+use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::backup::{STANDARD, check_complete};
+use super::classes::apply::confirm_discarding;
+use super::progress::Progress;
+use clap::Args;
+use multibeam_node::config::{NodeConfig, Overrides};
+use multibeam_node::linux::os::OsPlatform;
+use multibeam_node::restore::{self, BackupFile};
+use multibeam_proto::cluster::metadata::Backup;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+const EXAMPLES: &str = "A backup with messages is loaded into the empty data directory of a stopped node. One that was written with
+--metadata-only is loaded into a running node.
+
+Examples:
+  multibeam restore monday.backup --check
+  multibeam restore monday.backup --data-dir /var/lib/multibeam
+  multibeam restore cluster.json --admin 127.0.0.1:7490";
+
+type Input = Box<dyn BufRead>;
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct RestoreArgs {
+    /// A file written by 'multibeam backup', or - for standard input. Of several files from one cluster, each partition is taken from the latest.
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Only check that the backup is complete and intact. This needs no node, and changes nothing.
+    #[arg(long)]
+    check: bool,
+    /// Configuration file of the node that will use the data directory [default: $MULTIBEAM_CONFIG].
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Empty data directory to restore into. The default is the same as for 'multibeam serve'.
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// Do not ask for confirmation if the restored classes make a running cluster discard messages.
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
+    let mut backups = Vec::new();
+    for path in &args.files {
+        let file = path.display().to_string();
+        let failed = |error| format!("can't restore {file}: {error}");
+        let mut input = open(path).map_err(failed)?;
+        if input.fill_buf().map_err(failed)?.starts_with(b"{") {
+            restore_metadata(args, &file, input)?;
+            continue;
+        }
+        let backup = BackupFile::open(file.clone(), input).map_err(failed)?;
+        if args.check {
+            check_messages(args, &file, backup)?;
+        } else {
+            backups.push(backup);
+        }
+    }
+    if backups.is_empty() { Ok(()) } else { restore_messages(args, backups) }
+}
+
+fn open(path: &Path) -> io::Result<Input> {
+    if path == Path::new(STANDARD) {
+        return Ok(Box::new(BufReader::new(io::stdin())));
+    }
+    Ok(Box::new(BufReader::new(File::open(path)?)))
+}
+
+fn check_messages(args: &RestoreArgs, file: &str, backup: BackupFile<Input>) -> Result<(), Failure> {
+    let progress = Progress::new(true, None);
+    let checked = backup.check(|messages| progress.at(messages));
+    progress.end();
+    let counts = checked.map_err(|error| error.to_string())?;
+    print_answer(&format!("{}\n", json!(counts)), args.json, |_| {
+        format!("{file} is intact, and has {counts}\n")
+    });
+    check_complete(counts)
+}
+
+fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Result<(), Failure> {
+    let mut overrides = Overrides::default();
+    if let Some(path) = &args.data_dir {
+        overrides.set("--data-dir", "data_dir", path)?;
+    }
+    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))
+        .map_err(|error| error.to_string())?;
+    let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
+    let progress = Progress::new(true, None);
+    let restored = restore::restore(&platform, &config, backups, |messages| progress.at(messages));
+    progress.end();
+    let counts = restored.map_err(|error| error.to_string())?;
+    print_answer(&format!("{}\n", json!(counts)), args.json, |_| {
+        let warning = "The other partitions are in none of the backups, and begin empty.\n";
+        format!(
+            "restored {counts} into {}\n{}Start this node, and then any other nodes with empty data directories.\n",
+            config.data_dir.display(),
+            if counts.is_partial() { warning } else { "" }
+        )
+    });
+    Ok(())
+}
+
+/// Checks a backup of the topic classes and revocations, and loads it into a running node unless the check is all that is wanted.
+fn restore_metadata(args: &RestoreArgs, file: &str, input: Input) -> Result<(), Failure> {
+    let text = io::read_to_string(input).map_err(|error| format!("can't read {file}: {error}"))?;
+    let fields: Value = serde_json::from_str(&text).unwrap_or_default();
+    if let Some(format) = fields["format"].as_u64().and_then(|format| format.try_into().ok()) {
+        Backup::check_format(format).map_err(|error| format!("can't restore {file}: {error}"))?;
+    }
+    let backup: Backup = serde_json::from_str(&text).map_err(|error| {
+        format!("{file} is not a backup ({error}); 'multibeam backup --metadata-only' writes one")
+    })?;
+    backup.verify().map_err(|error| format!("can't restore {file}: {error}"))?;
+    if args.check {
+        let counts = json!({ "classes": backup.classes.len(), "revocations": backup.revocations.len() });
+        print_answer(&format!("{counts}\n"), args.json, |_| {
+            format!(
+                "{file} is intact, and has {} topic classes and {} revocations\n",
+                counts["classes"], counts["revocations"]
+            )
+        });
+        return Ok(());
+    }
+    if args.files.len() > 1 || args.config.is_some() || args.data_dir.is_some() {
+        return Err(format!("{file} has no messages, so it is restored alone and into a running node; name that node with --admin").into());
+    }
+    let status: Value =
+        serde_json::from_str(&ask(&args.admin, &Question::Look("/cluster"))?).unwrap_or_default();
+    if !args.yes && status["cluster"] != "" {
+        confirm_discarding(&args.admin, &backup.classes)?;
+    }
+    let answer = ask(&args.admin, &Question::Change("/cluster/restore", json!(backup)))?;
+    print_answer(&answer, args.json, |answer| {
+        let cluster = answer["cluster"].as_str().unwrap_or_default();
+        let verb = if answer["created"] == true { "created with" } else { "updated with" };
+        let classes = &answer["classes"];
+        let revocations = &answer["revocations"];
+        format!(
+            "cluster {cluster} {verb} the {classes} topic classes and {revocations} revocations of the backup\n"
+        )
+    });
+    Ok(())
+}

@@ -1,0 +1,59 @@
+//! [`FlushPace`]: chooses the size of flushes by the speed of the disk.
+//!
+//! When publishers are faster than the disk, each write waits for the end of a flush. A long flush can't be told from a disk that hangs,
+//! so a slow disk needs small ones.
+
+use std::time::Duration;
+
+/// The intended time for one flush. It is below the 1.5 s after which a store counts as stalled, and leaves time for data beside the
+/// two syncs of the slowest supported disk.
+const FLUSH_TIME: Duration = Duration::from_millis(900);
+
+const FIRST_BYTES: usize = 2 << 20;
+const BYTES_MIN: usize = 512 << 10;
+
+#[derive(Debug)]
+pub struct FlushPace {
+    bytes: usize,
+}
+
+impl Default for FlushPace {
+    fn default() -> Self {
+        Self { bytes: FIRST_BYTES }
+    }
+}
+
+impl FlushPace {
+    /// The size of the batches at which the next flush should begin.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Handles the time of a step of maintenance that has flushed batches of `bytes`.
+    pub fn handle_flush(&mut self, bytes: usize, time: Duration) {
+        // The time of a small flush is mostly that of its syncs, and says nothing about the throughput.
+        if bytes >= self.bytes / 2 {
+            let fitting = bytes as u128 * FLUSH_TIME.as_micros() / time.as_micros().max(1);
+            self.bytes = (fitting.min(2 * bytes as u128) as usize).max(BYTES_MIN);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flushes_settle_at_what_the_disk_writes_in_their_time() {
+        let mut pace = FlushPace::default();
+        for (bytes_per_us, sync_ms, expected_mb) in [(20, 0, 18), (2, 0, 1), (50, 600, 14)] {
+            for _ in 0..12 {
+                let time = Duration::from_micros(1000 * sync_ms + pace.bytes() as u64 / bytes_per_us);
+                pace.handle_flush(pace.bytes(), time);
+                pace.handle_flush(100, Duration::from_secs(1));
+            }
+            assert_eq!(pace.bytes() / 1_000_000, expected_mb);
+        }
+    }
+}
