@@ -58,7 +58,9 @@ pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize)
         ),
         (
             "unread messages",
-            fits(format!("{owed_mib} MiB in {owed_topics} topics are safe from eviction in such a class")),
+            fits(format!(
+                "{owed_mib} MiB in {owed_topics} topics of one partition are safe from eviction (limits.messages_bytes_max, limits.topics_bytes_max)"
+            )),
         ),
         (
             "idempotency keys",

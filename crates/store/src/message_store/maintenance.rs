@@ -35,7 +35,8 @@ impl MessageStore {
         let wall_ms = context.clock.wall_ms + now.since(context.clock.now).as_millis() as u64;
         let is_empty = state.logs().all(|(_, log)| log.is_empty());
         let is_full = state.status.space > Space::Enough;
-        if is_full || !state.status.refused_bytes.is_empty() {
+        // A disk that refused publishes before the stop may have space for a few more after the start.
+        if is_full || state.status.is_nearly_full {
             state.horizon.handle_full_disk(now, wall_ms);
         }
         let horizon_ms = state.horizon.advance(now, wall_ms, is_empty);

@@ -76,6 +76,21 @@ fn command_for_a_session_or_a_group_outlasts_floods_beside_an_abandoned_logger()
 }
 
 #[test]
+fn command_outlasts_readings_at_qos_0_under_the_same_filter() {
+    detects(Mutation::OwedNotMarked, || {
+        let node = &mut node();
+        Device::subscribed(node, session("valve"), "cmd/#", Qos::AtLeastOnce).vanish(node);
+        send_command(node);
+        let mut backend = publisher(node, 0);
+        for reading in 0..4 * MESSAGES_BYTES_MAX / 1000 {
+            let topic = format!("cmd/{}/level", reading % 40);
+            backend.ask(node, &Packet::Publish(message(&topic, &"x".repeat(1000), Qos::AtMostOnce)));
+        }
+        assert!(has_command(node));
+    });
+}
+
+#[test]
 fn message_is_owed_while_it_is_in_flight_and_not_after_its_acknowledgement() {
     detects(Mutation::OwedNotMarked, || {
         let node = &mut node();

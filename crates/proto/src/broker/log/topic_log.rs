@@ -418,6 +418,11 @@ impl TopicLog {
         }
     }
 
+    /// Whether it has a message that was not published with QoS 0.
+    pub(crate) fn has_reliable_messages(&self) -> bool {
+        self.at_most_once() < self.len()
+    }
+
     /// The number of messages with QoS 0.
     pub(super) fn at_most_once(&self) -> usize {
         self.frames().map_or(0, |frames| frames.at_most_once)

@@ -91,10 +91,14 @@ impl Queries<'_> {
             counted_to = end;
         } else if is_in_memory && counted_to < end {
             let request = PageRequest { name, after: counted_to, replay: None };
-            let (page, examined) = logs.read_page(&request, end.offset, turn.config.scan_step, turn.now)?;
-            turn.work += work::MATCH * examined as u64;
-            counted = page.messages.len() as u64;
-            counted_to.offset = page.to;
+            // A filter with many topics has no pages while nobody reads it, so it gets only the upper bound.
+            if let Some((page, examined)) =
+                logs.read_page(&request, end.offset, turn.config.scan_step, turn.now)
+            {
+                turn.work += work::MATCH * examined as u64;
+                counted = page.messages.len() as u64;
+                counted_to.offset = page.to;
+            }
         }
         let rest = offsets_between(counted_to, end);
         Some(Lag { messages: counted + rest, is_upper_bound: rest > 0 })

@@ -3,6 +3,8 @@
 //! A *backlog* is all that the topics of a subscription hold after its cursor. Each user's backlogs are sorted by size, and all are
 //! admitted in the order of these running totals while they fit into half of both budgets. This is max-min fairness: the largest backlog
 //! of the largest user is the first that counts as mere history. Bytes that several backlogs share count once.
+//!
+//! A backlog that does not fit gets a second try without the topics that have only messages with QoS 0 (K6).
 
 use super::StoredPosition;
 use crate::broker::base::budget::{Budget, Shares};
@@ -70,6 +72,8 @@ struct Backlog {
     cursor: StoredPosition,
     size: Option<StoredBytes>,
     is_decided: bool,
+    /// Whether the whole backlog was refused, so that only its topics with reliable messages still count.
+    is_reduced: bool,
 }
 
 /// A pass over the topics of one backlog.
@@ -149,7 +153,7 @@ impl Backlogs {
         match self.all.get_mut(id) {
             Some(shared) => shared.cursor.position = shared.cursor.position.min(cursor.position),
             None => {
-                self.all.push(Backlog { cursor, size: None, is_decided: false });
+                self.all.push(Backlog { cursor, size: None, is_decided: false, is_reduced: false });
                 self.memory.adjust(user, 0, backlog_bytes);
             }
         }
@@ -219,9 +223,10 @@ impl Backlogs {
     }
 
     fn continue_walk(&mut self, mut walk: Walk, logs: &mut Logs, turn: &mut Turn) {
-        let StoredPosition { name, position } = &self.all[walk.id].cursor;
+        let Backlog { cursor: StoredPosition { name, position }, is_reduced, .. } = &self.all[walk.id];
         let (examined, rest) = logs.find_topics(name, &walk.from, STEP, &mut self.found);
         turn.work += work::SUBSCRIPTION * examined as u64;
+        self.found.retain(|slot| !is_reduced || logs[*slot].has_reliable_messages());
         for slot in self.found.drain(..) {
             let bytes = logs.unmarked_after(slot, *position);
             walk.bytes.messages += bytes.messages;
@@ -231,7 +236,13 @@ impl Backlogs {
             }
         }
         match (walk.purpose, rest) {
-            (Purpose::MeasureRest, _) if !self.fits(walk.bytes) => self.refuse(name.text.clone()),
+            (Purpose::MeasureRest, _) if !self.fits(walk.bytes) => {
+                if !is_reduced {
+                    self.refuse(name.text.clone());
+                    self.all[walk.id].is_reduced = true;
+                    self.begin_walk(walk.id, Purpose::MeasureRest);
+                }
+            }
             (_, Some(from)) => {
                 self.examined.1 += examined;
                 self.walk = Some(Walk { from, ..walk });
