@@ -473,6 +473,8 @@ pub(crate) struct Attempt {
     pub(crate) retry_of: Option<Generation>,
     /// The client has sent the message only once, so no attempt was made before the message's arrival at its node.
     pub(crate) is_resent_by_node: bool,
+    /// An offset that was committed before that node made the first attempt, which can therefore only be stored after it.
+    pub(crate) sent_after: Offset,
     pub(crate) predecessor: Option<Predecessor>,
 }
 

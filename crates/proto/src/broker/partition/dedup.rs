@@ -7,6 +7,7 @@
 //! An idempotency key stands for a producer too. It has few messages and has to last for a stated time, whereas a connection has many, of
 //! which only the latest matter. So the two kinds have separate tables and budgets.
 
+mod evictions;
 mod keys;
 mod producers;
 
@@ -23,10 +24,6 @@ use crate::time::Time;
 use keys::Keys;
 use multibeam_wire::{Offset, ProducerId};
 use producers::Producers;
-use std::time::Duration;
-
-/// A message may be this many seconds older than it seems, because its age leaves out the time on a link. No link survives such a delay.
-const LINK_DELAY_S: u32 = 60;
 
 /// Identifies a partition since its last reset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,17 +80,11 @@ impl Dedup {
     /// Whether a message is stored already.
     pub(super) fn look_up(&self, history: History, entry: &Entry, attempt: Attempt) -> Verdict {
         let Entry { producer, number, .. } = *entry;
-        // A full table has always evicted something. That does not matter if the first attempt is known to be later than all of it.
-        let may_be_evicted = |evicted_s: u32| {
-            attempt.retry_of.is_some()
-                && !(attempt.is_resent_by_node
-                    && seconds(entry.ingress.at_age(Duration::ZERO)) > evicted_s + LINK_DELAY_S)
-        };
         if is_idempotency_key(producer) {
-            let may_be_evicted = may_be_evicted(self.keys.newest_evicted_s());
+            let may_be_evicted = self.keys.evictions.may_include(history, entry, attempt);
             self.keys.look_up(history, producer, number, || entry.content(), may_be_evicted)
         } else {
-            let may_be_evicted = may_be_evicted(self.producers.newest_evicted_s());
+            let may_be_evicted = self.producers.evictions.may_include(history, entry, attempt);
             self.producers.look_up(history, producer, number, || entry.content(), may_be_evicted)
         }
     }
@@ -137,8 +128,8 @@ impl Dedup {
             }
         }
         if chunk.has_evicted_producers {
-            self.producers.mark_evicted(history);
-            self.keys.mark_evicted(history, now);
+            self.producers.mark_evicted(history, chunk.to);
+            self.keys.evictions.add(history, chunk.to, seconds(now));
         }
     }
 
@@ -160,5 +151,25 @@ impl Dedup {
     /// Whether producers or keys of this partition were evicted, so that their sequence numbers are unknown.
     pub(super) fn has_evicted(&self, history: History) -> bool {
         self.producers.has_evicted(history) || self.keys.has_evicted(history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use multibeam_wire::Generation;
+
+    #[test]
+    fn replica_that_has_just_copied_a_full_table_takes_publishes_that_were_first_sent_after_the_copy() {
+        let history = History { partition: PartitionId::default(), resets: 0 };
+        let mut dedup = Dedup::new(1, &ShardConfig::default());
+        let chunk =
+            SnapshotChunk { to: Offset(100), has_evicted_producers: true, ..SnapshotChunk::default() };
+        dedup.handle_chunk(history, &chunk, Time(1_000_000));
+        let resent = Attempt { retry_of: Some(Generation(1)), is_resent_by_node: true, ..Attempt::default() };
+        let verdicts = [99, 100].map(|offset| {
+            dedup.look_up(history, &Entry::default(), Attempt { sent_after: Offset(offset), ..resent })
+        });
+        assert_eq!(verdicts, [Verdict::Expired, Verdict::Fresh]);
     }
 }

@@ -105,6 +105,7 @@ impl Partitions<'_> {
                 None
             }
             ForwardResult::Stored(position, replicas) => {
+                known.handle_receipt(position);
                 let publish = known.remove_forwarded(number, from)?;
                 self.finish_stored(Stored { partition, position, replicas }, publish, now)
             }

@@ -14,7 +14,7 @@ use crate::class::{PartitionId, Storage};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Outcome, ProducerId, Publish, fill_template};
+use multibeam_wire::{ErrorCode, Offset, Outcome, ProducerId, Publish, fill_template};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -72,7 +72,7 @@ impl Partitions<'_> {
             entry.properties.set(properties);
             entry.body.set(publish.body);
         });
-        let attempt = Attempt { retry_of: publish.retry_of, is_resent_by_node: false, predecessor };
+        let attempt = Attempt { retry_of: publish.retry_of, predecessor, ..Attempt::default() };
         self.admit(target.partition, state::Publish::new(entry, attempt, origin, now, now), false);
     }
 
@@ -196,6 +196,7 @@ impl Partitions<'_> {
             let attempt = Attempt {
                 retry_of,
                 is_resent_by_node: false,
+                sent_after: Offset(0),
                 predecessor: predecessors.get(index as usize).copied().flatten(),
             };
             let origin = Origin::Request { slot, index };

@@ -23,7 +23,7 @@ use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{Generation, Offset, Outcome, ProducerId};
+use multibeam_wire::{Generation, Offset, Outcome, Position, ProducerId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -141,6 +141,8 @@ pub(super) struct Partition {
     /// While this is set, no subscription starts in the logs of the replica.
     pub(super) restored_tail: Option<RestoredTail>,
     pub(super) times: TimeIndex,
+    /// The generation according to the cluster metadata, with the highest offset that another node has confirmed as its leader.
+    confirmed: Position,
     /// Publishes without a result, in order of arrival.
     publishes: VecDeque<Publish>,
     next_number: u64,
@@ -173,6 +175,7 @@ impl Partition {
             applied_snapshot: AppliedSnapshot::default(),
             restored_tail: None,
             times: TimeIndex::default(),
+            confirmed: Position::default(),
             publishes: VecDeque::new(),
             next_number: 0,
             in_progress: 0,
@@ -199,6 +202,9 @@ impl Partition {
         self.is_offline = has_record
             && info.leader.is_none()
             && info.in_sync.iter().all(|replica| info.absent.contains(replica));
+        if self.confirmed.generation != info.generation {
+            self.confirmed = Position { generation: info.generation, offset: Offset(0) };
+        }
         self.replication.update(info, now);
         if self.replication.leader_epoch() != leader_epoch || self.leader != leader {
             self.leader_changed();
@@ -242,6 +248,19 @@ impl Partition {
     /// Offset of the last message committed.
     pub(super) fn last(&self) -> Offset {
         self.replication.applied()
+    }
+
+    /// Records the position of a publish that this node has forwarded.
+    pub(super) fn handle_receipt(&mut self, position: Position) {
+        if position.generation == self.confirmed.generation {
+            self.confirmed = self.confirmed.max(position);
+        }
+    }
+
+    /// The highest offset of the present generation that this node knows to be committed.
+    fn known_commit(&self) -> Offset {
+        let applied = if self.generation() == self.confirmed.generation { self.last() } else { Offset(0) };
+        applied.max(self.confirmed.offset)
     }
 
     /// The key under which the sequence numbers of producers are stored.
@@ -363,9 +382,13 @@ impl Partition {
 
     /// Records the progress of [`Partition::next_waiting`]. `epoch` is the current metadata epoch.
     pub(super) fn progressed(&mut self, progress: Progress, epoch: u64, now: Time) {
+        let commit = self.known_commit();
         if let Some(publish) = self.publishes.get_mut(self.in_progress) {
             publish.progress = progress;
             publish.sent_in = Generation(epoch);
+            if publish.attempt.retry_of.is_none() {
+                publish.attempt.sent_after = commit;
+            }
             publish.progressed_at = now;
             self.in_progress += 1;
         }

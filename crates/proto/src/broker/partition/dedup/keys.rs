@@ -3,6 +3,7 @@
 //! A key is *young* for the time of the window. Older keys stay while the budget is at most three quarters full. If young keys fill it,
 //! leaders refuse new ones, first those of the largest user. A follower that is short of memory tells its leader so.
 
+use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
 use crate::broker::base::budget::{Budget, Shares, Usage};
 use crate::broker::base::identity::owner_of;
@@ -40,9 +41,7 @@ pub(crate) struct Keys {
     /// Each queue, by the time at which its first message stops being young.
     by_age: BTreeSet<(u32, History)>,
     owners: Shares<u64>,
-    evicted_from: BTreeSet<History>,
-    /// No evicted message was stored later than this second.
-    newest_evicted_s: u32,
+    pub(super) evictions: Evictions,
     /// For the partitions that this shard leads, the report of the follower with the least free memory.
     reports: BTreeMap<PartitionId, Report>,
 }
@@ -89,8 +88,7 @@ impl Keys {
             queues: BTreeMap::new(),
             by_age: BTreeSet::new(),
             owners: Shares::default(),
-            evicted_from: BTreeSet::new(),
-            newest_evicted_s: 0,
+            evictions: Evictions::default(),
             reports: BTreeMap::new(),
         }
     }
@@ -225,17 +223,7 @@ impl Keys {
     }
 
     pub(super) fn has_evicted(&self, history: History) -> bool {
-        self.evicted_from.contains(&history)
-    }
-
-    pub(super) const fn newest_evicted_s(&self) -> u32 {
-        self.newest_evicted_s
-    }
-
-    /// Records that another replica may have evicted keys of this partition.
-    pub(super) fn mark_evicted(&mut self, history: History, now: Time) {
-        self.evicted_from.insert(history);
-        self.newest_evicted_s = seconds(now);
+        self.evictions.concern(history)
     }
 
     /// The messages of a key, newest first.
@@ -272,8 +260,7 @@ impl Keys {
                 None => _ = self.queues.remove(&history),
             }
             self.owners.adjust(owner_of(message.producer()), KEY_BYTES, 0);
-            self.evicted_from.insert(history);
-            self.newest_evicted_s = self.newest_evicted_s.max(young_until_s.saturating_sub(self.window_s));
+            self.evictions.add(history, message.offset, young_until_s.saturating_sub(self.window_s));
             evicted += 1;
         }
     }

@@ -4,6 +4,7 @@
 //! Then producers that have been idle for an hour are evicted. Those of a user with more than an eighth of the budget follow, so that a
 //! flood of new producers evicts its own, and then the least recently used.
 
+use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::owner_of;
@@ -32,8 +33,7 @@ pub(crate) struct Producers {
     newest: usize,
     /// The next producer in that list that has to give up its old numbers, or [`NONE`] if all have.
     untrimmed: usize,
-    /// No evicted producer was used later than this second.
-    newest_evicted_s: u32,
+    pub(super) evictions: Evictions,
     budget: Budget,
     /// The bytes of each user.
     owners: Shares<u64>,
@@ -133,7 +133,7 @@ impl Producers {
             oldest: NONE,
             newest: NONE,
             untrimmed: NONE,
-            newest_evicted_s: 0,
+            evictions: Evictions::default(),
             budget,
             owners: Shares::of_large_users(budget),
             hand: 0,
@@ -275,10 +275,6 @@ impl Producers {
         }
     }
 
-    pub(crate) const fn newest_evicted_s(&self) -> u32 {
-        self.newest_evicted_s
-    }
-
     /// Lets the next producer give up its old numbers. Returns false if it is better to evict a producer.
     fn trim_next(&mut self) -> bool {
         let at = self.untrimmed;
@@ -333,10 +329,10 @@ impl Producers {
         self.evicted_from.contains(&history) || self.evicted_owners.contains(&(history, owner_of(producer)))
     }
 
-    /// Records that another replica has evicted producers of this partition.
-    pub(crate) fn mark_evicted(&mut self, history: History) {
+    /// Records that another replica has evicted producers of this partition, whose messages go up to `to`.
+    pub(crate) fn mark_evicted(&mut self, history: History, to: Offset) {
         self.evicted_from.insert(history);
-        self.newest_evicted_s = self.now_s;
+        self.evictions.add(history, to, self.now_s);
     }
 
     fn add(&mut self, history: History, producer: ProducerId) -> usize {
@@ -416,7 +412,8 @@ impl Producers {
         }
         let Some(gone) = self.recent.pop() else { return };
         self.book(gone.producer, gone.bytes(), 0);
-        self.newest_evicted_s = self.newest_evicted_s.max(gone.used_s);
+        let last = gone.stored.back().expect("a producer keeps its last number");
+        self.evictions.add(gone.history, last.offset, gone.used_s);
         let evicted = (gone.history, owner_of(gone.producer));
         if self.evicted_owners.len() < EVICTED_OWNERS_MAX {
             self.evicted_owners.insert(evicted);

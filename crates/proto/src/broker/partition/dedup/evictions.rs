@@ -1,0 +1,43 @@
+//! [`Evictions`]: bounds what a table has forgotten, so that a publish which is later than all of it is still known to be new.
+
+use super::{History, seconds};
+use crate::broker::base::entry::Entry;
+use crate::broker::mail::command::Attempt;
+use multibeam_wire::Offset;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A message may be this many seconds older than it seems, because its age leaves out the time on a link. No link survives such a delay.
+const LINK_DELAY_S: u32 = 60;
+
+#[derive(Debug, Default)]
+pub(super) struct Evictions {
+    /// For each partition, no forgotten message has a higher offset.
+    offsets: BTreeMap<History, Offset>,
+    /// No forgotten message was stored later than this second.
+    newest_s: u32,
+}
+
+impl Evictions {
+    /// Records that messages up to an offset, which were stored by the second `stored_s`, may be forgotten.
+    pub(super) fn add(&mut self, history: History, to: Offset, stored_s: u32) {
+        let highest = self.offsets.entry(history).or_default();
+        *highest = to.max(*highest);
+        self.newest_s = self.newest_s.max(stored_s);
+    }
+
+    pub(super) fn concern(&self, history: History) -> bool {
+        self.offsets.contains_key(&history)
+    }
+
+    /// Whether an earlier attempt of a publish may have been stored and then forgotten.
+    pub(super) fn may_include(&self, history: History, entry: &Entry, attempt: Attempt) -> bool {
+        if !attempt.is_resent_by_node {
+            return attempt.retry_of.is_some();
+        }
+        // The offset is exact, but a node without a replica may know only an old one. The time serves that node.
+        let has_later_offset = self.offsets.get(&history).is_none_or(|to| *to <= attempt.sent_after);
+        let has_later_time = seconds(entry.ingress.at_age(Duration::ZERO)) > self.newest_s + LINK_DELAY_S;
+        !has_later_offset && !has_later_time
+    }
+}
