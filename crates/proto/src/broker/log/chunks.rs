@@ -57,6 +57,28 @@ impl Logs {
         found
     }
 
+    /// For each topic of a partition that retains a message up to `to`, the offset of the last such message. The result is sorted. Of
+    /// more than `count_max` topics, it prefers those with owed messages.
+    pub(crate) fn last_offsets_up_to(
+        &self,
+        partition: PartitionId,
+        to: Offset,
+        count_max: usize,
+    ) -> Vec<Offset> {
+        let mut offsets = Vec::new();
+        let mut unowed = Vec::new();
+        for log in self.of_partition(partition, false, 0).map(|slot| &self[slot]) {
+            if !log.filter && log.first().is_some_and(|first| first.offset <= to) {
+                let list = if log.is_owed() { &mut offsets } else { &mut unowed };
+                list.extend(log.offset(log.index_after(log.position(to)) - 1));
+            }
+        }
+        offsets.append(&mut unowed);
+        offsets.truncate(count_max);
+        offsets.sort_unstable();
+        offsets
+    }
+
     /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message of the partition.
     /// Returns whether the log has changed.
     ///

@@ -98,6 +98,9 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub retained: Vec<Retained<E>>,
     /// The offsets of those that are owed to a session or a group. The copy may fill a budget before the replica's own census has ended.
     pub owed: Vec<Offset>,
+    /// If `evicted_to` is after `from`: the topics in memory that were not evicted, each as the offset of its last message up to `from`.
+    /// The replica keeps what it has of them. The list is sorted.
+    pub continued: Vec<Offset>,
     /// Topics whose messages up to an offset are not retained, each with that offset. Those without any message are always listed.
     pub emptied: Vec<(String, Offset)>,
     /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by `TopicStart::listed_at`.
@@ -203,6 +206,7 @@ impl<E> SnapshotChunk<E> {
             to,
             retained,
             owed,
+            continued,
             emptied,
             starts,
             evicted_to,
@@ -224,6 +228,7 @@ impl<E> SnapshotChunk<E> {
             to,
             retained,
             owed,
+            continued,
             emptied,
             starts,
             evicted_to,

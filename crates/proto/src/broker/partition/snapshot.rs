@@ -30,6 +30,9 @@ const EXAMINED_MAX: usize = 4 << 10;
 /// Sequence numbers of producers in one chunk.
 const NUMBERS_MAX: usize = 4 << 10;
 
+/// Topics that one chunk lists as continued. They take about 2 MiB.
+const CONTINUED_MAX: usize = 512 << 10;
+
 /// Time per byte, so that a shard sends at most 64 MiB of snapshots per second.
 const BYTE_INTERVAL: Duration = Duration::from_nanos(15);
 
@@ -140,7 +143,10 @@ impl Partitions<'_> {
         let mut evicted_to = self.logs.evicted_to(partition, known.generation());
         let mut looked_at =
             self.state.dedup.producer_count() + self.logs.values.kept_len_max(partition, from);
+        let mut continued = Vec::new();
         if stored.is_none() && evicted_to > from {
+            continued = self.logs.last_offsets_up_to(partition, from, CONTINUED_MAX);
+            self.turn.work += work::MATCH * self.logs.count_of_partition(partition) as u64;
             // The replica has to look at all its topics for such a chunk.
             looked_at += self.logs.count_of_partition(partition);
         }
@@ -199,6 +205,7 @@ impl Partitions<'_> {
             to,
             retained,
             owed,
+            continued,
             emptied,
             starts,
             evicted_to: evicted_to.min(to),
@@ -300,7 +307,8 @@ impl Partitions<'_> {
                 Some(head) => *head,
                 None if chunk.evicted_to > chunk.from
                     && !retained.contains(&*log.text)
-                    && (has_grown || is_unknown || log.head().offset <= began) =>
+                    && (has_grown || is_unknown || log.head().offset <= began)
+                    && (log.len() == 0 || chunk.continued.binary_search(&log.head().offset).is_err()) =>
                 {
                     chunk.evicted_to
                 }

@@ -177,6 +177,24 @@ fn purge_that_a_replica_has_missed_is_no_loss_for_filters_of_other_topics() {
     assert_eq!(read_page(nodes.shard(2), "a.>", 4), (vec![2, 4], 3));
 }
 
+#[test]
+fn replica_that_has_missed_evictions_discards_only_the_topics_that_the_leader_has_evicted() {
+    let mut nodes = Nodes::new(2);
+    let (_, mut topics) = partition();
+    let [command, reply] = [(); 2].map(|()| topics.next().unwrap());
+    nodes.set_replicas(1, 1, &[1, 2]);
+    nodes.store(1, entry(&command, 1));
+    nodes.store(1, entry(&reply, 2));
+    nodes.run();
+    nodes.set_in_sync(2, 1, &[1], &[1]);
+    nodes.store(1, entry(&reply, 3));
+    nodes.run();
+    let logs = &mut nodes.shard(1).logs;
+    logs.evict_topic(logs.find_topic(&reply).unwrap());
+    nodes.set_in_sync(3, 1, &[1], &[1, 2]);
+    assert_eq!(read_page(nodes.shard(2), "a.>", 3).0, [1]);
+}
+
 /// The messages of a topic have QoS 0, and the leader frees them before the replica catches up.
 #[test]
 fn spent_messages_count_as_expired_on_the_leader_and_on_a_new_replica() {
