@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(clippy::large_enum_variant, reason = "a message is handled as soon as it is decoded")]
 pub(crate) enum PeerMessage<E = Arc<Entry>> {
     Replica(ReplicaMessage<E>),
     /// To the leader's node: a publish from one of the sender's clients. Publishes are forwarded in order.
