@@ -22,6 +22,13 @@ const WAIT_MAX: Duration = Duration::from_secs(2);
 /// An acknowledgement is late if it takes twice the expected time and this much more. A busy machine causes shorter delays.
 const MARGIN: Duration = Duration::from_millis(75);
 
+/// A replica is expected to take at most this many times as long as the others.
+const SPREAD_IN_MEMORY: u32 = 2;
+
+/// The same on disk. An entry may wait for the write that its shard has in flight, and each write may wait for the batch of other shards.
+/// So it takes between one and four syncs on equal disks.
+const SPREAD_ON_DISK: u32 = 4;
+
 /// Upper limit for the normal latency of a replica. It is above the longest supported round trip.
 const NORMAL_MAX: Duration = Duration::from_millis(250);
 
@@ -76,10 +83,13 @@ impl Probe {
         self.others.get_or_insert(self.waited);
     }
 
-    /// With `is_relative`, the sample is late only if other replicas had the entry first.
-    pub(super) fn end(self, is_answered: bool, is_relative: bool) -> Sample {
+    /// With `has_others`, the sample is late only if other replicas had the entry first.
+    pub(super) fn end(self, is_answered: bool, has_others: bool, is_on_disk: bool) -> Sample {
+        // A sync may take longer than any round trip, so a replica on disk can only be judged against other replicas.
+        let is_relative = has_others || is_on_disk;
         let others = self.others.unwrap_or(if is_relative { self.waited } else { Duration::ZERO });
-        Sample { began: self.began, took: self.waited, others, is_answered }
+        let spread = if is_on_disk { SPREAD_ON_DISK } else { SPREAD_IN_MEMORY };
+        Sample { began: self.began, took: self.waited, allowed_by_others: others * spread, is_answered }
     }
 }
 
@@ -88,14 +98,15 @@ impl Probe {
 pub(super) struct Sample {
     began: Time,
     took: Duration,
-    others: Duration,
+    /// The longest time that is in line with that of the other replicas.
+    allowed_by_others: Duration,
     /// False if the link ended first, in which case the answer would have taken longer.
     is_answered: bool,
 }
 
 impl Sample {
     fn is_late(&self, normal: Duration) -> bool {
-        self.took > (normal * 2).min(NORMAL_MAX).max(self.others * 2) + MARGIN
+        self.took > (normal * 2).min(NORMAL_MAX).max(self.allowed_by_others) + MARGIN
     }
 }
 
@@ -200,5 +211,22 @@ impl SlowReplicas {
     /// Returns a replica that has become slow or stays slow for longer, and until when.
     pub fn poll_news(&mut self) -> Option<(Replica, Time)> {
         self.news.pop_first()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether an entry is late at a replica on disk that needs this many syncs of 300 ms, while the others need one.
+    fn is_late_after(syncs: u32) -> bool {
+        let sync = Duration::from_millis(300);
+        let probe = Probe { waited: sync * syncs, others: Some(sync), ..Probe::new(Offset(1), Time(0)) };
+        probe.end(true, true, true).is_late(NORMAL_MAX)
+    }
+
+    #[test]
+    fn entry_that_waits_for_earlier_syncs_of_an_equal_disk_is_not_late() {
+        assert_eq!([4, 5].map(is_late_after), [false, true]);
     }
 }
