@@ -1,8 +1,8 @@
 //! A shared subscription lasts as long as a session has it.
 
 use super::{Device, NOTHING, Node, clean, message, node, session, subscribe};
-use multibeam_proto::Stat;
 use multibeam_proto::mutations::Mutation;
+use multibeam_proto::{ClassSet, ShardConfig, Stat, catch_all};
 use multibeam_testkit::detects;
 use multibeam_wire::Start;
 use multibeam_wire::mqtt::{Connect, Filters, Options, Packet, Properties, Property, Qos, Value};
@@ -157,4 +157,15 @@ fn member_that_joins_during_the_deletion_gets_only_new_messages() {
         send_command(node, "new");
         assert_eq!(next.receive(node)[1..], ONLY_NEW, "after {turns} turns");
     }
+}
+
+#[test]
+fn node_without_a_class_for_groups_stores_nothing_for_a_refused_member() {
+    let classes = ClassSet::complete(vec![catch_all()]).unwrap().into();
+    let config = ShardConfig { classes, ..ShardConfig::default() };
+    let node = &mut Node::new(config, Default::default(), Default::default());
+    let (mut device, _) = Device::connect(node, clean("a"));
+    assert_ne!(device.subscribe(node, FILTER, Qos::AtMostOnce), ["SUBACK [0]"]);
+    node.advance(Duration::from_secs(1));
+    assert_eq!(node.stat(Stat::Values), 0);
 }

@@ -490,6 +490,10 @@ impl Services<'_> {
     ) -> Result<Restart, ErrorCode> {
         let key = key_of(name, text, GroupOrder::Unordered, kind)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
+        // The member could not join afterwards, and nothing would delete the progress.
+        if self.turn.config.classes.internal_class().is_none() {
+            return Err(ErrorCode::GroupsUnavailable);
+        }
         let cursors = self.clients[connection.slot].cursors.with_id(subscription);
         let cursors: BTreeMap<_, _> =
             cursors.map(|(_, sub)| (self.logs[sub.log].partition, sub.cursor)).collect();
