@@ -199,6 +199,19 @@ fn publish_at_qos_2_is_stored_once_although_it_is_repeated_on_another_connection
     assert_eq!(device.receive(node).len(), 1, "after PUBREL the same packet id is a new message");
 }
 
+/// Otherwise they would soon displace the one that another client is about to repeat.
+#[test]
+fn publishes_of_a_session_at_qos_2_share_one_producer() {
+    let node = &mut node();
+    let (mut publisher, _) = Device::connect(node, session("b"));
+    for id in 1..=100 {
+        publisher.publish(node, Publish { id, ..message("plant/oven", "x", Qos::ExactlyOnce) });
+        publisher.acknowledge(node, AckKind::PubRel, id);
+    }
+    let bytes = node.stat(Stat::DedupBytes) as usize;
+    assert!(bytes < 100 * multibeam_proto::footprint().producer, "{bytes}");
+}
+
 #[test]
 fn delivery_at_qos_2_keeps_its_packet_id_after_an_early_pubrec() {
     let node = &mut node();

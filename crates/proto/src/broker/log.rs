@@ -6,6 +6,7 @@ mod ages;
 pub(crate) mod blocks;
 pub(crate) mod budgets;
 pub(crate) mod chunks;
+mod copy_times;
 mod eviction;
 mod filters;
 pub(crate) mod frames;
@@ -35,8 +36,10 @@ use crate::broker::base::wake::Wake;
 use crate::class::{ClassId, ClassSet, LaneId, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::mutations::{self, Mutation};
+use crate::time::Time;
 use ages::Ages;
 use budgets::StoredBytes;
+use copy_times::CopyTimes;
 use filters::FilterIndex;
 use losses::LossTracker;
 use memory::{Item, Pools};
@@ -91,6 +94,7 @@ pub(crate) struct Logs {
     idle: Pools,
     /// What was added to that since the start, other than for caches.
     idle_bytes_added: usize,
+    last_copy_finished_at: Time,
     ages: Ages,
     /// The memory of the logs that other nodes follow, without their messages.
     bytes_for_nodes: usize,
@@ -111,6 +115,7 @@ struct PartitionLogs {
     /// Highest head of all evicted topics. Up to here, the history of a topic without a log is uncertain.
     evicted_to: Position,
     topics: TopicIndex,
+    copy_times: CopyTimes,
 }
 
 /// Messages evicted by age and by the memory budget. Evictions by the limits of a topic are not counted.
@@ -173,6 +178,7 @@ impl Logs {
             removed: Vec::new(),
             idle: Pools::default(),
             idle_bytes_added: 0,
+            last_copy_finished_at: Time(0),
             ages: Ages::default(),
             bytes_for_nodes: 0,
             evictions: Evictions::default(),

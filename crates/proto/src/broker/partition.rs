@@ -21,6 +21,7 @@ mod conditions;
 pub(crate) mod dedup;
 mod forward;
 mod intake;
+mod read_chunks;
 mod repair;
 pub mod replication;
 mod requests;
@@ -311,10 +312,14 @@ impl PartitionsState {
         self.publish_bytes + self.intake.bytes()
     }
 
-    /// The size of the snapshot chunks that were read ahead, or are on their way to other nodes.
-    pub(crate) fn snapshot_bytes(&self) -> usize {
-        self.storage.chunk_bytes()
-            + self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum::<usize>()
+    /// The size of the snapshot chunks that were read and are not sent yet.
+    pub(crate) const fn read_chunk_bytes(&self) -> usize {
+        self.storage.chunks.bytes()
+    }
+
+    /// The size of the chunks that were sent to other nodes, and are not synced there yet. Only the buffers of a link still hold any.
+    pub(crate) fn sent_chunk_bytes(&self) -> usize {
+        self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum()
     }
 
     /// The size of the messages from other nodes that wait for the disk or for their commit. One that waits for both counts twice.

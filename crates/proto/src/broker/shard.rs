@@ -89,10 +89,11 @@ struct Protocols {
 pub struct Memory {
     /// For users, stored topics and messages, last values and deduplication. It includes the kernel's memory for connections.
     pub charged: usize,
-    /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without a result, and pages that
-    /// are not sent yet.
+    /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without a result, and pages and
+    /// snapshot chunks that are not sent yet.
     pub in_transit: usize,
-    /// Messages from other nodes that wait for the disk or for their commit, see [`ShardConfig::unsynced_bytes_max`].
+    /// Messages from other nodes that wait for the disk or for their commit, see [`ShardConfig::unsynced_bytes_max`]. It also
+    /// counts the snapshot chunks that other nodes have still to sync.
     pub unsynced: usize,
     pub budget: usize,
 }
@@ -484,10 +485,10 @@ impl Shard {
                 + self.services.census_bytes()
                 + stored,
             in_transit: self.partitions.publish_bytes()
-                + self.partitions.snapshot_bytes()
+                + self.partitions.read_chunk_bytes()
                 + self.subscriptions.page_bytes()
                 + self.services.waiting_bytes(),
-            unsynced: self.partitions.unsynced_bytes(),
+            unsynced: self.partitions.unsynced_bytes() + self.partitions.sent_chunk_bytes(),
             budget: config.users_bytes_max
                 + 2 * topics
                 + messages

@@ -8,6 +8,7 @@ use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{AckKind, Packet, Qos, Version};
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 const MESSAGES_BYTES_MAX: usize = 256 << 10;
 
@@ -88,6 +89,36 @@ fn command_outlasts_readings_at_qos_0_under_the_same_filter() {
         }
         assert!(has_command(node));
     });
+}
+
+/// Each of the two backlogs fits into half of the budget, but not together with the other one.
+#[test]
+fn command_stays_while_one_large_backlog_takes_the_place_of_another() {
+    let config = ShardConfig { topics_bytes_max: 2 << 20, ..ShardConfig::default() };
+    let node = &mut Node::new(config, LoopLimits::default(), Caps::default());
+    for (client_id, filter) in [("valve", "cmd/7/valve"), ("first", "first/#"), ("second", "second/#")] {
+        Device::subscribed(node, session(client_id), filter, Qos::AtLeastOnce).vanish(node);
+    }
+    send_command(node);
+    let mut backend = publisher(node, 0);
+    // Little time passes between the messages, so that they arrive in the middle of each census.
+    let mut send = |node: &mut Node, kind: &str, count: usize| {
+        for number in 0..count {
+            let mut bytes = Vec::new();
+            let topic = format!("{kind}/{number}");
+            Packet::Publish(message(&topic, "ok", Qos::AtLeastOnce)).encode(Version::V5, &mut bytes);
+            backend.peer.send_raw(node, &bytes);
+            node.advance(Duration::from_millis(1));
+            node.sockets.borrow_mut().pull(backend.peer.socket, usize::MAX);
+        }
+    };
+    send(node, "first", 2_700);
+    send(node, "second", 2_900);
+    send(node, "reply", 1_000);
+    Device::connect(node, clean("first"));
+    send(node, "event", 1_500);
+    assert!(node.stat(Stat::TopicsEvicted) > 0);
+    assert!(has_command(node));
 }
 
 #[test]

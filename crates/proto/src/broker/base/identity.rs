@@ -109,24 +109,38 @@ pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key
         Some(subject) => owned(digest(&[subject]), digest(&[subject, &[], key])),
         None => owned(digest(&[&[], &address]), digest(&[&[], &address, key])),
     };
-    ProducerId(bits | KEY_BIT)
+    ProducerId(bits & !KIND_MASK | KEY_KIND)
 }
 
-/// The producer with these random bits that does not stand for an idempotency key.
+/// The producer for the messages at QoS 2 of one MQTT session. A client may repeat these after newer ones, so they can't be numbered in
+/// order. Their numbers are hashes instead, and a partition only looks for an equal one.
+pub(crate) fn unordered_producer(subject: Option<&str>, session: u64) -> ProducerId {
+    ProducerId(bound_producer(subject, ProducerId(session.into())).0 | UNORDERED_KIND)
+}
+
+/// The producer with these random bits that has ordered numbers, and does not stand for an idempotency key.
 pub(crate) const fn ordinary_producer(bits: u128) -> ProducerId {
-    ProducerId(bits & !KEY_BIT)
+    ProducerId(bits & !SPECIAL_BIT)
 }
 
 /// Whether a producer is a result of [`producer_of_key`].
 pub(crate) const fn is_idempotency_key(producer: ProducerId) -> bool {
-    producer.0 & KEY_BIT != 0
+    producer.0 & KIND_MASK == KEY_KIND
+}
+
+/// Whether a producer is a result of [`unordered_producer`].
+pub(crate) const fn is_unordered(producer: ProducerId) -> bool {
+    producer.0 & KIND_MASK == UNORDERED_KIND
 }
 
 /// A producer id begins with this many bits that stand for its user, so that every replica can tell whose producers fill its table.
 const OWNER_BITS: u32 = 48;
 
-/// The bit after those tells every replica that a producer stands for an idempotency key.
-const KEY_BIT: u128 = 1 << (u128::BITS - OWNER_BITS - 1);
+/// The bit after those tells every replica that a producer is not an ordinary one. The next bit then tells its kind.
+const SPECIAL_BIT: u128 = 1 << (u128::BITS - OWNER_BITS - 1);
+const KIND_MASK: u128 = SPECIAL_BIT | SPECIAL_BIT >> 1;
+const KEY_KIND: u128 = SPECIAL_BIT;
+const UNORDERED_KIND: u128 = KIND_MASK;
 
 const fn owned(owner: u128, producer: u128) -> u128 {
     owner << (u128::BITS - OWNER_BITS) | producer >> OWNER_BITS

@@ -34,6 +34,26 @@ impl StoredBytes {
         }
     }
 
+    pub(crate) const fn divided_by(self, divisor: usize) -> Self {
+        Self {
+            messages: self.messages / divisor,
+            topics: self.topics / divisor,
+            values: self.values / divisor,
+        }
+    }
+
+    pub(crate) const fn saturating_sub(self, other: Self) -> Self {
+        Self {
+            messages: self.messages.saturating_sub(other.messages),
+            topics: self.topics.saturating_sub(other.topics),
+            values: self.values.saturating_sub(other.values),
+        }
+    }
+
+    pub(crate) const fn is_within(self, limits: Self) -> bool {
+        self.messages <= limits.messages && self.topics <= limits.topics && self.values <= limits.values
+    }
+
     /// How much of its part a shard gives to the reserve.
     #[must_use]
     pub const fn lent(part: usize) -> usize {

@@ -2,6 +2,7 @@
 
 use super::Logs;
 use super::blocks::Block;
+use super::copy_times::CopiedRange;
 use super::losses::Losses;
 use crate::broker::base::LogSlot;
 use crate::class::PartitionId;
@@ -77,6 +78,18 @@ impl Logs {
         offsets.truncate(count_max);
         offsets.sort_unstable();
         offsets
+    }
+
+    /// Records that a chunk with the messages after `from` and up to `to` is about to be applied.
+    pub(crate) fn begin_copy(&mut self, partition: PartitionId, from: Offset, to: Offset, bytes: usize) {
+        let range = CopiedRange { from, to, bytes, copied_at: self.ages.stamp() };
+        self.partitions.entry(partition).or_default().copy_times.push(range, self.budgets.messages);
+    }
+
+    /// Records that the replica has caught up with its leader, after [`Logs::begin_copy`].
+    pub(crate) fn finish_copy(&mut self, partition: PartitionId) {
+        self.last_copy_finished_at = self.ages.stamp();
+        self.partitions.entry(partition).or_default().copy_times.finish(self.last_copy_finished_at);
     }
 
     /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message of the partition.

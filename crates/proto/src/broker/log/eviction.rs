@@ -4,6 +4,8 @@
 //! So the time may be too early, and is corrected when the log comes first.
 
 use super::Logs;
+use super::copy_times::CopyTimes;
+use super::frames::IndexEntry;
 use super::idle::Kept;
 use super::memory::PoolKind;
 use crate::broker::base::LogSlot;
@@ -62,6 +64,16 @@ impl Logs {
         }
     }
 
+    /// The time from which a message of this log counts as young: when it was received, or when this replica has copied it.
+    pub(super) fn stored_at(&self, slot: LogSlot, message: &IndexEntry) -> Time {
+        let copied_at = self.copy_times(slot).and_then(|times| times.copied_at(message.offset));
+        message.received_at().max(copied_at.unwrap_or_default())
+    }
+
+    pub(super) fn copy_times(&self, slot: LogSlot) -> Option<&CopyTimes> {
+        self.partitions.get(&self[slot].partition).map(|partition| &partition.copy_times)
+    }
+
     /// The pool for a message of this log and this time, if that is neither cached nor owed.
     pub(super) fn pool_by_age(&self, slot: LogSlot, time: Time) -> PoolKind {
         let old_before = self.ages.old_before(self[slot].partition.class, &self.classes);
@@ -101,7 +113,7 @@ impl Logs {
     fn relist_messages(&mut self, slot: LogSlot) -> bool {
         let log = &self[slot];
         let before = Self::messages_of(log);
-        let time = log.first().map_or(Time(0), |first| first.received_at()).max(log.listed_at());
+        let time = log.first().map_or(Time(0), |first| self.stored_at(slot, first)).max(log.listed_at());
         if matches!(log.pool, PoolKind::Old | PoolKind::Young) {
             self[slot].pool = self.pool_by_age(slot, time);
             self[slot].set_listed_at(time);
@@ -125,10 +137,14 @@ impl Logs {
             PoolKind::Owed if self[slot].has_slack() => return self.shrink(slot),
             PoolKind::Owed => return self.revoke_mark(slot),
         };
+        let copied_later_after =
+            self.copy_times(slot).and_then(|times| times.last_copied_before(evicts_before));
+        let is_due = |message: &IndexEntry| {
+            message.received_at() < evicts_before
+                && copied_later_after.is_none_or(|after| message.offset <= after)
+        };
         let evicted = self.change(slot, 0, |log, _| {
-            log.give_back(|log| {
-                !log.is_first_owed() && log.first().is_some_and(|first| first.received_at() < evicts_before)
-            })
+            log.give_back(|log| !log.is_first_owed() && log.first().is_some_and(is_due))
         });
         self.evictions.by_budget += evicted as u64;
         self.evictions.young_by_budget += if is_young { evicted as u64 } else { 0 };

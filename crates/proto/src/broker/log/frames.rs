@@ -14,6 +14,7 @@ use super::marks::Marks;
 use super::segment::{Segment, frame_bytes_max};
 use crate::broker::base::body::SharedBody;
 use crate::broker::base::entry::{Ingress, is_moved_value};
+use crate::broker::base::identity::UserId;
 use crate::time::Time;
 use multibeam_wire::{Delivery, Offset};
 use std::collections::VecDeque;
@@ -31,9 +32,11 @@ pub(crate) struct Frames {
     /// The last [moved value](is_moved_value). Only the messages up to here have to be examined for that.
     moved_to: Offset,
     /// The time by which the log is ordered for eviction, and its marks. They are here so that a log without messages needs no space for
-    /// them. The time is never before the log got its first message, so what a replica has just copied is young until its next census.
+    /// them. The time is never before the log got its first message.
     pub(super) listed_at: Time,
     pub(super) marks: Marks,
+    /// The user who owns the log. Copies get it with each message, so that its copied and its new topics count together there.
+    pub(super) user: UserId,
     /// The number of messages with QoS 0. The topic log counts them, because it decodes the frames.
     pub(super) at_most_once: usize,
 }

@@ -166,7 +166,7 @@ impl Logs {
     pub(super) fn relist_idle(&mut self, slot: LogSlot) -> bool {
         let log = &self[slot];
         let last = log.next_index().checked_sub(1).and_then(|index| log.entry(index));
-        let time = last.map_or(Time(0), |last| last.received_at()).max(log.idle_since);
+        let time = last.map_or(Time(0), |last| self.stored_at(slot, last)).max(log.idle_since);
         let kept = Kept::Idle(log.idle_pool(self.pool_by_age(slot, time)));
         if (kept, time) == (log.kept, log.idle_since) {
             return false;

@@ -48,6 +48,22 @@ impl TopicLog {
     pub(super) fn is_first_owed(&self) -> bool {
         self.is_owed() && self.first().is_some_and(|first| self.is_owed_at(first.offset))
     }
+
+    /// The memory that the messages after `cursor` and before `mark` need. Without a mark, that includes the log itself.
+    fn bytes_before_mark(&self, cursor: Position, mark: Offset) -> StoredBytes {
+        let Some(frames) = self.frames() else { return StoredBytes::default() };
+        let start = self.relative_index(self.index_after(cursor));
+        let end = frames.passed(Offset(mark.0 - 1));
+        if start >= end {
+            return StoredBytes::default();
+        }
+        let messages = frames.memory_used_from(start) - frames.memory_used_from(end);
+        if mark == UNMARKED {
+            StoredBytes { messages: messages + size_of::<Frames>(), topics: self.home_bytes(), values: 0 }
+        } else {
+            StoredBytes { messages, ..StoredBytes::default() }
+        }
+    }
 }
 
 impl Logs {
@@ -70,29 +86,43 @@ impl Logs {
         (examined, topics.next().map(|(topic, _)| topic.clone()))
     }
 
-    /// The memory that the messages of a log after `cursor` need, without what the running census has marked already.
-    pub(crate) fn unmarked_after(&self, slot: LogSlot, cursor: Position) -> StoredBytes {
+    /// The memory that the messages of a log after `cursor` need, without what the running census has admitted already.
+    pub(crate) fn unadmitted_after(&self, slot: LogSlot, cursor: Position) -> StoredBytes {
+        self[slot].bytes_before_mark(cursor, self[slot].marks().next)
+    }
+
+    /// Records that the running census has admitted the messages of a log after `cursor`. They get their mark from
+    /// [`Logs::mark_early`] or [`Logs::settle_mark`].
+    pub(crate) fn admit_after(&mut self, slot: LogSlot, cursor: Position) {
         let log = &self[slot];
-        let Some(frames) = log.frames() else { return StoredBytes::default() };
-        let start = log.relative_index(log.index_after(cursor));
-        let end = frames.passed(Offset(frames.marks.next.0 - 1));
-        if start >= end {
-            return StoredBytes::default();
-        }
-        let messages = frames.memory_used_from(start) - frames.memory_used_from(end);
-        if frames.marks.next == UNMARKED {
-            StoredBytes { messages: messages + size_of::<Frames>(), topics: log.home_bytes(), values: 0 }
-        } else {
-            StoredBytes { messages, ..StoredBytes::default() }
+        let Some(first) = log.offset(log.index_after(cursor)) else { return };
+        let marks = log.marks();
+        self.set_marks(slot, Marks { next: marks.next.min(first), ..marks });
+    }
+
+    /// Marks the admitted messages of a log after `cursor` before the census has ended, if that adds no more than `free` to what is owed.
+    /// Returns what it has added.
+    pub(crate) fn mark_early(
+        &mut self,
+        slot: LogSlot,
+        cursor: Position,
+        free: StoredBytes,
+        census_began_at: Time,
+    ) -> StoredBytes {
+        let log = &self[slot];
+        let added = log.bytes_before_mark(cursor, log.marks().present);
+        match log.offset(log.index_after(cursor)) {
+            Some(first) if added.is_within(free) && self.is_copy_finished(slot, census_began_at) => {
+                self.mark_from(slot, first);
+                added
+            }
+            Some(_) | None => StoredBytes::default(),
         }
     }
 
-    /// Marks the messages of a log after `cursor` as owed.
-    pub(crate) fn mark_after(&mut self, slot: LogSlot, cursor: Position) {
-        let log = &self[slot];
-        let Some(first) = log.offset(log.index_after(cursor)) else { return };
-        let Marks { present, next } = log.marks();
-        self.set_marks(slot, Marks { present: present.min(first), next: next.min(first) });
+    fn mark_from(&mut self, slot: LogSlot, first: Offset) {
+        let marks = self[slot].marks();
+        self.set_marks(slot, Marks { present: marks.present.min(first), ..marks });
         // The census has only counted the memory that is in use.
         if self[slot].pool == PoolKind::Owed && self[slot].has_slack() {
             self.shrink(slot);
@@ -105,13 +135,38 @@ impl Logs {
         self.set_marks(slot, Marks { present: marks.present.min(offset), ..marks });
     }
 
-    /// Ends a census for the log in this slot, if there is one. Only a complete census replaces the former mark, and only if it began after
-    /// the log was copied.
-    pub(crate) fn settle_marks(&mut self, slot: LogSlot, is_complete: bool, began_at: Time) {
-        let Some(log) = self.at(slot) else { return };
-        let Marks { present, next } = log.marks();
-        let replaces = is_complete && log.listed_at() <= began_at;
-        self.set_marks(slot, Marks { present: if replaces { next } else { present }, next: UNMARKED });
+    /// Takes the mark off the messages in this slot that a complete census has not admitted. The slot may be empty.
+    pub(crate) fn release_mark(&mut self, slot: LogSlot, census_began_at: Time) {
+        let Some(Marks { present, next }) = self.at(slot).map(TopicLog::marks) else { return };
+        if present < next && self.is_copy_finished(slot, census_began_at) {
+            self.set_marks(slot, Marks { present: next, next });
+        }
+    }
+
+    /// Ends a census for the log in this slot, if there is one. Returns false if admitted messages stay unmarked, because of a copy.
+    #[must_use]
+    pub(crate) fn settle_mark(&mut self, slot: LogSlot, census_began_at: Time) -> bool {
+        let marks = self.at(slot).map(TopicLog::marks).unwrap_or_default();
+        if marks.next == UNMARKED {
+            return true;
+        }
+        let is_copy_finished = self.is_copy_finished(slot, census_began_at);
+        if is_copy_finished {
+            self.mark_from(slot, marks.next);
+        }
+        self.set_marks(slot, Marks { next: UNMARKED, ..self[slot].marks() });
+        is_copy_finished || marks.present <= marks.next
+    }
+
+    /// Whether a census has seen the whole partition of a log. During a copy, it misses the backlogs that arrive later, and takes large ones
+    /// for small. So the marks of the leader stay in force.
+    fn is_copy_finished(&self, slot: LogSlot, census_began_at: Time) -> bool {
+        self.copy_times(slot).is_none_or(|times| times.is_finished_before(census_began_at))
+    }
+
+    /// When the copy of any partition last ended.
+    pub(crate) const fn last_copy_finished_at(&self) -> Time {
+        self.last_copy_finished_at
     }
 
     /// A complete census that began at this time has settled all marks.

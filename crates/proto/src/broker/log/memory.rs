@@ -55,11 +55,6 @@ impl Owner {
     pub(super) fn of(user: UserId, secret: u64) -> Self {
         Self((mix(mix(secret ^ user.bits()) ^ secret) as u32).max(1))
     }
-
-    /// Stands for the user in messages that are read from a log, so that the topics of one user stay together on other shards and nodes.
-    pub(crate) const fn user(self) -> UserId {
-        UserId::new(self.0 as u64)
-    }
 }
 
 /// Whether the publisher of a message of `bytes` becomes the owner of a log that now has `log_bytes`. Clients cannot predict `random`.

@@ -60,6 +60,9 @@ impl Logs {
                 self.set_owner(slot, publisher);
             }
         }
+        if publisher == self[slot].owner && publisher != Owner::NOBODY {
+            self[slot].set_user(arrival.entry.properties.user);
+        }
     }
 
     /// Applies `change` to a log, and updates the totals of memory and messages. `change` adds `added` messages, and returns the

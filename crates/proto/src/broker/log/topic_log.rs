@@ -198,8 +198,14 @@ impl TopicLog {
     }
 
     /// The user for the messages that are read from this log.
-    pub(crate) const fn user(&self) -> UserId {
-        self.owner.user()
+    pub(crate) fn user(&self) -> UserId {
+        self.frames().map(|frames| frames.user).unwrap_or_default()
+    }
+
+    pub(super) fn set_user(&mut self, user: UserId) {
+        if let Some(frames) = &mut self.frames {
+            frames.user = user;
+        }
     }
 
     /// State for a new reader.
@@ -248,6 +254,7 @@ impl TopicLog {
             let frames = relabelled.get_or_insert_default();
             frames.at_most_once = self.at_most_once();
             frames.marks = self.marks();
+            frames.user = self.user();
             match self.large_body(index) {
                 None => frames.push(&delivery, entry.ingress, entry.ttl_ms()),
                 Some(body) => {

@@ -4,9 +4,10 @@
 //! read after one of the next link.
 
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
-use crate::broker::base::identity::is_idempotency_key;
+use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::log::losses::Losses;
 use crate::broker::mail::store::WriteFault;
+use multibeam_wire::limits::DEDUP_WINDOW;
 use multibeam_wire::{Generation, Offset, ProducerId};
 use smol_str::SmolStr;
 use std::sync::Arc;
@@ -68,6 +69,22 @@ impl EntryId {
 
 /// A producer that gives up old sequence numbers keeps at least this many.
 pub(crate) const NUMBERS_KEPT_MIN: usize = 4;
+
+/// The same for an MQTT session at QoS 2. Its client can't be told that an outcome is unknown, and most have up to 20 messages in flight.
+const UNORDERED_KEPT_MIN: usize = 32;
+
+/// The most messages at QoS 2 that may be stored before the record of their session has them.
+pub(crate) const UNORDERED_KEPT_MAX: usize = 512;
+
+/// How many of its numbers a producer keeps while memory is short.
+pub(crate) const fn numbers_kept_min(producer: ProducerId) -> usize {
+    if is_unordered(producer) { UNORDERED_KEPT_MIN } else { NUMBERS_KEPT_MIN }
+}
+
+/// How many it keeps otherwise.
+pub(crate) const fn numbers_kept_max(producer: ProducerId) -> usize {
+    if is_unordered(producer) { UNORDERED_KEPT_MAX } else { DEDUP_WINDOW }
+}
 
 /// What deduplication has to know of a stored message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]

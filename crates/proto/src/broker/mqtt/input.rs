@@ -4,7 +4,7 @@ use super::connection::{Connection, Wait};
 use super::message::Origin;
 use super::replies::Content;
 use super::{Mqtt, message, reasons};
-use crate::broker::base::identity::bound_producer;
+use crate::broker::base::identity::unordered_producer;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::will_mark::{BIRTH_HEADER, WillMark};
 use crate::broker::base::work;
@@ -220,7 +220,7 @@ impl Mqtt<'_> {
             );
             return Ok(());
         }
-        let producer = content.map(|content| self.producer_of(id, publish.id, content));
+        let of_qos_2 = content.map(|content| self.qos_2_producer_and_number(id, publish.id, content));
         let origin = self.connection(id).session.has_no_local().then(|| self.origin(id));
         let birth = self.birth_mark(id);
         let connection = &mut self.state.connections[id.slot];
@@ -231,7 +231,7 @@ impl Mqtt<'_> {
             mark.append(BIRTH_HEADER, &mut buffers.metadata);
         }
         let own = (connection.producer.id(client), connection.producer.last_number + 1);
-        let (producer, number) = producer.map_or(own, |producer| (producer, 1));
+        let (producer, number) = of_qos_2.unwrap_or(own);
         let native = multibeam_wire::Publish {
             ttl_ms: message::ttl_ms(publish),
             headers: Headers::from_encoded(&buffers.metadata),
@@ -335,17 +335,23 @@ impl Mqtt<'_> {
         digest(&[self.state.buffers.topic.as_bytes(), publish.payload])
     }
 
-    /// The producer of one message at QoS 2 in a persistent session. A message that is stored, but not yet in the record of the session, is
-    /// repeated on the next connection. It then gets the same producer as before, so its partition recognises it.
-    fn producer_of(&mut self, id: ConnectionId, packet_id: u16, content: u128) -> ProducerId {
+    /// The producer and the number of a message at QoS 2 in a persistent session. A message that is stored, but not yet in the record of the
+    /// session, is repeated on the next connection. It then gets the same number as before, so its partition recognises it.
+    fn qos_2_producer_and_number(
+        &mut self,
+        id: ConnectionId,
+        packet_id: u16,
+        content: u128,
+    ) -> (ProducerId, u64) {
         let connection = &self.state.connections[id.slot];
         let mut index = connection.session.received.as_ref().map_or(0, |received| received.use_of(packet_id));
         if mutations::on(Mutation::RepeatedPublishStored) {
             index = self.broker.turn().random.next_u64();
         }
-        let numbers = [connection.ownership.first_claim(), index, packet_id.into()].map(u64::to_be_bytes);
-        let hash = digest(&[numbers.as_flattened(), &content.to_be_bytes()]);
-        bound_producer(self.client(id).subject(), ProducerId(hash))
+        let numbers = [index, packet_id.into()].map(u64::to_be_bytes);
+        let number = digest(&[numbers.as_flattened(), &content.to_be_bytes()]) as u64;
+        let session = connection.ownership.first_claim();
+        (unordered_producer(self.client(id).subject(), session), number)
     }
 
     /// MQTT 3 can't refuse a publish, and an acknowledgement would claim that it is stored (P1). So the connection is closed.

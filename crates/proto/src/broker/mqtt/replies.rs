@@ -7,6 +7,9 @@ use std::collections::VecDeque;
 /// The input waits while this many replies are not sent.
 const REPLIES_MAX: usize = 512;
 
+// A client repeats all messages at QoS 2 that it has no answer for.
+const _: () = assert!(REPLIES_MAX <= crate::broker::mail::replica_message::UNORDERED_KEPT_MAX);
+
 #[derive(Debug, Default)]
 pub(super) struct Replies {
     queue: VecDeque<Reply>,

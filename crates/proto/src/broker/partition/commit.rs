@@ -426,6 +426,10 @@ impl Partitions<'_> {
         let state = &mut *self.state;
         assert_eq!(state.uncommitted.pop_front(), Some(partition));
         let known = state.table.get_mut(partition).expect("the partition is open");
+        if known.is_copying && known.replication.has_caught_up() {
+            known.is_copying = false;
+            self.logs.finish_copy(partition);
+        }
         let may_hand_over = state.handing_over.len() < HAND_OVERS_MAX;
         if let Some(proposal) = known.replication.poll_proposal(may_hand_over, &mut state.slow_replicas, now)
         {

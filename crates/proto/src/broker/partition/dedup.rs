@@ -2,7 +2,8 @@
 //!
 //! Producers give their messages increasing sequence numbers. A higher number than the last stored one is new, and a remembered one is a
 //! duplicate. Any other recent number was overtaken by a later one and will never be stored, because a producer's messages must stay in
-//! order. A hash of the content detects a producer that reuses a number for a different message.
+//! order. A hash of the content detects a producer that reuses a number for a different message. The exception is the
+//! *unordered* producer of an MQTT session at QoS 2, for which every number is new unless it is remembered.
 //!
 //! An idempotency key stands for a producer too. It has few messages and has to last for a stated time, whereas a connection has many, of
 //! which only the latest matter. So the two kinds have separate tables and budgets.
@@ -89,7 +90,7 @@ impl Dedup {
         }
     }
 
-    /// Whether the producer is known to have stored a message with this sequence number or a higher one.
+    /// Whether the producer is known to have stored a message with this sequence number or, unless it is unordered, a higher one.
     pub(super) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
         if is_idempotency_key(producer) {
             self.keys.has_reached(history, producer, number)

@@ -135,6 +135,11 @@ impl Replication {
         !self.changes.is_empty()
     }
 
+    /// Whether this replica leads or gets the entries of a leader, and all snapshot chunks before those have been polled.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        (self.leader.is_some() || self.source.is_some()) && !self.has_unpolled_changes()
+    }
+
     /// Entries that are not committed yet.
     pub fn tail(&self) -> impl DoubleEndedIterator<Item = &Arc<Entry>> {
         self.tail.iter()

@@ -114,13 +114,17 @@ impl Partitions<'_> {
         let is_on_disk = known.replication.is_on_disk();
         let after = Position { generation: known.generation(), offset: from };
         let end = known.last();
-        let stored =
-            if is_on_disk { Some(self.state.storage.take_chunk(partition, after, end)?) } else { None };
+        let is_awaited = known.replication.awaits_join();
+        let stored = if is_on_disk {
+            Some(self.state.storage.take_chunk(partition, after, end, is_awaited)?)
+        } else {
+            None
+        };
         self.state.catch_up.is_chunk_made = true;
         let before = self.turn.work;
         let chunk = self.read_chunk(partition, from, stored);
         let took = work::UNIT * u32::try_from(self.turn.work - before).unwrap_or(u32::MAX);
-        if is_on_disk && chunk.to < end {
+        if is_on_disk && chunk.to < end && self.state.storage.may_read_ahead() {
             self.state.storage.read_chunk(partition, Position { offset: chunk.to, ..after }, end);
         }
         let bytes = chunk.entry_bytes() + chunk.kept_values.as_ref().map_or(0, Vec::len);
@@ -285,6 +289,10 @@ impl Partitions<'_> {
         let uncertain_to = before.uncertain_to.max(if is_known { Offset(0) } else { chunk.evicted_to });
         known.applied_snapshot =
             AppliedSnapshot { began, to: chunk.to, evicted_to: chunk.evicted_to, uncertain_to };
+        if !self.turn.is_on_disk(partition.class) {
+            known.is_copying = true;
+            self.logs.begin_copy(partition, chunk.from, chunk.to, chunk.entry_bytes());
+        }
         let evicted = last_missing(chunk);
         self.logs.note_outdated_filters_lost(partition, evicted);
         let retained: BTreeSet<&str> = chunk.retained.iter().map(|retained| &*retained.entry.topic).collect();

@@ -16,6 +16,7 @@ use super::restored_tail::RestoredTail;
 use super::times::{TimeIndex, next_time_ms};
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::Budget;
+use crate::broker::base::identity::is_unordered;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::mail::command::Attempt;
 use crate::class::PartitionId;
@@ -138,6 +139,8 @@ pub(super) struct Partition {
     /// Whether no in-sync replica is a member of the cluster.
     pub(super) is_offline: bool,
     pub(super) applied_snapshot: AppliedSnapshot,
+    /// Whether this replica in memory has applied a chunk, and has not caught up since.
+    pub(super) is_copying: bool,
     /// While this is set, no subscription starts in the logs of the replica.
     pub(super) restored_tail: Option<RestoredTail>,
     pub(super) times: TimeIndex,
@@ -173,6 +176,7 @@ impl Partition {
             leader: None,
             is_offline: false,
             applied_snapshot: AppliedSnapshot::default(),
+            is_copying: false,
             restored_tail: None,
             times: TimeIndex::default(),
             confirmed: Position::default(),
@@ -291,7 +295,7 @@ impl Partition {
         }
     }
 
-    /// Whether the tail has a message of the producer with this sequence number or a higher one.
+    /// Whether the tail has a message of the producer with this sequence number or, unless it is unordered, a higher one.
     pub(super) fn has_reached(&self, producer: ProducerId, number: u64) -> bool {
         self.numbers.next(producer, number).is_some()
     }
@@ -480,9 +484,10 @@ struct TailNumbers {
 }
 
 impl TailNumbers {
-    /// The producer's lowest sequence number that is at least `number`, and its offset.
+    /// The producer's lowest sequence number that is at least `number`, and its offset. Of an unordered producer, only that number counts.
     fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
-        let range = (producer, number)..=(producer, u64::MAX);
+        let highest = if is_unordered(producer) { number } else { u64::MAX };
+        let range = (producer, number)..=(producer, highest);
         let newest = self.newest.filter(|(newest, _)| range.contains(newest));
         let before = self.before.range(range).next().map(|(known, offset)| (*known, *offset));
         let first = before.into_iter().chain(newest).min()?;

@@ -3,6 +3,7 @@
 //! One write is in flight at a time. It has the changes since the last one, up to a limit, so the more publishes arrive during a
 //! sync, the more of them share the next. No shard ever waits for the disk: results arrive as commands.
 
+use super::read_chunks::ReadChunks;
 use super::write_queue::WriteQueue;
 use super::{Partitions, PartitionsState};
 use crate::broker::base::Turn;
@@ -31,9 +32,6 @@ pub(super) const AT_ONCE: Time = Time(0);
 /// Reads of one shard that the store works on at a time.
 const READS_MAX: usize = 8;
 
-/// Snapshot chunks that a partition keeps ready: one for each replica that may catch up.
-const CHUNKS_MAX: usize = crate::class::REPLICAS_MAX as usize;
-
 /// Who waits for a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reader {
@@ -43,6 +41,12 @@ pub(super) enum Reader {
     Snapshot(PartitionId, Position),
     /// A node that has a damaged block.
     Repair(NodeId, Damage),
+}
+
+impl Reader {
+    const fn is_for_snapshot(self) -> bool {
+        matches!(self, Self::Snapshot(..))
+    }
 }
 
 #[derive(Debug)]
@@ -85,8 +89,7 @@ pub(super) struct Storage {
     last_read: u64,
     /// The last purge of each partition. Pages wait until the store has it.
     pub(super) purges: BTreeMap<PartitionId, Position>,
-    /// Chunks that were read for snapshots and are not sent yet.
-    chunks: Vec<(PartitionId, Position, Box<SnapshotChunk>)>,
+    pub(super) chunks: ReadChunks,
 }
 
 impl Storage {
@@ -95,7 +98,8 @@ impl Storage {
     }
 
     pub(super) fn next_tick(&self) -> Option<Time> {
-        self.due_at.filter(|at| self.writing.is_none() && *at > AT_ONCE)
+        let write = self.due_at.filter(|at| self.writing.is_none() && *at > AT_ONCE);
+        Time::earliest(write, self.chunks.next_drop())
     }
 
     /// Counts entries or chunks that a replica has taken from another node.
@@ -136,21 +140,26 @@ impl Storage {
         }
     }
 
-    /// The messages for the snapshot chunk after a position. If they have not been read yet, that begins now.
+    /// The messages for the snapshot chunk after a position. If they have not been read yet, that begins now, and before
+    /// other reads if commits wait for them, which `is_awaited` says.
     pub(super) fn take_chunk(
         &mut self,
         partition: PartitionId,
         from: Position,
         end: Offset,
+        is_awaited: bool,
     ) -> Option<SnapshotChunk> {
         self.read_chunk(partition, from, end);
-        let at = self.chunks.iter().position(|(of, after, _)| (*of, *after) == (partition, from))?;
-        Some(*self.chunks.remove(at).2)
+        let reader = Reader::Snapshot(partition, from);
+        if is_awaited && let Some(at) = self.queued.iter().position(|queued| queued.reader == reader) {
+            self.queued.make_contiguous()[..=at].rotate_right(1);
+        }
+        self.chunks.take(partition, from)
     }
 
     /// Begins to read the messages for the snapshot chunk after a position, unless they are at hand.
     pub(super) fn read_chunk(&mut self, partition: PartitionId, from: Position, end: Offset) {
-        let is_read = self.chunks.iter().any(|(of, after, _)| (*of, *after) == (partition, from));
+        let is_read = self.chunks.contains(partition, from);
         // A read of a damaged block might fail again and again. The status changes when it is repaired, and that wakes the partition.
         if !is_read && !self.is_damaged(partition) {
             let needs = Position { offset: Offset(from.offset.0 + 1), ..from };
@@ -164,9 +173,14 @@ impl Storage {
         }
     }
 
-    /// The size of the chunks that are at hand.
-    pub(super) fn chunk_bytes(&self) -> usize {
-        self.chunks.iter().map(|(.., chunk)| chunk.bytes()).sum()
+    fn may_read_chunk(&self) -> bool {
+        self.chunks.has_capacity(self.reading.values().filter(|reader| reader.is_for_snapshot()).count())
+    }
+
+    /// Whether a chunk may be read before its replica can take it.
+    pub(super) fn may_read_ahead(&self) -> bool {
+        let readers = self.queued.iter().map(|queued| &queued.reader).chain(self.reading.values());
+        self.chunks.may_read_ahead(readers.filter(|reader| reader.is_for_snapshot()).count())
     }
 
     fn is_damaged(&self, partition: PartitionId) -> bool {
@@ -268,6 +282,7 @@ impl Partitions<'_> {
     /// Sends the reads that the store can answer, and the next write. Called at the end of each turn.
     pub(crate) fn send_to_store(&mut self, now: Time) {
         self.request_repairs(now);
+        self.state.storage.chunks.drop_unsent(now);
         if !self.state.storage.queued.is_empty() {
             self.send_reads(now);
         }
@@ -308,6 +323,12 @@ impl Partitions<'_> {
         let reads_max = (self.turn.config.ring_replies - 1).clamp(1, READS_MAX);
         for queued in std::mem::take(&mut storage.queued) {
             let replication = table.get(queued.partition).map(|partition| &partition.replication);
+            // A chunk for a replica that has left would only keep others from being read.
+            if let Reader::Snapshot(_, from) = queued.reader
+                && replication.is_none_or(|it| !it.needs_chunk_after(from.offset))
+            {
+                continue;
+            }
             // A read of messages that are gone is sent too, and the store says so.
             let waits = replication.is_some_and(|it| {
                 it.generation() == queued.needs.generation
@@ -318,6 +339,7 @@ impl Partitions<'_> {
                 storage.changed.push(queued.partition, now);
                 storage.write_by(AT_ONCE);
             }
+            let waits = waits || (queued.reader.is_for_snapshot() && !storage.may_read_chunk());
             if waits || storage.reading.len() >= reads_max || !self.outbox.quotas_mut().take_request(store) {
                 storage.queued.push_back(queued);
                 continue;
@@ -356,11 +378,7 @@ impl Partitions<'_> {
             (Reader::Snapshot(partition, from), ReadResult::Chunk(chunk))
                 if self.state.table.get(partition).is_some() =>
             {
-                let mut own = storage.chunks.iter().enumerate().filter(|(_, (of, ..))| *of == partition);
-                if let Some((oldest, _)) = own.next().filter(|_| own.count() + 1 >= CHUNKS_MAX) {
-                    storage.chunks.remove(oldest);
-                }
-                storage.chunks.push((partition, from, chunk));
+                storage.chunks.push(partition, from, chunk, self.turn.now);
                 self.state.queue_commit(partition);
             }
             // The block was repaired before this reply arrived.

@@ -1,7 +1,7 @@
 //! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that they are evicted last (K2).
 //!
 //! ```text
-//!  read all records by pages ─► measure each backlog ─► rank them ─► mark those that fit ─► replace the former marks
+//!  read all records by pages ─► measure each backlog ─► rank them ─► admit those that fit ─► release the others ─► mark
 //!           `scan`                                        `backlogs`
 //! ```
 //!
@@ -67,6 +67,8 @@ pub(super) struct Census {
     added_before: StoredBytes,
     /// The last scan has read all partitions of records.
     is_complete: bool,
+    /// The last census has left admitted messages unmarked, because their partition was being copied.
+    awaits_copy: bool,
     paused_until: Time,
     /// The backlogs that were not marked, since the start.
     refused: u64,
@@ -79,8 +81,11 @@ pub(super) struct Census {
 enum Phase {
     Idle,
     Reading(Scan, Backlogs),
-    Marking(Backlogs),
-    /// The logs from this slot on still have the marks of both censuses.
+    Admitting(Backlogs),
+    /// The logs from this slot on may still have marks that the census has not confirmed.
+    Releasing(LogSlot),
+    /// The logs from this slot on may still lack their new marks. Those are set last, because together with all former ones they could
+    /// take the whole budget, and the wrong ones would then be revoked.
     Settling(LogSlot),
 }
 
@@ -92,6 +97,7 @@ impl Census {
             began_at: Time(0),
             added_before: StoredBytes::default(),
             is_complete: true,
+            awaits_copy: false,
             paused_until: Time(0),
             refused: 0,
             report: None,
@@ -110,8 +116,8 @@ impl Census {
     /// The memory of the running census.
     pub(super) const fn bytes(&self) -> usize {
         match &self.phase {
-            Phase::Reading(_, backlogs) | Phase::Marking(backlogs) => backlogs.bytes(),
-            Phase::Idle | Phase::Settling(_) => 0,
+            Phase::Reading(_, backlogs) | Phase::Admitting(backlogs) => backlogs.bytes(),
+            Phase::Idle | Phase::Releasing(_) | Phase::Settling(_) => 0,
         }
     }
 
@@ -119,7 +125,7 @@ impl Census {
         let has_work = match &self.phase {
             Phase::Idle => self.is_due(logs, turn),
             Phase::Reading(scan, _) => has_page || !scan.awaits_page(),
-            Phase::Marking(_) | Phase::Settling(_) => true,
+            Phase::Admitting(_) | Phase::Releasing(_) | Phase::Settling(_) => true,
         };
         match has_work {
             false => Wake::Idle,
@@ -133,7 +139,9 @@ impl Census {
             bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART
                 && bytes(logs.used()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
         };
-        is_due(|bytes| bytes.messages) || is_due(|bytes| bytes.topics)
+        is_due(|bytes| bytes.messages)
+            || is_due(|bytes| bytes.topics)
+            || (self.awaits_copy && logs.last_copy_finished_at() >= self.began_at)
     }
 
     fn handle_refused(&mut self, refused: UnprotectedBacklogs, now: Time) {
@@ -174,25 +182,32 @@ impl Services<'_> {
             Phase::Idle => {
                 census.began_at = self.turn.now;
                 census.added_before = self.logs.added();
-                Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs))
+                census.awaits_copy = false;
+                Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs, census.began_at))
             }
             Phase::Reading(scan, backlogs) => self.read_records(scan, backlogs),
-            Phase::Marking(mut backlogs) => {
+            Phase::Admitting(mut backlogs) => {
                 if backlogs.step(self.logs, self.turn) {
-                    return Phase::Marking(backlogs);
+                    return Phase::Admitting(backlogs);
                 }
                 if let Some(refused) = backlogs.into_refused() {
                     census.handle_refused(refused, self.turn.now);
                 }
-                Phase::Settling(0)
+                Phase::Releasing(0)
             }
+            Phase::Releasing(slot) if census.is_complete && slot < self.logs.end() => {
+                self.logs.release_mark(slot, census.began_at);
+                Phase::Releasing(slot + 1)
+            }
+            Phase::Releasing(_) => Phase::Settling(0),
             Phase::Settling(slot) if slot < self.logs.end() => {
                 self.turn.work += work::MATCH;
-                self.logs.settle_marks(slot, census.is_complete, census.began_at);
+                census.awaits_copy |= !self.logs.settle_mark(slot, census.began_at);
                 Phase::Settling(slot + 1)
             }
             Phase::Settling(_) => {
-                if census.is_complete {
+                // Messages become old only if those that are owed have their marks.
+                if census.is_complete && !census.awaits_copy {
                     self.logs.handle_census(census.began_at);
                     self.turn.stats.add(Stat::Censuses, 1);
                 }
@@ -225,7 +240,7 @@ impl Services<'_> {
             }
             Scanned::End { is_complete } => {
                 self.state.census.is_complete = is_complete;
-                return Phase::Marking(backlogs);
+                return Phase::Admitting(backlogs);
             }
         }
         Phase::Reading(scan, backlogs)

@@ -1,8 +1,7 @@
 //! Decides which sequence numbers a checkpoint keeps. As in memory, producers give up old numbers before any of them is evicted.
 
 use crate::broker::base::identity::is_idempotency_key;
-use crate::broker::mail::replica_message::{NUMBERS_KEPT_MIN, StoredNumber};
-use multibeam_wire::limits::DEDUP_WINDOW;
+use crate::broker::mail::replica_message::{StoredNumber, numbers_kept_max, numbers_kept_min};
 use multibeam_wire::{Offset, ProducerId};
 use std::collections::BTreeMap;
 
@@ -30,14 +29,14 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
         producer.last = stored.offset;
         producer.is_young_key |= is_idempotency_key(stored.producer) && stored.time_ms >= young_after_ms;
     }
-    let counted = producers.values().filter(|producer| !producer.is_young_key);
-    let count: usize = counted.map(|producer| producer.count.min(DEDUP_WINDOW)).sum();
+    let counted = producers.iter().filter(|(_, producer)| !producer.is_young_key);
+    let count: usize = counted.map(|(id, producer)| producer.count.min(numbers_kept_max(*id))).sum();
     let mut excess = count.saturating_sub(count_max);
     let old_to = numbers.iter().nth_back(count_max / LATEST_PART).map_or(Offset(0), |stored| stored.offset);
     numbers.retain_mut(|stored| {
         let producer = producers.get_mut(&stored.producer).expect("all producers are counted");
-        let is_beyond_window = producer.count > DEDUP_WINDOW;
-        let is_old = stored.offset <= old_to && producer.count > NUMBERS_KEPT_MIN;
+        let is_beyond_window = producer.count > numbers_kept_max(stored.producer);
+        let is_old = stored.offset <= old_to && producer.count > numbers_kept_min(stored.producer);
         let is_given_up = !is_beyond_window && excess > 0 && is_old && !is_idempotency_key(stored.producer);
         let is_dropped = is_beyond_window || is_given_up;
         excess -= usize::from(is_given_up);
@@ -62,10 +61,13 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::base::identity::producer_of_key;
+    use std::net::IpAddr;
 
     #[test]
     fn old_numbers_go_before_producers_and_young_keys_stay() {
-        let key = StoredNumber { producer: ProducerId(u128::MAX), time_ms: 5, ..StoredNumber::default() };
+        let producer = producer_of_key(None, IpAddr::from([10, 0, 0, 1]).into(), b"key");
+        let key = StoredNumber { producer, time_ms: 5, ..StoredNumber::default() };
         let of_devices = (0..1000).map(|index| StoredNumber {
             producer: ProducerId((index % 10).into()),
             number: index / 10,

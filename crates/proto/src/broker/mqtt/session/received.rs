@@ -1,7 +1,7 @@
 //! [`Received`]: the messages that a client has published at QoS 2.
 //!
 //! A message that is stored, but not yet in the record of its session, is repeated on the next connection. It must then get the same
-//! producer as before, and another one than any earlier message with the same packet id. So the session counts how often each id was
+//! sequence number as before, and another one than any earlier message with the same packet id. So the session counts how often each id was
 //! used. Counts for all ids would not fit into the record, so they begin again with each *epoch*. An epoch begins only while no message
 //! is in progress, and is saved before its first message.
 

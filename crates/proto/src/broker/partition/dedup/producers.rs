@@ -1,4 +1,4 @@
-//! [`Producers`]: the last [`DEDUP_WINDOW`] stored sequence numbers of each producer in each partition, with their offsets.
+//! [`Producers`]: the last stored sequence numbers of each producer in each partition, with their offsets.
 //!
 //! All producers share one memory budget. When that is short, they first give up old numbers, because a retry needs only the latest ones.
 //! Then producers that have been idle for an hour are evicted. Those of a user with more than an eighth of the budget follow, so that a
@@ -7,13 +7,14 @@
 use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
 use crate::broker::base::budget::{Budget, Shares};
-use crate::broker::base::identity::owner_of;
+use crate::broker::base::identity::{is_unordered, owner_of};
 use crate::broker::base::slot_index::SlotIndex;
-use crate::broker::mail::replica_message::{NUMBERS_KEPT_MIN, StoredNumber};
+use crate::broker::mail::replica_message::{
+    NUMBERS_KEPT_MIN, StoredNumber, numbers_kept_max, numbers_kept_min,
+};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
-use multibeam_wire::limits::DEDUP_WINDOW;
 use multibeam_wire::{Offset, ProducerId};
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -58,9 +59,9 @@ struct Recent {
     is_active: bool,
     /// When it last stored or retried a message.
     used_s: u32,
-    /// The highest stored number. Kept here because most lookups need nothing else, which saves a cache miss.
+    /// The last stored number. Kept here because most lookups need nothing else, which saves a cache miss.
     last: u64,
-    /// Sorted by sequence number, and so also by offset.
+    /// Sorted by offset, and so also by sequence number unless the producer is unordered.
     stored: VecDeque<Numbered>,
     older: usize,
     newer: usize,
@@ -106,6 +107,18 @@ const NONE: usize = usize::MAX;
 impl Recent {
     fn bytes(&self) -> usize {
         PRODUCER_BYTES + self.stored.capacity() * NUMBER_BYTES
+    }
+
+    /// The index of a number in `stored`. Otherwise the verdict for a message with that number.
+    fn find(&self, number: u64) -> Result<usize, Verdict> {
+        if is_unordered(self.producer) {
+            return self.stored.iter().rposition(|known| known.number == number).ok_or(Verdict::Fresh);
+        }
+        if self.last < number {
+            return Err(Verdict::Fresh);
+        }
+        let found = self.stored.binary_search_by_key(&number, |known| known.number);
+        found.map_err(|at| if at == 0 && !self.is_complete { Verdict::Expired } else { Verdict::Passed })
     }
 
     /// Gives up all but the last `count` numbers.
@@ -188,22 +201,18 @@ impl Producers {
                 Verdict::Fresh
             };
         };
-        let Recent { last, stored, is_complete, .. } = &self.recent[at];
-        if *last < number {
-            return Verdict::Fresh;
-        }
-        match stored.binary_search_by_key(&number, |known| known.number) {
+        let stored = &self.recent[at].stored;
+        match self.recent[at].find(number) {
             Ok(_) if mutations::on(Mutation::RetryStoredTwice) => Verdict::Fresh,
             Ok(at) if stored[at].content.is_some_and(|known| known != non_zero(content())) => Verdict::Reused,
             Ok(at) => Verdict::Stored(stored[at].offset),
-            Err(0) if !is_complete => Verdict::Expired,
-            Err(_) => Verdict::Passed,
+            Err(verdict) => verdict,
         }
     }
 
-    /// Whether the producer is known to have stored a message with this sequence number or a higher one.
+    /// Whether the producer is known to have stored a message with this sequence number or, unless it is unordered, a higher one.
     pub(crate) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
-        self.find(history, producer).is_some_and(|at| self.recent[at].last >= number)
+        self.find(history, producer).is_some_and(|at| self.recent[at].find(number) != Err(Verdict::Fresh))
     }
 
     /// Counts a retry as a use of its producer, because further retries may follow.
@@ -231,7 +240,7 @@ impl Producers {
         self.use_now(at);
         let is_half_full = self.budget.is_short(2 * self.bytes());
         let recent = &mut self.recent[at];
-        if !recent.stored.is_empty() && number <= recent.last {
+        if !recent.stored.is_empty() && number <= recent.last && !is_unordered(producer) {
             // The leader had evicted the producer, and so accepted an earlier sequence number as new.
             recent.stored.clear();
             recent.is_complete = false;
@@ -240,12 +249,12 @@ impl Producers {
         recent.last = number;
         recent.is_active = !recent.stored.is_empty();
         recent.used_s = self.now_s;
-        if recent.stored.len() == DEDUP_WINDOW {
+        if recent.stored.len() == numbers_kept_max(producer) {
             recent.stored.pop_front();
             recent.is_complete = false;
         } else if is_half_full && recent.stored.len() == recent.stored.capacity() {
             let answered = recent.stored.partition_point(|it| it.stored_s + ANSWERED_S < self.now_s);
-            recent.keep_last((recent.stored.len() - answered).max(NUMBERS_KEPT_MIN - 1));
+            recent.keep_last((recent.stored.len() - answered).max(numbers_kept_min(producer) - 1));
         }
         let content = content.map(non_zero);
         recent.stored.push_back(Numbered { number, offset, content, stored_s: self.now_s });
@@ -268,8 +277,8 @@ impl Producers {
     /// As [`Producers::stored`], for a number from another replica or from the disk.
     pub(crate) fn add_copied(&mut self, history: History, stored: &StoredNumber, content: Option<u32>) {
         self.stored(history, stored.producer, stored.number, stored.offset, content);
-        // A hole between the numbers would make stored messages look refused.
-        if stored.follows_dropped {
+        // A hole between ordered numbers would make stored messages look refused.
+        if stored.follows_dropped && !is_unordered(stored.producer) {
             self.trim(self.newest, 1);
             self.recent[self.newest].is_complete = false;
         }
@@ -285,7 +294,7 @@ impl Producers {
         let Recent { producer, newer, .. } = self.recent[at];
         // The flood of one user must not take the numbers of others.
         if idle_s(at) >= IDLE_S || self.owners.largest().is_none_or(|owner| owner == owner_of(producer)) {
-            self.trim(at, NUMBERS_KEPT_MIN);
+            self.trim(at, numbers_kept_min(producer));
         }
         self.untrimmed = newer;
         true
@@ -489,7 +498,9 @@ impl Producers {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::base::identity::unordered_producer;
     use crate::class::{ClassId, PartitionId};
+    use multibeam_wire::limits::DEDUP_WINDOW;
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
@@ -545,6 +556,29 @@ mod tests {
             producers.stored(A, P, number, Offset(5), Some(0));
             assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Stored(Offset(5)));
         }
+    }
+
+    #[test]
+    fn unordered_producer_recognises_its_numbers_in_any_order() {
+        let mut producers = producers();
+        let session = unordered_producer(None, 7);
+        for (offset, number) in (1..).zip([90, 10, 50]) {
+            assert!(!producers.has_reached(A, session, number));
+            producers.stored(A, session, number, Offset(offset), Some(0));
+        }
+        let verdicts = [90, 10, 20].map(|number| producers.look_up(A, session, number, || 0, true));
+        assert_eq!(verdicts, [Verdict::Stored(Offset(1)), Verdict::Stored(Offset(2)), Verdict::Fresh]);
+    }
+
+    /// A client that returns after a long time may send a new message before it repeats the old ones.
+    #[test]
+    fn unordered_producer_keeps_old_numbers_in_a_table_that_is_half_full() {
+        let mut producers = Producers::new(1, 2 * (PRODUCER_BYTES + 7 * NUMBER_BYTES));
+        let session = unordered_producer(None, 7);
+        (1..=8).for_each(|number| producers.stored(A, session, number, Offset(number), None));
+        producers.now_s = 2 * ANSWERED_S;
+        producers.stored(A, session, 9, Offset(9), None);
+        assert_eq!(producers.look_up(A, session, 1, || 0, true), Verdict::Stored(Offset(1)));
     }
 
     #[test]

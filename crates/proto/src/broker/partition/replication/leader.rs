@@ -417,9 +417,8 @@ impl Leader {
         for at in 0..self.followers.len() {
             let replica = self.followers[at].replica;
             if let Some(probe) = self.followers[at].probe.take_if(|probe| matches(replica, probe.offset)) {
-                // A sync may take longer than any round trip, so a replica on disk can only be judged against other replicas.
-                let is_relative = self.is_on_disk || self.others_have(replica, probe.offset).is_some();
-                self.followers[at].sample = Some(probe.end(is_answered, is_relative));
+                let has_others = self.others_have(replica, probe.offset).is_some();
+                self.followers[at].sample = Some(probe.end(is_answered, has_others, self.is_on_disk));
             }
         }
     }
@@ -804,6 +803,14 @@ impl Replication {
     /// As leader: the size of the snapshot chunks that a node has not synced yet.
     pub(crate) fn chunk_bytes_in_flight(&self, to: NodeId) -> usize {
         self.transfers().filter(|(node, _)| *node == to).map(|(_, transfer)| transfer.bytes()).sum()
+    }
+
+    /// As leader: whether the next snapshot chunk of a connected replica would begin after this offset.
+    pub(crate) fn needs_chunk_after(&self, offset: Offset) -> bool {
+        self.leader.iter().flat_map(|leader| &leader.followers).any(|known| match known.phase {
+            Phase::Has(from) | Phase::Open { commit_sent: from, .. } => from == offset,
+            Phase::Unlinked | Phase::Linked | Phase::Asked => false,
+        })
     }
 
     /// The size of the chunks that any replica has still to confirm.

@@ -13,6 +13,7 @@ use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::budgets::StoredBytes;
 use crate::broker::log::{Logs, TopicLogName};
 use crate::mutations::{self, Mutation};
+use crate::time::Time;
 use multibeam_wire::{Generation, Offset, Position};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,12 @@ const READER_BYTES: usize = 64;
 
 /// A census takes at most one part in this many of the budget for topics, which suffices for a backlog in each topic that it can protect.
 const MEMORY_PART: usize = 2;
+
+/// A backlog within this part of the budgets is marked as soon as it is admitted. Larger ones wait for the end of the census.
+const SMALL_PART: usize = 64;
+
+/// Those early marks may add this part of the budgets to the former ones, which is what a shard stores between two censuses.
+const EARLY_PART: usize = super::STORED_PART;
 
 /// The backlogs that one census has not protected.
 #[derive(Clone, Debug)]
@@ -63,6 +70,10 @@ pub(super) struct Backlogs {
     walk: Option<Walk>,
     /// What is left of the halves of the budgets.
     free: StoredBytes,
+    /// What may still be marked before the end of the census.
+    free_early: StoredBytes,
+    /// When the census began.
+    began_at: Time,
     refused: Option<UnprotectedBacklogs>,
     found: Vec<LogSlot>,
 }
@@ -83,20 +94,20 @@ struct Walk {
     purpose: Purpose,
     /// The name with which it goes on.
     from: SmolStr,
-    /// The unmarked bytes that it has found.
+    /// The bytes that it has found and that were not admitted yet.
     bytes: StoredBytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
     Measure,
-    /// The backlog only fits if others have marked a part of it.
+    /// The backlog only fits if a part of it was admitted for others.
     MeasureRest,
-    Mark,
+    Admit,
 }
 
 impl Backlogs {
-    pub(super) fn new(logs: &Logs) -> Self {
+    pub(super) fn new(logs: &Logs, began_at: Time) -> Self {
         Self {
             incoming: Vec::new(),
             all: Vec::new(),
@@ -109,11 +120,9 @@ impl Backlogs {
             examined: Default::default(),
             total: Default::default(),
             walk: None,
-            free: StoredBytes {
-                messages: logs.budgets.messages / 2,
-                topics: logs.budgets.topics / 2,
-                values: 0,
-            },
+            free: logs.budgets.divided_by(2),
+            free_early: logs.budgets.divided_by(EARLY_PART),
+            began_at,
             refused: None,
             found: Vec::new(),
         }
@@ -138,7 +147,7 @@ impl Backlogs {
         let (examined, rest) = logs.find_topics(&cursor.name, "", STEP, &mut self.found);
         turn.work += work::SUBSCRIPTION * (1 + examined as u64);
         let has_messages =
-            self.found.drain(..).any(|slot| logs.unmarked_after(slot, cursor.position).messages > 0);
+            self.found.drain(..).any(|slot| logs.unadmitted_after(slot, cursor.position).messages > 0);
         if !has_messages && rest.is_none() {
             return true;
         }
@@ -204,8 +213,8 @@ impl Backlogs {
 
     fn admit(&mut self, id: BacklogId) {
         if !std::mem::replace(&mut self.all[id].is_decided, true) {
-            let fits = self.all[id].size.is_some_and(|size| self.fits(size));
-            self.begin_walk(id, if fits { Purpose::Mark } else { Purpose::MeasureRest });
+            let fits = self.all[id].size.is_some_and(|size| size.is_within(self.free));
+            self.begin_walk(id, if fits { Purpose::Admit } else { Purpose::MeasureRest });
         }
     }
 
@@ -214,46 +223,49 @@ impl Backlogs {
         self.refused = Some(UnprotectedBacklogs { count, topic });
     }
 
-    const fn fits(&self, size: StoredBytes) -> bool {
-        size.messages <= self.free.messages && size.topics <= self.free.topics
-    }
-
     fn begin_walk(&mut self, id: BacklogId, purpose: Purpose) {
         self.walk = Some(Walk { id, purpose, from: SmolStr::default(), bytes: StoredBytes::default() });
     }
 
     fn continue_walk(&mut self, mut walk: Walk, logs: &mut Logs, turn: &mut Turn) {
-        let Backlog { cursor: StoredPosition { name, position }, is_reduced, .. } = &self.all[walk.id];
+        let Backlog { cursor: StoredPosition { name, position }, size, is_reduced, .. } = &self.all[walk.id];
         let (examined, rest) = logs.find_topics(name, &walk.from, STEP, &mut self.found);
         turn.work += work::SUBSCRIPTION * examined as u64;
         self.found.retain(|slot| !is_reduced || logs[*slot].has_reliable_messages());
+        let is_small = size.is_some_and(|size| size.is_within(logs.budgets.divided_by(SMALL_PART)));
         for slot in self.found.drain(..) {
-            let bytes = logs.unmarked_after(slot, *position);
+            let bytes = logs.unadmitted_after(slot, *position);
             walk.bytes.messages += bytes.messages;
             walk.bytes.topics += bytes.topics;
-            if walk.purpose == Purpose::Mark && !mutations::on(Mutation::OwedNotMarked) {
-                logs.mark_after(slot, *position);
+            if walk.purpose == Purpose::Admit && !mutations::on(Mutation::OwedNotMarked) {
+                logs.admit_after(slot, *position);
+                if is_small {
+                    let added = logs.mark_early(slot, *position, self.free_early, self.began_at);
+                    self.free_early = self.free_early.saturating_sub(added);
+                }
             }
         }
+        let fits = walk.bytes.is_within(self.free);
         match (walk.purpose, rest) {
-            (Purpose::MeasureRest, _) if !self.fits(walk.bytes) => {
+            (Purpose::MeasureRest, _) if !fits => {
                 if !is_reduced {
                     self.refuse(name.text.clone());
                     self.all[walk.id].is_reduced = true;
                     self.begin_walk(walk.id, Purpose::MeasureRest);
                 }
             }
+            // The backlog has grown since it was measured, so its other topics stay unmarked.
+            (Purpose::Admit, Some(_)) if !fits => {
+                self.refuse(name.text.clone());
+                self.free = self.free.saturating_sub(walk.bytes);
+            }
             (_, Some(from)) => {
                 self.examined.1 += examined;
                 self.walk = Some(Walk { from, ..walk });
             }
             (Purpose::Measure, None) => self.all[walk.id].size = Some(walk.bytes),
-            (Purpose::MeasureRest, None) => self.begin_walk(walk.id, Purpose::Mark),
-            (Purpose::Mark, None) => {
-                // The backlog may have grown since it was measured.
-                self.free.messages = self.free.messages.saturating_sub(walk.bytes.messages);
-                self.free.topics = self.free.topics.saturating_sub(walk.bytes.topics);
-            }
+            (Purpose::MeasureRest, None) => self.begin_walk(walk.id, Purpose::Admit),
+            (Purpose::Admit, None) => self.free = self.free.saturating_sub(walk.bytes),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::broker::base::entry::Properties;
+use crate::broker::base::identity::UserId;
 use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
 use std::collections::BTreeSet;
 
@@ -93,6 +94,74 @@ fn catch_up(evicted: Offset) {
         messages(&nodes.shards[&2], &topics[0]).last(),
         Some(&(Offset(MESSAGES + 1), evicted.max(Offset(50))))
     );
+}
+
+/// Node 2 copies a partition whose first and last messages are in one topic, with 2,000 other topics between them. Returns that topic.
+fn copy_with_first_and_last(nodes: &mut Nodes, user: UserId) -> String {
+    let mut topics = partition().1;
+    let command = topics.next().unwrap();
+    nodes.set_in_sync(1, 1, &[1], &[1]);
+    let all = [command.clone()].into_iter().chain(topics.take(2_000)).chain([command.clone()]);
+    for (number, topic) in (1..).zip(all) {
+        let mut entry = Entry { body: vec![7; 500].into(), ..entry(&topic, number) };
+        entry.properties.user = user;
+        nodes.store(1, entry);
+    }
+    nodes.run();
+    nodes.shard(2).logs.budgets.messages = 4 << 20;
+    nodes.set_in_sync(2, 1, &[1], &[1, 2]);
+    command
+}
+
+#[test]
+fn copied_messages_and_topics_are_evicted_in_the_order_of_their_offsets() {
+    for is_about_topics in [false, true] {
+        let nodes = &mut Nodes::new(2);
+        let command = copy_with_first_and_last(nodes, UserId::default());
+        let logs = &mut nodes.shard(2).logs;
+        if is_about_topics {
+            logs.budgets.topics = logs.topic_bytes() / 2;
+            logs.evict_idle();
+        } else {
+            logs.budgets.messages = logs.message_bytes() / 2;
+            logs.keep_within_budget();
+        }
+        assert!(logs.messages() < 1_100);
+        assert!(logs.find_topic(&command).is_some_and(|slot| logs[slot].len() > 0), "{is_about_topics}");
+    }
+}
+
+/// Otherwise a user who floods a class would count as several smaller ones on a new replica.
+#[test]
+fn copied_topic_belongs_to_the_same_user() {
+    let nodes = &mut Nodes::new(2);
+    let command = copy_with_first_and_last(nodes, UserId::new(7));
+    let logs = &nodes.shard(2).logs;
+    assert_eq!(logs[logs.find_topic(&command).unwrap()].user(), UserId::new(7));
+}
+
+#[test]
+fn marks_of_the_leader_stay_until_a_census_has_begun_after_the_copy() {
+    let nodes = &mut Nodes::new(2);
+    let command = copy_with_first_and_last(nodes, UserId::default());
+    let logs = &mut nodes.shard(2).logs;
+    let slot = logs.find_topic(&command).unwrap();
+    let copied_at = logs.last_copy_finished_at();
+    assert!(copied_at > Time(0));
+    let last = logs[slot].head().offset;
+    logs.mark_copied(slot, last);
+    logs.admit_after(slot, Position::default());
+    assert!(!logs.settle_mark(slot, copied_at), "another census has to follow");
+    assert!(!logs[slot].is_owed_at(Offset(1)), "the census may have seen only a part of that backlog");
+    logs.release_mark(slot, copied_at);
+    assert!(logs[slot].is_owed_at(last));
+    let later = copied_at + Duration::from_secs(10);
+    logs.begin_copy(partition().0, last, Offset(last.0 + 1), 0);
+    logs.release_mark(slot, later);
+    assert!(logs[slot].is_owed_at(last), "a copy that has stalled is not finished");
+    logs.finish_copy(partition().0);
+    logs.release_mark(slot, later);
+    assert!(!logs[slot].is_owed_at(last));
 }
 
 /// The home shard of a replica whose leader is node 1.
