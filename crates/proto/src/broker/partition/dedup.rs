@@ -7,6 +7,9 @@
 //!
 //! An idempotency key stands for a producer too. It has few messages and has to last for a stated time, whereas a connection has many, of
 //! which only the latest matter. So the two kinds have separate tables and budgets.
+//!
+//! Unordered producers have a table of their own too, because MQTT cannot report that a number was forgotten. Other producers never evict
+//! them, and they may take up to half of the budget of those.
 
 mod evictions;
 mod keys;
@@ -17,7 +20,7 @@ pub(crate) use producers::{NUMBER_BYTES, PRODUCER_BYTES};
 
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::Entry;
-use crate::broker::base::identity::is_idempotency_key;
+use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::mail::command::Attempt;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::class::PartitionId;
@@ -52,6 +55,7 @@ pub(crate) enum Verdict {
 #[derive(Debug)]
 pub(super) struct Dedup {
     producers: Producers,
+    unordered: Producers,
     pub(super) keys: Keys,
 }
 
@@ -64,18 +68,28 @@ impl Dedup {
     pub(super) fn new(secret: u64, config: &ShardConfig) -> Self {
         Self {
             producers: Producers::new(secret, config.dedup_bytes_max),
+            unordered: Producers::new(secret, config.dedup_bytes_max / 2),
             keys: Keys::new(secret, config.dedup_bytes_max, config.idempotency_window),
         }
     }
 
     /// The memory of the producers that are not keys.
     pub(super) fn producer_bytes(&self) -> usize {
-        self.producers.bytes()
+        self.producers.bytes() + self.unordered.bytes()
     }
 
     /// The number of those producers, each counted for every partition to which it publishes.
     pub(super) fn producer_count(&self) -> usize {
-        self.producers.len()
+        self.producers.len() + self.unordered.len()
+    }
+
+    /// The table of a producer that is not a key.
+    const fn table(&self, producer: ProducerId) -> &Producers {
+        if is_unordered(producer) { &self.unordered } else { &self.producers }
+    }
+
+    const fn table_mut(&mut self, producer: ProducerId) -> &mut Producers {
+        if is_unordered(producer) { &mut self.unordered } else { &mut self.producers }
     }
 
     /// Whether a message is stored already.
@@ -85,8 +99,8 @@ impl Dedup {
             let may_be_evicted = self.keys.evictions.may_include(history, entry, attempt);
             self.keys.look_up(history, producer, number, || entry.content(), may_be_evicted)
         } else {
-            let may_be_evicted = self.producers.evictions.may_include(history, entry, attempt);
-            self.producers.look_up(history, producer, number, || entry.content(), may_be_evicted)
+            let may_be_evicted = self.table(producer).evictions.may_include(history, entry, attempt);
+            self.table(producer).look_up(history, producer, number, || entry.content(), may_be_evicted)
         }
     }
 
@@ -95,13 +109,13 @@ impl Dedup {
         if is_idempotency_key(producer) {
             self.keys.has_reached(history, producer, number)
         } else {
-            self.producers.has_reached(history, producer, number)
+            self.table(producer).has_reached(history, producer, number)
         }
     }
 
     /// Counts a retry as a use of its producer, because further retries may follow.
     pub(super) fn handle_retry(&mut self, history: History, producer: ProducerId) {
-        self.producers.retried(history, producer);
+        self.table_mut(producer).retried(history, producer);
     }
 
     /// Remembers the sequence number of a message that has just been committed.
@@ -111,13 +125,19 @@ impl Dedup {
             self.keys.add(history, &StoredNumber::of(entry, offset), Some(entry.content()), 0, now);
         } else {
             self.producers.set_time(now);
-            self.producers.stored(history, entry.producer, entry.number, offset, Some(entry.content()));
+            self.unordered.set_time(now);
+            let table = self.table_mut(entry.producer);
+            table.stored(history, entry.producer, entry.number, offset, Some(entry.content()));
+            if is_unordered(entry.producer) {
+                self.producers.reserve(self.unordered.bytes());
+            }
         }
     }
 
     /// Remembers the sequence numbers of a chunk from another replica or from the disk.
     pub(super) fn handle_chunk(&mut self, history: History, chunk: &SnapshotChunk, now: Time) {
         self.producers.set_time(now);
+        self.unordered.set_time(now);
         for stored in &chunk.numbers {
             let retained = chunk.retained.binary_search_by_key(&stored.offset, |retained| retained.offset);
             let content = retained.ok().map(|at| chunk.retained[at].entry.content());
@@ -125,11 +145,13 @@ impl Dedup {
                 // The age counts only up to the last message, so neither downtime nor the clock of this node shortens a key's time.
                 self.keys.add(history, stored, content, chunk.time_ms.saturating_sub(stored.time_ms), now);
             } else {
-                self.producers.add_copied(history, stored, content);
+                self.table_mut(stored.producer).add_copied(history, stored, content);
             }
         }
+        self.producers.reserve(self.unordered.bytes());
         if chunk.has_evicted_producers {
             self.producers.mark_evicted(history, chunk.to);
+            self.unordered.mark_evicted(history, chunk.to);
             self.keys.evictions.add(history, chunk.to, seconds(now));
         }
     }
@@ -144,6 +166,7 @@ impl Dedup {
         (now, wall_ms): (Time, u64),
     ) -> Vec<StoredNumber> {
         let mut numbers = self.producers.numbers_between(history, after, to);
+        numbers.extend(self.unordered.numbers_between(history, after, to));
         let keyed = self.keys.numbers_after(history, after, now, wall_ms);
         numbers.extend(keyed.take_while(|stored| stored.offset <= to).take(keys_max));
         numbers
@@ -151,14 +174,34 @@ impl Dedup {
 
     /// Whether producers or keys of this partition were evicted, so that their sequence numbers are unknown.
     pub(super) fn has_evicted(&self, history: History) -> bool {
-        self.producers.has_evicted(history) || self.keys.has_evicted(history)
+        self.producers.has_evicted(history)
+            || self.unordered.has_evicted(history)
+            || self.keys.has_evicted(history)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::base::identity::unordered_producer;
     use multibeam_wire::Generation;
+
+    #[test]
+    fn other_producers_do_not_evict_a_session_at_qos_2() {
+        let history = History { partition: PartitionId::default(), resets: 0 };
+        let config = ShardConfig { dedup_bytes_max: 16 << 10, ..ShardConfig::default() };
+        let mut dedup = Dedup::new(1, &config);
+        let exact = Entry { producer: unordered_producer(None, 7), number: 99, ..Entry::default() };
+        dedup.handle_commit(history, Offset(1), &exact, Time(0));
+        for offset in 2..1000 {
+            // They belong to many users, so that none of those has to give way first.
+            let other =
+                Entry { producer: ProducerId(u128::from(offset) << 100), number: 1, ..Entry::default() };
+            dedup.handle_commit(history, Offset(offset), &other, Time(0));
+            assert!(dedup.producer_bytes() <= config.dedup_bytes_max);
+        }
+        assert_eq!(dedup.look_up(history, &exact, Attempt::default()), Verdict::Stored(Offset(1)));
+    }
 
     #[test]
     fn replica_that_has_just_copied_a_full_table_takes_publishes_that_were_first_sent_after_the_copy() {

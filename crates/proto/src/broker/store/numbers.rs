@@ -62,7 +62,7 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
 mod tests {
     use super::*;
     use crate::broker::base::identity::producer_of_key;
-    use std::net::IpAddr;
+    use core::net::IpAddr;
 
     #[test]
     fn old_numbers_go_before_producers_and_young_keys_stay() {

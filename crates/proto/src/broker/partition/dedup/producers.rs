@@ -36,6 +36,8 @@ pub(crate) struct Producers {
     untrimmed: usize,
     pub(super) evictions: Evictions,
     budget: Budget,
+    /// The part of the budget that another table uses.
+    reserved_bytes: usize,
     /// The bytes of each user.
     owners: Shares<u64>,
     /// Where the search for a producer of a large user continues.
@@ -148,6 +150,7 @@ impl Producers {
             untrimmed: NONE,
             evictions: Evictions::default(),
             budget,
+            reserved_bytes: 0,
             owners: Shares::of_large_users(budget),
             hand: 0,
             now_s: 0,
@@ -238,7 +241,7 @@ impl Producers {
             None => self.add(history, producer),
         };
         self.use_now(at);
-        let is_half_full = self.budget.is_short(2 * self.bytes());
+        let is_half_full = self.budget.is_short(2 * self.bytes() + self.reserved_bytes);
         let recent = &mut self.recent[at];
         if !recent.stored.is_empty() && number <= recent.last && !is_unordered(producer) {
             // The leader had evicted the producer, and so accepted an earlier sequence number as new.
@@ -262,8 +265,20 @@ impl Producers {
         if after != before {
             self.book(producer, before, after);
         }
+        self.keep_within_budget();
+        self.invariants();
+    }
+
+    /// Leaves this many bytes of the budget to another table, and makes room for them.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.reserved_bytes = bytes;
+        self.keep_within_budget();
+    }
+
+    #[inline]
+    fn keep_within_budget(&mut self) {
         let mut trimmed = 0;
-        while self.budget.is_short(self.bytes()) && self.oldest != self.newest {
+        while self.budget.is_short(self.bytes() + self.reserved_bytes) && self.oldest != self.newest {
             if trimmed < TRIMMED_MAX && self.trim_next() {
                 trimmed += 1;
             } else {
@@ -271,7 +286,6 @@ impl Producers {
                 self.evict(at);
             }
         }
-        self.invariants();
     }
 
     /// As [`Producers::stored`], for a number from another replica or from the disk.
