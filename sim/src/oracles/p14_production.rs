@@ -51,8 +51,16 @@ fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
             let mut skipped = known.by_position.range(range).map(|(_, message)| *message);
             skipped.any(|message| was_due(known, subscription, message, entry.time_us))
         }
-        GapReason::Generation => true,
+        GapReason::Generation => !is_memory_of_aged_plan_on_disk(known.plan, partition),
     }
+}
+
+/// A plan on disk may stop all its nodes at once. If it is aged, it still has one class in memory for the meters, which then begins anew.
+fn is_memory_of_aged_plan_on_disk(plan: &Plan, partition: u32) -> bool {
+    let classes = plan.node.class_set();
+    plan.is_aged
+        && classes.is_on_disk(classes.partition_of("any").class)
+        && partition == classes.partition_of("meters.event.1").number()
 }
 
 /// Whether a subscription has asked for a message of the workload, which was still meant to be delivered at this time.
