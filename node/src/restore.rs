@@ -1,19 +1,19 @@
 //! Restore: turns backups with messages into the data directory of the first node of a new cluster. The node does not run meanwhile.
 //!
-//! Messages keep their offsets, but their partitions begin a new generation. The positions of consumer groups are moved to it.
+//! Messages keep their offsets, but their partitions begin a new generation. Its record names the former one, so that groups,
+//! sessions and cursors go on from where they were (D21).
 
 use crate::config::NodeConfig;
 use crate::control;
 use crate::platform::Platform;
 use crate::storage::{CONSENSUS_FILE, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
-use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{Change, Clock, Context, Space, Write};
-use multibeam_proto::{ClassSet, PartitionId, move_progress};
+use multibeam_proto::{ClassSet, PartitionId};
 use multibeam_store::MessageStore;
 use multibeam_store::backup::{Counts, Manifest, Page, read_frame, read_manifest};
 use multibeam_wire::link::StoreId;
-use multibeam_wire::{Generation, Offset, Position};
+use multibeam_wire::{Offset, Position};
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -45,7 +45,7 @@ impl<R: Read> BackupFile<R> {
         ClusterMetadata::restored(&self.manifest.metadata)?;
         let classes = self.manifest.classes.clone();
         let mut counts = Counts::new(&classes, self.manifest.partitions.len());
-        self.for_each_page(|partition, _, page| {
+        self.for_each_page(|partition, page| {
             counts.add(&classes, partition, &page);
             progress(counts.messages);
             Ok(())
@@ -56,7 +56,7 @@ impl<R: Read> BackupFile<R> {
     /// Reads all pages, and checks that those of each partition continue each other.
     fn for_each_page(
         self,
-        mut visit: impl FnMut(PartitionId, Generation, Page) -> Result<(), Box<dyn Error>>,
+        mut visit: impl FnMut(PartitionId, Page) -> Result<(), Box<dyn Error>>,
     ) -> Result<(), Box<dyn Error>> {
         let Self { name, manifest, mut pages } = self;
         for (partition, commit) in manifest.partitions {
@@ -74,7 +74,7 @@ impl<R: Read> BackupFile<R> {
                 if !is_in_order || (!has_more && reached < commit.offset) {
                     return Err(format!("the pages of {name} are incomplete or out of order").into());
                 }
-                visit(partition, commit.generation, page)?;
+                visit(partition, page)?;
             }
         }
         if pages.read(&mut [0])? > 0 {
@@ -158,7 +158,7 @@ fn load<P: Platform, R: Read>(
             *source = (*commit, file).max(*source);
         }
     }
-    let metadata = ClusterMetadata::restored_with_messages(
+    let mut metadata = ClusterMetadata::restored_with_messages(
         &newest.metadata,
         &newest.classes,
         opened.replica(),
@@ -175,26 +175,26 @@ fn load<P: Platform, R: Read>(
         ends: BTreeMap::new(),
         values_at: Offset(0),
     };
-    // The progress of groups is loaded last, when the ends of their partitions are known.
-    let mut group_pages = Vec::new();
     let mut counts = Counts::new(&newest.classes, sources.len());
+    let ancestors: Vec<_> = backups.iter().map(|backup| backup.manifest.ancestors.clone()).collect();
     for (file, backup) in backups.into_iter().enumerate() {
-        backup.for_each_page(|partition, generation, page| {
+        backup.for_each_page(|partition, page| {
             if sources[&partition].1 != file {
-                return Ok(());
-            }
-            if Some(partition.class) == newest.classes.internal_class() {
-                group_pages.push((partition, generation, page));
                 return Ok(());
             }
             counts.add(&newest.classes, partition, &page);
             progress(counts.messages);
-            loader.write(partition, generation, page)
+            loader.write(partition, page)
         })?;
     }
-    for (partition, generation, mut page) in group_pages {
-        page.chunks.iter_mut().for_each(|chunk| loader.move_groups(chunk));
-        loader.write(partition, generation, page)?;
+    // A backup goes beyond its manifest if messages were published while it ran.
+    for (partition, offset) in loader.ends {
+        let (Position { generation, .. }, file) = sources[&partition];
+        let earlier = ancestors[file].get(&partition).cloned().unwrap_or_default();
+        metadata.set_restored_ancestors(
+            partition,
+            earlier.continued(generation, Position { generation, offset }),
+        );
     }
     store.flush_journal()?;
     opened.begin_cluster(platform, &metadata)?;
@@ -207,27 +207,22 @@ struct Loader<'a, P> {
     store: &'a MessageStore,
     metadata: &'a ClusterMetadata,
     classes: Arc<ClassSet>,
-    /// How far each partition is loaded, as a position in the former cluster.
-    ends: BTreeMap<PartitionId, Position>,
+    /// How far each partition is loaded.
+    ends: BTreeMap<PartitionId, Offset>,
     /// See [`Page::values_at`], for the first page of the partition that is being loaded.
     values_at: Offset,
 }
 
 impl<P: Platform> Loader<'_, P> {
-    fn write(
-        &mut self,
-        partition: PartitionId,
-        generation: Generation,
-        page: Page,
-    ) -> Result<(), Box<dyn Error>> {
+    fn write(&mut self, partition: PartitionId, page: Page) -> Result<(), Box<dyn Error>> {
         let mut changes = Vec::new();
         let end = self.ends.entry(partition).or_insert_with(|| {
             changes.push((partition, Change::Reset(self.metadata.records()[&partition].generation)));
             self.values_at = page.values_at;
-            Position { generation, offset: Offset(0) }
+            Offset(0)
         });
         for mut chunk in page.chunks {
-            end.offset = chunk.to;
+            *end = chunk.to;
             let values = chunk
                 .retained
                 .iter()
@@ -250,20 +245,5 @@ impl<P: Platform> Loader<'_, P> {
             self.store.maintain(clock.now)?;
         }
         Ok(())
-    }
-
-    /// Moves the progress of groups to the new generations. A group may have got further than the backup of its partition.
-    fn move_groups(&self, chunk: &mut SnapshotChunk) {
-        let moved = |partition, position: Position| match self.ends.get(&partition) {
-            Some(end) if end.generation == position.generation => Position {
-                generation: self.metadata.records()[&partition].generation,
-                offset: position.offset.min(end.offset),
-            },
-            Some(_) | None => position,
-        };
-        let values = chunk.values.iter_mut().map(|(_, value)| value);
-        for entry in values.chain(chunk.retained.iter_mut().map(|it| &mut it.entry)) {
-            move_progress(Arc::<Entry>::make_mut(entry), moved);
-        }
     }
 }

@@ -10,8 +10,8 @@ use serde_json::json;
 use std::path::PathBuf;
 
 const EXAMPLES: &str = "Without this step, a restored cluster gives the positions of lost messages to new ones, and subscribers miss those without a gap.
-With it, each partition on disk keeps its messages in a new generation. Subscribers get a gap, and then the retained
-messages again.
+With it, each partition on disk keeps its messages in a new generation. Subscribers get a gap, and go on from their
+cursors.
 
 Examples:
   multibeam mark-restored --config /etc/multibeam/multibeam.toml

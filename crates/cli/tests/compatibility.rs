@@ -80,7 +80,9 @@ fn check_state(node: &NodeProcess) {
     for (topic, value) in [("price.oil", "71.5"), ("price.gas", "3.2")] {
         assert_eq!(receive(node, 1, &[topic, "--start", "values"]).bodies(), [value]);
     }
-    assert_eq!(receive(node, 1, &["user.1.msg", "--group", "mail"]).bodies(), ["waiting"]);
+    // After a restore, the group first gets the gap of the new generation.
+    let member = client("sub", node.clients(), &["user.1.msg", "--group", "mail", "--count", "1", "--json"]);
+    assert_eq!(output(member).good().bodies(), ["waiting"]);
     check_revocation(node);
 }
 

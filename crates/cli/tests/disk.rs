@@ -384,7 +384,9 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     let folder = scratch("disk-backup");
     publish(&node, &["order.1", "paid", "--last-value"]);
     publish(&node, &["order.1", "note", "--count", "101"]);
-    let work = |node: &NodeProcess| receive(node, 1, &["user.1.msg", "--group", "mail"]).bodies();
+    // After the restore, the group first gets the gap of the new generation.
+    let member = ["user.1.msg", "--group", "mail", "--count", "1", "--json"];
+    let work = |node: &NodeProcess| output(client("sub", node.clients(), &member)).good().bodies();
     publish(&node, &["user.1.msg", "first"]);
     assert_eq!(work(&node), ["first"]);
     await_no_lag(&node);

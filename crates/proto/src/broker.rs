@@ -88,7 +88,7 @@ pub use native::{FrameRange, Output, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;
 pub use services::census::UnprotectedBacklogs;
-pub use services::{PROBE_MAX, move_progress, progress_topics};
+pub use services::{PROBE_MAX, progress_topics};
 pub use shard::{Memory, Shard};
 pub use sse::StreamRules;
 pub use subscription::Loss;

@@ -29,7 +29,7 @@ pub use broker::{
     StatKind, Stats, StoreCommand, Stored, StoredBytes, StoredCursor, StoredSessionRow, StoredSubscription,
     StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList, TopicLogName,
     TopicLogState, TopicOrder, TopicRow, UnprotectedBacklogs, Usage, User, UserId, UserKey, UserRow, Wake,
-    bound_producer, footprint, move_progress, progress_topics, session_topic,
+    bound_producer, footprint, progress_topics, session_topic,
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{

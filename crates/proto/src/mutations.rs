@@ -342,6 +342,12 @@ mutations! {
     BestCopyDiscarded "best-copy-discarded",
     /// A log of an earlier generation is relabelled even after other replicas have joined the in-sync set (D19).
     LateRelabel "late-relabel",
+    /// A replica discards a log that the new generation begins with (D21).
+    CommonLogDiscarded "common-log-discarded",
+    /// A replica keeps its log in a new generation, although it has committed more than that begins with (D21).
+    DivergedLogKept "diverged-log-kept",
+    /// A subscription from an earlier generation gets the messages again that both generations have (D21).
+    CommonLogRepeated "common-log-repeated",
     /// A second process with the name or the disk of a node is linked although the first one still answers.
     DuplicateAccepted "duplicate-accepted",
     /// A node is ready before it has got the vote that it is due.

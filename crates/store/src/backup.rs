@@ -5,16 +5,17 @@
 
 use crate::tables::{self, Key};
 use multibeam_proto::cluster::metadata::{Backup, BadBackup};
-use multibeam_proto::replication::SnapshotChunk;
+use multibeam_proto::replication::{Ancestors, SnapshotChunk};
 use multibeam_proto::{ClassSet, PartitionId};
 use multibeam_wire::{Generation, Offset, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Read};
 
 /// The beginning of a backup file. Increase the number with any change of the format.
-pub const MAGIC: &[u8] = b"multibeam backup 3\n";
+pub const MAGIC: &[u8] = b"multibeam backup 4\n";
 
 /// Frames have no key, so all checksums begin with this one.
 const KEY: Key = (0, 0);
@@ -27,6 +28,8 @@ pub struct Manifest {
     pub classes: ClassSet,
     /// The partitions on disk of which an in-sync replica has answered, each with its commit position when the backup began.
     pub partitions: Vec<(PartitionId, Position)>,
+    /// The ancestors of those partitions that have any.
+    pub ancestors: BTreeMap<PartitionId, Ancestors>,
 }
 
 /// What a backup has saved or a restore has loaded.

@@ -2,6 +2,7 @@
 
 mod beginnings;
 mod bursts;
+mod generations;
 mod lanes;
 mod replays;
 

@@ -230,6 +230,21 @@ fn delivery_at_qos_2_keeps_its_packet_id_after_an_early_pubrec() {
 }
 
 #[test]
+fn session_keeps_its_packets_in_flight_in_a_generation_that_has_kept_their_messages() {
+    let node = &mut node();
+    let mut device = Device::subscribed(node, session("a"), "plant/oven", Qos::ExactlyOnce);
+    let (mut publisher, _) = Device::connect(node, clean("b"));
+    publisher.publish(node, message("plant/oven", "x", Qos::ExactlyOnce));
+    publisher.publish(node, Publish { id: 2, ..message("plant/oven", "y", Qos::AtLeastOnce) });
+    assert_eq!(device.receive(node), ["plant/oven x q2 #1", "plant/oven y q1 #2"]);
+    device.acknowledge(node, AckKind::PubAck, 2);
+    device.vanish(node);
+    node.keep_log(shard_config().classes, "plant.oven", 2);
+    let (_, packets) = Device::connect(node, session("a"));
+    assert_eq!(packets, ["CONNACK 0x0 present", "plant/oven x q2 #1 dup"]);
+}
+
+#[test]
 fn repeated_pubrel_causes_no_write() {
     let node = &mut node();
     let (mut device, _) = Device::connect(node, session("a"));

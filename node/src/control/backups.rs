@@ -61,7 +61,9 @@ impl<P: Platform> Backups<P> {
                 commits.entry(id).and_modify(|commit| *commit = extent.commit.max(*commit));
             }
         }
+        let ancestors = commits.keys().map(|id| (*id, metadata.records()[id].ancestors.clone()));
         Some(Manifest {
+            ancestors: ancestors.filter(|(_, ancestors)| ancestors.parent().is_some()).collect(),
             metadata: metadata.backup(self.base.own().cluster)?,
             classes: metadata.classes()?.as_ref().clone(),
             partitions: commits.into_iter().collect(),

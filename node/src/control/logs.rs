@@ -4,8 +4,10 @@ use crate::control::queries::Queries;
 use crate::control::requests;
 use crate::platform::Platform;
 use multibeam_proto::cluster::MemberLogs;
-use multibeam_proto::store::LogExtents;
+use multibeam_proto::store::{LogExtent, LogExtents};
+use multibeam_proto::{Query, QueryResult};
 use multibeam_store::MessageStore;
+use multibeam_wire::Position;
 use std::rc::Rc;
 use std::sync::Weak;
 
@@ -28,5 +30,23 @@ impl<P: Platform> StoredLogs<P> {
     pub(super) async fn of_members(&self) -> MemberLogs {
         let answers = self.queries.ask_members(requests::LOGS, Vec::new(), async { self.own() }).await;
         answers.into_iter().filter_map(|(node, logs)| Some((node, logs?))).collect()
+    }
+
+    /// As [`StoredLogs::of_members`], with the logs in memory. Of those, only the commit offset is known.
+    pub(super) async fn with_memory(&self) -> MemberLogs {
+        let own = self.queries.ask_shards(Query::Commits);
+        let in_memory = self.queries.ask_members(requests::QUERY, requests::encode(&Query::Commits), own);
+        let in_memory = in_memory.await;
+        let mut all = self.of_members().await;
+        for (node, answer) in in_memory {
+            let (Some(logs), Some(QueryResult::Commits(commits))) = (all.get_mut(&node), answer) else {
+                all.remove(&node);
+                continue;
+            };
+            logs.extend(commits.into_iter().map(|(partition, Position { generation, offset })| {
+                (partition, LogExtent { generation, commit: offset, end: offset, ..LogExtent::default() })
+            }));
+        }
+        all
     }
 }

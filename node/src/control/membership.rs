@@ -287,7 +287,14 @@ impl<P: Platform> Membership<P> {
                 membership.process_outputs();
             }),
             Action::RequestLogs => self.base.platform.spawn(async move {
-                let logs = membership.parts.logs.of_members().await;
+                let metadata = membership.base.metadata();
+                let mut records = metadata.records().values();
+                // Only a recovery lets a log in memory continue in a new generation.
+                let logs = if records.any(|record| metadata.predates_recovery(record.generation)) {
+                    membership.parts.logs.with_memory().await
+                } else {
+                    membership.parts.logs.of_members().await
+                };
                 membership.base.agent.borrow_mut().handle_logs(logs, membership.base.now());
                 membership.process_outputs();
             }),

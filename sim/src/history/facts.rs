@@ -4,8 +4,8 @@
 //! of the run, so the oracles judge by these facts and never by the faults of the plan.
 
 use multibeam_testkit::core::Replica;
-use multibeam_wire::Generation;
 use multibeam_wire::link::{DiskId, Incarnation};
+use multibeam_wire::{Generation, Position};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
@@ -52,6 +52,8 @@ pub enum Fact {
     /// All in-sync replicas of a partition were destroyed or given up, and it has begun the generation `next`. With
     /// `has_copy` that generation continues with the log of another replica, and otherwise it is empty.
     GenerationEnded { partition: u32, next: Generation, has_copy: bool },
+    /// The generation `next` of a partition has begun with a copy that was committed up to `kept`.
+    LogKept { partition: u32, next: Generation, kept: Position },
     /// A change of the classes has removed a partition.
     PartitionRemoved { partition: u32 },
     /// A change of the classes has moved a topic of the workload to another partition.

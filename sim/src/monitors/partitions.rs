@@ -21,6 +21,9 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
                     Fact::GenerationEnded { partition, next: record.generation, has_copy },
                     last_step,
                 );
+                if let Some(kept) = record.ancestors.parent() {
+                    facts.record(Fact::LogKept { partition, next: record.generation, kept }, last_step);
+                }
             }
             Some(_) => {}
         }

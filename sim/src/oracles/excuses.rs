@@ -117,12 +117,12 @@ excuses! {
     /// A message has the same offset in two generations, because its partition has continued with a copy between them.
     ContinuedWithCopy { partition: u32, first: Generation, again: Generation },
     oracles: "P2, P4", in_production: false,
-    permitted_by: "After all in-sync replicas on disk were lost, given up or restored from snapshots, subscribers get a gap, and then the retained messages again.";
+    permitted_by: "Messages near the end of that copy can be delivered again.";
 
     /// An MQTT subscriber gets a message again or out of order, because its partition has continued with a copy since the publish.
     RepeatedByCopy { partition: u32, period: Period },
     oracles: "P2, P4", in_production: false,
-    permitted_by: "After all in-sync replicas on disk were lost, given up or restored from snapshots, subscribers get a gap, and then the retained messages again.";
+    permitted_by: "Messages near the end of that copy can be delivered again.";
 
     /// A retry over HTTP or at QoS 2 is stored again, or a late attempt is stored out of order, because the partition has begun a
     /// generation since the first attempt.
@@ -143,7 +143,7 @@ excuses! {
     /// An MQTT session repeats or drops a message, because its partition has meanwhile gone back to an earlier copy.
     SessionWentBack { partition: u32, period: Period },
     oracles: "P3, P4", in_production: false,
-    permitted_by: "After all in-sync replicas on disk were lost, given up or restored from snapshots, subscribers get a gap, and then the retained messages again.";
+    permitted_by: "Messages near the end of that copy can be delivered again.";
 
     /// A message outlives its time to live, because a fault has held it between two nodes for at least as long.
     HeldBetweenNodes { period: Period, late_us: u64 },

@@ -15,7 +15,7 @@ Examples:
 
 /// What happens to partitions on disk that begin a new generation from a copy.
 const COPIES: &str = "Partitions on disk continue with the most complete copy that a running node has. Their subscribers get a gap, and
-then the retained messages again. Purges that the copy has missed are undone.
+go on from their cursors. Purges that the copy has missed are undone.
 ";
 
 #[derive(Debug, Args)]

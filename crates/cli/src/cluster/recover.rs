@@ -21,7 +21,7 @@ pub(super) struct RecoverArgs {
     /// Only print what would happen.
     #[arg(long)]
     dry_run: bool,
-    /// Discard the messages of the classes in memory, so that their subscribers do not receive them again. Messages on disk are kept.
+    /// Discard the messages of the classes in memory. Messages on disk are kept.
     #[arg(long)]
     discard_messages: bool,
     /// Recover even if this node's clock is ahead of the clocks of the lost voters. Check that the clock is correct first.
@@ -94,7 +94,7 @@ fn explanation(plan: &RecoveryReport) -> String {
          also kept           {classes} topic classes, {revocations} revocations\n\n\
          Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
          there will be two clusters. Changes that did not reach this node are lost, including token revocations.\n\
-         All subscribers receive a gap, and then the messages that were kept, a second time.\n\
+         All subscribers receive a gap, and then go on from their cursors.\n\
          Purges that the surviving nodes have missed are undone.\n\n"
     )
 }

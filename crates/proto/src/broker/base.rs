@@ -2,6 +2,7 @@
 //!
 //! Every owner may use this module, and it knows none of them.
 
+pub(crate) mod ancestors;
 pub(crate) mod body;
 pub(crate) mod budget;
 pub(crate) mod columns;

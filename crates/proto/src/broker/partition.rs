@@ -58,7 +58,7 @@ use requests::PendingRequests;
 use restored_tail::RestoredTail;
 use snapshot::CatchUp;
 use state::Partition;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use table::PartitionTable;
 
@@ -227,6 +227,14 @@ impl PartitionsState {
         Some(Position { generation: partition.generation(), offset: partition.replication.polled() })
     }
 
+    /// The position of the last committed message of each replica in memory that has had one.
+    pub(crate) fn commits_in_memory(&self) -> BTreeMap<PartitionId, Position> {
+        let replicas = self.replicas().filter(|(_, it)| !it.is_on_disk() && it.applied() > Offset(0));
+        replicas
+            .map(|(id, it)| (id, Position { generation: it.generation(), offset: it.applied() }))
+            .collect()
+    }
+
     /// Opens a topic log of this node's replica.
     pub(crate) fn open_log(&mut self, logs: &mut Logs, turn: &Turn, name: &TopicLogName) -> LogSlot {
         logs.open_home(name, turn.setup.id, self.end_of_logs(name.partition, turn))
@@ -270,6 +278,12 @@ impl PartitionsState {
 
     pub(crate) fn ids(&self) -> Vec<PartitionId> {
         self.table.iter().map(|(id, _)| id).collect()
+    }
+
+    /// The partitions that new routes concern: those with a record whose home is this shard, the open ones, and the `restored` ones.
+    pub(crate) fn ids_to_update(&self, restored: &[PartitionId], turn: &Turn) -> BTreeSet<PartitionId> {
+        let own = turn.routes().ids().filter(|id| id.home(turn.setup.shards) == turn.setup.id);
+        own.chain(self.ids()).chain(restored.iter().copied()).collect()
     }
 
     pub(crate) fn replicas(&self) -> impl Iterator<Item = (PartitionId, &Replication)> {

@@ -177,6 +177,7 @@ impl Queries<'_> {
             Query::Unread { cursors } => {
                 self.count_unread(cursors, open).then(|| QueryResult::Unread(take(&mut open.unread)))
             }
+            Query::Commits => Some(QueryResult::Commits(self.shard.partitions.commits_in_memory())),
             Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
             Query::Subscriptions { client } => (self.find_sessions(client, open)
                 && self.list_subscriptions(open))

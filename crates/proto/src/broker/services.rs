@@ -15,7 +15,7 @@ mod probe;
 pub(crate) mod records;
 pub(crate) mod topics;
 
-pub use groups::{move_progress, progress_topics};
+pub use groups::progress_topics;
 pub(crate) use presence::is_without_presence;
 pub use probe::PROBE_MAX;
 

@@ -19,6 +19,7 @@
 mod broadcasts;
 mod catch_up;
 pub(crate) mod delivery;
+mod early_logs;
 mod fan_out;
 pub(crate) mod lookahead;
 pub(crate) mod merge;
@@ -93,6 +94,7 @@ pub(crate) struct SubscriptionsState {
     awaited_pages: Vec<SubscriberRef>,
     /// Subscriptions to filters that have sent all that they can read, and may need a page.
     exhausted: VecDeque<SubscriberRef>,
+    early_logs: early_logs::EarlyLogs,
     /// The deliveries to a member of a group that its socket has just accepted.
     sent_to_member: Vec<Send>,
     missed: missed::Missed,
@@ -209,6 +211,7 @@ impl SubscriptionsState {
                     assert!(
                         has_all
                             || catches_up
+                            || self.early_logs.contains(&logs.id(sub.log))
                             || sub.is_pending()
                             || client.is_blocked
                             || self.broadcasts.will_wake(logs, sub.log, sub.subscriber as usize),

@@ -27,7 +27,7 @@ pub use tickets::TicketKey;
 
 use crate::class::{ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
-use crate::replication::PartitionInfo;
+use crate::replication::{Ancestors, PartitionInfo};
 use crate::store::DiskState;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
@@ -159,6 +159,7 @@ pub struct PartitionRecord {
     pub keeps_log: bool,
     /// The last generation that began empty. The logs of all later ones are copies of it with the same offsets (D19).
     pub first_generation: Generation,
+    pub ancestors: Ancestors,
 }
 
 /// A former member.
@@ -341,7 +342,7 @@ impl ClusterMetadata {
             dead: record.in_sync.iter().filter(|replica| self.is_dead(id, replica)).count(),
             is_elsewhere,
             keeps_log: record.keeps_log,
-            first_generation: record.first_generation,
+            ancestors: record.ancestors.clone(),
             predecessor: member.and_then(|member| member.predecessor),
         }
     }

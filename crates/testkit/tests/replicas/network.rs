@@ -36,6 +36,8 @@ pub(crate) struct Process {
     pub(crate) replication: Replication,
     /// Committed entries of the present generation.
     pub(crate) state: Vec<Arc<Entry>>,
+    /// How often it has discarded its log.
+    pub(crate) resets: u64,
 }
 
 /// Messages from one process to another. After its end, those on the way can still be read, until the next link.
@@ -100,7 +102,12 @@ impl Network {
         self.starts += 1;
         let own = Replica { node: node(at), incarnation: Incarnation(self.starts) };
         tell!(self, "{at} starts as incarnation {}", self.starts);
-        self.processes[at].insert(Process { own, replication: Replication::new(own), state: Vec::new() })
+        self.processes[at].insert(Process {
+            own,
+            replication: Replication::new(own),
+            state: Vec::new(),
+            resets: 0,
+        })
     }
 
     pub(crate) fn crash(&mut self, at: usize) {
@@ -185,7 +192,10 @@ impl Network {
         while let Some(change) = process.replication.poll_commit(has_lease, self.now) {
             let generation = process.replication.generation();
             match change {
-                Committed::Reset(_) => process.state.clear(),
+                Committed::Reset(_) => {
+                    process.state.clear();
+                    process.resets += 1;
+                }
                 Committed::Restored(_, chunk) => {
                     assert_eq!(process.state.len() as u64, chunk.to.0, "the state comes from the same disk");
                 }

@@ -1,6 +1,6 @@
 //! What was committed and acknowledged, by any replica.
 
-use multibeam_proto::replication::Entry;
+use multibeam_proto::replication::{Ancestors, Entry};
 use multibeam_wire::{Generation, Offset};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -55,6 +55,22 @@ impl Oracle {
 
     pub(crate) fn last(&self, generation: Generation) -> Offset {
         Offset(self.committed.get(&generation).map_or(0, Vec::len) as u64)
+    }
+
+    /// D21: checks that each earlier generation has the same messages as this one, as far as its ancestors say.
+    pub(crate) fn check_ancestors(
+        &self,
+        generation: Generation,
+        ancestors: &Ancestors,
+    ) -> Result<(), String> {
+        for (earlier, history) in self.committed.range(..generation) {
+            let common = ancestors.common_offset(*earlier).0 as usize;
+            let same = history.iter().zip(&self.committed[&generation]);
+            if same.take_while(|(a, b)| a.number == b.number).count() < common {
+                return Err(format!("D21: {} and {} differ before offset {common}", earlier.0, generation.0));
+            }
+        }
+        Ok(())
     }
 
     /// P1: checks that a replica of the in-sync set has everything that was committed in the generation.

@@ -70,7 +70,7 @@ impl History {
         let node = NodeId(on);
         let in_sync = vec![Replica { node, incarnation: self.0.members()[&node].incarnation }];
         let if_epoch = self.record().partition_epoch;
-        self.apply(Op::Renew { partition: P, if_epoch, leader: node, in_sync, keeps_log: false, reason })
+        self.apply(Op::Renew { partition: P, if_epoch, leader: node, in_sync, kept: None, reason })
     }
 }
 

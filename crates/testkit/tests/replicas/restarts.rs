@@ -1,4 +1,4 @@
-//! Random histories of a partition on disk with three replicas, for the rules D18 and D19.
+//! Random histories of a partition on disk with three replicas, for the rules D18, D19 and D21.
 //!
 //! Nodes crash and stop in order, leaders hand over, messages and proposals are late, disks fill up, and an operator gives up the
 //! in-sync replicas. The disk of one node also goes back to earlier states. The metadata is the real one.
@@ -112,6 +112,8 @@ impl World {
         if !numbers.starts_with(&self.kept) {
             return Err(format!("D19: the best copy had {:?}, and the partition has {numbers:?}", self.kept));
         }
+        let PartitionRecord { generation, ancestors, .. } = self.record();
+        self.network.oracle.check_ancestors(*generation, ancestors)?;
         // The first node leaves the in-sync set, and then only one of the other two returns with it.
         let first = self.draw(3);
         self.stop(first);
@@ -271,13 +273,13 @@ impl World {
             .map_or(&[][..], |disk| &disk.entries[..disk.commit]);
         let kept = longest.iter().map(|entry| entry.number).collect();
         let in_sync: Vec<Replica> =
-            members.into_iter().filter(|it| best.is_none_or(|best| it.node == best)).collect();
+            members.into_iter().filter(|it| best.is_none_or(|(best, _)| it.node == best)).collect();
         let renew = Op::Renew {
             partition: self.partition,
             if_epoch: record.partition_epoch,
             leader: in_sync[0].node,
             in_sync,
-            keeps_log: best.is_some(),
+            kept: best.map(|(_, committed)| committed),
             reason: RenewReason::Away,
         };
         if self.apply(renew) {
@@ -318,9 +320,26 @@ impl World {
     }
 
     fn exchange(&mut self, from: usize, to: usize) -> Result<(), String> {
+        let log = |world: &Self| {
+            let process = world.network.processes[to].as_ref()?;
+            Some((process.replication.generation(), process.replication.applied(), process.resets))
+        };
+        let before = log(self);
         self.network.send(from, to);
         self.network.deliver(from, to);
-        self.commit(to)
+        self.commit(to)?;
+        let Some(((former, applied, resets), (present, _, resets_after))) = before.zip(log(self)) else {
+            return Ok(());
+        };
+        let record = self.record();
+        let is_common = present == record.generation
+            && applied.0 > 0
+            && applied <= record.ancestors.common_offset(former);
+        // A disk that has gone back may count as in sync, and is then not asked what it has.
+        if resets_after > resets && is_common && to != UNRELIABLE {
+            return Err(format!("D21: {to} has discarded {} messages that the leader has too", applied.0));
+        }
+        Ok(())
     }
 
     fn publish(&mut self, at: usize) {
@@ -431,6 +450,8 @@ const CAUGHT: &[(Mutation, u64)] = &[
     (Mutation::CloseForgotten, 0),
     (Mutation::AnyCopyKept, 31273),
     (Mutation::BestCopyDiscarded, 17),
+    (Mutation::CommonLogDiscarded, 17),
+    (Mutation::DivergedLogKept, 24),
 ];
 
 #[test]

@@ -465,8 +465,7 @@ impl World {
             members.map(|(node, member)| Replica { node: *node, incarnation: member.incarnation }).collect();
         let if_epoch = self.newest().records()[&PARTITION].partition_epoch;
         let (partition, leader, reason) = (PARTITION, node(at), RenewReason::Dead);
-        let renewed =
-            self.apply(Op::Renew { partition, if_epoch, leader, in_sync, keeps_log: false, reason });
+        let renewed = self.apply(Op::Renew { partition, if_epoch, leader, in_sync, kept: None, reason });
         self.reached.generations += u64::from(renewed);
     }
 

@@ -192,6 +192,29 @@ impl Node {
         self.send(ShardCommand::Routes(Arc::new(routes)));
     }
 
+    /// Lets the partition of a topic begin a generation that keeps its messages up to an offset, as after a recovery.
+    pub(crate) fn keep_log(&mut self, classes: Arc<ClassSet>, topic: &str, offset: u64) {
+        use multibeam_proto::replication::{Ancestors, PartitionInfo};
+        let before = Routes::alone(Replica::default(), Generation(3));
+        let kept = multibeam_wire::Position::new(3, offset);
+        let mut records: std::collections::BTreeMap<_, _> =
+            classes.partitions().map(|id| (id, before.partition(id))).collect();
+        let partition = classes.partition_of(topic);
+        let renewed = PartitionInfo {
+            generation: Generation(9),
+            partition_epoch: 9,
+            leader_epoch: 9,
+            keeps_log: true,
+            ancestors: Ancestors::default().continued(kept.generation, kept),
+            ..before.partition(partition)
+        };
+        records.insert(partition, renewed);
+        let mut routes = Routes::new(before.own, 9, Some(classes), records);
+        routes.members = before.members;
+        routes.joined = before.joined;
+        self.command(ShardCommand::Routes(Arc::new(routes)));
+    }
+
     pub(crate) fn stat(&mut self, stat: Stat) -> u64 {
         self.shard.stats().load(stat)
     }

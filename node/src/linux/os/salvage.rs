@@ -101,6 +101,7 @@ impl<F: Fn(u64)> Job<'_, F> {
             partitions: extents
                 .map(|(id, log)| (id, Position { generation: log.generation, offset: log.end }))
                 .collect(),
+            ancestors: Default::default(),
         };
         output.write_all(&[MAGIC, &frame(&manifest)].concat())?;
         for (partition, end) in &manifest.partitions {

@@ -3,7 +3,7 @@
 
 use super::known::MessageId;
 use super::{Known, Replays, SubscriptionLog};
-use crate::history::End;
+use crate::history::{End, Fact};
 use crate::plan::{Interface, OverflowPlan, StartPlan, Target};
 use multibeam_wire::{GapReason, Position};
 
@@ -27,6 +27,9 @@ impl SubscriptionLog {
         if reason == GapReason::Generation && from.generation == to.generation {
             return Err(format!("received a gap for a new generation within one, from {from} to {to}"));
         }
+        if let Some(kept) = goes_back_before(known, partition, from, to) {
+            return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
+        }
         let has_pages = matches!(known.subscription(self.subscription), Some((Interface::Http, _)));
         for (position, message) in self.between(known, partition, from, to) {
             // A replay does not know of the messages that were evicted before it began.
@@ -34,7 +37,11 @@ impl SubscriptionLog {
                 && !known.is_retained_for_filter(message, now_us);
             // The HTTP API's pages of history merge gaps in a row, so a message that has expired may be in a gap with any reason.
             let has_expired = has_pages && not_expired(known, message, now_us).is_none();
-            if position.generation != to.generation || is_earlier || has_expired {
+            // The subscription has passed this message in the generation before.
+            let formerly = (partition, Position { offset: position.offset, ..from });
+            let is_passed = position.offset <= from.offset
+                && known.by_position.get(&formerly).is_none_or(|former| *former == message);
+            if position.generation != to.generation || is_earlier || has_expired || is_passed {
                 continue;
             }
             let wrong = match reason {
@@ -89,6 +96,15 @@ impl SubscriptionLog {
         }
         Ok(())
     }
+}
+
+/// If a gap makes a subscription repeat messages that two generations have in common, returns the end of those (D21).
+fn goes_back_before(known: &Known<'_>, partition: u32, from: Position, to: Position) -> Option<Position> {
+    let kept = known.facts.find(|fact| {
+        let Fact::LogKept { partition: of, next, kept } = fact else { return None };
+        (of == partition && next == to.generation && kept.generation == from.generation).then_some(kept)
+    });
+    kept.into_iter().map(|(kept, _)| kept).find(|kept| to.offset < kept.offset.min(from.offset))
 }
 
 /// A message is conflated only if its class conflates, and later messages of its own topic have displaced it.

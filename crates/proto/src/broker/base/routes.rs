@@ -1,11 +1,12 @@
 //! Routes: what the cluster metadata says about each partition, as one immutable snapshot for all shards.
 
+use super::ancestors::Ancestors;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::Replica;
 use multibeam_token::Revocations;
-use multibeam_wire::Generation;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{Generation, Position};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -40,8 +41,7 @@ pub struct PartitionInfo {
     pub is_elsewhere: bool,
     /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19).
     pub keeps_log: bool,
-    /// The last generation that began empty. A log from before it is never kept.
-    pub first_generation: Generation,
+    pub ancestors: Ancestors,
     /// The process of this node that was a member before this one, if it had the same store (D18).
     pub predecessor: Option<multibeam_wire::link::Incarnation>,
 }
@@ -178,6 +178,13 @@ impl Routes {
     /// The record of a partition in a cluster.
     pub(crate) fn record(&self, id: PartitionId) -> Option<&PartitionInfo> {
         self.partitions.get(&id)
+    }
+
+    /// Moves a position from an earlier generation to the present one, as far as their logs agree (D21). Other positions stay as they are.
+    pub(crate) fn continued(&self, id: PartitionId, position: Position) -> Position {
+        let Some(record) = self.record(id) else { return position };
+        let offset = record.ancestors.common_offset(position.generation).min(position.offset);
+        if offset.0 > 0 { Position { generation: record.generation, offset } } else { position }
     }
 
     /// The records of all partitions.

@@ -243,8 +243,8 @@ impl TopicLog {
         self.begin_after(Offset(0));
     }
 
-    /// Begins a new generation that has the same messages at the same offsets. They get new indexes, so that all subscribers and
-    /// readers continue with the first of them.
+    /// Begins a new generation that has the same messages at the same offsets. They get new indexes, so that all readers
+    /// continue with the first of them.
     pub(super) fn relabel(&mut self, generation: Generation) {
         self.generation = generation;
         let mut relabelled: Option<Box<Frames>> = None;

@@ -76,6 +76,8 @@ pub enum Query {
     Unread {
         cursors: Vec<StoredCursor>,
     },
+    /// How far the replicas in memory are committed.
+    Commits,
 }
 
 /// The result from one shard, or the merged results from several.
@@ -103,6 +105,7 @@ pub enum QueryResult {
     StoredSessions(SessionList),
     /// By the index of the cursor. A partition without a leader has no entry.
     Unread(BTreeMap<u32, Lag>),
+    Commits(BTreeMap<PartitionId, Position>),
 }
 
 impl Query {
@@ -121,6 +124,7 @@ impl Query {
                 | Self::Subscriptions { .. }
                 | Self::StoredSessions { .. }
                 | Self::Unread { .. }
+                | Self::Commits
         )
     }
 }
@@ -161,6 +165,7 @@ impl QueryResult {
             }
             (Self::StoredSessions(own), Self::StoredSessions(other), _) => own.merge(other),
             (Self::Unread(own), Self::Unread(other), _) => own.extend(other),
+            (Self::Commits(own), Self::Commits(other), _) => own.extend(other),
             (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,
             (Self::Message(own), Self::Message(other), _) => own.merge(other),
             (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {

@@ -3,6 +3,7 @@
 //! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of an old link is never
 //! read after one of the next link.
 
+use crate::broker::base::ancestors::Ancestors;
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
 use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::log::losses::Losses;
@@ -144,7 +145,9 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
 #[allow(clippy::large_enum_variant, reason = "a message is encoded or handled at once, and is not queued")]
 pub enum ReplicaMessage<E = Arc<Entry>> {
     /// Leader → replica outside of the in-sync set: asks for its commit offset. Answered by `Have`.
-    Ask { generation: Generation, leader_epoch: u64 },
+    ///
+    /// It has the ancestors of the generation, because the replica may not have that record yet.
+    Ask { generation: Generation, leader_epoch: u64, ancestors: Ancestors },
     /// Replica → leader: it has everything of that generation up to `commit`.
     ///
     /// Its log goes on to `end`, with entries from the leader of `tail_epoch`. Only replicas on disk use these two (D9).
@@ -173,7 +176,9 @@ impl<E> ReplicaMessage<E> {
     /// Converts each entry of the message with `entry`.
     pub(crate) fn with_entries<F>(self, entry: impl FnMut(E) -> F) -> ReplicaMessage<F> {
         match self {
-            Self::Ask { generation, leader_epoch } => ReplicaMessage::Ask { generation, leader_epoch },
+            Self::Ask { generation, leader_epoch, ancestors } => {
+                ReplicaMessage::Ask { generation, leader_epoch, ancestors }
+            }
             Self::Have { generation, commit, tail_epoch, end } => {
                 ReplicaMessage::Have { generation, commit, tail_epoch, end }
             }

@@ -14,7 +14,7 @@ use crate::broker::base::entry::{Clock, Entry};
 use crate::broker::log::{Page, PageRequest};
 use crate::class::{ClassSet, PartitionId};
 use multibeam_wire::link::Incarnation;
-use multibeam_wire::{Generation, Offset};
+use multibeam_wire::{Generation, Offset, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -196,6 +196,14 @@ pub struct LogExtent {
     pub is_copying: bool,
     /// The size of its committed messages.
     pub bytes: u64,
+}
+
+impl LogExtent {
+    /// The position of its last committed message.
+    #[must_use]
+    pub const fn committed(&self) -> Position {
+        Position { generation: self.generation, offset: self.commit }
+    }
 }
 
 /// The replicas of a store that have had a message.

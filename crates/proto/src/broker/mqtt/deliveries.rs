@@ -16,7 +16,7 @@ use crate::class::PartitionId;
 use crate::http::Event;
 use crate::time::Time;
 use multibeam_wire::mqtt::{Properties, Property, Publish, Qos, Value, Version, names};
-use multibeam_wire::{Delivery, GapReason, Position, SubscriptionId};
+use multibeam_wire::{Delivery, GapReason, Generation, Position, SubscriptionId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -67,6 +67,9 @@ impl Sink for Deliveries<'_> {
 
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
         self.report_gap(from, gap).map_err(|Waits| self.blocked())?;
+        if gap.reason == GapReason::Generation {
+            self.continue_in(gap.to.generation, from.turn());
+        }
         self.pass(gap.to, from.now());
         Ok(())
     }
@@ -173,6 +176,24 @@ impl<'a> Deliveries<'a> {
         let session = &self.connection.session;
         let index = session.index_of(number_of(source));
         &session.subscriptions[index.expect("a native subscription has its MQTT subscription")]
+    }
+
+    /// Moves what the session knows of earlier deliveries to a new generation, as far as that has the same messages (D21). The client then
+    /// gets no acknowledged message again, and one that is in flight keeps its packet id.
+    fn continue_in(&mut self, generation: Generation, turn: &Turn) {
+        let Source { index, place, partition } = self.source;
+        let continued = |position| {
+            Some(turn.routes().continued(partition, position)).filter(|it| it.generation == generation)
+        };
+        let session = &mut self.connection.session;
+        if let Some(cursor) = session.subscriptions[index].cursor(place)
+            && let Some(sent) = continued(cursor.sent)
+        {
+            cursor.advance(sent);
+        }
+        session
+            .in_flight
+            .move_messages(place, |message| continued(message).filter(|it| it.offset == message.offset));
     }
 
     /// The native subscription has moved to a position. Unsent packets before it have lost their messages.

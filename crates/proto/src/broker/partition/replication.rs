@@ -23,8 +23,10 @@ mod leader;
 mod on_disk;
 mod pace;
 mod proof;
+mod relabel;
 mod transfer;
 
+pub use crate::broker::base::ancestors::Ancestors;
 pub use crate::broker::base::entry::Entry;
 pub use crate::broker::base::routes::{PartitionInfo, Proposal};
 pub use crate::broker::mail::replica_message::{EntryId, ReplicaMessage, Retained, SnapshotChunk};
@@ -182,9 +184,8 @@ impl Replication {
             self.source = None;
             // An acknowledgement that is sent after `now` would let the former leader commit for too long, see `HandOver`.
             self.answers.clear();
-            let keeps_log = info.keeps_log && self.generation >= info.first_generation;
-            if keeps_log && !mutations::on(Mutation::BestCopyDiscarded) {
-                self.relabel(info.generation);
+            if let Some(kept) = info.ancestors.parent().filter(|_| info.keeps_log) {
+                self.relabel_as_leader(info.generation, kept);
             }
             self.begin(info.generation);
             if mutations::on(Mutation::InheritedTailCommitted) {
@@ -199,20 +200,6 @@ impl Replication {
             leader.update(info, &self.connected, end, now);
         }
         self.check_proof();
-    }
-
-    /// D19: lets the log continue in a later generation. Its tail stays uncommitted.
-    fn relabel(&mut self, generation: Generation) {
-        if self.end() > Offset(0) && generation > self.generation {
-            self.generation = generation;
-            self.record(|| Change::Relabel(generation));
-            self.changes.push_back(Committed::Relabelled(Position { generation, offset: self.applied }));
-        }
-    }
-
-    /// Whether [`Replication::poll_commit`] has still to return [`Committed::Relabelled`].
-    pub(crate) fn has_unpolled_relabel(&self) -> bool {
-        matches!(self.changes.back(), Some(Committed::Relabelled(_)))
     }
 
     /// Discards everything if `generation` is a new one.
@@ -262,8 +249,9 @@ impl Replication {
     /// Handles a message that arrived on the present link to `from`.
     pub fn handle(&mut self, from: Replica, message: ReplicaMessage, now: Time) {
         match message {
-            ReplicaMessage::Ask { generation, leader_epoch } => {
+            ReplicaMessage::Ask { generation, leader_epoch, ancestors } => {
                 if self.accepts(from.node, generation, leader_epoch) {
+                    self.relabel_as_follower(generation, leader_epoch, &ancestors);
                     // A leader that has just started needs the answer even if this disk is full.
                     if let Some(disk) = &mut self.disk {
                         disk.has_refused = false;
@@ -361,6 +349,12 @@ impl Replication {
         chunk.starts.retain(|start| start.listed_at > self.applied);
         chunk.values.retain(|(offset, _)| *offset > self.applied);
         chunk.numbers.retain(|stored| stored.offset > self.applied);
+        self.store_chunk(chunk);
+        true
+    }
+
+    /// Adds a chunk that begins at the commit offset.
+    fn store_chunk(&mut self, chunk: SnapshotChunk) {
         if let Some(disk) = &mut self.disk {
             disk.record_commit(self.applied);
             disk.record(Change::Snapshot(Box::new(chunk.clone())));
@@ -371,7 +365,6 @@ impl Replication {
         self.applied = chunk.to;
         self.commit = chunk.to;
         self.changes.push_back(Committed::Snapshot(chunk));
-        true
     }
 
     /// R4: replaces everything after the commit offset by the leader's tail.

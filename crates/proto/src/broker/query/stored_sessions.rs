@@ -80,7 +80,8 @@ impl Queries<'_> {
             return None;
         }
         let end = partitions.newest(*partition, turn)?;
-        let mut counted_to = end.min(*position).max(Position { offset: Offset(0), ..end });
+        let position = turn.routes().continued(*partition, *position);
+        let mut counted_to = end.min(position).max(Position { offset: Offset(0), ..end });
         let mut counted = 0;
         let filter = TopicFilter::has_wildcard(text);
         let name = TopicLogName { text: text.clone(), partition: *partition, filter, lane: Lane::WHOLE };

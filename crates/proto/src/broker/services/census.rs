@@ -228,8 +228,9 @@ impl Services<'_> {
                 self.turn.work += work::FRAME + work::of_parsed(record.body.len());
                 let mut cursors = (self.state.census.session_cursors)(&record);
                 cursors.extend(group_cursor(&record));
-                for cursor in cursors {
+                for mut cursor in cursors {
                     let partition = cursor.name.partition;
+                    cursor.position = self.turn.routes().continued(partition, cursor.position);
                     // Only a partition whose home is this shard has an end here.
                     if let Some(end) = self.partitions().applied(partition)
                         && !self.turn.is_on_disk(partition.class)

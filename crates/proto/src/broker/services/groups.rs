@@ -29,8 +29,8 @@ mod report;
 mod restart;
 
 pub(super) use ended::EndedGroups;
+pub use names::progress_topics;
 pub(crate) use names::{hold_topic, is_hold_topic};
-pub use names::{move_progress, progress_topics};
 pub(super) use progress::group_cursor;
 pub(crate) use restart::Restart;
 

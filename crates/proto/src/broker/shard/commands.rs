@@ -14,7 +14,6 @@ use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl Shard {
@@ -160,6 +159,13 @@ impl Shard {
         }
     }
 
+    /// Moves the topic logs of a partition to the generation in which its replica has just continued its log, if it has.
+    pub(super) fn apply_relabel(&mut self, partition: PartitionId) {
+        while self.partitions.has_unpolled_relabel(partition) {
+            self.commit_next(partition, false);
+        }
+    }
+
     /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
     fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
         let has_new_classes = routes.classes != self.turn.routes().classes;
@@ -172,16 +178,12 @@ impl Shard {
         }
         self.services.handle_routes(&mut self.turn, &routes, now);
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
-        let is_own = |partition: &PartitionId| partition.home(self.turn.setup.shards) == self.turn.setup.id;
-        let mut partitions: BTreeSet<PartitionId> =
-            routes.ids().filter(is_own).chain(self.partitions.ids()).collect();
         self.turn.setup.routes = routes;
         if has_new_classes {
             self.partitions.announce_classes(&self.turn);
         }
         let restored = self.partitions.sort_restored(&self.turn);
-        partitions.extend(&restored);
-        for partition in partitions {
+        for partition in self.partitions.ids_to_update(&restored, &self.turn) {
             if self.partitions.update(partition, &self.turn, now) {
                 self.feeds.begin_switch(partition);
             }
@@ -193,13 +195,12 @@ impl Shard {
                 self.turn.work = work;
             }
             // The same holds for a log that continues in a new generation.
-            while self.partitions.has_unpolled_relabel(partition) {
-                self.commit_next(partition, false);
-            }
+            self.apply_relabel(partition);
             self.feeds().choose_upstream(partition);
             self.partitions.queue_commit(partition);
         }
         self.partitions.end_update();
+        self.subscriptions().handle_routes();
         self.handle_peer_input(now);
     }
 

@@ -69,6 +69,8 @@ impl Shard {
                     && self.partitions().open_for(partition, &input.messages, &message, now)
                 {
                     self.handle_peer_message(&input.messages, partition, message, now);
+                    // A subscription that started before the logs are relabelled would take old messages for new ones.
+                    self.apply_relabel(partition);
                     self.partitions.queue_commit(partition);
                 }
             }

@@ -146,8 +146,8 @@ impl Subscriptions<'_> {
         self.feeds.begin_switch(partition);
     }
 
-    /// Begins a new generation of a partition that keeps its messages up to `end` (D19). Subscribers get a gap, and then the
-    /// retained messages again.
+    /// Begins a new generation of a partition that keeps its messages up to `end` (D19). Subscribers get a gap, and then
+    /// continue from their cursors (D21).
     pub(crate) fn relabel(&mut self, partition: PartitionId, end: Position) {
         if self.turn.config.classes.is_on_disk(partition.class) {
             let chunk = self.partitions().relabelled_chunk(partition, end.offset);
@@ -232,6 +232,7 @@ impl Subscriptions<'_> {
     /// Tells the subscribers and readers of a topic log, if it still exists, of a loss, a new generation or a progress.
     pub(super) fn notify_change(&mut self, slot: LogSlot) {
         if self.logs.at(slot).is_some() {
+            self.note_if_early(slot);
             self.charge_fan_out(slot);
             self.wake(slot, UserId::default());
             self.feeds().send_change(slot);

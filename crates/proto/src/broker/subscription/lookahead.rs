@@ -46,6 +46,9 @@ pub(crate) struct Lookahead<'a> {
     /// Where the subscription is.
     pub(super) sent: Position,
     pub(super) cursor: Position,
+    /// If the cursor is from an earlier generation, the offset after which it goes on in that of the log (D21). It is `None` while the
+    /// routes can't tell.
+    pub(super) continues_after: Option<Offset>,
     pub(super) next_index: u64,
     pub(super) now: Time,
 }
@@ -194,18 +197,29 @@ impl Lookahead<'_> {
     pub(super) fn step(&self) -> Option<NextStep> {
         let step = self.log.next_step(self.cursor, self.next_index, self.now);
         match self.reads {
-            Reads::Topic => step,
+            Reads::Topic => match step?.gap {
+                Some((to, GapReason::Generation))
+                    if self.continues_after.is_none_or(|after| to.offset < after) =>
+                {
+                    self.gap_of_generation()
+                }
+                Some(_) | None => step,
+            },
             Reads::Latest if mutations::on(Mutation::FilterNotPaged) => step,
             Reads::Latest => match step?.gap {
                 None => step,
-                Some((_, GapReason::Generation)) => {
-                    Some(gap_only(self.log.position(Offset(0)), GapReason::Generation))
-                }
+                Some((_, GapReason::Generation)) => self.gap_of_generation(),
                 // Only a page can say whether these messages are lost.
                 Some(_) => None,
             },
             Reads::Pages => self.page.and_then(|page| step.or_else(|| self.gap_at_end(page))),
         }
+    }
+
+    /// The gap for the messages that the generation of the cursor may have had after those that the log has kept.
+    #[cold]
+    fn gap_of_generation(&self) -> Option<NextStep> {
+        Some(gap_only(self.log.position(self.continues_after?), GapReason::Generation))
     }
 
     /// The gap between the last message of a page and its end.

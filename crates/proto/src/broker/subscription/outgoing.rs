@@ -5,6 +5,7 @@
 
 use super::Subscriptions;
 use super::catch_up::{CatchUps, is_before, reads_of};
+use super::early_logs::is_early;
 use super::lookahead::{Batch, Lookahead, Reads};
 use super::merge::{Awaited, Bound};
 use super::missed::{self, Loss, Missed};
@@ -24,6 +25,7 @@ use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
+use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{GapReason, GoAwayReason, Offset, Position, SubscriptionId};
 use std::collections::VecDeque;
@@ -263,9 +265,30 @@ impl<'a> Outgoing<'a> {
             follows_lane: !log.lane.is_whole() && self.unacknowledged() < LANE_PROGRESS_IN_FLIGHT_MAX,
             sent: cursor,
             cursor,
+            continues_after: if cursor.generation < log.generation() {
+                self.continued_offset(log, cursor)
+            } else {
+                Some(Offset(0))
+            },
             next_index,
             now: self.now,
         })
+    }
+
+    /// The offset in a log after which a cursor from an earlier generation goes on. `None` while the routes can't tell.
+    #[cold]
+    fn continued_offset(&self, log: &TopicLog, cursor: Position) -> Option<Offset> {
+        if self.awaits_routes(log, cursor) {
+            return None;
+        }
+        let continued = self.turn.routes().continued(log.partition, cursor);
+        let is_continued =
+            continued.generation == log.generation() && !mutations::on(Mutation::CommonLogRepeated);
+        Some(if is_continued { continued.offset } else { Offset(0) })
+    }
+
+    fn awaits_routes(&self, log: &TopicLog, cursor: Position) -> bool {
+        cursor.generation < log.generation() && cursor.offset > Offset(0) && is_early(log, self.turn)
     }
 
     fn unacknowledged(&self) -> u64 {
@@ -281,7 +304,8 @@ impl<'a> Outgoing<'a> {
         let is_known = !log.filter
             && ahead.reads != Reads::Pages
             && (ahead.reads == Reads::Topic || from >= log.first_prev());
-        let count = if !is_known { 0 } else { log.next_index() - log.index_after(from) };
+        let first = from.max(log.position(ahead.continues_after.unwrap_or_default()));
+        let count = if !is_known { 0 } else { log.next_index() - log.index_after(first) };
         // A client tells values from later messages by the head, so that must not include what was stored since the start.
         let head = match self.client.cursors[index].state {
             SubState::Active { wants_values: true, reads_pages, .. } => {
@@ -488,7 +512,7 @@ impl Outgoing<'_> {
     pub(super) fn bound(&self, index: SubIndex) -> Bound {
         let sub = &self.client.cursors[index];
         let log = &self.logs[sub.log];
-        let (position, awaits) = if sub.is_waiting() {
+        let (position, awaits) = if sub.is_waiting() || self.awaits_routes(log, sub.cursor) {
             (Position::default(), Awaited::Start)
         } else if self.may_need_page(index) {
             (sub.cursor.next(), Awaited::Page)

@@ -416,6 +416,7 @@ impl Subscriptions<'_> {
         // The delivery history must not count the messages that a replay omits as sent.
         let from =
             replay.filter(|replay| replay.omits_messages()).map_or(cursor, |replay| log.position(replay.to));
+        self.note_if_early(sub.log);
         if replay.is_some() {
             self.begin_catch_up(subscriber, replay);
             if has_lost_generation {

@@ -5,6 +5,7 @@ use crate::cluster::metadata::{ClusterMetadata, PartitionRecord};
 use crate::mutations::{self, Mutation};
 use crate::store::{LogExtent, LogExtents};
 use crate::time::Time;
+use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use std::time::Duration;
 /// Pause between the answers to one request and the next request.
 const REQUEST_PAUSE: Duration = Duration::from_millis(100);
 
-/// The logs that each member has on disk.
+/// The logs that each member has on disk. After a recovery from a lost quorum, this includes those in memory.
 pub type MemberLogs = BTreeMap<NodeId, LogExtents>;
 
 /// The requests of the controller for the logs of all members, and their answers.
@@ -57,14 +58,19 @@ impl Copies {
     }
 }
 
-/// The member with the most complete copy of a partition, if any has one.
+/// The member with the most complete copy of a partition, if any has one, and the position up to which that copy is known to be committed.
+/// The end of that part may be in its tail.
 #[must_use]
-pub fn best_copy(partition: PartitionId, record: &PartitionRecord, logs: &MemberLogs) -> Option<NodeId> {
+pub fn best_copy(
+    partition: PartitionId,
+    record: &PartitionRecord,
+    logs: &MemberLogs,
+) -> Option<(NodeId, Position)> {
     let is_copy = |(_, log): &(NodeId, &LogExtent)| log.generation >= record.first_generation;
     let copies =
         || logs.iter().filter_map(|(node, logs)| Some((*node, logs.get(&partition)?))).filter(is_copy);
     if mutations::on(Mutation::AnyCopyKept) {
-        return copies().next().map(|(node, _)| node);
+        return copies().next().map(|(node, log)| (node, log.committed()));
     }
     let (_, longest) = copies().max_by_key(|(_, log)| (log.commit, log.generation, !log.is_copying))?;
     // Another log may have acknowledged messages in its tail, but it must also have all that is committed. Only the tail epochs can
@@ -72,7 +78,7 @@ pub fn best_copy(partition: PartitionId, record: &PartitionRecord, logs: &Member
     let is_comparable =
         |log: &LogExtent| log.commit == longest.commit || (!longest.is_copying && log.end >= longest.commit);
     let complete = copies().filter(|(_, log)| log.generation == longest.generation && is_comparable(log));
-    complete.max_by_key(|(_, log)| (log.tail_epoch, log.end)).map(|(node, _)| node)
+    complete.max_by_key(|(_, log)| (log.tail_epoch, log.end)).map(|(node, _)| (node, longest.committed()))
 }
 
 #[cfg(test)]
@@ -98,9 +104,10 @@ mod tests {
             in_sync: Vec::new(),
             min_in_sync: 2,
             keeps_log: false,
+            ancestors: Default::default(),
         };
         let logs = (0..).zip(logs).map(|(node, log)| (NodeId(node), [(partition, log)].into())).collect();
-        best_copy(partition, &record, &logs).map(|node| node.0)
+        best_copy(partition, &record, &logs).map(|(node, _)| node.0)
     }
 
     #[test]

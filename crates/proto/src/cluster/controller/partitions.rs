@@ -1,15 +1,16 @@
 //! Partition records that need a leader, a new generation, or to be created.
 
-use super::copies::{Copies, best_copy};
+use super::copies::{Copies, MemberLogs, best_copy};
 use super::{ControllerInput, OPS_MAX};
 use crate::class::PartitionId;
 use crate::cluster::assignment::Assignment;
 use crate::cluster::metadata::{Batch, ClusterMetadata, Op, PartitionRecord, Refusal, RenewReason};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
+use crate::store::LogExtent;
 use crate::time::Time;
-use multibeam_wire::Generation;
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{Generation, Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Where replicas should be, and the partitions that wait for replicas.
@@ -86,7 +87,9 @@ impl Partitions {
         for (id, record) in metadata.records().iter().filter(|(_, record)| record.leader.is_none()) {
             let has_member = record.in_sync.iter().any(|replica| metadata.is_current(replica));
             if has_member && metadata.predates_recovery(record.generation) {
-                let op = renew_at_survivor(input, metadata, assignment, *id, record, now);
+                let running = running_replicas(input, metadata, record, now);
+                let logs = if running.is_empty() { None } else { self.copies.of_all(metadata) };
+                let op = logs.and_then(|logs| renew_at_survivor(metadata, assignment, *id, running, logs));
                 awaits_survivor |= op.is_none();
                 ops.extend(op.filter(|_| ops.len() < OPS_MAX));
                 continue;
@@ -160,29 +163,44 @@ fn elect(
     Some(Op::Elect { partition, if_epoch: record.partition_epoch, leader })
 }
 
-/// Begins the first generation after a recovery with the log of an in-sync replica. That replica has to be reachable,
-/// because the metadata may still name a process that ended while there was no quorum.
-fn renew_at_survivor(
+/// The nodes of the in-sync replicas that can be reached. After a recovery, the metadata may still name a process that ended while there
+/// was no quorum.
+fn running_replicas(
     input: &ControllerInput<'_>,
     metadata: &ClusterMetadata,
-    assignment: &Assignment,
-    partition: PartitionId,
     record: &PartitionRecord,
     now: Time,
-) -> Option<Op> {
+) -> Vec<NodeId> {
     let own = Replica { node: input.own.node, incarnation: input.own.incarnation };
     let is_running = |replica: &&Replica| {
         metadata.is_current(replica)
             && (**replica == own || input.peers.hears(replica.node, replica.incarnation, now))
     };
-    let running: Vec<NodeId> = record.in_sync.iter().filter(is_running).map(|replica| replica.node).collect();
-    let leader = assignment.leader(metadata, partition, &running)?;
+    record.in_sync.iter().filter(is_running).map(|replica| replica.node).collect()
+}
+
+/// Begins the first generation after a recovery with the log of the survivor that has committed most, so that the others can keep theirs.
+fn renew_at_survivor(
+    metadata: &ClusterMetadata,
+    assignment: &Assignment,
+    partition: PartitionId,
+    mut survivors: Vec<NodeId>,
+    logs: &MemberLogs,
+) -> Option<Op> {
+    let record = &metadata.records()[&partition];
+    let committed = |node: &NodeId| {
+        let log = logs[node].get(&partition).filter(|log| log.generation >= record.first_generation);
+        log.map_or(Position { generation: record.generation, offset: Offset(0) }, LogExtent::committed)
+    };
+    let kept = survivors.iter().map(committed).max_by_key(|it| (it.offset, it.generation))?;
+    survivors.retain(|node| committed(node) == kept);
+    let leader = assignment.leader(metadata, partition, &survivors)?;
     Some(Op::Renew {
         partition,
         if_epoch: record.partition_epoch,
         leader,
         in_sync: record.in_sync.iter().filter(|replica| replica.node == leader).copied().collect(),
-        keeps_log: true,
+        kept: Some(kept),
         reason: RenewReason::Recovered,
     })
 }
@@ -193,10 +211,10 @@ fn renew(
     assignment: &Assignment,
     partition: PartitionId,
     record: &PartitionRecord,
-    best: Option<NodeId>,
+    best: Option<(NodeId, Position)>,
 ) -> Option<Op> {
     let in_sync = match best {
-        Some(node) => vec![Replica { node, incarnation: metadata.members().get(&node)?.incarnation }],
+        Some((node, _)) => vec![Replica { node, incarnation: metadata.members().get(&node)?.incarnation }],
         None => assignment.placed(metadata, partition),
     };
     let leader = in_sync.first()?.node;
@@ -207,7 +225,7 @@ fn renew(
         if_epoch: record.partition_epoch,
         leader,
         in_sync,
-        keeps_log: best.is_some(),
+        kept: best.map(|(_, committed)| committed),
         reason,
     })
 }

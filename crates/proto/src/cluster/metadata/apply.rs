@@ -8,12 +8,13 @@ use super::{
 use crate::class::{Class, ClassSet, PartitionId};
 use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
 use crate::mutations::{self, Mutation};
+use crate::replication::Ancestors;
 use crate::store::DiskState;
 use multibeam_token::{REVOCATIONS_MAX, Revocation};
-use multibeam_wire::Generation;
 use multibeam_wire::limits::ZONE_BYTES_MAX;
 use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
+use multibeam_wire::{Generation, Position};
 use smol_str::SmolStr;
 use std::sync::Arc;
 
@@ -90,10 +91,10 @@ pub enum Op {
         if_epoch: u64,
         /// One of `in_sync`.
         leader: NodeId,
-        /// Initial in-sync replicas. Their logs are empty, unless `keeps_log` is set.
+        /// Initial in-sync replicas. Their logs are empty, unless `kept` is set.
         in_sync: Vec<Replica>,
-        /// The leader is the only replica, and keeps the log that it has on disk (D19).
-        keeps_log: bool,
+        /// Set if the leader is the only replica, and keeps its log (D19). That log is known to be committed up to this position.
+        kept: Option<Position>,
         reason: RenewReason,
     },
     /// All nodes use the formats and rules of that level from now on. Refused unless all members support it.
@@ -289,6 +290,7 @@ impl ClusterMetadata {
                     min_in_sync: self.min_in_sync(*partition).min(self.copies_max()),
                     keeps_log: false,
                     first_generation: Generation(self.epoch),
+                    ancestors: Ancestors::default(),
                 };
                 self.records.insert(*partition, record);
                 Ok(true)
@@ -297,8 +299,8 @@ impl ClusterMetadata {
             Op::Change { partition, if_epoch, proposer, leader, in_sync } => {
                 self.change(*partition, *if_epoch, *proposer, *leader, in_sync)
             }
-            Op::Renew { partition, if_epoch, leader, in_sync, keeps_log, reason } => {
-                self.renew(*partition, *if_epoch, *leader, in_sync, *keeps_log, *reason)
+            Op::Renew { partition, if_epoch, leader, in_sync, kept, reason } => {
+                self.renew(*partition, *if_epoch, *leader, in_sync, *kept, *reason)
             }
         }
     }
@@ -631,7 +633,7 @@ impl ClusterMetadata {
         if_epoch: u64,
         leader: NodeId,
         in_sync: &[Replica],
-        keeps_log: bool,
+        kept: Option<Position>,
         reason: RenewReason,
     ) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
@@ -659,12 +661,15 @@ impl ClusterMetadata {
         let generation = Generation(self.epoch);
         let min_in_sync = self.min_in_sync(partition);
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
+        let kept = kept.filter(|_| in_sync.len() == 1);
+        record.ancestors =
+            kept.map(|kept| record.ancestors.continued(record.generation, kept)).unwrap_or_default();
         record.generation = generation;
         record.is_renewed = true;
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
         record.set_in_sync(in_sync, min_in_sync);
-        record.keeps_log = keeps_log && record.in_sync.len() == 1;
+        record.keeps_log = kept.is_some();
         if !record.keeps_log {
             record.first_generation = record.generation;
         }

@@ -6,6 +6,7 @@ use super::codec::EPOCH_MAX;
 use super::{Batch, ClusterMetadata, Departure, FEATURE_LEVEL, NO_LINKS, Op};
 use crate::class::{Class, ClassError, ClassSet, PartitionId};
 use crate::ids::Replica;
+use crate::replication::Ancestors;
 use crate::stable_hash;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
@@ -258,6 +259,11 @@ impl ClusterMetadata {
         let outcome =
             metadata.apply(&Batch { if_epoch: None, ops: std::iter::once(join).chain(create).collect() });
         if outcome.refused.is_empty() { Ok(metadata) } else { Err(BadBackup::Damaged) }
+    }
+
+    /// Records what a partition of [`ClusterMetadata::restored_with_messages`] has in common with the former cluster, once it is loaded.
+    pub fn set_restored_ancestors(&mut self, partition: PartitionId, ancestors: Ancestors) {
+        self.records.entry(partition).and_modify(|record| record.ancestors = ancestors);
     }
 }
 

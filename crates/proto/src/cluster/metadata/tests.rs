@@ -513,7 +513,7 @@ impl Draw {
                 if_epoch,
                 leader: some_leader,
                 in_sync,
-                keeps_log: false,
+                kept: None,
                 reason: self.reason,
             },
         }
@@ -681,8 +681,8 @@ fn log_may_be_relabelled_only_while_its_replica_is_the_only_one_in_sync() {
         let if_epoch = metadata.records()[&P].partition_epoch;
         let leader = node(2);
         let in_sync = vec![replica(2, 1)];
-        let renew =
-            Op::Renew { partition: P, if_epoch, leader, in_sync, keeps_log: true, reason: RenewReason::Away };
+        let kept = Some(multibeam_wire::Position::new(metadata.records()[&P].generation.0, 5));
+        let renew = Op::Renew { partition: P, if_epoch, leader, in_sync, kept, reason: RenewReason::Away };
         assert_eq!(apply(&mut metadata, renew), None);
         assert!(metadata.records()[&P].keeps_log);
         let in_sync = vec![replica(2, 1), replica(3, 1)];

@@ -4,6 +4,8 @@ use super::*;
 use crate::class::{ClassId, PartitionId};
 use crate::cluster::metadata::{Recovery, RenewReason};
 use crate::ids::Replica;
+use crate::store::LogExtent;
+use multibeam_wire::Offset;
 
 const P: PartitionId = PartitionId { class: ClassId(0), index: 0 };
 
@@ -79,8 +81,14 @@ fn recovery_continues_with_the_log_of_a_survivor_that_is_heard() {
     agent.handle_raft_state(as_controller(set(&[1]), set(&[])), ms(0));
     assert_eq!(proposal(&mut agent, 100, 200), None);
     link(&mut agent, 3, ms(250));
-    let (_, ops) = proposal(&mut agent, 300, 500).expect("a new generation");
-    assert!(matches!(&ops[..], [Op::Renew { leader: NodeId(3), keeps_log: true, .. }]), "{ops:?}");
+    assert_eq!(proposal(&mut agent, 300, 400), None, "it has asked how far the logs go");
+    let (partition, record) = agent.metadata().records().first_key_value().unwrap();
+    let log = LogExtent { generation: record.generation, commit: Offset(7), ..LogExtent::default() };
+    let logs = agent.metadata().members().keys().map(|node| (*node, [(*partition, log)].into())).collect();
+    agent.handle_logs(logs, ms(450));
+    let (_, ops) = proposal(&mut agent, 500, 700).expect("a new generation");
+    let [Op::Renew { leader, kept, .. }] = ops[..] else { panic!("{ops:?}") };
+    assert_eq!((leader, kept), (NodeId(3), Some(log.committed())));
 }
 
 /// Another controller may have seen the replica among the members.

@@ -186,6 +186,24 @@ impl InFlight {
         self.give_up(|packet| packet.place == place && packet.after < to)
     }
 
+    /// Gives the packets of a place the positions that their messages have in another generation, if `moved` returns one.
+    pub(in super::super) fn move_messages(
+        &mut self,
+        place: Place,
+        moved: impl Fn(Position) -> Option<Position>,
+    ) {
+        for packet in
+            self.packets.iter_mut().filter(|packet| packet.place == place && packet.gap_end.is_none())
+        {
+            if let Some(message) =
+                moved(packet.after.next()).filter(|it| it.generation != packet.after.generation)
+            {
+                packet.after = message.previous();
+                packet.replay_to = None;
+            }
+        }
+    }
+
     /// Gives up unsent packets, whose messages will not be found again. The client may still have the id of one at QoS 2, so that is
     /// released. Returns whether there were any.
     pub(in super::super) fn give_up(&mut self, matches: impl Fn(&Packet) -> bool) -> bool {

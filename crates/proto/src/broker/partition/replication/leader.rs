@@ -519,7 +519,7 @@ impl Leader {
             // Replicas of the in-sync set have everything that is committed, so they get the tail at once.
             Phase::Linked if self.proof.is_some() || !self.info.in_sync.contains(&follower.replica) => {
                 follower.phase = Phase::Asked;
-                Some(ReplicaMessage::Ask { generation, leader_epoch })
+                Some(ReplicaMessage::Ask { generation, leader_epoch, ancestors: self.info.ancestors.clone() })
             }
             Phase::Has(offset) if offset < applied => {
                 follower.transfer.may_send_chunk().then(|| send_chunk(follower, offset))

@@ -1,6 +1,6 @@
 //! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
 //!
-//! The rules D1 to D20 are in `docs/internals/storage.md`.
+//! The rules D1 to D21 are in `docs/internals/storage.md`.
 
 use super::durability::{Durability, Leave};
 use super::{Committed, EntryId, PROPOSAL_RETRY, ReplicaMessage, Replication};

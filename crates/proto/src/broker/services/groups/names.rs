@@ -1,14 +1,11 @@
 //! The names of the internal topics of a group, and the operations on stored progress that tools need.
 
-use super::progress::Progress;
 use super::{GroupKey, MemberKind};
-use crate::broker::base::entry::Entry;
-use crate::broker::services::records::Record;
 use crate::broker::subscription::partitions_of;
-use crate::class::{ClassSet, GROUP_KEY_PREFIX, GroupOrder, LaneId, PartitionId, is_internal};
+use crate::class::{ClassSet, GROUP_KEY_PREFIX, GroupOrder, LaneId, is_internal};
 use multibeam_token::{GROUP_PREFIX, digest};
 use multibeam_wire::limits::GROUP_BYTES_MAX;
-use multibeam_wire::{ErrorCode, Position, TopicName};
+use multibeam_wire::{ErrorCode, TopicName};
 use smol_str::{SmolStr, format_smolstr};
 
 /// The end of the key of an unordered group. It is not a digit of the hash before it.
@@ -119,20 +116,6 @@ pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec
             .extend(checked_lanes(classes, text, order)?.into_iter().map(|lane| progress_topic(&key, lane)));
     }
     Ok(topics)
-}
-
-/// If the message is the progress of a group, replaces its position by the one that `moved` returns for it.
-pub fn move_progress(entry: &mut Entry, moved: impl FnOnce(PartitionId, Position) -> Position) {
-    if entry.topic.starts_with(GROUP_KEY_PREFIX)
-        && entry.properties.is_last_value
-        && let Some(mut record) = Record::<Progress>::decode(&entry.body)
-        && let Some(position) = record.content.position
-    {
-        record.content.position = Some(moved(record.content.lane.partition, position));
-        // Its owner is a node of the cluster that the backup was taken from.
-        record.owner = None;
-        entry.body = record.encode().into();
-    }
 }
 
 /// The topic that a member needs permission to subscribe to.

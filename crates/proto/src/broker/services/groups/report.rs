@@ -48,7 +48,7 @@ impl Services<'_> {
             let Some(Progress { lane, position: Some(position), text, .. }) = progress else { continue };
             let name = GroupName::new(name_of(&value.topic), &text, order_of(&value.topic));
             let Some(row) = list.row(name, 1) else { break };
-            row.progress.insert(lane, position);
+            row.progress.insert(lane, routes.continued(lane.partition, position));
         }
         let led = self.partitions.ids().into_iter().filter(|partition| leads(*partition));
         list.ends = led

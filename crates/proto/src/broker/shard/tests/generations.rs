@@ -1,6 +1,7 @@
 //! Partitions that begin a new generation with more logs than one turn can reset.
 
 use super::*;
+use crate::broker::base::ancestors::Ancestors;
 use crate::broker::mail::replica_message::SnapshotChunk;
 
 /// The copies of the last topic and of a filter. The scan reaches their logs last.
@@ -77,6 +78,15 @@ fn outdated_logs_report_what_a_snapshot_has_left_out() {
     assert_eq!(nodes.positions(1, FILTER), [(2, 7)]);
 }
 
+/// Node 1 begins a generation with its log, which the record says is committed up to `kept`.
+fn relabel(nodes: &mut Nodes, generation: u64, kept: Position) {
+    let ancestors = Ancestors::default().continued(kept.generation, kept);
+    let info =
+        PartitionInfo { keeps_log: true, ancestors, ..partition_info(generation, generation, &[1], &[1]) };
+    nodes.command(1, RUNTIME, ShardCommand::Routes(routes(1, generation, [(nodes.partition, info)])));
+    nodes.run();
+}
+
 #[test]
 fn readers_get_the_messages_of_a_relabelled_partition_again() {
     let mut nodes = Nodes::new(1);
@@ -87,9 +97,7 @@ fn readers_get_the_messages_of_a_relabelled_partition_again() {
     nodes.store(1, entry(&topic_of(1), 2));
     nodes.run();
     nodes.read.clear();
-    let info = PartitionInfo { keeps_log: true, ..partition_info(2, 2, &[1], &[1]) };
-    nodes.command(1, RUNTIME, ShardCommand::Routes(routes(1, 2, [(nodes.partition, info)])));
-    nodes.run();
+    relabel(&mut nodes, 2, Position::new(1, 2));
     nodes.store(1, entry(&topic_of(0), 3));
     nodes.run();
     nodes.follow(1, 1, &topic_of(1));
@@ -105,14 +113,22 @@ fn log_from_before_an_empty_generation_is_not_relabelled() {
     nodes.set_replicas(1, 1, &[1]);
     nodes.store(1, entry(&topic(), 1));
     nodes.run();
-    let info = PartitionInfo {
-        keeps_log: true,
-        first_generation: Generation(2),
-        ..partition_info(3, 3, &[1], &[1])
-    };
-    nodes.command(1, RUNTIME, ShardCommand::Routes(routes(1, 3, [(nodes.partition, info)])));
-    nodes.run();
+    relabel(&mut nodes, 3, Position::new(2, 0));
     assert_eq!(nodes.shard(1).logs.messages(), 0);
+}
+
+/// A cursor at such an offset would skip the new message.
+#[test]
+fn log_that_is_shorter_than_its_record_says_does_not_use_those_offsets_again() {
+    let mut nodes = Nodes::new(1);
+    nodes.set_replicas(1, 1, &[1]);
+    nodes.follow(1, 0, &topic());
+    nodes.store(1, entry(&topic(), 1));
+    nodes.run();
+    relabel(&mut nodes, 2, Position::new(1, 5));
+    nodes.store(1, entry(&topic(), 2));
+    nodes.run();
+    assert_eq!(nodes.positions(1, 0).last(), Some(&(2, 6)));
 }
 
 #[test]

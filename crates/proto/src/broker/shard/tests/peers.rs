@@ -23,7 +23,11 @@ fn messages_wait_until_the_classes_of_their_partitions_are_known() {
         from_peer(
             2,
             classes.partition_of("a"),
-            &PeerMessage::Replica(ReplicaMessage::Ask { generation: Generation(1), leader_epoch: 1 }),
+            &PeerMessage::Replica(ReplicaMessage::Ask {
+                generation: Generation(1),
+                leader_epoch: 1,
+                ancestors: Default::default(),
+            }),
         )
     };
     let mut handled = |commands| {

@@ -1,0 +1,36 @@
+//! [`EarlyLogs`]: the topic logs that have learnt of a new generation before the routes of their shard have.
+//!
+//! Only the record of that generation says where a cursor from an earlier one goes on (D21). So such cursors wait for the routes, which
+//! usually follow within milliseconds.
+
+use super::Subscriptions;
+use crate::broker::base::{LogSlot, Turn};
+use crate::broker::log::topic_log::TopicLog;
+use crate::ids::TopicLogId;
+use std::collections::BTreeSet;
+
+/// It is emptied with each change of the routes.
+pub(super) type EarlyLogs = BTreeSet<TopicLogId>;
+
+/// Whether the routes are older than the generation of a log.
+pub(super) fn is_early(log: &TopicLog, turn: &Turn) -> bool {
+    turn.routes().record(log.partition).is_some_and(|record| record.generation < log.generation())
+}
+
+impl Subscriptions<'_> {
+    /// Makes sure that the subscribers of a log are woken by the next routes, if they may have to wait for those.
+    pub(super) fn note_if_early(&mut self, slot: LogSlot) {
+        if is_early(&self.logs[slot], self.turn) {
+            self.state.early_logs.insert(self.logs.id(slot));
+        }
+    }
+
+    /// Wakes the subscribers that have waited for new routes.
+    pub(crate) fn handle_routes(&mut self) {
+        for id in std::mem::take(&mut self.state.early_logs) {
+            if let Some(slot) = self.logs.slot(id) {
+                self.notify_change(slot);
+            }
+        }
+    }
+}
