@@ -168,17 +168,16 @@ fn subscriber_that_was_ahead_of_the_survivor_gets_a_gap_and_all_later_messages()
     nodes[0].signal(rustix::process::Signal::CONT);
     wait_until("it is recovered", || cluster(&nodes[0], &["recover", "--yes"]).code == Some(0));
     all_ready(&nodes);
-    for body in ["1", "2", "3"] {
+    // The survivor may have had the lost messages in its tail, so two more are needed to reach the count.
+    for body in ["1", "2", "3", "4", "5"] {
         publish(&nodes[0], &["many.0", body]);
     }
 
-    let args = ["many.0", "--after", stored["position"].as_str().unwrap(), "--count", "3", "--json"];
+    let args = ["many.0", "--after", stored["position"].as_str().unwrap(), "--count", "5", "--json"];
     let events = output(client("sub", nodes[0].clients(), &args)).good().json();
     assert!(events.iter().any(|event| event["reason"] == "generation"), "{events:?}");
     let texts = events.iter().filter_map(|event| event["text"].as_str());
-    // The survivor may have had a lost message in its tail.
-    let texts: Vec<_> = texts.filter(|text| *text != "lost").collect();
-    assert!(!texts.is_empty() && ["1", "2", "3"].starts_with(&texts), "{events:?}");
+    assert_eq!(texts.filter(|text| *text != "lost").take(3).collect::<Vec<_>>(), ["1", "2", "3"]);
 }
 
 #[test]

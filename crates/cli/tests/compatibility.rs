@@ -6,7 +6,7 @@ mod replay;
 mod rolling_upgrade;
 
 use crate::command_line::{PROGRAM, client, multibeam, output, publish, scratch, wait_until};
-use crate::disk::{command, history, receive};
+use crate::disk::{command, history, receive, receive_with_gaps};
 use crate::http_api::{Events, ask, token};
 use crate::mqtt::Device;
 use crate::node_process::NodeProcess;
@@ -75,14 +75,13 @@ fn all_messages(node: &NodeProcess) -> Vec<Value> {
     ["order.1", "order.2", "order.3", "price.oil", "user.1.msg"].into_iter().flat_map(messages).collect()
 }
 
-/// Checks what a data directory and a backup both keep beside their messages.
-fn check_state(node: &NodeProcess) {
+/// Checks what a data directory and a backup both keep beside their messages. `gaps` are the reasons of those that a group gets.
+fn check_state(node: &NodeProcess, gaps: &[&str]) {
     for (topic, value) in [("price.oil", "71.5"), ("price.gas", "3.2")] {
         assert_eq!(receive(node, 1, &[topic, "--start", "values"]).bodies(), [value]);
     }
-    // After a restore, the group first gets the gap of the new generation.
-    let member = client("sub", node.clients(), &["user.1.msg", "--group", "mail", "--count", "1", "--json"]);
-    assert_eq!(output(member).good().bodies(), ["waiting"]);
+    let member = receive_with_gaps(node, 1, &["user.1.msg", "--group", "mail"], gaps);
+    assert_eq!(member.bodies(), ["waiting"]);
     check_revocation(node);
 }
 
@@ -109,7 +108,7 @@ fn data_directory_of_each_version_keeps_its_content() {
         // A second copy would show among the messages.
         publish_once(&node);
         check_messages(&node, &version, &[]);
-        check_state(&node);
+        check_state(&node, &[]);
         assert!(resume_mqtt_session(node.clients()).receive().ends_with(b"in the journal"));
 
         publish(&node, &["order.1", "new"]);
@@ -138,7 +137,7 @@ fn backup_of_each_version_is_restored() {
         let node = start(&version, data_dir);
         // A restore begins a new generation.
         check_messages(&node, &version, &["position"]);
-        check_state(&node);
+        check_state(&node, &["generation"]);
         resume_mqtt_session(node.clients());
     }
 }

@@ -25,10 +25,17 @@ fn kill_and_restart(node: NodeProcess) -> NodeProcess {
 /// Subscribes until `count` messages have arrived, and checks that there was no gap.
 #[track_caller]
 pub(crate) fn receive(node: &NodeProcess, count: usize, args: &[&str]) -> Ended {
+    receive_with_gaps(node, count, args, &[])
+}
+
+/// Subscribes until `count` messages have arrived, and checks that there were exactly the gaps with these reasons.
+#[track_caller]
+pub(crate) fn receive_with_gaps(node: &NodeProcess, count: usize, args: &[&str], reasons: &[&str]) -> Ended {
     let count = count.to_string();
     let ended =
         output(client("sub", node.clients(), &[args, &["--count", &count, "--json"]].concat())).good();
-    assert!(ended.json().iter().all(|line| line["type"] != "gap"), "{ended:?}");
+    let gaps = ended.json().into_iter().filter(|line| line["type"] == "gap");
+    assert_eq!(gaps.map(|gap| gap["reason"].clone()).collect::<Vec<_>>(), reasons, "{ended:?}");
     ended
 }
 
@@ -384,11 +391,9 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     let folder = scratch("disk-backup");
     publish(&node, &["order.1", "paid", "--last-value"]);
     publish(&node, &["order.1", "note", "--count", "101"]);
-    // After the restore, the group first gets the gap of the new generation.
-    let member = ["user.1.msg", "--group", "mail", "--count", "1", "--json"];
-    let work = |node: &NodeProcess| output(client("sub", node.clients(), &member)).good().bodies();
+    let member = ["user.1.msg", "--group", "mail"];
     publish(&node, &["user.1.msg", "first"]);
-    assert_eq!(work(&node), ["first"]);
+    assert_eq!(receive(&node, 1, &member).bodies(), ["first"]);
     await_no_lag(&node);
     publish(&node, &["user.1.msg", "second"]);
     let file = folder.join("node.backup");
@@ -421,7 +426,7 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
         |history: &Ended| history.messages().iter().map(|it| it["time"].to_string()).collect::<Vec<_>>();
     assert_eq!((after.bodies(), times(&after)), (before.bodies(), times(&before)));
     assert_eq!(receive(&nodes[2], 1, &["order.1", "--start", "values"]).bodies(), ["paid"]);
-    assert_eq!(work(&nodes[1]), ["second"]);
+    assert_eq!(receive_with_gaps(&nodes[1], 1, &member, &["generation"]).bodies(), ["second"]);
     // A subscriber that has seen more than the backup has must not take new messages for those that it knows.
     let resume = ["user.1.msg", "--after", lost.as_str().unwrap(), "--count", "1", "--json"];
     assert!(
