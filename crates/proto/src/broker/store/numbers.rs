@@ -1,6 +1,6 @@
 //! Decides which sequence numbers a checkpoint keeps. As in memory, producers give up old numbers before any of them is evicted.
 
-use crate::broker::base::identity::is_idempotency_key;
+use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::mail::replica_message::{StoredNumber, numbers_kept_max, numbers_kept_min};
 use multibeam_wire::{Offset, ProducerId};
 use std::collections::BTreeMap;
@@ -15,6 +15,8 @@ struct Producer {
     last: Offset,
     /// It stands for an idempotency key that is within its window.
     is_young_key: bool,
+    /// It is evicted only after all others.
+    is_spared: bool,
     /// The number before its next one was dropped.
     has_dropped: bool,
 }
@@ -47,8 +49,9 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
     if excess == 0 {
         return false;
     }
+    spare_unordered(&mut producers, count_max / 2);
     let mut by_age: Vec<_> = producers.values_mut().filter(|producer| !producer.is_young_key).collect();
-    by_age.sort_unstable_by_key(|producer| producer.last);
+    by_age.sort_unstable_by_key(|producer| (producer.is_spared, producer.last));
     for producer in by_age {
         if excess > 0 {
             excess = excess.saturating_sub(std::mem::take(&mut producer.count));
@@ -58,11 +61,34 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
     true
 }
 
+/// Spares the latest producers of QoS 2, up to `count_max` numbers. As in memory, other producers must not evict them.
+fn spare_unordered(producers: &mut BTreeMap<ProducerId, Producer>, count_max: usize) {
+    let mut unordered: Vec<_> = producers.iter_mut().filter(|(id, _)| is_unordered(**id)).collect();
+    unordered.sort_unstable_by_key(|(_, producer)| producer.last);
+    let mut count = 0;
+    for (_, producer) in unordered.into_iter().rev() {
+        count += producer.count;
+        producer.is_spared = count <= count_max;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::broker::base::identity::producer_of_key;
+    use crate::broker::base::identity::{producer_of_key, unordered_producer};
     use core::net::IpAddr;
+
+    #[test]
+    fn sessions_at_qos_2_outlast_other_producers_up_to_half_of_the_limit() {
+        let sessions = (0..8).map(|session| unordered_producer(None, session));
+        let producers = sessions.chain((0..100).map(ProducerId));
+        let number =
+            |(producer, offset)| StoredNumber { producer, offset: Offset(offset), ..StoredNumber::default() };
+        let mut numbers: Vec<_> = producers.zip(1..).map(number).collect();
+        assert!(trim(&mut numbers, 10, 0));
+        let offsets: Vec<_> = numbers.iter().map(|stored| stored.offset.0).collect();
+        assert_eq!(offsets, [4, 5, 6, 7, 8, 104, 105, 106, 107, 108]);
+    }
 
     #[test]
     fn old_numbers_go_before_producers_and_young_keys_stay() {
