@@ -201,6 +201,17 @@ impl<K: Copy + Ord + Debug> Shares<K> {
         Usage { own: self.of(user), total: self.total, largest: self.largest_amount() }
     }
 
+    /// Whether a small user may take `more` from the part of a lasting budget that is [kept for such users](Budget::sparing), however much
+    /// the large users hold. It visits the large users, so ask [`Budget::admits`] first.
+    pub(crate) fn fits_into_reserve(&self, budget: Budget, user: K, more: usize) -> bool {
+        if budget.is_large(self.of(user) + more) {
+            return false;
+        }
+        let amounts = self.ranking.down_to(budget.spared).map(|user| self.of(user));
+        let large: usize = amounts.filter(|amount| budget.is_large(*amount)).sum();
+        self.total - large + more <= budget.max / SPARED_PART
+    }
+
     /// `items` are all that is charged, with their users.
     pub(crate) fn invariants(&self, items: impl Iterator<Item = (K, usize)>) {
         let total =
@@ -245,6 +256,12 @@ impl<K: Copy + Ord> Ranking<K> {
 
     pub(crate) fn largest(&self) -> Option<K> {
         self.listed.last().map(|(_, key)| *key)
+    }
+
+    /// The keys with a larger amount than this one, and some with about the same.
+    fn down_to(&self, amount: usize) -> impl Iterator<Item = K> {
+        let lowest = self.rank(amount).unwrap_or(0);
+        self.listed.iter().rev().take_while(move |(rank, _)| *rank >= lowest).map(|(_, key)| *key)
     }
 
     pub(crate) fn invariants(&self, amounts: impl Iterator<Item = (K, usize)>) {

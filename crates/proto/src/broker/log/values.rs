@@ -29,6 +29,8 @@ const BUDGET_PARTS: [usize; 3] = [1, 1, 8];
 /// A user with at most this part of a budget may use its reserve. It takes 64 such users to fill that.
 const SMALL_USER_PART: usize = 2048;
 
+/// A user with this many bytes is small in any budget. In the smallest ones, a single value would otherwise be too much.
+const SMALL_USER_BYTES_MIN: usize = 1024;
 /// Values that expire, or are freed, in one step.
 const REMOVED_MAX: usize = 1024;
 
@@ -83,14 +85,18 @@ impl Values {
         let values = self.partitions.get(&partition);
         let replaced = self.get(partition, &entry.topic);
         let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
-        let bytes = Budget::lasting(bytes_max / BUDGET_PARTS[budget_of(entry)]).sparing(SMALL_USER_PART);
+        let bytes_max = bytes_max / BUDGET_PARTS[budget_of(entry)];
+        let small_part = (bytes_max / SMALL_USER_BYTES_MIN).clamp(1, SMALL_USER_PART);
+        let bytes = Budget::lasting(bytes_max).sparing(small_part);
         let count = Budget::lasting(PARTITION_VALUES_MAX).sparing(SMALL_USER_PART);
         let user = entry.properties.user;
         let has_slot =
             replaced.is_some() || values.is_none_or(|values| count.admits(values.counts.usage(user).with(1)));
-        entry.body.is_empty()
-            || growth == 0
-            || (has_slot && bytes.admits(self.bytes[budget_of(entry)].usage(user).with(growth)))
+        let shares = &self.bytes[budget_of(entry)];
+        // A replica takes values from its disk and its leader whatever its limit is, so large users can hold more than the whole budget.
+        let has_bytes =
+            || bytes.admits(shares.usage(user).with(growth)) || shares.fits_into_reserve(bytes, user, growth);
+        entry.body.is_empty() || growth == 0 || (has_slot && has_bytes())
     }
 
     /// Whether the user of this value stays within a quota, in all budgets together. A user that is above it may still
@@ -431,6 +437,27 @@ mod tests {
             values.has_capacity(PARTITION, &of(2, number), 256 << 10)
         };
         assert_eq!(["a", "$"].map(has_space_left), [true; 2]);
+    }
+
+    #[test]
+    fn small_users_keep_their_reserve_when_a_replica_has_more_than_its_limit() {
+        let limit = 512 << 10;
+        let of = |user: u64, number: u64, bytes| {
+            let mut entry = value(&format!("a.{number}"), &vec![0; bytes], 0);
+            entry.properties.user = UserId::new(user);
+            entry
+        };
+        let mut values = Values::default();
+        (1..=40)
+            .for_each(|number| values.apply(PARTITION, Offset(number), &of(1 + number % 2, number, 16_000)));
+        let copied = values.bytes();
+        assert!(copied > limit && !values.has_capacity(PARTITION, &of(1, 0, 1), limit));
+        let mut number = 41;
+        while values.has_capacity(PARTITION, &of(number, number, 10), limit) {
+            values.apply(PARTITION, Offset(number), &of(number, number, 10));
+            number += 1;
+        }
+        assert!((limit / 33..=limit / 32).contains(&(values.bytes() - copied)));
     }
 
     proptest! {
