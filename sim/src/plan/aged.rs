@@ -11,6 +11,9 @@ pub(crate) const KEY_WINDOW_MS: u64 = 25_000;
 /// Stands for the five minutes for which a message is young.
 const BURST_S: u32 = 5;
 
+/// Faults are not scaled, so a subscriber can be away for longer than a burst lasts. With this limit for each topic, only the budgets evict.
+const RETAIN_MESSAGES: u32 = 50_000;
+
 /// The most shards for which the settings allow these budgets.
 pub(crate) const SHARDS_MAX: usize = 2;
 
@@ -27,7 +30,7 @@ pub(crate) fn settings() -> Settings {
     let classes = format!(
         "[[class]]\npattern = 'meters.event.*'\nstorage = 'memory'\nretain_seconds = {WEEK_S}\nburst_seconds = {BURST_S}\n\
          [[class]]\npattern = 'meters.inbox.*'\nstorage = 'disk'\nretain_seconds = {WEEK_S}\nburst_seconds = {BURST_S}\n\
-         [[class]]\npattern = '>'\nburst_seconds = {BURST_S}\n"
+         [[class]]\npattern = '>'\nretain_messages = {RETAIN_MESSAGES}\nburst_seconds = {BURST_S}\n"
     );
     let mut settings = Settings::parse("the plan", &classes).expect("the text is TOML");
     for (key, value) in LIMITS {

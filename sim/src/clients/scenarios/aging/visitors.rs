@@ -39,7 +39,9 @@ async fn visit(user: &User, leave: impl AsyncFn(&User, u32) -> Option<()>) {
             visit_once().await;
         }
     };
-    tokio::join!(fill(), fill(), fill(), fill());
+    // With five nodes and slow disks, fewer visitors would not fill a budget before their first sessions expire.
+    let fill_twice = async || tokio::join!(fill(), fill());
+    tokio::join!(fill_twice(), fill_twice(), fill_twice(), fill_twice());
     user.shared().world.wait_for_phase(Phase::Healing).await;
     for _ in 0..LATER_VISITORS {
         while !visit_once().await {}
