@@ -287,23 +287,23 @@ impl Shard {
             }
         }
         loop {
-            let has_committed = match self.partitions().advance(partition, now) {
+            match self.partitions().advance(partition, now) {
                 Advance::Idle => return true,
                 // It is committed at once if possible, while the message and its topic log are in the processor's cache.
-                Advance::Appended => self.commit_next(partition, has_lease),
+                Advance::Appended => _ = self.commit_next(partition, has_lease),
                 Advance::Refused(reply) => {
                     if let Some(reply) = reply {
                         self.clients().handle_reply(reply);
                     }
-                    false
                 }
-                Advance::Waits { leads: true } if self.commit_next(partition, has_lease) => true,
+                Advance::Waits { leads: true } if self.commit_next(partition, has_lease) => {}
                 Advance::Waits { .. } => {
                     self.partitions().wait(partition);
                     return true;
                 }
-            };
-            if has_committed && self.turn.is_work_done() {
+            }
+            // An append can be expensive without a commit too, because a conditional publish searches the tail.
+            if self.turn.is_work_done() {
                 return false;
             }
         }

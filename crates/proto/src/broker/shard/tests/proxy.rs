@@ -382,3 +382,26 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
     nodes.publish(1, 1);
     assert_eq!(nodes.positions(2, 0), [(1, 1)]);
 }
+
+/// Each of them searches the tail, which grows because the other replica has not answered yet.
+#[test]
+fn conditional_publishes_are_appended_over_several_turns() {
+    const VALUES: u64 = 200;
+    let history = || {
+        let mut nodes = Nodes::new(2);
+        nodes.set_replicas(1, 1, &[1, 2]);
+        nodes.shard(1).turn.config.turn_work_max = 8_000;
+        let mut topics = partition().1;
+        for number in 1..=VALUES {
+            let mut value = entry(&topics.next().unwrap(), number);
+            value.body = vec![1].into();
+            value.properties.is_last_value = true;
+            value.properties.headers = crate::broker::base::entry::condition(None);
+            nodes.store(1, value);
+        }
+        nodes.run();
+        let work = nodes.shard(1).stats().load(Stat::TurnWorkMax);
+        (nodes.shard(1).logs.values.len() as u64, work < 16_000)
+    };
+    check(history, &(VALUES, true), Mutation::WorkUnlimited);
+}
