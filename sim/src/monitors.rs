@@ -14,6 +14,7 @@ mod memory;
 mod node_connections;
 mod partitions;
 mod replicas;
+pub(crate) mod retention;
 pub(crate) mod work;
 
 pub use cluster::ClusterMonitor;

@@ -80,6 +80,9 @@ pub struct Plan {
     /// At the end, all clients vanish, and the run goes on until the nodes have freed what they kept for them.
     #[serde(default)]
     pub has_departure: bool,
+    /// The operator of a cluster changes the limits of its classes on disk while a node is down, unless a fault changes classes.
+    #[serde(default)]
+    pub may_vary_retention: bool,
     /// The size of the crowd of idle devices among them.
     #[serde(default)]
     pub idle_devices: usize,

@@ -23,7 +23,7 @@ use crate::clients::{self, Shared, hostile, operator, scenarios, workload};
 use crate::entropy;
 use crate::history::Failure;
 use crate::log::RunLog;
-use crate::monitors::{ClusterMonitor, Monitors};
+use crate::monitors::{ClusterMonitor, Monitors, retention};
 use crate::oracles::{self, r13_generations};
 use crate::plan::{CLIENT_HOSTS, GOOD_HOSTS, HOSTILE_HOST, Plan};
 use crate::platform::World;
@@ -126,6 +126,9 @@ fn run(plan: Plan, options: Options) -> Outcome {
         }
         None => {
             phases::run(&mut sim, &shared, &monitors, &mut schedule, &mut cluster, recorder.as_mut());
+            if let Some(metadata) = cluster.metadata().filter(|_| !world.has_failed()) {
+                retention::compare(&world, metadata);
+            }
             departure::run(&mut sim, &client_hosts, &shared, &monitors);
         }
     }));

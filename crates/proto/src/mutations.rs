@@ -388,6 +388,8 @@ mutations! {
     DamageNotRepaired "damage-not-repaired",
     /// A sweep removes a message because of a later one that is not committed (D17).
     RetentionCountsTail "retention-counts-tail",
+    /// A replica that catches up keeps the limits that it had before (D22).
+    TrimsNotCopied "trims-not-copied",
     /// A restart loses the sequence numbers of producers (D17).
     NumbersNotRestored "numbers-not-restored",
     /// A conditional publish is stored although the value has changed, so a former owner of an MQTT session is not fenced.

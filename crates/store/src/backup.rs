@@ -15,7 +15,7 @@ use std::fmt;
 use std::io::{self, Read};
 
 /// The beginning of a backup file. Increase the number with any change of the format.
-pub const MAGIC: &[u8] = b"multibeam backup 4\n";
+pub const MAGIC: &[u8] = b"multibeam backup 5\n";
 
 /// Frames have no key, so all checksums begin with this one.
 const KEY: Key = (0, 0);
@@ -135,7 +135,7 @@ pub fn read_manifest(input: &mut impl Read) -> io::Result<Manifest> {
         let line = String::from_utf8_lossy(&magic);
         let format = line.strip_prefix("multibeam backup ").and_then(|it| it.trim().parse().ok());
         return Err(match format.filter(|_| !MAGIC.starts_with(&magic)) {
-            Some(1 | 2) => io::Error::other("it is from a version before 0.1.0, which this one cannot read"),
+            Some(1..=4) => io::Error::other("it is from a version before 0.1.0, which this one cannot read"),
             Some(format) => io::Error::other(BadBackup::Newer(format)),
             None => io::Error::other("it is not a file of 'multibeam backup'"),
         });

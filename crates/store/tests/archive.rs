@@ -60,11 +60,7 @@ fn heads_that_were_archived_without_messages_are_deleted_on_a_quiet_node() {
         properties: properties.clone(),
         ..(*node.entry(&format!("reply.{number}"))).clone()
     };
-    node.write(vec![
-        Change::Append((0..100).map(reply).map(Arc::new).collect()),
-        Change::Commit(Offset(100)),
-    ])
-    .unwrap();
+    node.commit((0..100).map(reply).map(Arc::new).collect()).unwrap();
     node.settle();
     assert_eq!((node.store().metrics().message_bytes, node.store().metrics().topics), (0, 100));
     (0..8).for_each(|_| node.settle());

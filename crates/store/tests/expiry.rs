@@ -6,10 +6,7 @@ const HOUR: Duration = Duration::from_hours(1);
 
 impl Node {
     fn store_entry(&mut self, entry: Entry) {
-        let entry = Arc::new(entry);
-        self.acknowledged.push(Arc::clone(&entry));
-        let commit = Offset(self.acknowledged.len() as u64);
-        self.write(vec![Change::Append(vec![entry]), Change::Commit(commit)]).unwrap();
+        self.commit(vec![Arc::new(entry)]).unwrap();
     }
 }
 

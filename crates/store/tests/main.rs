@@ -11,7 +11,7 @@ mod salvaging;
 use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{
-    Change, Clock, Context, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Write,
+    Change, Clock, Context, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim, Write,
 };
 use multibeam_proto::{Class, ClassSet, PartitionId, Properties, Retention, Storage, Time, UserId, built_in};
 use multibeam_random::Random;
@@ -120,7 +120,9 @@ impl Node {
 
     fn entry(&self, topic: &str) -> Arc<Entry> {
         let body = format!("message {:040}", self.acknowledged.len()).into_bytes();
+        let limits = Limits::of(self.context().classes.class(PARTITION.class));
         Arc::new(Entry {
+            trim: Some(Box::new(Trim { limits, ..Trim::default() })),
             topic: topic.into(),
             body: body.into(),
             time_ms: self.context().clock.wall_ms,
@@ -130,12 +132,26 @@ impl Node {
 
     /// Stores and commits a message in place of any tail.
     fn publish(&mut self, topic: &str) -> Result<(), StorageError> {
-        let (entry, after) = (self.entry(topic), Offset(self.acknowledged.len() as u64));
+        self.commit(vec![self.entry(topic)])
+    }
+
+    /// Commits a trim if one is needed, as a leader does.
+    fn trim(&mut self) -> Result<(), StorageError> {
+        if let ReadResult::Trim(next) = self.read(ReadKind::Trim { agreed_ms: u64::MAX }, Offset(u64::MAX))?
+            && next.is_needed
+        {
+            self.commit(vec![Arc::new(Entry { trim: Some(Box::new(next.trim)), ..Entry::default() })])?;
+        }
+        Ok(())
+    }
+
+    fn commit(&mut self, entries: Vec<Arc<Entry>>) -> Result<(), StorageError> {
+        let after = Offset(self.acknowledged.len() as u64);
         self.write(vec![
-            Change::Open { epoch: 1, after, entries: vec![Arc::clone(&entry)] },
-            Change::Commit(Offset(after.0 + 1)),
+            Change::Open { epoch: 1, after, entries: entries.clone() },
+            Change::Commit(Offset(after.0 + entries.len() as u64)),
         ])?;
-        self.acknowledged.push(entry);
+        self.acknowledged.extend(entries);
         Ok(())
     }
 
@@ -157,7 +173,10 @@ impl Node {
     }
 
     fn settle(&mut self) {
-        (0..50).for_each(|_| self.wait(self.settings.flush_interval).unwrap());
+        for _ in 0..50 {
+            self.wait(self.settings.flush_interval).unwrap();
+            self.trim().unwrap();
+        }
     }
 
     fn read(&self, kind: ReadKind, end: Offset) -> Result<ReadResult, StorageError> {
@@ -193,8 +212,8 @@ impl Node {
         let later = |at: usize| {
             self.acknowledged[at + 1..].iter().filter(|it| it.topic == self.acknowledged[at].topic).count()
         };
-        let retained =
-            (0..self.acknowledged.len()).filter(|at| later(*at) < self.retention.messages as usize);
+        let messages = (0..self.acknowledged.len()).filter(|at| !self.acknowledged[*at].is_only_trim());
+        let retained = messages.filter(|at| later(*at) < self.retention.messages as usize);
         retained.map(|at| (at as u64 + 1, self.acknowledged[at].body.to_vec())).collect()
     }
 
@@ -365,7 +384,7 @@ fn user_that_has_filled_the_disk_is_refused_until_its_messages_are_gone() {
     node.settings.reserve_bytes = 8 << 20;
     node.start().unwrap();
     let large = |_| Arc::new(Entry { body: vec![1; 60_000].into(), ..(*node.entry("a")).clone() });
-    node.write(vec![Change::Append((0..400).map(large).collect()), Change::Commit(Offset(400))]).unwrap();
+    node.commit((0..400).map(large).collect()).unwrap();
     node.settle();
     node.files[1].set_volume(Some(((8 << 20) + 200_000, 1 << 30)));
     node.settle();

@@ -187,6 +187,7 @@ fn listed() -> Vec<Listed> {
         plan.scenario.is_some() && plan.node.store.is_some() && plan.hostile.iter().any(sends_large)
     });
     add(&[Mutation::NumbersNotRestored], |plan| is_stressed_cluster(plan) && Feature::Disk.is_in(plan));
+    add(&[Mutation::TrimsNotCopied], |plan| is_stressed_cluster(plan) && plan.varies_retention());
     add(&[Mutation::DamageNotRepaired], |plan| {
         is_stressed_cluster(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. }))
     });

@@ -30,6 +30,8 @@ pub enum Feature {
     Disaster,
     /// All clients leave at the end.
     Departure,
+    /// The operator changes the retention on disk while a node is down.
+    Retention,
     /// The budgets are full before the first fault. Only production plans have this.
     Age,
 }
@@ -50,6 +52,7 @@ impl Feature {
         Self::LinkTls,
         Self::Disaster,
         Self::Departure,
+        Self::Retention,
         Self::Age,
     ];
 
@@ -71,6 +74,7 @@ impl Feature {
             Self::LinkTls => "TLS between nodes",
             Self::Disaster => "a disaster",
             Self::Departure => "a departure of all clients",
+            Self::Retention => "changes of the retention",
             Self::Age => "full budgets from the start",
         }
     }
@@ -88,6 +92,7 @@ impl Feature {
             }),
             Self::Mqtt => plan.has_devices,
             Self::Departure => plan.has_departure,
+            Self::Retention => plan.varies_retention(),
             Self::Age => plan.is_aged,
             Self::Journal => plan.has_journal,
             Self::Rooms => plan.has_rooms,
@@ -111,6 +116,7 @@ pub(super) fn add_clients(plan: &mut Plan) {
     let seed = plan.seed;
     plan.has_journal = Feature::Journal.draw(seed, 20).is_some();
     plan.has_departure = Feature::Departure.draw(seed, 30).is_some();
+    plan.may_vary_retention = Feature::Retention.draw(seed, 50).is_some();
     plan.has_rooms = Feature::Rooms.draw(seed, 10).is_some();
     if let Some(mut random) = Feature::Transports.draw(seed, 30) {
         add_transports(plan, &mut random);

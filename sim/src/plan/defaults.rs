@@ -49,6 +49,7 @@ impl Plan {
             has_rooms: false,
             has_devices: false,
             has_departure: false,
+            may_vary_retention: false,
             idle_devices: 0,
             is_aged: false,
             operator: Vec::new(),

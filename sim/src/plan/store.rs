@@ -68,4 +68,12 @@ impl Plan {
     pub(crate) fn has_fault(&self, matches: impl Fn(&NodeFault) -> bool) -> bool {
         self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(fault) if matches(fault)))
     }
+
+    /// Whether the operator changes the retention while nodes are down. Two changes of the classes at a time could undo each other.
+    pub(crate) fn varies_retention(&self) -> bool {
+        self.may_vary_retention
+            && self.cluster.nodes > 1
+            && self.node.store.is_some()
+            && !self.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))
+    }
 }

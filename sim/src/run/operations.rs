@@ -1,15 +1,21 @@
-//! Commands that an operator runs at a node when the schedule asks for them: a change of the classes, and the recovery from a lost quorum.
+//! Commands that an operator runs at a node during the faults: changes of the classes, and the recovery from a lost quorum.
 
 use crate::history::{Fact, Period};
 use crate::monitors::Monitors;
-use crate::platform::{SimPlatform, World};
+use crate::platform::{Phase, SimPlatform, World};
 use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
-use multibeam_testkit::core::{Class, NotRecoverable, Pattern};
+use multibeam_testkit::core::{Class, NotRecoverable, Overflow, Pattern, Storage};
 use std::rc::Rc;
 use std::time::Duration;
 
 /// Interval of the operator's attempts.
 const RETRY: Duration = Duration::from_millis(200);
+
+/// The time between two changes of the retention at one node.
+const RETENTION_PAUSE: Duration = Duration::from_secs(2);
+
+/// The raised limits are this many times those of the plan.
+const RETENTION_FACTOR: u32 = 3;
 
 /// Moves a topic to another partition whenever the node is asked to. Other topics of its class may move too.
 pub(super) async fn change_classes(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
@@ -34,6 +40,36 @@ pub(super) async fn change_classes(world: Rc<World>, node: usize, cluster: Clust
         world.history.note(Fact::ClassChangeRequested);
         // It may fail because of other faults.
         let _ = cluster.operator().apply_classes(classes, true).await;
+    }
+}
+
+/// Raises and lowers the limits of the classes on disk in turn, whenever another node is down and this is the first that is up.
+///
+/// They never go below those of the plan, so the oracles for gaps need not know of the changes.
+pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
+    while world.plan.varies_retention() && world.phase.get() < Phase::Healing {
+        tokio::time::sleep(RETRY).await;
+        let is_up = |other: &usize| world.nodes[*other].is_up() && !world.is_stranger(*other);
+        let up: Vec<usize> = (0..world.plan.cluster.nodes).filter(is_up).collect();
+        let is_due = up.first() == Some(&node) && up.len() < world.plan.cluster.nodes;
+        let Some(classes) = cluster.metadata().classes().cloned().filter(|_| is_due) else { continue };
+        let planned = world.plan.node.class_set();
+        let vary = |(id, class): (_, &Class)| {
+            let mut retain = planned.class(id).retain;
+            if class.retain == retain
+                && class.storage == Storage::Disk
+                && class.overflow != Overflow::Conflate
+            {
+                retain.messages *= RETENTION_FACTOR;
+                retain.bytes *= RETENTION_FACTOR;
+            }
+            Class { retain, ..class.clone() }
+        };
+        // It may fail because of other faults.
+        if cluster.operator().apply_classes(classes.iter().map(vary).collect(), true).await.is_ok() {
+            world.log(world.time_us() / 1000, "the retention on disk has changed");
+        }
+        tokio::time::sleep(RETENTION_PAUSE).await;
     }
 }
 

@@ -58,6 +58,7 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
         ready.serves(cluster.lease());
         shared.nodes[node].serve(cluster);
         tokio::task::spawn_local(operations::change_classes(Rc::clone(&shared), node, cluster.clone()));
+        tokio::task::spawn_local(operations::vary_retention(Rc::clone(&shared), node, cluster.clone()));
         tokio::task::spawn_local(operations::recover(Rc::clone(&shared), monitors, node, cluster.clone()));
         if bootstraps {
             let cluster = cluster.clone();

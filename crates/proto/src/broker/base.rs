@@ -17,6 +17,7 @@ pub(crate) mod scheduler;
 pub(crate) mod shedding_queue;
 pub(crate) mod slot_index;
 pub(crate) mod stats;
+pub(crate) mod trim;
 pub(crate) mod wake;
 pub(crate) mod will_mark;
 pub(crate) mod work;
@@ -156,9 +157,14 @@ impl Turn {
     /// would spoil those of all later messages.
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {
         let own_ms = self.config.access.wall_ms(now);
-        let agreed_ms =
-            self.routes().agreed_offset_ms.map(|offset_ms| (now.0 / 1000).saturating_add_signed(offset_ms));
-        agreed_ms.filter(|agreed_ms| agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS).unwrap_or(own_ms)
+        self.agreed_ms(now)
+            .filter(|agreed_ms| agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS)
+            .unwrap_or(own_ms)
+    }
+
+    /// The median of the voters' wall clocks in milliseconds since 1970, once it is known.
+    pub(crate) fn agreed_ms(&self, now: Time) -> Option<u64> {
+        self.routes().agreed_offset_ms.map(|offset_ms| (now.0 / 1000).saturating_add_signed(offset_ms))
     }
 
     /// Whether the topics of a partition may have had messages before its present generation, because that has replaced another one, or

@@ -10,6 +10,7 @@
 //! | `snapshot` | reads and applies snapshots for replicas that catch up |
 //! | `storage` | exchanges writes and reads with the store thread |
 //! | `write_queue` | chooses the partitions for the next write |
+//! | `trims` | appends the entries that apply the retention of a class on disk |
 //! | `repair` | gets the messages of damaged blocks from other replicas |
 //! | `restored_tail` | delays subscriptions after a crash until the last stored messages are committed |
 //! | `replication` | the state machine of one replica |
@@ -31,6 +32,7 @@ mod state;
 mod storage;
 mod table;
 mod times;
+mod trims;
 mod write_queue;
 
 pub(crate) use commit::Advance;
@@ -245,6 +247,20 @@ impl PartitionsState {
         let partition = self.table.get(id).filter(|it| turn.has_lease && it.replication.is_ready())?;
         // The turn may have ended before it could commit all of that.
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
+    }
+
+    /// As [`PartitionsState::newest`], without the trims after the last message. A reader that has got here lacks nothing.
+    pub(crate) fn newest_message(&self, id: PartitionId, turn: &Turn) -> Option<Position> {
+        self.newest(id, turn).map(|end| self.without_trims(id, end))
+    }
+
+    /// Moves a position back to the last message, if the last trims of its partition follow that.
+    pub(crate) fn without_trims(&self, id: PartitionId, end: Position) -> Position {
+        let partition = self.table.get(id).filter(|partition| partition.generation() == end.generation);
+        Position {
+            offset: partition.map_or(end.offset, |it| it.last_trim_run.last_message(end.offset)),
+            ..end
+        }
     }
 
     /// Whether subscriptions to a topic log have to wait, because its replica may not have applied all acknowledged messages yet (D20).

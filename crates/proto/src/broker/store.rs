@@ -16,7 +16,9 @@
 //! | `summary` | the state that a start loads, and the merging of its changes |
 //! | `numbers` | decides which sequence numbers a checkpoint keeps |
 //! | `stored_log` | applies changes to one replica, and hands out what has to be flushed |
-//! | `reader` | decides which records are retained, and follows the records of a topic |
+//! | `rule` | decides which records are retained, by the committed trims |
+//! | `aging` | finds out for the leader which trim is due |
+//! | `reader` | follows the records of a topic, or scans the blocks |
 //! | `pages` | reads pages for subscriptions |
 //! | `matches` | keeps what pages need to know of the many topics of a filter |
 //! | `copies` | reads messages for other replicas, and repairs blocks with theirs |
@@ -27,6 +29,7 @@
 //! | `archive` | moves idle heads to the file, and finds them there |
 //! | `salvage` | copies what is left of a replica in a damaged file |
 
+mod aging;
 mod archive;
 mod block;
 mod copies;
@@ -37,6 +40,7 @@ mod numbers;
 mod pace;
 mod pages;
 mod reader;
+mod rule;
 mod salvage;
 mod stored_log;
 mod summary;
@@ -46,8 +50,9 @@ mod tests;
 mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
+pub use crate::broker::base::trim::{Limits, Trim, Trims};
 pub use crate::broker::mail::store::{
-    CellKey, Change, Context, Damage, DiskState, LogExtent, LogExtents, Read, ReadKind, ReadResult,
+    CellKey, Change, Context, Damage, DiskState, LogExtent, LogExtents, NextTrim, Read, ReadKind, ReadResult,
     RefusedUsers, Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts,
     Write, WriteFault, WriteHealth,
 };

@@ -164,7 +164,9 @@ impl MessageStore {
             let chunk = match self.read(&read)? {
                 ReadResult::Chunk(chunk) => *chunk,
                 ReadResult::Damaged => return Err(ExportError::Damaged),
-                ReadResult::Missing | ReadResult::Page(_) => return Err(ExportError::Gone),
+                ReadResult::Missing | ReadResult::Page(_) | ReadResult::Trim(_) => {
+                    return Err(ExportError::Gone);
+                }
             };
             after = chunk.to;
             bytes += chunk.retained.iter().map(|retained| retained.entry.bytes()).sum::<usize>();

@@ -239,14 +239,13 @@ impl MessageStore {
             }
             let limits =
                 SweepLimits { purge_interval, step_bytes: step_bytes - read_bytes, ..self.settings.sweeps };
-            let class = context.classes.class(partition.class);
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
-            let is_due = source.with_log(|log| log.needs_sweep(class.retain, horizon_ms, &limits));
+            let is_due = source.with_log(|log| log.needs_sweep(horizon_ms, &limits));
             if !is_due.unwrap_or(false) {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            let result = store::sweep(&mut source, class, horizon_ms, wall_ms, &limits, &mut rewrite);
+            let result = store::sweep(&mut source, horizon_ms, wall_ms, &limits, &mut rewrite);
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
                 Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {

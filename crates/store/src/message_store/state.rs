@@ -148,10 +148,7 @@ impl State {
                 self.insert(*partition, self.last_number, log);
             } else if let Some((_, log)) = self.replicas.get_mut(partition) {
                 let bytes_before = log.head_bytes();
-                log.apply(
-                    change,
-                    self.context.as_ref().map(|context| context.classes.class(partition.class).retain),
-                );
+                log.apply(change);
                 self.head_bytes += log.head_bytes() - bytes_before;
             }
         }

@@ -3,6 +3,7 @@
 use crate::broker::base::body::{Body, SharedBody};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::prefetch::{prefetch, prefetch_bytes};
+use crate::broker::base::trim::Trim;
 use crate::time::Time;
 use foldhash::quality::FixedState;
 use std::num::NonZeroU64;
@@ -84,6 +85,8 @@ pub struct Entry {
     pub time_ms: u64,
     pub properties: Properties,
     pub body: Body,
+    /// A leader on disk sets this in few entries. Such an entry may lack a message, see [`Entry::is_only_trim`].
+    pub trim: Option<Box<Trim>>,
 }
 
 /// What a publisher sends with a message, apart from its topic and body.
@@ -253,6 +256,13 @@ impl Entry {
         self.properties.is_last_value && self.properties.borrowed().is_purge()
     }
 
+    /// Whether it has a trim and no message.
+    #[inline]
+    #[must_use]
+    pub fn is_only_trim(&self) -> bool {
+        self.trim.is_some() && self.topic.is_empty()
+    }
+
     /// Whether it was published with MQTT at QoS 2.
     pub(crate) fn is_exactly_once(&self) -> bool {
         Headers::from_encoded(&self.properties.headers).iter().next() == Some((QOS_HEADER, "2"))
@@ -350,6 +360,7 @@ impl EntryPool {
         debug_assert_eq!(Arc::strong_count(&entry), 1);
         if let Some(free) = Arc::get_mut(&mut entry) {
             free.body.set(&[]);
+            free.trim = None;
             fill(free);
         }
         entry

@@ -106,22 +106,13 @@ impl Losses {
     }
 }
 
-/// Names a moment in the life of one [`LossTracker`].
+/// Names the moment at which a replay has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Baseline {
-    tracker: u64,
-    period: u64,
-}
-
-impl Baseline {
-    /// The store has no trackers. Its baselines are times, in milliseconds since 1970, which every replica understands.
-    pub(crate) const fn at_time(wall_ms: u64) -> Self {
-        Self { tracker: 0, period: wall_ms }
-    }
-
-    pub(crate) fn time_ms(self) -> Option<u64> {
-        (self.tracker == 0).then_some(self.period)
-    }
+pub(crate) enum Baseline {
+    /// A period in the life of one [`LossTracker`].
+    Memory { tracker: u64, period: u64 },
+    /// The store has no trackers. Every replica understands a time in milliseconds since 1970, and the offsets of the last trim.
+    Disk { time_ms: u64, aged_to: Offset, burst_to: Offset },
 }
 
 /// Follows the evictions of the topics of a filter, so that they do not have to be examined again for each page.
@@ -165,16 +156,17 @@ impl LossTracker {
             let (_, second) = self.periods.remove(1);
             self.periods[0].1 = self.periods[0].1.including(second);
         }
-        Baseline { tracker: self.id, period }
+        Baseline::Memory { tracker: self.id, period }
     }
 
     /// The losses since a baseline. `None` if that belongs to another tracker.
     pub(super) fn since(&self, baseline: Baseline) -> Option<Losses> {
+        let Baseline::Memory { tracker, period: began_in } = baseline else { return None };
         let first = self
             .periods
             .iter()
-            .rposition(|(period, _)| *period <= baseline.period)
-            .filter(|_| baseline.tracker == self.id)?;
+            .rposition(|(period, _)| *period <= began_in)
+            .filter(|_| tracker == self.id)?;
         Some(self.periods[first..].iter().fold(Losses::default(), |sum, (_, losses)| sum.including(*losses)))
     }
 }

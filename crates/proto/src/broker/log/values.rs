@@ -135,7 +135,7 @@ impl Values {
             return;
         }
         // The buffers of a copy have no unused capacity.
-        let value = Entry { producer: Default::default(), number: 0, ..entry.clone() };
+        let value = Entry { producer: Default::default(), number: 0, trim: None, ..entry.clone() };
         self.bytes[budget_of(entry)].adjust(entry.properties.user, 0, memory_of(entry));
         values.counts.adjust(entry.properties.user, 0, 1);
         self.expiry.extend(entry.expires_at().map(|at| (at, partition, offset)));

@@ -147,7 +147,8 @@ impl PeerMessage {
     pub(crate) fn decode(bytes: &[u8], now: Time, pool: &mut EntryPool) -> Option<Self> {
         let Incoming { now: theirs, message } = postcard::from_bytes(bytes).ok()?;
         let mut entry = |received: ReceivedEntry<'_>| {
-            let ReceivedEntry { producer, number, topic, ingress, time_ms, properties, body } = received;
+            let ReceivedEntry { producer, number, topic, ingress, time_ms, properties, body, trim } =
+                received;
             pool.fill(|entry| {
                 entry.producer = producer;
                 entry.number = number;
@@ -156,6 +157,7 @@ impl PeerMessage {
                 entry.time_ms = time_ms;
                 entry.topic = topic.into();
                 entry.body.set(body);
+                entry.trim = trim;
             })
         };
         Some(match message {

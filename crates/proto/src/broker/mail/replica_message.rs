@@ -6,6 +6,7 @@
 use crate::broker::base::ancestors::Ancestors;
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
 use crate::broker::base::identity::{is_idempotency_key, is_unordered};
+use crate::broker::base::trim::{Trim, Trims};
 use crate::broker::log::losses::Losses;
 use crate::broker::mail::store::WriteFault;
 use multibeam_wire::limits::DEDUP_WINDOW;
@@ -24,6 +25,7 @@ pub(crate) struct ReceivedEntry<'a> {
     #[serde(borrow)]
     pub(crate) properties: PropertiesRef<'a>,
     pub(crate) body: &'a [u8],
+    pub(crate) trim: Option<Box<Trim>>,
 }
 
 /// A retained message in a snapshot.
@@ -139,6 +141,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub time_ms: u64,
     /// The entry at `to`, if that is the last one that a leader on disk has committed.
     pub last_entry: Option<EntryId>,
+    /// On disk: the trims that were committed when the chunk was read, which may be after `to`.
+    pub trims: Option<Box<Trims>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -239,6 +243,7 @@ impl<E> SnapshotChunk<E> {
             kept_values,
             time_ms,
             last_entry,
+            trims,
         } = self;
         let retained = retained
             .into_iter()
@@ -261,6 +266,7 @@ impl<E> SnapshotChunk<E> {
             kept_values,
             time_ms,
             last_entry,
+            trims,
         }
     }
 

@@ -11,6 +11,7 @@ pub use shares::{CellKey, RefusedUsers, UserAmounts};
 
 use super::replica_message::SnapshotChunk;
 use crate::broker::base::entry::{Clock, Entry};
+use crate::broker::base::trim::Trim;
 use crate::broker::log::{Page, PageRequest};
 use crate::class::{ClassSet, PartitionId};
 use multibeam_wire::link::Incarnation;
@@ -71,6 +72,8 @@ pub enum Change {
     Delete,
     /// The replica keeps its messages, and they belong to this generation from now on (D19).
     Relabel(Generation),
+    /// The disk is too full to catch up. The replica applies this committed trim of its leader early, which may free space (D22).
+    Trim(Box<Trim>),
 }
 
 impl Change {
@@ -82,7 +85,7 @@ impl Change {
                 entries.iter().map(|entry| entry.bytes()).sum()
             }
             Self::Snapshot(chunk) => chunk.bytes(),
-            Self::Reset(_) | Self::Commit(_) | Self::Delete | Self::Relabel(_) => 0,
+            Self::Reset(_) | Self::Commit(_) | Self::Delete | Self::Relabel(_) | Self::Trim(_) => 0,
         }
     }
 }
@@ -110,6 +113,8 @@ pub enum ReadKind {
     Repair(Offset),
     /// The messages after an offset, for a backup. They include those that only messages after [`Read::end`] have displaced.
     Backup(Offset),
+    /// The next trim, for the leader. Its time is at most the one on which the cluster agrees, in milliseconds since 1970.
+    Trim { agreed_ms: u64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -117,10 +122,21 @@ pub enum ReadResult {
     Page(Box<Page>),
     /// It has the messages only. The shard adds sequence numbers and last values.
     Chunk(Box<SnapshotChunk>),
+    Trim(Box<NextTrim>),
     /// The read has met a damaged block, which [`StoreStatus::damaged`] lists.
     Damaged,
     /// The store does not have that generation of the partition.
     Missing,
+}
+
+/// What a leader would have to append now to apply the retention of its class.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct NextTrim {
+    pub trim: Trim,
+    /// It is false if the trim would remove nothing now, so that it can wait for the next message.
+    pub is_needed: bool,
+    /// When a further trim will be needed if no message is added, in milliseconds since 1970.
+    pub next_ms: Option<u64>,
 }
 
 /// The offsets of a block whose checksum is wrong: after `from`, up to and including `to`.

@@ -4,7 +4,7 @@
 //! lease matters: whatever was committed may be acknowledged and delivered at any later time.
 
 use super::dedup::Verdict;
-use super::replication::{Committed, Entry, Writability};
+use super::replication::{Committed, Entry, PublishStop, Writability};
 use super::requests::REPLY_SLOT_MAX;
 use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, InTail, Progress, Publish};
@@ -24,6 +24,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Offset, Position};
 use smol_str::SmolStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A publish waits this long for a leader that can take it, and is then refused.
@@ -217,10 +218,32 @@ impl Partitions<'_> {
         {
             self.logs.lose(slot, self.logs[slot].head().offset);
         }
+        Ok(self.append_new(partition, entry, now).ok())
+    }
+
+    /// Appends a message that has passed all checks, together with a trim if one is due.
+    #[inline]
+    fn append_new(
+        &mut self,
+        partition: PartitionId,
+        mut entry: Arc<Entry>,
+        now: Time,
+    ) -> Result<Offset, PublishStop> {
+        let Entry { producer, number, .. } = *entry;
+        let is_on_disk = self.state.known(partition).replication.is_on_disk();
+        let limits = if is_on_disk { self.limits_to_state(partition) } else { None };
         let known = self.state.known(partition);
-        let Ok(offset) = known.replication.append(entry, now) else { return Ok(None) };
+        let trim = limits.and_then(|limits| known.trims.carried(limits));
+        if let Some(trim) = trim {
+            // This copies the entry, so the publish has no trim if it has to go to another leader.
+            Arc::make_mut(&mut entry).trim = Some(Box::new(trim));
+        }
+        let offset = known.replication.append(entry, now)?;
         known.appended(producer, number, offset);
-        Ok(Some(offset))
+        if let Some(trim) = &trim {
+            known.trims.handle_appended(trim);
+        }
+        Ok(offset)
     }
 
     /// Whether a message may be stored now, because its predecessor is stored or will not be retried.
@@ -278,6 +301,7 @@ impl Partitions<'_> {
         let known = self.state.known(partition);
         let committed = known.replication.poll_commit(has_lease, self.turn.now)?;
         match &committed {
+            Committed::Entry(offset, entry) if entry.is_only_trim() => known.last_trim_run.push(*offset),
             Committed::Entry(offset, entry) => {
                 known.committed(entry.producer, entry.number);
                 known.times.push(entry.time_ms, *offset);
@@ -423,6 +447,7 @@ impl Partitions<'_> {
     /// Ends this turn's commits of the first queued partition: takes its proposal, and sets its timer. Returns whether it has
     /// further commits for the next turn.
     pub(crate) fn end_commits(&mut self, partition: PartitionId, now: Time) -> bool {
+        let next_trim_check = self.check_trims(partition, now);
         let state = &mut *self.state;
         assert_eq!(state.uncommitted.pop_front(), Some(partition));
         let known = state.table.get_mut(partition).expect("the partition is open");
@@ -441,6 +466,7 @@ impl Partitions<'_> {
         let waits = known.next_waiting().map(|publish| publish.received_at + LEADER_WAIT_MAX);
         let waits = Time::earliest(waits, known.paused_until.filter(|until| *until > now));
         let waits = Time::earliest(waits, known.restored_tail.and_then(RestoredTail::deadline));
+        let waits = Time::earliest(waits, next_trim_check);
         // What is overdue can't be done now: a silent replica has to stay while too few others are in sync.
         let later = |at| if at > now { at } else { now + OVERDUE_RETRY };
         let timer = Time::earliest(waits, known.replication.next_proposal()).map(later);

@@ -106,7 +106,7 @@ impl Partitions<'_> {
         let chunk = match result {
             ReadResult::Chunk(chunk) => Some(chunk),
             ReadResult::Damaged => None,
-            ReadResult::Page(_) | ReadResult::Missing => return,
+            ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing => return,
         };
         self.outbox.answer(to, damage.partition, PeerMessage::Repair(damage, chunk));
     }

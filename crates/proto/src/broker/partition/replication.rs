@@ -341,7 +341,8 @@ impl Replication {
         }
         // A chunk that begins later follows a refused one, or was read before this replica was deleted.
         let is_unusable = self.is_on_disk() && (chunk.from > self.applied || !chunk.is_ordered());
-        if is_unusable || self.refuses_up_to(chunk.to) {
+        if is_unusable || self.refuses_up_to(chunk.to, &[]) {
+            self.trim_early(&chunk);
             return false;
         }
         chunk.from = chunk.from.max(self.applied);
@@ -386,7 +387,9 @@ impl Replication {
         } else {
             self.commit
         };
-        if commit > trusted_to || self.refuses_up_to(Offset(commit.0.saturating_add(entries.len() as u64))) {
+        if commit > trusted_to
+            || self.refuses_up_to(Offset(commit.0.saturating_add(entries.len() as u64)), &entries)
+        {
             // The leader believed this replica to be in sync, or able to take entries.
             self.source = None;
             self.answer_have(from, generation);
@@ -423,7 +426,7 @@ impl Replication {
             return;
         }
 
-        if self.refuses_up_to(Offset(self.end().0 + entries.len() as u64)) {
+        if self.refuses_up_to(Offset(self.end().0 + entries.len() as u64), &entries) {
             // The leader starts again from the commit offset once the disk has caught up.
             self.source = None;
             return self.answer_have(from, self.generation);

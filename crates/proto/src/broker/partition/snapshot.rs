@@ -194,7 +194,9 @@ impl Partitions<'_> {
         }
         let (starts, mut emptied) = self.read_starts(&found.starts, to);
         let is_incomplete = stored.as_ref().is_some_and(|stored| stored.is_incomplete);
+        let mut trims = None;
         if let Some(stored) = stored {
+            trims = stored.trims;
             retained = stored.retained.into_iter().take_while(|retained| retained.offset <= to).collect();
             emptied =
                 stored.emptied.into_iter().map(|(topic, removed_to)| (topic, removed_to.min(to))).collect();
@@ -220,6 +222,7 @@ impl Partitions<'_> {
             kept_values,
             time_ms,
             last_entry: last_entry.filter(|entry| entry.offset() == to),
+            trims,
         }
     }
 
@@ -331,7 +334,11 @@ impl Partitions<'_> {
 
     /// Applies the marks and the values of a chunk, and records up to where the topics that have no log here may have had messages.
     pub(crate) fn end_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
-        self.state.known(partition).times.push(chunk.time_ms, chunk.to);
+        let known = self.state.known(partition);
+        known.times.push(chunk.time_ms, chunk.to);
+        if let Some(trims) = &chunk.trims {
+            known.last_trim_run = trims.last_run.up_to(chunk.to);
+        }
         for Retained { offset, entry, .. } in &chunk.retained {
             if chunk.owed.binary_search(offset).is_ok()
                 && let Some(slot) = self.logs.find_topic(&entry.topic)

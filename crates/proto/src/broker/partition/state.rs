@@ -14,10 +14,12 @@ use super::intake::Charge;
 use super::replication::{Entry, PartitionInfo, Replication};
 use super::restored_tail::RestoredTail;
 use super::times::{TimeIndex, next_time_ms};
+use super::trims::TrimSchedule;
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::Budget;
 use crate::broker::base::identity::is_unordered;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::trim::TrimRun;
 use crate::broker::mail::command::Attempt;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica};
@@ -144,6 +146,8 @@ pub(super) struct Partition {
     /// While this is set, no subscription starts in the logs of the replica.
     pub(super) restored_tail: Option<RestoredTail>,
     pub(super) times: TimeIndex,
+    pub(super) trims: TrimSchedule,
+    pub(super) last_trim_run: TrimRun,
     /// The generation according to the cluster metadata, with the highest offset that another node has confirmed as its leader.
     confirmed: Position,
     /// Publishes without a result, in order of arrival.
@@ -179,6 +183,8 @@ impl Partition {
             is_copying: false,
             restored_tail: None,
             times: TimeIndex::default(),
+            trims: TrimSchedule::default(),
+            last_trim_run: TrimRun::default(),
             confirmed: Position::default(),
             publishes: VecDeque::new(),
             next_number: 0,
@@ -227,8 +233,11 @@ impl Partition {
         self.publish_again();
         self.numbers = TailNumbers::default();
         for (entry, offset) in self.replication.tail().zip(self.replication.applied().0 + 1..) {
-            self.numbers.add(entry.producer, entry.number, Offset(offset));
+            if !entry.is_only_trim() {
+                self.numbers.add(entry.producer, entry.number, Offset(offset));
+            }
         }
+        self.trims = TrimSchedule::new(self.replication.tail());
     }
 
     /// Marks all publishes as unsent, but possibly stored.
@@ -276,6 +285,7 @@ impl Partition {
     pub(super) fn reset(&mut self) {
         self.applied_snapshot = AppliedSnapshot::default();
         self.times = TimeIndex::default();
+        self.last_trim_run = TrimRun::default();
         self.resets = self.resets.wrapping_add(1);
     }
 
@@ -334,9 +344,14 @@ impl Partition {
         self.publishes.get(self.in_progress)
     }
 
+    /// The time of the last entry, in milliseconds since 1970.
+    pub(super) fn last_time_ms(&self) -> u64 {
+        self.replication.tail().next_back().map_or(self.times.last_ms(), |last| last.time_ms)
+    }
+
     /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and returns it for appending.
     pub(super) fn stamp_next(&mut self, wall_ms: u64, trusted_ms: Option<u64>) -> Arc<Entry> {
-        let last_ms = self.replication.tail().next_back().map_or(self.times.last_ms(), |last| last.time_ms);
+        let last_ms = self.last_time_ms();
         let shared = &mut self.publishes[self.in_progress].entry;
         let entry = Arc::make_mut(shared);
         entry.time_ms = if mutations::on(Mutation::TimeGoesBack) {

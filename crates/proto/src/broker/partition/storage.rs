@@ -41,6 +41,8 @@ pub(super) enum Reader {
     Snapshot(PartitionId, Position),
     /// A node that has a damaged block.
     Repair(NodeId, Damage),
+    /// The leader, for the next trim of its log up to `end`.
+    Trim { partition: PartitionId, leader_epoch: u64, end: Offset },
 }
 
 impl Reader {
@@ -183,7 +185,7 @@ impl Storage {
         self.chunks.may_read_ahead(readers.filter(|reader| reader.is_for_snapshot()).count())
     }
 
-    fn is_damaged(&self, partition: PartitionId) -> bool {
+    pub(super) fn is_damaged(&self, partition: PartitionId) -> bool {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }
 
@@ -267,11 +269,13 @@ impl PartitionsState {
         self.storage.status.fault == Some(WriteFault::Stalled)
     }
 
-    pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>) {
+    pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>, turn: &Turn) {
+        let wall_ms = turn.wall_ms(turn.now);
         self.storage.status = Arc::clone(&status);
         for id in self.ids() {
             if self.known(id).replication.is_on_disk() {
                 self.known(id).replication.set_store_status(&status);
+                self.known(id).trims.handle_store_status(wall_ms);
                 self.queue_commit(id);
             }
         }
@@ -388,6 +392,10 @@ impl Partitions<'_> {
                 self.state.queue_commit(partition)
             }
             (Reader::Snapshot(..), _) => {}
+            (Reader::Trim { partition, leader_epoch, end }, result) => {
+                let next = if let ReadResult::Trim(next) = result { Some(*next) } else { None };
+                self.handle_next_trim(partition, leader_epoch, end, next);
+            }
             (Reader::Repair(node, damage), result) => self.answer_repair(node, damage, result),
         }
         StoreNews::Nothing

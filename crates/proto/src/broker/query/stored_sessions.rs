@@ -79,7 +79,7 @@ impl Queries<'_> {
         if !leads || !turn.config.classes.contains(*partition) || TopicFilter::check(text).is_err() {
             return None;
         }
-        let end = partitions.newest(*partition, turn)?;
+        let end = partitions.newest_message(*partition, turn)?;
         let position = turn.routes().continued(*partition, *position);
         let mut counted_to = end.min(position).max(Position { offset: Offset(0), ..end });
         let mut counted = 0;

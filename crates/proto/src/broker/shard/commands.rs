@@ -83,7 +83,7 @@ impl Shard {
                     self.feeds().handle_stored_page(number, page);
                 }
             }
-            ShardCommand::StoreStatus(status) => self.partitions.set_store_status(status),
+            ShardCommand::StoreStatus(status) => self.partitions.set_store_status(status, &self.turn),
             ShardCommand::Routes(routes) => {
                 self.set_routes(routes, now);
                 self.outbox

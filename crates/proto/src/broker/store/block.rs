@@ -2,6 +2,7 @@
 
 use crate::broker::base::entry::{Clock, Entry, Properties, PropertiesRef};
 
+use crate::class::Retention;
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -42,6 +43,11 @@ impl Totals {
     /// The messages that do not have QoS 0.
     pub(super) const fn reliable(self) -> u64 {
         self.messages.saturating_sub(self.at_most_once)
+    }
+
+    /// Whether these are more messages or bytes than a topic retains.
+    pub(super) fn exceed(self, retention: Retention) -> bool {
+        self.messages > retention.messages.into() || self.bytes > retention.bytes.into()
     }
 
     /// The totals after one more record.

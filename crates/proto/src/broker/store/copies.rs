@@ -26,15 +26,18 @@ impl<S: Source> Reader<'_, S> {
     pub(super) fn chunk(&mut self, from: Offset) -> Result<SnapshotChunk, S::Error> {
         let is_repair = matches!(self.read.kind, ReadKind::Repair(_));
         let backup_end = matches!(self.read.kind, ReadKind::Backup(_)).then_some(self.end);
-        let rule = self.rule;
-        let is_copied = |head: Head, record: &Record<'_>| {
+        let rule = backup_end.map_or_else(|| self.rule.clone(), |end| self.rule.up_to(end));
+        let is_copied = |head: &Head, record: &Record<'_>| {
             // Messages that a backup will not have must not displace any. The restored store applies the limits of the topic anew.
-            let has_later = backup_end.is_some_and(|end| head.last > end);
-            rule.retains(&if has_later { Head { totals: record.totals, ..head } } else { head }, record)
+            if backup_end.is_some_and(|end| head.last > end) {
+                return rule.retains(&Head { totals: record.totals, ..head.clone() }, record);
+            }
+            rule.retains(head, record)
         };
         let clock = self.read.context.clock;
         let bytes_max = CHUNK_BYTES_PER_STEP * self.read.step as usize;
-        let mut chunk = SnapshotChunk { from, ..SnapshotChunk::default() };
+        let trims = Some(Box::new(self.rule.trims.clone()));
+        let mut chunk = SnapshotChunk { from, trims, ..SnapshotChunk::default() };
         let mut bytes = 0;
         let mut removed: BTreeMap<SmolStr, Offset> = BTreeMap::new();
         chunk.to = self.scan(

@@ -29,6 +29,15 @@ impl Expiring {
         group.last_ms = end_ms.max(group.first_ms);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The earliest time from `wall_ms` on at which further records may expire.
+    pub(super) fn next_ms(&self, wall_ms: u64) -> Option<u64> {
+        self.0.values().filter(|group| group.last_ms > wall_ms).map(|group| group.first_ms.max(wall_ms)).min()
+    }
+
     pub(super) fn expired_bytes(&self, wall_ms: u64) -> u64 {
         let expired = |group: &Group| {
             if wall_ms >= group.last_ms {

@@ -6,9 +6,11 @@
 use super::archive::{read_head, with_heads};
 use super::block::{Block, Record};
 use super::matches::{self, Listed, RANKED_MAX, SortKey};
-use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Rule, Scanned, Source};
+use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Scanned, Source};
+use super::rule::Rule;
 use super::summary::Head;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::trim::Trim;
 use crate::broker::log::losses::{Baseline, Losses};
 use crate::broker::log::pages::{PAGE_BYTES_PER_STEP, Replay, ReplayKind};
 use crate::broker::log::seek::Seek;
@@ -29,73 +31,76 @@ struct Walk {
     end: ChainEnd,
 }
 
-/// Collects the losses of a page.
-struct LossCounter {
+/// The moment at which a replay has begun. What was not retained even then does not count as lost.
+struct ReplayStart {
+    /// The commit offset.
+    end: Offset,
+    time_ms: u64,
     rule: Rule,
-    /// The end of a replay, and the time at which it began. What was not retained even then does not count as lost.
-    replay: Option<(Offset, u64)>,
+}
+
+impl ReplayStart {
+    /// Returns `None` for a baseline from memory. `rule` is the present one.
+    fn new(end: Offset, baseline: Baseline, rule: &Rule) -> Option<Self> {
+        let Baseline::Disk { time_ms, aged_to, burst_to } = baseline else { return None };
+        let mut rule = rule.up_to(end);
+        rule.trims.present.aged_to = aged_to;
+        rule.trims.present.burst_to = burst_to;
+        Some(Self { end, time_ms, rule })
+    }
+
+    fn may_have_retained(&self, head: &Head, record: &Record<'_>) -> bool {
+        // Each offset after the end of the replay may be a message that has displaced this one.
+        let later = head.last.0.saturating_sub(self.end.0);
+        let mut earlier = head.clone();
+        earlier.totals.messages = head.totals.messages.saturating_sub(later);
+        earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
+        earlier.start = Offset(0);
+        earlier.reliable_removed = 0;
+        self.rule.retains(&earlier, record)
+    }
+}
+
+/// Collects the losses of a page.
+struct LossCounter<'a> {
+    rule: &'a Rule,
+    replay: Option<ReplayStart>,
     losses: Losses,
     /// Also includes what was gone before the replay began.
     gone: Losses,
     /// Up to here, it is not known whether a topic had messages that it has no record of.
     evicted_to: Offset,
-    /// The last message that it has found too old.
-    aged_to: Offset,
 }
 
-impl LossCounter {
-    fn new(rule: Rule, evicted_to: Offset) -> Self {
-        Self {
-            rule,
-            evicted_to,
-            aged_to: Offset(0),
-            replay: None,
-            losses: Losses::default(),
-            gone: Losses::default(),
-        }
+impl<'a> LossCounter<'a> {
+    fn new(rule: &'a Rule, evicted_to: Offset) -> Self {
+        Self { rule, evicted_to, replay: None, losses: Losses::default(), gone: Losses::default() }
     }
 
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
-    /// `time_ms` is the time of the last one, if that is known.
-    fn add(&mut self, head: &Head, to: Offset, time_ms: Option<u64>, removed_ms: u64) {
-        let has_changed = |(end, began_ms): (Offset, u64)| {
-            let has_aged = to > head.start && self.rule.has_aged_since(began_ms, time_ms);
-            head.last > end || removed_ms >= began_ms || has_aged
+    fn add(&mut self, head: &Head, to: Offset, removed_ms: u64) {
+        let has_changed = |start: &ReplayStart| {
+            let is_trimmed = to > head.start && self.rule.may_have_removed_since(&start.rule, to);
+            head.last > start.end || removed_ms >= start.time_ms || is_trimmed
         };
         let mut losses = Losses::known(to, !self.rule.is_empty(head));
         if to <= head.start {
             losses.overflow_to = to.min(head.overflow_to());
         }
-        if to > head.start && self.rule.is_too_old(time_ms.unwrap_or(head.time_ms)) {
-            self.aged_to = self.aged_to.max(to);
-        }
         // The head of a topic that was evicted as a whole begins again where the evicted topics end.
         if to > self.evicted_to {
             self.gone = self.gone.including(losses);
         }
-        if self.replay.is_none_or(has_changed) {
+        if self.replay.as_ref().is_none_or(has_changed) {
             self.losses = self.losses.including(losses);
         }
     }
 
     /// As [`LossCounter::add`], for a record that is still there.
     fn add_record(&mut self, head: &Head, record: &Record<'_>) {
-        let was_retained = |(end, wall_ms): (Offset, u64)| {
-            // Each offset after the end of the replay may be a message that has displaced this one.
-            let later = head.last.0.saturating_sub(end.0);
-            let mut earlier = *head;
-            earlier.totals.messages = head.totals.messages.saturating_sub(later);
-            earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
-            earlier.start = Offset(0);
-            earlier.reliable_removed = 0;
-            Rule { wall_ms, aged_to: Offset(0), ..self.rule }.retains(&earlier, record)
-        };
         self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
-        if self.replay.is_none_or(was_retained) {
-            self.add(head, record.offset, None, u64::MAX);
-        }
-        if self.rule.is_too_old(record.time_ms) {
-            self.aged_to = self.aged_to.max(record.offset);
+        if self.replay.as_ref().is_none_or(|start| start.may_have_retained(head, record)) {
+            self.add(head, record.offset, u64::MAX);
         }
     }
 
@@ -128,11 +133,12 @@ impl<S: Source> Reader<'_, S> {
                 return self.fill(Page { to, ..page }, offsets);
             }
             Some((_, ReplayKind::All(baseline @ None))) => {
-                *baseline = Some(Baseline::at_time(self.rule.wall_ms));
+                let Trim { aged_to, burst_to, .. } = self.rule.trims.present;
+                *baseline = Some(Baseline::Disk { time_ms: self.horizon_ms, aged_to, burst_to });
                 is_first_page = true;
             }
             Some((end, ReplayKind::All(Some(baseline)))) => {
-                counter.replay = baseline.time_ms().map(|began_ms| (end, began_ms));
+                counter.replay = ReplayStart::new(end, *baseline, self.rule);
             }
         }
         let mut page = match self.follow_topics(name, after, to, &mut counter)? {
@@ -140,11 +146,9 @@ impl<S: Source> Reader<'_, S> {
             None => self.scan_page(name, after, page, &mut counter)?,
         };
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
-        let (evicted_to, removed_ms) = self.source.with_log(|log| {
-            log.note_aged(counter.aged_to);
-            (log.header.evicted_to, log.header.sweeps.removed.1)
-        })?;
-        if !is_first_page && counter.replay.is_none_or(|(_, began_ms)| began_ms <= removed_ms) {
+        let (evicted_to, removed_ms) =
+            self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed.1))?;
+        if !is_first_page && counter.replay.as_ref().is_none_or(|start| start.time_ms <= removed_ms) {
             counter.add_uncertain(evicted_to);
         }
         // Damage is reported even to a subscription that has just begun.
@@ -184,7 +188,7 @@ impl<S: Source> Reader<'_, S> {
         name: &TopicLogName,
         after: Offset,
         mut to: Offset,
-        counter: &mut LossCounter,
+        counter: &mut LossCounter<'_>,
     ) -> Result<Option<(Vec<Offset>, Offset)>, S::Error> {
         let Some(heads) = self.few_heads(name, after)? else { return Ok(None) };
         let mut offsets = Vec::new();
@@ -204,8 +208,8 @@ impl<S: Source> Reader<'_, S> {
             self.source.with_log(|log| log.waypoints.record(&topic, &walk.records, page_bytes))?;
             match walk.end {
                 ChainEnd::Done => {}
-                ChainEnd::Removed(to, time_ms) => {
-                    counter.add(&head, to, time_ms, self.source.with_log(|log| log.header.sweeps.removed.1)?)
+                ChainEnd::Removed(to) => {
+                    counter.add(&head, to, self.source.with_log(|log| log.header.sweeps.removed.1)?)
                 }
                 ChainEnd::Abandoned => return Ok(None),
             }
@@ -254,7 +258,7 @@ impl<S: Source> Reader<'_, S> {
         &mut self,
         mut page: Page,
         mut offsets: Vec<Offset>,
-        counter: &mut LossCounter,
+        counter: &mut LossCounter<'_>,
     ) -> Result<Page, S::Error> {
         offsets.sort_unstable();
         let mut block = Arc::new(Block::default());
@@ -289,7 +293,7 @@ impl<S: Source> Reader<'_, S> {
         name: &TopicLogName,
         after: Offset,
         mut page: Page,
-        counter: &mut LossCounter,
+        counter: &mut LossCounter<'_>,
     ) -> Result<Page, S::Error> {
         let read = self.read;
         let rule = self.rule;
@@ -313,12 +317,12 @@ impl<S: Source> Reader<'_, S> {
                     {
                         counter.add_uncertain(record.offset);
                     }
-                    Scanned::Record(record, head) if rule.retains(&head, &record) => {
+                    Scanned::Record(record, head) if rule.retains(head, &record) => {
                         let entry = record.to_entry(read.context.clock);
                         bytes += entry.bytes();
                         page.messages.push((record.offset, entry));
                     }
-                    Scanned::Record(record, head) => counter.add_record(&head, &record),
+                    Scanned::Record(record, head) => counter.add_record(head, &record),
                 }
                 Continue(())
             },
@@ -330,7 +334,7 @@ impl<S: Source> Reader<'_, S> {
             let heads = self.heads_of(&shortened)?;
             let removed_ms = self.source.with_log(|log| log.header.sweeps.removed.1)?;
             for (_, head) in heads {
-                counter.add(&head, head.start, None, removed_ms);
+                counter.add(&head, head.start, removed_ms);
             }
         }
         Ok(page)
@@ -376,7 +380,7 @@ impl<S: Source> Reader<'_, S> {
     ) -> Result<Option<Vec<Offset>>, S::Error> {
         let Some(heads) = self.few_heads(name, Offset(0))? else { return Ok(None) };
         let mut offsets = Vec::new();
-        let wall_ms = self.rule.wall_ms;
+        let wall_ms = self.horizon_ms;
         for (_, head) in heads {
             let enough = offsets.len() + count as usize;
             let end = self.follow(&head, Offset(0), head.last, true, |record| {
@@ -409,7 +413,7 @@ impl<S: Source> Reader<'_, S> {
             let rule = self.rule;
             let records = self.select(&block, block.from, to, &mut bytes, |topic| name.selects(topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
-                rule.retains(head, record) && record.is_delivered(rule.wall_ms)
+                rule.retains(head, record) && record.is_delivered(self.horizon_ms)
             };
             for (record, _) in records.iter().rev().filter(counts).take(count as usize) {
                 count -= 1;
@@ -423,7 +427,12 @@ impl<S: Source> Reader<'_, S> {
 
     /// The highest offset in a range up to which all messages are known to be older than a time. This is a binary search, so it
     /// may miss messages that a wrong clock has dated ahead of later ones.
-    fn last_before(&mut self, time_ms: u64, after: Offset, to: Offset) -> Result<Offset, S::Error> {
+    pub(super) fn last_before(
+        &mut self,
+        time_ms: u64,
+        after: Offset,
+        to: Offset,
+    ) -> Result<Offset, S::Error> {
         let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
         let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
         let mut high = to;

@@ -1,12 +1,11 @@
-//! [`Reader`]: the two ways through the records of a replica, by topic and by offset, and the rule for which of them are retained.
+//! [`Reader`]: the two ways through the records of a replica, by topic and by offset.
 
 use super::archive::{HeadBlock, HeadBlockId, with_heads};
 use super::block::{Block, Record};
+use super::rule::Rule;
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::mail::store::{Read, ReadKind, ReadResult};
-use crate::class::{BURST_BYTES_MAX, Class, Overflow, Retention};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -53,92 +52,26 @@ pub trait Source {
     fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Self::Error>;
 }
 
-/// Answers a read of a shard. It measures ages at `horizon_ms`, as sweeps do, so a wall clock that is ahead for a while causes no gap.
+/// Answers a read of a shard. `horizon_ms` is the present time, as far as the store believes its wall clock.
 ///
 /// # Errors
 /// Those of the source.
 pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
-    let class = read.context.classes.class(read.partition.class);
-    let (commit, aged_to) = source.with_log(|log| (log.header.commit, log.header.aged_to))?;
-    let rule = Rule::new(class, horizon_ms, aged_to);
-    let mut reader = Reader { source, read, end: commit.min(read.end), rule };
-    Ok(match &read.kind {
-        ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
-        ReadKind::Snapshot(from) | ReadKind::Repair(from) | ReadKind::Backup(from) => {
-            ReadResult::Chunk(Box::new(reader.chunk(*from)?))
-        }
-    })
-}
-
-/// Decides which messages are retained at a certain time. Reads apply it, so it does not matter when a sweep removes the others.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Rule {
-    pub(super) retention: Retention,
-    pub(super) wall_ms: u64,
-    /// The messages up to here are too old, whatever their times are.
-    pub(super) aged_to: Offset,
-    /// In a class that conflates, messages with QoS 0 displace others too.
-    pub(super) conflates: bool,
-}
-
-impl Rule {
-    pub(super) fn new(class: &Class, wall_ms: u64, aged_to: Offset) -> Self {
-        Self { retention: class.retain, wall_ms, aged_to, conflates: class.overflow == Overflow::Conflate }
-    }
-
-    pub(super) fn is_too_old(self, time_ms: u64) -> bool {
-        self.retention.age.is_some_and(|age| u128::from(time_ms) + age.as_millis() <= self.wall_ms.into())
-    }
-
-    /// Whether a topic retains no message at all.
-    pub(super) fn is_empty(self, head: &Head) -> bool {
-        head.is_empty() || head.last <= self.aged_to || self.is_too_old(head.time_ms)
-    }
-
-    /// The messages that a topic does not retain all come before those that it does.
-    pub(super) fn retains(self, head: &Head, record: &Record<'_>) -> bool {
-        let is_in_burst =
-            || self.is_young(record.time_ms) && bytes_from(head, record) <= BURST_BYTES_MAX.into();
-        (self.fits(head, record) || is_in_burst())
-            && record.offset > head.start.max(self.aged_to)
-            && !self.is_too_old(record.time_ms)
-    }
-
-    /// Whether a record is within the limits of its topic for the number and the bytes of messages.
-    pub(super) fn fits(self, head: &Head, record: &Record<'_>) -> bool {
-        let later = head.totals.messages.saturating_sub(record.totals.messages);
-        let count_max = u64::from(self.retention.messages);
-        // Messages with QoS 0 do not displace others (K6). A log has no holes, so they stay too while an earlier one of those does.
-        let reliable = record.totals.reliable();
-        let is_spared = !self.conflates
-            && reliable > head.reliable_removed
-            && head.totals.reliable().saturating_sub(reliable) < count_max;
-        later == 0
-            || ((later < count_max || is_spared) && bytes_from(head, record) <= self.retention.bytes.into())
-    }
-
-    fn is_young(self, time_ms: u64) -> bool {
-        let burst = self.retention.burst;
-        !burst.is_zero()
-            && u128::from(self.wall_ms) < u128::from(time_ms) + burst.as_millis()
-            && !mutations::on(Mutation::BurstEvicted)
-    }
-
-    /// Whether a message may have got too old, or have stopped being young, since an earlier time. Its own time may be unknown.
-    pub(super) fn has_aged_since(self, wall_ms: u64, time_ms: Option<u64>) -> bool {
-        let earlier = Self { wall_ms, ..self };
-        match time_ms {
-            Some(ms) => {
-                (earlier.is_too_old(ms), earlier.is_young(ms)) != (self.is_too_old(ms), self.is_young(ms))
+    loop {
+        let (commit, rule) = source.with_log(|log| (log.header.commit, log.rule()))?;
+        let mut reader = Reader { source, read, end: commit.min(read.end), rule: &rule, horizon_ms };
+        let result = match &read.kind {
+            ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
+            ReadKind::Snapshot(from) | ReadKind::Repair(from) | ReadKind::Backup(from) => {
+                ReadResult::Chunk(Box::new(reader.chunk(*from)?))
             }
-            None => self.retention.age.is_some() && self.wall_ms > wall_ms,
+            ReadKind::Trim { agreed_ms } => ReadResult::Trim(Box::new(reader.next_trim(*agreed_ms)?)),
+        };
+        // If the limits were raised meanwhile, the read has let later messages displace some that are retained.
+        if source.with_log(|log| log.header.trims.changed_at())? <= rule.trims.changed_at() {
+            return Ok(result);
         }
     }
-}
-
-/// The bytes of a record and of the later ones of its topic.
-fn bytes_from(head: &Head, record: &Record<'_>) -> u64 {
-    head.totals.bytes.saturating_sub(record.totals.bytes) + record.bytes()
 }
 
 /// One read.
@@ -147,13 +80,15 @@ pub(super) struct Reader<'a, S> {
     pub(super) read: &'a Read,
     /// The last offset that it may return.
     pub(super) end: Offset,
-    pub(super) rule: Rule,
+    pub(super) rule: &'a Rule,
+    /// See [`read`].
+    pub(super) horizon_ms: u64,
 }
 
 /// What a scan meets.
 pub(super) enum Scanned<'a> {
     /// A record with the head of its topic.
-    Record(Record<'a>, Head),
+    Record(Record<'a>, &'a Head),
     /// A block up to this offset that may lack messages. It comes before the records of that block.
     Incomplete(Offset),
 }
@@ -162,8 +97,8 @@ pub(super) enum Scanned<'a> {
 pub(super) enum ChainEnd {
     /// The visitor has seen enough, or has seen all.
     Done,
-    /// The message at this offset and those before it are not retained. It comes with its time, if that is still known.
-    Removed(Offset, Option<u64>),
+    /// The message at this offset and those before it are not retained.
+    Removed(Offset),
     /// There are too many records, or one of them is lost, so the blocks have to be scanned.
     Abandoned,
 }
@@ -183,10 +118,11 @@ impl<S: Source> Reader<'_, S> {
         let mut steps = 0;
         let mut sampled_bytes = 0;
         // A topic that retains few messages has a long chain only after a burst, and the density of a burst says nothing about the rest.
-        let mut needs_sample = !is_bounded && u64::from(self.rule.retention.messages) >= CHAIN_STEPS_MAX;
+        let mut needs_sample =
+            !is_bounded && u64::from(self.rule.trims.present.limits.retention.messages) >= CHAIN_STEPS_MAX;
         while offset > after {
             if offset <= head.start || self.rule.is_empty(head) {
-                return Ok(ChainEnd::Removed(offset, None));
+                return Ok(ChainEnd::Removed(offset));
             }
             let expected = || (from.0 - after.max(head.start).0).saturating_mul(steps) / (from.0 - offset.0);
             let has_sample = steps == CHAIN_STEPS_SAMPLED || sampled_bytes > CHAIN_BYTES_SAMPLED;
@@ -209,7 +145,7 @@ impl<S: Source> Reader<'_, S> {
                     offset = record.prev;
                 }
                 // A sweep has removed it since the head was read, or will do so.
-                record => return Ok(ChainEnd::Removed(offset, record.map(|record| record.time_ms))),
+                Some(_) | None => return Ok(ChainEnd::Removed(offset)),
             }
         }
         Ok(ChainEnd::Done)
@@ -233,7 +169,7 @@ impl<S: Source> Reader<'_, S> {
                 break;
             }
             for (record, head) in self.select(&block, reached, to, &mut bytes, &is_selected)? {
-                if visit(Scanned::Record(record, head)).is_break() {
+                if visit(Scanned::Record(record, &head)).is_break() {
                     return Ok(Offset(record.offset.0 - 1));
                 }
             }

@@ -5,6 +5,7 @@ use super::block::{Block, Record, Totals};
 use super::stored_log::StoredLog;
 use super::summary::{Head, ReplicaState, Summary};
 use crate::broker::base::entry::Clock;
+use crate::broker::base::trim::Limits;
 use crate::broker::mail::store::{CellKey, UserAmounts};
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset};
@@ -39,6 +40,9 @@ impl SalvagedLog {
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;
         summary.has_evicted_producers = true;
+        // A lost summary may have raised the limits. The leader's next trim states them again.
+        summary.header.trims.present.limits = Limits::default();
+        summary.header.early_trim = None;
         if !std::mem::take(&mut summary.directory).is_empty() {
             // A lost head block may have had the only trace of removed messages.
             summary.header.evicted_to = summary.header.evicted_to.max(summary.header.sweeps.removed.0);
@@ -56,7 +60,7 @@ impl SalvagedLog {
     /// The number of messages that were copied, including those whose commit was not stored yet.
     #[must_use]
     pub fn messages(&self) -> u64 {
-        self.messages + self.summary.header.tail.len() as u64
+        self.messages + self.summary.header.tail.iter().filter(|entry| !entry.is_only_trim()).count() as u64
     }
 
     /// The head blocks that have to be copied.
@@ -80,7 +84,7 @@ impl SalvagedLog {
                 self.restore_head(&record);
             }
             // If its head may be archived, a later sweep decides.
-            let head = self.summary.heads.get(record.topic).copied().flatten();
+            let head = self.summary.heads.get(record.topic).cloned().flatten();
             if head.map_or(!self.summary.directory.is_empty(), |head| record.offset > head.start) {
                 let user = self.cell_key.cells(record.properties.user());
                 self.summary.header.bytes_by_user.add(user, record.share_bytes());
@@ -96,7 +100,7 @@ impl SalvagedLog {
 
     fn restore_head(&mut self, record: &Record<'_>) {
         let creator = self.cell_key.cells(record.properties.user());
-        let known = self.summary.heads.get(record.topic).copied().flatten();
+        let known = self.summary.heads.get(record.topic).cloned().flatten();
         let mut head = known.unwrap_or(Head { creator, ..Head::default() });
         if record.offset <= head.last {
             return;

@@ -10,14 +10,14 @@ use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{CellKey, Change, LogExtent, UserAmounts};
-use crate::class::Retention;
+use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Memory of a head with a short name, including the unused capacity of its tree.
-const HEAD_BYTES: usize = 220;
+const HEAD_BYTES: usize = 250;
 
 /// A name of up to this many bytes is part of its entry.
 const INLINE_NAME_BYTES: usize = 23;
@@ -199,12 +199,11 @@ impl StoredLog {
         self.changes.get_or_insert_default()
     }
 
-    /// Applies a change. `retention` is that of the class, if it is known; it only serves to estimate when a sweep will pay.
-    /// [`StoredLog::load_heads_for`] must have found no head missing, under the same lock.
+    /// Applies a change. [`StoredLog::load_heads_for`] must have found no head missing, under the same lock.
     ///
     /// # Panics
     /// If the change does not continue the replica, or is one that replaces it.
-    pub fn apply(&mut self, change: &Change, retention: Option<Retention>) {
+    pub fn apply(&mut self, change: &Change) {
         self.changes();
         match change {
             Change::Append(entries) => {
@@ -222,18 +221,14 @@ impl StoredLog {
             }
             Change::Commit(to) => {
                 while self.header.commit < *to {
-                    let entry = self.header.tail.pop_front().expect("the tail has the committed entries");
-                    self.header.commit.0 += 1;
-                    let offset = self.header.commit;
-                    self.header.last_entry = Some(EntryId::new(offset, &entry));
-                    self.add_message(offset, Offset(0), &entry, retention);
-                    self.changes().numbers.push(StoredNumber::of(&entry, offset));
-                    if entry.properties.is_last_value {
-                        self.set_value(offset, &entry);
-                    }
+                    self.commit_next();
                 }
             }
-            Change::Snapshot(chunk) => self.apply_chunk(chunk, retention),
+            Change::Snapshot(chunk) => self.apply_chunk(chunk),
+            Change::Trim(trim) => {
+                self.header.trims.apply_age(trim, self.header.commit);
+                self.header.early_trim = Some(**trim);
+            }
             Change::Relabel(generation) => {
                 if std::mem::replace(&mut self.header.generation, *generation) != *generation {
                     // The reads of the former generation end without finishing their views.
@@ -244,11 +239,38 @@ impl StoredLog {
         }
     }
 
-    fn apply_chunk(&mut self, chunk: &SnapshotChunk, retention: Option<Retention>) {
+    /// Commits the first entry of the tail.
+    fn commit_next(&mut self) {
+        let entry = self.header.tail.pop_front().expect("the tail has the committed entries");
+        self.header.commit.0 += 1;
+        let offset = self.header.commit;
+        self.header.last_entry = Some(EntryId::new(offset, &entry));
+        self.header.early_trim = None;
+        if let Some(trim) = &entry.trim {
+            self.header.trims.apply(offset, trim);
+        }
+        if entry.is_only_trim() {
+            self.unflushed.open.to = offset;
+            self.header.trims.last_run.push(offset);
+            return;
+        }
+        self.add_message(offset, Offset(0), &entry);
+        self.changes().numbers.push(StoredNumber::of(&entry, offset));
+        if entry.properties.is_last_value {
+            self.set_value(offset, &entry);
+        }
+    }
+
+    fn apply_chunk(&mut self, chunk: &SnapshotChunk) {
         let header = &mut self.header;
         assert_eq!(chunk.from, header.commit, "a chunk continues the committed messages");
         let replaced = usize::try_from(chunk.to.0 - chunk.from.0).unwrap_or(usize::MAX);
         header.tail.drain(..replaced.min(header.tail.len()));
+        // The trims come before the messages, so that the heads save their totals at each change of the limits.
+        if let Some(trims) = chunk.trims.as_ref().filter(|_| !mutations::on(Mutation::TrimsNotCopied)) {
+            header.trims.copy(trims, chunk.to);
+            header.early_trim = None;
+        }
         if chunk.evicted_to > chunk.from {
             header.evicted_to = header.evicted_to.max(chunk.evicted_to);
         }
@@ -263,7 +285,7 @@ impl StoredLog {
             }
         }
         for retained in &chunk.retained {
-            self.add_message(retained.offset, retained.prev, &retained.entry, retention);
+            self.add_message(retained.offset, retained.prev, &retained.entry);
         }
         self.header.commit = chunk.to;
         self.header.is_copying = true;
@@ -287,14 +309,15 @@ impl StoredLog {
     }
 
     /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed that.
-    fn add_message(&mut self, offset: Offset, prev: Offset, entry: &Entry, retention: Option<Retention>) {
+    fn add_message(&mut self, offset: Offset, prev: Offset, entry: &Entry) {
         // The topic may have been evicted, and its records may still be there.
         let last = self.header.evicted_to.min(Offset(offset.0 - 1));
         let mut head =
-            self.heads.get(&entry.topic).copied().unwrap_or(Head { last, start: last, ..Head::default() });
+            self.heads.get(&entry.topic).cloned().unwrap_or(Head { last, start: last, ..Head::default() });
         if prev > head.last.max(self.header.incomplete_to) {
             head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
         }
+        head.save_totals(&self.header.trims, offset);
         // The record still points to a lost predecessor, so that its readers meet the incomplete block.
         head.last = head.last.max(prev);
         if entry.is_purge() && !head.is_empty() {
@@ -309,11 +332,9 @@ impl StoredLog {
         record.totals = totals;
         let bytes = self.unflushed.push(&record) as u64;
         let sweeps = &mut self.header.sweeps;
-        let is_full = |limits: Retention| {
-            totals.messages > limits.messages.into() || totals.bytes > limits.bytes.into()
-        };
+        let is_full = totals.exceed(self.header.trims.present.limits.retention);
         sweeps.bytes += bytes;
-        sweeps.displaced_bytes += if retention.is_some_and(is_full) { bytes } else { 0 };
+        sweeps.displaced_bytes += if is_full { bytes } else { 0 };
         sweeps.oldest_ms =
             Some(sweeps.oldest_ms.map_or(entry.time_ms, |oldest_ms| oldest_ms.min(entry.time_ms)));
         self.header.time_ms = entry.time_ms;
@@ -326,12 +347,14 @@ impl StoredLog {
 
     fn set_value(&mut self, offset: Offset, entry: &Entry) {
         // The copy has no unused capacity.
-        self.changes().values.insert(entry.topic.clone(), (offset, Arc::new(entry.clone())));
+        self.changes()
+            .values
+            .insert(entry.topic.clone(), (offset, Arc::new(Entry { trim: None, ..entry.clone() })));
     }
 
     /// Changes a head that is in memory, or adds that of a new topic.
     pub(super) fn set_head(&mut self, topic: SmolStr, head: Head) {
-        let before = self.heads.insert(topic.clone(), head);
+        let before = self.heads.insert(topic.clone(), head.clone());
         self.matches.update(&topic, before.as_ref(), &head, self.header.evicted_to);
         self.header.bytes_by_user.add(head.creator, Head::share_bytes(&topic));
         if let Some(before) = before {
@@ -348,7 +371,7 @@ impl StoredLog {
         if !self.heads.contains_key(topic) {
             let topic = SmolStr::from(topic);
             self.head_bytes += head_bytes(&topic);
-            self.heads.insert(topic.clone(), head);
+            self.heads.insert(topic.clone(), head.clone());
             // The next move of its block drops the archived copy.
             self.changes().heads.insert(topic, Some(head));
         }
@@ -376,7 +399,7 @@ impl StoredLog {
     /// As [`StoredLog::remove_up_to`]. `has_expired` says that the time to live of all these messages has ended.
     pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, has_expired: bool) -> Head {
         let (name, mut head) = match self.heads.get_key_value(topic) {
-            Some((name, head)) => (name.clone(), *head),
+            Some((name, head)) => (name.clone(), head.clone()),
             None => (topic.into(), Head { time_ms: wall_ms, ..Head::default() }),
         };
         if to > head.start {
@@ -390,17 +413,9 @@ impl StoredLog {
             }
             let (highest, at_ms) = self.header.sweeps.removed;
             self.header.sweeps.removed = (highest.max(to), at_ms.max(wall_ms));
-            self.set_head(name, head);
+            self.set_head(name, head.clone());
         }
         head
-    }
-
-    /// Records that a read has reported the messages up to an offset as too old.
-    pub(super) fn note_aged(&mut self, to: Offset) {
-        if to > self.header.aged_to {
-            self.header.aged_to = to;
-            self.changes();
-        }
     }
 
     /// Brings the last values of the merged summaries in the file up to date.

@@ -7,10 +7,10 @@ use super::block::Totals;
 use super::expiry::Expiring;
 use super::numbers;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::trim::{FormerLimits, Limits, Trim, Trims};
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{RestoredReplica, UserAmounts, UserCells};
-use crate::class::Retention;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset};
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ use std::time::Duration;
 const ENCODED_HEAD_BYTES: usize = 20;
 
 /// What is known of a topic without reading a block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     /// The last message, which may have been removed.
     pub(super) last: Offset,
@@ -38,11 +38,31 @@ pub(super) struct Head {
     pub(super) expired_offsets: u32,
     /// [`Totals::reliable`] of the last record that is known to be removed.
     pub(super) reliable_removed: u64,
+    /// The totals before each entry that has replaced limits which the topic had exceeded. They are saved with its next message.
+    pub(super) saved_totals: Box<[(Offset, Totals)]>,
 }
 
 impl Head {
     pub(super) fn is_empty(&self) -> bool {
         self.last <= self.start
+    }
+
+    /// The totals of the topic before the entry that has replaced some former limits. `None` if those had displaced nothing.
+    pub(super) fn totals_before(&self, replaced_at: Offset) -> Option<Totals> {
+        if self.last < replaced_at {
+            return Some(self.totals);
+        }
+        self.saved_totals.iter().find(|(at, _)| *at == replaced_at).map(|(_, totals)| *totals)
+    }
+
+    /// Keeps what [`Head::totals_before`] needs, before the message at an offset is added.
+    pub(super) fn save_totals(&mut self, trims: &Trims, offset: Offset) {
+        let saved = |former: &FormerLimits| {
+            let totals = self.totals_before(former.replaced_at)?;
+            let is_needed = former.replaced_at <= offset && totals.exceed(former.limits.retention);
+            is_needed.then_some((former.replaced_at, totals))
+        };
+        self.saved_totals = trims.former.iter().filter_map(saved).collect();
     }
 
     /// The removed messages after this offset had all expired.
@@ -75,8 +95,9 @@ pub(super) struct ReplicaState {
     pub(super) evicted_to: Offset,
     /// The end of the last incomplete chunk of a snapshot. Up to here, a topic may lack a message and still retain earlier ones.
     pub(super) incomplete_to: Offset,
-    /// The messages up to here were found too old. They stay so if the clock is set back or the retention is raised.
-    pub(super) aged_to: Offset,
+    pub(super) trims: Trims,
+    /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the log goes on.
+    pub(super) early_trim: Option<Trim>,
     pub(super) sweeps: Sweeps,
     pub(super) expiring: Expiring,
     /// The size of the records and heads of each user.
@@ -103,8 +124,12 @@ pub(super) struct Sweeps {
     pub(super) aged: (Offset, u64),
     /// The highest log start offset of all topics, and when one of them was last raised.
     pub(super) removed: (Offset, u64),
-    /// When the last sweep of all blocks began, and the retention that it applied.
-    pub(super) complete: Option<(u64, Retention)>,
+    /// Sweeps have removed the messages that are too old up to here.
+    pub(super) aged_to: Offset,
+    /// When the last sweep of all blocks began, and the limits that it applied.
+    pub(super) complete: Option<(u64, Limits)>,
+    /// The bursts had ended up to here when it began.
+    pub(super) burst_to: Offset,
     /// That sweep has not ended, so it begins again after a restart.
     pub(super) is_unfinished: bool,
 }
@@ -148,14 +173,15 @@ impl Summary {
         }
     }
 
-    /// Removes what a checkpoint does not need, once all summaries are merged: deleted values, those whose time to live ended before
-    /// `wall_ms`, and the sequence numbers beyond `numbers_max`, except those of idempotency keys within their `window`.
+    /// Removes what a checkpoint does not need, once all summaries are merged: deleted values, those whose time to live has ended
+    /// by both `wall_ms` and the time of the log, and the sequence numbers beyond `numbers_max`, except those of idempotency keys within their `window`.
     pub fn trim(&mut self, wall_ms: u64, numbers_max: usize, window: Duration) {
         self.heads.retain(|_, head| head.is_some());
         self.directory.retain(|_, listing| listing.is_some());
+        let passed_ms = wall_ms.min(self.header.trims.present.time_ms);
         self.values.retain(|_, (_, value)| {
             let ttl_ms = value.properties.ttl_ms;
-            !value.body.is_empty() && (ttl_ms == 0 || wall_ms < value.time_ms + ttl_ms)
+            !value.body.is_empty() && (ttl_ms == 0 || passed_ms < value.time_ms + ttl_ms)
         });
         let young_after_ms = self.header.time_ms.min(wall_ms).saturating_sub(window.as_millis() as u64);
         self.has_evicted_producers |= numbers::trim(&mut self.numbers, numbers_max, young_after_ms);
@@ -171,7 +197,7 @@ impl Summary {
     pub fn add_heads(&mut self, block: &HeadBlock) {
         for (topic, head) in block.heads() {
             let own = self.heads.entry(topic.into()).or_default();
-            if own.is_none_or(|own| (own.last, own.start) < (head.last, head.start)) {
+            if own.as_ref().is_none_or(|own| (own.last, own.start) < (head.last, head.start)) {
                 *own = Some(head);
             }
         }
@@ -204,6 +230,7 @@ impl Summary {
             kept_values: Some(Vec::new()),
             time_ms,
             last_entry,
+            trims: Some(Box::new(self.header.trims)),
             ..SnapshotChunk::default()
         };
         RestoredReplica { generation, tail_epoch, committed, tail: self.header.tail, closed_by: None }

@@ -7,11 +7,11 @@
 use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
 use super::expiry::Expiring;
-use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Rule, Source};
+use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Source};
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::base::entry::WRONG_LEAD_MS;
-use crate::class::{BURST_BYTES_MAX, Class, GROUP_KEY_PREFIX, Retention, is_internal, is_session_record};
+use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, is_internal, is_session_record};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::sync::Arc;
@@ -45,6 +45,8 @@ pub struct SweepLimits {
 pub(super) struct Sweep {
     /// The blocks up to here are done.
     reached: Offset,
+    /// It goes on at least up to here, where the messages that were too old at its beginning end.
+    aged_to: Offset,
     /// Set for a complete sweep: the last offset that was flushed when it began.
     complete_to: Option<Offset>,
     /// The time of the first record that it has left.
@@ -72,33 +74,40 @@ fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
 
 impl StoredLog {
     /// Begins a sweep if one is due at the time `wall_ms`. Returns whether one is in progress.
-    pub fn needs_sweep(&mut self, retention: Retention, wall_ms: u64, limits: &SweepLimits) -> bool {
+    ///
+    /// The time only decides when a sweep pays. Which messages it removes follows from the trims.
+    pub fn needs_sweep(&mut self, wall_ms: u64, limits: &SweepLimits) -> bool {
         let flushed_to = self.unflushed.start();
+        let trim = self.header.trims.present;
+        let class_limits = self.header.early_trim.unwrap_or(trim).limits;
+        let retention = class_limits.retention;
         let sweeps = &mut self.header.sweeps;
         if self.sweep.is_some() || flushed_to == Offset(0) {
             return self.sweep.is_some();
         }
-        let (checked_ms, applied) = *sweeps.complete.get_or_insert((wall_ms, retention));
+        let (checked_ms, applied) = *sweeps.complete.get_or_insert((wall_ms, class_limits));
         let interval = if sweeps.purged_to.is_some() { limits.purge_interval } else { limits.check_interval };
         let since_checked = Duration::from_millis(wall_ms.saturating_sub(checked_ms));
         // Displaced records stay while they are young, unless their topic has more than a burst may have.
-        let are_free = since_checked >= retention.burst
+        let are_free = retention.burst.is_zero()
+            || (since_checked >= retention.burst && trim.burst_to > sweeps.burst_to)
             || sweeps.displaced_bytes >= sweeps.surplus_bytes.max(BURST_BYTES_MAX.into());
         let displaced_bytes = sweeps.displaced_bytes + sweeps.surplus_bytes;
-        let expired_bytes = self.header.expiring.expired_bytes(wall_ms);
+        let expired_bytes = self.header.expiring.expired_bytes(wall_ms.min(trim.time_ms));
         let have_expired = expired_bytes > sweeps.bytes / 2
             && (expired_bytes >= limits.displaced_bytes_min || since_checked >= EXPIRY_INTERVAL);
         let is_complete = have_expired
             || sweeps.is_unfinished
             || (are_free && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
-            || retention.messages < applied.messages
-            || retention.bytes < applied.bytes
+            || class_limits != applied
             || since_checked >= interval;
-        let overdue = Retention { age: retention.age.map(|age| age + age / AGE_SLACK_PART), ..retention };
-        let overdue = Rule { retention: overdue, wall_ms, aged_to: Offset(0), conflates: false };
-        let has_aged = sweeps.oldest_ms.is_some_and(|time_ms| overdue.is_too_old(time_ms));
+        let aged_to = trim.aged_to.min(flushed_to);
+        let overdue_ms = retention.age.map_or(0, |age| (age + age / AGE_SLACK_PART).as_millis() as u64);
+        let is_overdue = |time_ms: u64| time_ms.saturating_add(overdue_ms) <= wall_ms.max(trim.time_ms);
+        let has_aged = aged_to > sweeps.aged_to && sweeps.oldest_ms.is_some_and(is_overdue);
         if is_complete {
-            sweeps.complete = Some((wall_ms, retention));
+            sweeps.complete = Some((wall_ms, class_limits));
+            sweeps.burst_to = trim.burst_to;
             sweeps.is_unfinished = true;
             sweeps.displaced_bytes = 0;
             sweeps.surplus_bytes = 0;
@@ -110,24 +119,32 @@ impl StoredLog {
             // Purged messages that are not flushed yet are left for the next sweep.
             sweeps.purged_to.take_if(|to| *to <= flushed_to);
         }
-        let sweep =
-            Sweep { reached: Offset(0), complete_to: is_complete.then_some(flushed_to), oldest_ms: None };
+        let sweep = Sweep {
+            reached: Offset(0),
+            aged_to,
+            complete_to: is_complete.then_some(flushed_to),
+            oldest_ms: None,
+        };
         self.sweep = (is_complete || has_aged).then_some(sweep);
         self.sweep.is_some()
     }
 
     /// Marks the records of a block that are not retained as removed. Returns for each record whether it stays.
-    fn mark(&mut self, block: &Block, fetched: &FetchedHeads, rule: Rule, wall_ms: u64) -> Vec<bool> {
+    fn mark(&mut self, block: &Block, fetched: &FetchedHeads, horizon_ms: u64, wall_ms: u64) -> Vec<bool> {
+        // The rule is taken under the same lock as the heads, because the limits may be raised during a sweep.
+        let rule = self.rule();
+        let passed_ms = horizon_ms.min(rule.trims.present.time_ms);
         let mut stays = Vec::new();
         for record in block.records() {
             let head = self.head(record.topic, fetched);
+            let head = head.as_ref();
             let is_displaced_by_tail = || self.header.tail.iter().any(|entry| entry.topic == record.topic);
-            let is_retained = head.is_some_and(|head| rule.retains(&head, &record))
-                && !is_obsolete(&record, rule.wall_ms)
+            let is_retained = head.is_some_and(|head| rule.retains(head, &record))
+                && !is_obsolete(&record, horizon_ms)
                 && !(mutations::on(Mutation::RetentionCountsTail) && is_displaced_by_tail());
             // Readers follow a topic from record to record, so only its first one can be removed.
             let is_expired = is_retained
-                && record.has_expired(rule.wall_ms)
+                && record.has_expired(passed_ms)
                 && head.is_some_and(|head| record.prev <= head.start)
                 && !is_internal(record.topic);
             let is_retained = is_retained && !is_expired;
@@ -136,7 +153,7 @@ impl StoredLog {
                 self.header.bytes_by_user.subtract(user, record.share_bytes());
             }
             if !is_retained && let Some(head) = head.filter(|head| record.offset > head.start) {
-                self.load_head(record.topic, head);
+                self.load_head(record.topic, head.clone());
                 let head = self.raise_start(record.topic, record.offset, wall_ms, is_expired);
                 if record.totals.reliable() > head.reliable_removed {
                     self.set_head(
@@ -146,15 +163,14 @@ impl StoredLog {
                 }
             }
             let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
-            if is_complete && is_retained && !record.has_expired(rule.wall_ms) {
+            if is_complete && is_retained && !record.has_expired(passed_ms) {
                 self.header.expiring.add(&record);
             }
-            if is_complete && is_retained && head.is_some_and(|head| !rule.fits(&head, &record)) {
+            if is_complete && is_retained && head.is_some_and(|head| !rule.fits(head, &record)) {
                 self.header.sweeps.surplus_bytes += record.share_bytes();
             }
-            if rule.is_too_old(record.time_ms) {
+            if record.offset <= rule.trims.present.aged_to {
                 self.header.sweeps.aged = (record.offset, record.time_ms).max(self.header.sweeps.aged);
-                self.note_aged(record.offset);
             }
             stays.push(is_retained);
         }
@@ -162,26 +178,25 @@ impl StoredLog {
     }
 }
 
-/// Does the next step of the sweep that [`StoredLog::needs_sweep`] has begun, and adds its result to `rewrite`. Ages are measured
-/// at `horizon_ms`, which may be earlier than the present time `wall_ms`.
+/// Does the next step of the sweep that [`StoredLog::needs_sweep`] has begun, and adds its result to `rewrite`. `horizon_ms` is the
+/// present time `wall_ms`, as far as the store believes it.
 ///
 /// # Errors
 /// Those of the source. The blocks before the one that could not be read are done, and the next step begins with that one.
 pub fn sweep<S: Source>(
     source: &mut S,
-    class: &Class,
     horizon_ms: u64,
     wall_ms: u64,
     limits: &SweepLimits,
     rewrite: &mut Rewrite,
 ) -> Result<(), S::Error> {
-    let (sweep, flushed_to, aged_to) =
-        source.with_log(|log| (log.sweep, log.unflushed.start(), log.header.aged_to))?;
+    let (sweep, flushed_to) = source.with_log(|log| (log.sweep, log.unflushed.start()))?;
     let Some(mut sweep) = sweep else { return Ok(()) };
-    let rule = Rule::new(class, horizon_ms, aged_to);
     let end = sweep.complete_to.unwrap_or(flushed_to);
-    let is_done =
-        |sweep: &Sweep| sweep.reached >= end || (sweep.complete_to.is_none() && sweep.oldest_ms.is_some());
+    let is_done = |sweep: &Sweep| {
+        let has_passed_old = sweep.reached >= sweep.aged_to && sweep.oldest_ms.is_some();
+        sweep.reached >= end || (sweep.complete_to.is_none() && has_passed_old)
+    };
     let mut kept = Blocks::new(sweep.reached, limits.block_bytes);
     let mut read_bytes = 0;
     let mut kept_bytes = 0;
@@ -197,7 +212,7 @@ pub fn sweep<S: Source>(
         };
         let stays = with_heads(source, block.records().map(|record| record.topic), |log, fetched| {
             read_bytes += LOOKUP_BYTES * fetched.len();
-            log.mark(&block, fetched, rule, wall_ms)
+            log.mark(&block, fetched, horizon_ms, wall_ms)
         })?;
         let records = block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record));
         // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too old.
@@ -235,6 +250,7 @@ pub fn sweep<S: Source>(
         header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
         if is_done {
             header.sweeps.is_unfinished = false;
+            header.sweeps.aged_to = sweep.aged_to;
             header.sweeps.oldest_ms =
                 sweep.oldest_ms.or((header.commit > sweep.reached).then_some(header.time_ms));
         }

@@ -2,9 +2,11 @@
 //!
 //! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message over all pages.
 
+mod trims;
+
 use super::{
-    Block, Change, Clock, Context, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, Read, ReadKind,
-    ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, read, sweep,
+    Block, Change, Clock, Context, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, NextTrim, Read,
+    ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, read, sweep,
 };
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
@@ -136,13 +138,44 @@ impl Source for Disk {
 }
 
 impl Disk {
-    fn apply(&mut self, change: &Change, retention: Retention) {
+    fn new(block_bytes: usize) -> Self {
+        Self {
+            log: StoredLog::new(GENERATION, block_bytes, super::CellKey(1)),
+            blocks: BTreeMap::new(),
+            head_blocks: BTreeMap::new(),
+            summary: Summary::default(),
+            block_bytes,
+            blocks_read: 0,
+        }
+    }
+
+    /// Continues with what it has flushed.
+    fn restart(&mut self) {
+        self.flush();
+        self.log = StoredLog::restore(&mut self.summary.clone(), self.block_bytes, super::CellKey(1));
+    }
+
+    fn read(&mut self, classes: &Arc<ClassSet>, clock: Clock, step: u32, kind: ReadKind) -> ReadResult {
+        let context = Context { epoch: 1, origin: 1, classes: Arc::clone(classes), clock };
+        let end = self.log.commit();
+        let request = Read { context, partition: PARTITION, generation: GENERATION, end, step, kind };
+        let Ok(result) = read(self, &request, clock.wall_ms);
+        result
+    }
+
+    fn next_trim(&mut self, classes: &Arc<ClassSet>, clock: Clock) -> NextTrim {
+        let kind = ReadKind::Trim { agreed_ms: clock.wall_ms };
+        let ReadResult::Trim(next) = self.read(classes, clock, 1, kind) else { panic!("it is not a trim") };
+        *next
+    }
+
+    fn apply(&mut self, change: &Change) {
         let mut fetched = FetchedHeads::default();
         loop {
             let mut missing = MissingHeads::new();
             self.log.load_heads_for(change, &fetched, &mut missing);
             if missing.is_empty() {
-                return self.log.apply(change, Some(retention));
+                return self.log.apply(change);
             }
             let Ok(()) = fetched.fetch(missing, |id| self.head_block(id));
         }
@@ -164,18 +197,23 @@ impl Disk {
         self.summary.merge(flush.summary);
     }
 
-    /// Sweeps all blocks that were flushed.
-    fn sweep(&mut self, class: &Class, wall_ms: u64) {
-        let limits = SweepLimits {
+    /// With these, a complete sweep is always due, and takes one step.
+    const fn sweep_limits(&self) -> SweepLimits {
+        SweepLimits {
             block_bytes: self.block_bytes,
             step_bytes: usize::MAX,
             displaced_bytes_min: 0,
             check_interval: Duration::ZERO,
             purge_interval: Duration::ZERO,
-        };
+        }
+    }
+
+    /// Sweeps all blocks that were flushed.
+    fn sweep(&mut self, wall_ms: u64) {
+        let limits = self.sweep_limits();
         let mut rewrite = Rewrite::default();
-        self.log.needs_sweep(class.retain, wall_ms, &limits);
-        let Ok(()) = sweep(self, class, wall_ms, wall_ms, &limits, &mut rewrite);
+        self.log.needs_sweep(wall_ms, &limits);
+        let Ok(()) = sweep(self, wall_ms, wall_ms, &limits, &mut rewrite);
         self.blocks.retain(|to, _| !rewrite.removed.contains(to));
         self.blocks.extend(rewrite.blocks.into_iter().map(|block| (block.to, block)));
     }
@@ -183,6 +221,11 @@ impl Disk {
 
 fn memory_config(classes: &Arc<ClassSet>) -> ShardConfig {
     ShardConfig { classes: Arc::clone(classes), messages_bytes_max: usize::MAX / 2, ..ShardConfig::default() }
+}
+
+fn classes_with(retention: Retention) -> Arc<ClassSet> {
+    let class = Class { partitions: 1, retain: retention, ..built_in().pop().unwrap() };
+    Arc::new(ClassSet::complete(vec![class]).unwrap())
 }
 
 /// The two replicas.
@@ -199,25 +242,18 @@ struct Replicas {
 
 impl Replicas {
     fn new(retention: Retention, block_bytes: usize) -> Self {
-        let class = Class { partitions: 1, retain: retention, ..built_in().pop().unwrap() };
-        let classes = Arc::new(ClassSet::complete(vec![class]).unwrap());
-        let log = StoredLog::new(GENERATION, block_bytes, super::CellKey(1));
-        Self {
+        let classes = classes_with(retention);
+        let mut replicas = Self {
             memory: Logs::new(1, &memory_config(&classes)),
-            disk: Disk {
-                log,
-                blocks: BTreeMap::new(),
-                head_blocks: BTreeMap::new(),
-                summary: Summary::default(),
-                block_bytes,
-                blocks_read: 0,
-            },
+            disk: Disk::new(block_bytes),
             classes,
             retention,
             published: Vec::new(),
             has_evicted_topics: false,
             now: Time(0),
-        }
+        };
+        replicas.trim();
+        replicas
     }
 
     const fn end(&self) -> Offset {
@@ -232,6 +268,18 @@ impl Replicas {
         START_MS + self.now.0 / 1000
     }
 
+    const fn clock(&self) -> Clock {
+        Clock { now: self.now, wall_ms: self.wall_ms() }
+    }
+
+    /// Applies the next trim without an entry, so that both replicas keep the same offsets.
+    fn trim(&mut self) {
+        let NextTrim { trim, .. } = self.disk.next_trim(&self.classes, self.clock());
+        let end = self.end();
+        self.disk.log.header.trims.apply(end, &trim);
+        self.disk.log.changes();
+    }
+
     fn apply(&mut self, events: &[Event]) {
         for event in events {
             match *event {
@@ -244,19 +292,13 @@ impl Replicas {
                 Event::Wait { ticks } => {
                     self.now = self.now + Duration::from_millis(ticks * TICK_MS);
                     self.memory.expire(self.now);
+                    self.trim();
                 }
                 Event::Flush => self.disk.flush(),
-                Event::Sweep => self.disk.sweep(self.classes.class(PARTITION.class), self.wall_ms()),
+                Event::Sweep => self.disk.sweep(self.wall_ms()),
                 Event::Archive => self.disk.archive(2, self.retention, 0),
                 Event::EvictEmptyTopics => self.evict_empty_topics(),
-                Event::Restart => {
-                    self.disk.flush();
-                    self.disk.log = StoredLog::restore(
-                        &mut self.disk.summary.clone(),
-                        self.disk.block_bytes,
-                        super::CellKey(1),
-                    );
-                }
+                Event::Restart => self.disk.restart(),
             }
         }
     }
@@ -278,8 +320,8 @@ impl Replicas {
         if entry.properties.is_last_value {
             self.memory.values.apply(PARTITION, offset, &entry);
         }
-        self.disk.apply(&Change::Append(vec![entry]), self.retention);
-        self.disk.apply(&Change::Commit(offset), self.retention);
+        self.disk.apply(&Change::Append(vec![entry]));
+        self.disk.apply(&Change::Commit(offset));
     }
 
     fn evict_empty_topics(&mut self) {
@@ -291,7 +333,7 @@ impl Replicas {
             }
         }
         self.disk.flush();
-        self.disk.sweep(self.classes.class(PARTITION.class), self.wall_ms());
+        self.disk.sweep(self.wall_ms());
         self.disk.archive(TOPICS, self.retention, u64::MAX);
         // The disk may free an expired message before memory does, and then has an empty topic that memory has not.
         self.has_evicted_topics |= self.disk.log.header.evicted_to > Offset(0);
@@ -321,16 +363,8 @@ impl Replicas {
         if request.replay.is_some_and(|replay| replay.kind == ReplayKind::Values) {
             return self.read_restored_values(request, step);
         }
-        let clock = Clock { now: self.now, wall_ms: self.wall_ms() };
-        let request = Read {
-            context: Context { epoch: 1, origin: 1, classes: Arc::clone(&self.classes), clock },
-            partition: PARTITION,
-            generation: GENERATION,
-            end: self.end(),
-            step,
-            kind: ReadKind::Page(request.clone()),
-        };
-        let Ok(ReadResult::Page(page)) = read(&mut self.disk, &request, clock.wall_ms) else {
+        let kind = ReadKind::Page(request.clone());
+        let ReadResult::Page(page) = self.disk.read(&self.classes, self.clock(), step, kind) else {
             panic!("the result is not a page")
         };
         *page
@@ -697,8 +731,8 @@ fn filter_with_many_topics_is_read_in_linear_time() {
 fn restored_replica_knows_its_last_entry_without_the_sequence_numbers() {
     let entry = Arc::new(Entry { topic: "a".into(), number: 7, time_ms: START_MS, ..Entry::default() });
     let mut log = StoredLog::new(GENERATION, 4096, super::CellKey(1));
-    log.apply(&Change::Append(vec![Arc::clone(&entry)]), None);
-    log.apply(&Change::Commit(Offset(1)), None);
+    log.apply(&Change::Append(vec![Arc::clone(&entry)]));
+    log.apply(&Change::Commit(Offset(1)));
     let mut summary = log.begin_flush().unwrap().summary;
     summary.trim(START_MS, 0, Duration::ZERO);
     let committed = summary.into_restored().committed;

@@ -43,6 +43,9 @@ impl Subscriptions<'_> {
         prev: Option<Offset>,
         entry: &Arc<Entry>,
     ) {
+        if entry.is_only_trim() {
+            return;
+        }
         if self.logs.has_pending_resets() {
             self.turn.work += self.logs.reset_outdated_matching(&entry.topic, partition);
             self.turn.work += self.logs.reset_outdated_for_memory();

@@ -77,7 +77,7 @@ impl Durability {
     pub(super) fn record(&mut self, change: Change) {
         self.changes_bytes += change.bytes();
         match &change {
-            Change::Append(_) => {}
+            Change::Append(_) | Change::Trim(_) => {}
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
                 self.is_proven = true;
@@ -182,10 +182,11 @@ impl Durability {
     }
 
     /// Whether it can't take further entries now. It then asks the leader for them again once it [is idle](Durability::is_idle).
-    pub(super) fn refuses_entries(&mut self) -> bool {
+    /// A full disk takes entries with a trim, because only that can free its space.
+    pub(super) fn refuses_entries(&mut self, has_trim: bool) -> bool {
         // Each replica may take one message, so that none has to wait for the others.
         let bytes_max = if self.is_memory_short { 0 } else { UNSYNCED_BYTES_MAX };
-        self.has_refused = self.is_disk_full || self.unsynced_bytes() > bytes_max;
+        self.has_refused = (self.is_disk_full && !has_trim) || self.unsynced_bytes() > bytes_max;
         self.has_refused
     }
 

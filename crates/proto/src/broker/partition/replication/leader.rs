@@ -848,7 +848,8 @@ impl Replication {
         if !leader.has_enough_replicas() {
             return Err(PublishStop::TooFewReplicas);
         }
-        if self.tail_bytes >= TAIL_BYTES_MAX {
+        // Full disks can keep the tail from being committed, and only a trim frees them.
+        if self.tail_bytes >= TAIL_BYTES_MAX && !entry.is_only_trim() {
             return Err(PublishStop::TailFull);
         }
         let offset = Offset(self.applied.0 + self.tail.len() as u64 + 1);

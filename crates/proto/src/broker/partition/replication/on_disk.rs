@@ -1,10 +1,13 @@
 //! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
 //!
-//! The rules D1 to D21 are in `docs/internals/storage.md`.
+//! The rules D1 to D22 are in `docs/internals/storage.md`.
 
 use super::durability::{Durability, Leave};
-use super::{Committed, EntryId, PROPOSAL_RETRY, ReplicaMessage, Replication};
+use super::{
+    Committed, Entry, EntryId, PROPOSAL_RETRY, PublishStop, ReplicaMessage, Replication, SnapshotChunk,
+};
 use crate::broker::base::entry::Clock;
+use crate::broker::base::trim::Trim;
 use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus, WriteFault};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
@@ -208,6 +211,8 @@ impl Replication {
     pub fn set_store_status(&mut self, status: &StoreStatus) {
         let Some(disk) = &mut self.disk else { return };
         disk.is_disk_full = status.space == Space::Full;
+        // The status changes at least once a minute. A full replica then asks its leader again, and so learns of new trims.
+        disk.has_refused = false;
         if let Some(leader) = &mut self.leader {
             leader.fault = status.fault;
         }
@@ -237,9 +242,39 @@ impl Replication {
         self.disk.as_ref()?.fault
     }
 
-    /// Whether the log would grow if it went on to `end`, and the disk can't take that now.
-    pub(super) fn refuses_up_to(&mut self, end: Offset) -> bool {
-        end > self.end() && self.disk.as_mut().is_some_and(|disk| disk.refuses_entries())
+    /// Whether the log would grow if it went on to `end`, and the disk can't take that now. `entries` are those that would be added.
+    pub(super) fn refuses_up_to(&mut self, end: Offset, entries: &[Arc<Entry>]) -> bool {
+        let has_trim =
+            |disk: &Durability| disk.is_disk_full && entries.iter().any(|entry| entry.is_only_trim());
+        end > self.end() && self.disk.as_mut().is_some_and(|disk| disk.refuses_entries(has_trim(disk)))
+    }
+
+    /// Applies the trim of a chunk that the disk is too full to take. Otherwise the replica would never have space to catch up.
+    pub(super) fn trim_early(&mut self, chunk: &SnapshotChunk) {
+        if let Some(disk) = self.disk.as_mut().filter(|disk| disk.is_disk_full)
+            && let Some(trims) = &chunk.trims
+        {
+            disk.record(Change::Trim(Box::new(trims.present)));
+        }
+    }
+
+    /// As leader: appends an entry that has only a trim. `time_ms` is that of the last entry, so that no clock can move the log's time.
+    ///
+    /// # Errors
+    /// If this replica cannot take it now.
+    pub fn append_trim(&mut self, trim: Trim, time_ms: u64, now: Time) -> Result<Offset, PublishStop> {
+        // The epoch tells the trims of two leaders apart, see `EntryId`.
+        let number = self.leader_epoch().filter(|_| !self.is_handing_over()).ok_or(PublishStop::NotLeader)?;
+        // A trim may exceed the limit of the tail, so no second one follows while commits are stuck.
+        let is_same = |last: &Trim| last.limits == trim.limits;
+        if self
+            .tail
+            .back()
+            .is_some_and(|last| last.is_only_trim() && last.trim.as_deref().is_some_and(is_same))
+        {
+            return Err(PublishStop::TailFull);
+        }
+        self.append(Arc::new(Entry { number, time_ms, trim: Some(Box::new(trim)), ..Entry::default() }), now)
     }
 
     /// Whether an answer has to wait until the disk has caught up.
@@ -292,5 +327,69 @@ impl Replication {
             self.answers.retain(|(_, answer)| !matches!(answer, ReplicaMessage::Ack { .. }));
             self.discard();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::base::trim::Trims;
+
+    const LEADER: Replica = Replica { node: NodeId(1), incarnation: Incarnation(1) };
+    const NOW: Time = Time(1_000_000);
+
+    fn full_status() -> StoreStatus {
+        StoreStatus { space: Space::Full, ..StoreStatus::default() }
+    }
+
+    fn write(replica: &mut Replication) -> Vec<Change> {
+        let changes = replica.begin_write();
+        replica.end_write();
+        changes
+    }
+
+    fn open(replica: &mut Replication, entries: Vec<Arc<Entry>>) {
+        let open =
+            ReplicaMessage::Open { generation: Generation(1), leader_epoch: 1, commit: Offset(0), entries };
+        replica.handle(LEADER, open, NOW);
+        write(replica);
+    }
+
+    fn follower_on_a_full_disk() -> Replication {
+        let mut replica = Replication::new(Replica { node: NodeId(2), ..LEADER });
+        replica.put_on_disk(None, Clock { now: NOW, wall_ms: 0 });
+        replica.connected(LEADER);
+        open(&mut replica, Vec::new());
+        replica.set_store_status(&full_status());
+        replica
+    }
+
+    #[test]
+    fn full_disk_takes_a_tail_only_if_it_has_a_trim() {
+        let mut replica = follower_on_a_full_disk();
+        let message = Arc::new(Entry { topic: "a".into(), ..Entry::default() });
+        open(&mut replica, vec![Arc::clone(&message)]);
+        assert_eq!(replica.end(), Offset(0));
+        open(&mut replica, vec![message, Arc::new(Entry { trim: Some(Box::default()), ..Entry::default() })]);
+        assert_eq!(replica.durable(), Some(Offset(2)));
+    }
+
+    #[test]
+    fn full_disk_applies_the_trim_of_a_refused_chunk_and_asks_again_later() {
+        let mut replica = follower_on_a_full_disk();
+        let trim = Trim { aged_to: Offset(5), ..Trim::default() };
+        let trims = Some(Box::new(Trims { present: trim, ..Trims::default() }));
+        let chunk = SnapshotChunk { to: Offset(9), trims, ..SnapshotChunk::default() };
+        replica.handle(
+            LEADER,
+            ReplicaMessage::Snapshot { generation: Generation(1), leader_epoch: 1, chunk },
+            NOW,
+        );
+        assert_eq!(write(&mut replica), [Change::Trim(Box::new(trim))]);
+        let answer =
+            |replica: &mut Replication| replica.poll_message(LEADER.node, |_| unreachable!("it follows"));
+        assert_eq!(answer(&mut replica), None);
+        replica.set_store_status(&full_status());
+        assert!(matches!(answer(&mut replica), Some(ReplicaMessage::Have { .. })));
     }
 }

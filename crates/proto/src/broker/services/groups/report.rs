@@ -52,7 +52,7 @@ impl Services<'_> {
         }
         let led = self.partitions.ids().into_iter().filter(|partition| leads(*partition));
         list.ends = led
-            .filter_map(|partition| Some((partition, self.partitions.newest(partition, self.turn)?)))
+            .filter_map(|partition| Some((partition, self.partitions.newest_message(partition, self.turn)?)))
             .collect();
         self.turn.work += work::MATCH * list.entries() as u64 + scanned;
         list
@@ -63,6 +63,7 @@ impl Services<'_> {
         let name = TopicLogName::of_lane(text.clone(), lane);
         let log = self.logs.find_both(&name).map(|slot| &self.logs[slot]).find(|log| log.has_state())?;
         let in_log = log.next_index().saturating_sub(log.index_after(progress));
-        Some(LaneLag { in_log, offsets_before: offsets_between(progress, log.first_prev()) })
+        let before_log = self.partitions.without_trims(lane.partition, log.first_prev());
+        Some(LaneLag { in_log, offsets_before: offsets_between(progress, before_log) })
     }
 }

@@ -62,7 +62,7 @@ impl StoredLog {
                 let retained = chunk.retained.iter().map(|retained| retained.entry.topic.clone());
                 retained.chain(chunk.emptied.iter().map(|(topic, _)| topic.into())).collect()
             }
-            Change::Relabel(_) | Change::Reset(_) | Change::Delete => return,
+            Change::Relabel(_) | Change::Trim(_) | Change::Reset(_) | Change::Delete => return,
         };
         for topic in topics {
             match self.find_head(&topic, fetched) {
@@ -82,10 +82,10 @@ impl StoredLog {
     /// The head of a topic if it has one, or else the block that has to be read to tell.
     fn find_head(&self, topic: &str, fetched: &FetchedHeads) -> Result<Option<Head>, HeadBlockId> {
         if let Some(head) = self.heads.get(topic) {
-            return Ok(Some(*head));
+            return Ok(Some(head.clone()));
         }
         let Some(id) = self.archive.block_of(topic, self.cell_key) else { return Ok(None) };
-        fetched.0.get(topic).filter(|(from, _)| *from == id).map(|(_, head)| *head).ok_or(id)
+        fetched.0.get(topic).filter(|(from, _)| *from == id).map(|(_, head)| head.clone()).ok_or(id)
     }
 }
 

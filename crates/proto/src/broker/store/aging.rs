@@ -1,0 +1,101 @@
+//! Finds out for the leader of a partition which of its messages have got too old, or have left their burst (D22).
+
+use super::reader::{Reader, Source};
+use super::stored_log::StoredLog;
+use crate::broker::base::entry::WRONG_LEAD_MS;
+use crate::broker::base::trim::{Limits, Trim};
+use crate::broker::mail::store::NextTrim;
+use multibeam_wire::Offset;
+use std::time::Duration;
+
+/// While only few messages have outlived their time to live, a trim follows after this long. The weekly sweep then frees them.
+const FEW_EXPIRED_AFTER_MS: u64 = 86_400_000;
+
+/// A replica with times to live is checked at least this often, because it only estimates when they end.
+const EXPIRY_CHECK_MS: u64 = 3_600_000;
+
+/// What the times to live of a replica mean for its trims.
+struct Expiry {
+    /// A sweep could free space if it knew that the time has passed.
+    is_due: bool,
+    /// When that may change.
+    next_ms: Option<u64>,
+}
+
+impl StoredLog {
+    /// Whether some messages may be retained only because they belong to a burst. Otherwise the end of a burst removes nothing.
+    fn may_have_surplus(&self) -> bool {
+        let sweeps = &self.header.sweeps;
+        // These amounts are incomplete during a sweep, and after a change of the limits.
+        sweeps.displaced_bytes + sweeps.surplus_bytes > 0
+            || sweeps.is_unfinished
+            || self.header.trims.changed_at().is_some()
+    }
+
+    fn expiry(&self, time_ms: u64) -> Expiry {
+        let expiring = &self.header.expiring;
+        let trimmed_ms = self.header.trims.present.time_ms;
+        let expired_bytes = expiring.expired_bytes(time_ms);
+        let pays = expired_bytes > self.bytes() / 2 || time_ms >= trimmed_ms + FEW_EXPIRED_AFTER_MS;
+        // A complete sweep counts the times to live again, and may not have reached them yet.
+        let next_ms = if self.header.sweeps.is_unfinished {
+            Some(time_ms)
+        } else {
+            let latest_ms = (!expiring.is_empty()).then_some(time_ms + EXPIRY_CHECK_MS);
+            expiring.next_ms(time_ms).into_iter().chain(latest_ms).min()
+        };
+        Expiry { is_due: pays && expired_bytes > expiring.expired_bytes(trimmed_ms), next_ms }
+    }
+}
+
+impl<S: Source> Reader<'_, S> {
+    /// The trim that applies the present class. Deleting can't be undone, so its time has passed both by the agreed clock of the cluster
+    /// and by the horizon of this store.
+    pub(super) fn next_trim(&mut self, agreed_ms: u64) -> Result<NextTrim, S::Error> {
+        let limits = Limits::of(self.read.context.classes.class(self.read.partition.class));
+        let last = self.rule.trims.present;
+        let time_ms = self.horizon_ms.min(agreed_ms);
+        let burst = Some(limits.retention.burst).filter(|burst| !burst.is_zero());
+        let (aged_to, next_aged_ms) = self.find_older(limits.retention.age, time_ms, last.aged_to)?;
+        let (burst_to, next_burst_ms) = self.find_older(burst, time_ms, last.burst_to.max(aged_to))?;
+        let (has_surplus, expiry) =
+            self.source.with_log(|log| (log.may_have_surplus(), log.expiry(time_ms)))?;
+        Ok(NextTrim {
+            trim: Trim { limits, time_ms, aged_to, burst_to },
+            is_needed: limits != last.limits
+                || aged_to > last.aged_to
+                || (has_surplus && burst_to > last.burst_to.max(aged_to))
+                || expiry.is_due,
+            next_ms: [next_aged_ms, next_burst_ms, expiry.next_ms].into_iter().flatten().min(),
+        })
+    }
+
+    /// The last message that has reached an age at `time_ms`, or `after` if no later one has. Also returns when the next one will.
+    fn find_older(
+        &mut self,
+        age: Option<Duration>,
+        time_ms: u64,
+        after: Offset,
+    ) -> Result<(Offset, Option<u64>), S::Error> {
+        let Some(age_ms) = age.map(|age| age.as_millis() as u64) else { return Ok((after, None)) };
+        let last = self.last_before((time_ms + 1).saturating_sub(age_ms), after, self.end.max(after))?;
+        let next_ms = self.time_after(last)?.map(|stored_ms| {
+            // A message from a clock that was ahead goes with the later ones, whose times are not known here.
+            if stored_ms > time_ms + WRONG_LEAD_MS { time_ms } else { stored_ms.saturating_add(age_ms) }
+        });
+        Ok((last, next_ms))
+    }
+
+    /// The time of the first record after an offset.
+    fn time_after(&mut self, after: Offset) -> Result<Option<u64>, S::Error> {
+        let mut reached = after;
+        while reached < self.end {
+            let block = self.source.block(Offset(reached.0 + 1))?;
+            if let Some(record) = block.records().find(|record| record.offset > after) {
+                return Ok(Some(record.time_ms));
+            }
+            reached = block.to;
+        }
+        Ok(None)
+    }
+}
