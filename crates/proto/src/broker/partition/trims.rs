@@ -125,7 +125,7 @@ impl Partitions<'_> {
         None
     }
 
-    /// Handles the store's answer for the log up to `end`, which is `None` if a block was damaged. A check that has no effect here is
+    /// Handles the store's answer for the log up to `end`. `next` is `None` if the read has failed. A check that has no effect here is
     /// repeated soon.
     pub(super) fn handle_next_trim(
         &mut self,
