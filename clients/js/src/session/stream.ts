@@ -200,11 +200,17 @@ export class Stream {
     this.#context.outputs.push({ kind: OutputKind.READABLE, subscription: this.id });
   }
 
-  /** A node sends everything from a partition that the cursor lacks, even if only new messages were asked for. */
+  /**
+   * A node sends everything from a partition that the cursor lacks, after a gap for its earlier generations.
+   * The application has missed nothing in those, and may have asked only for new messages.
+   */
   #skipOld(part: Part, notBegun: number[]): Part {
-    if (this.#from !== "new" || part.from.isAfter(ORIGIN) || !notBegun.includes(part.partition)) return part;
-    this.#tooOld.set(part.partition, part.head);
-    return { ...part, from: part.head, count: 0, gap: false };
+    if (typeof this.#from !== "string" || part.from.isAfter(ORIGIN) || !notBegun.includes(part.partition))
+      return part;
+    const isNew = this.#from === "new";
+    const from = isNew ? part.head : new Position(part.head.generation, 0n);
+    this.#tooOld.set(part.partition, from);
+    return { ...part, from, count: isNew ? 0 : part.count, gap: false };
   }
 
   #addReplayEnds(begun: Part[]): void {

@@ -58,8 +58,8 @@ pub(super) struct Subscription {
     /// Partitions that have been out of reach since the subscription began. One that is added later is not among them: it
     /// continues topics that were subscribed in another partition, so none of its messages and gaps is too old.
     not_begun: BTreeSet<PartitionId>,
-    /// The node sends the messages up to here because SUBSCRIBE had no position in their partition: a subscription to new
-    /// messages began late there, or it is among `former`. They don't count as duplicates.
+    /// The node sends the messages up to here because SUBSCRIBE had no position in their partition: the subscription
+    /// began late there, or it is among `former`. They don't count as duplicates.
     too_old: BTreeMap<PartitionId, Position>,
     pub(super) ended: bool,
     queue: VecDeque<QueuedEvent>,
@@ -154,23 +154,11 @@ impl Subscription {
             Some(_) => &self.not_begun & &self.unreachable,
         };
         let not_begun = std::mem::replace(&mut self.not_begun, still_not_begun);
-        // A node sends everything from a partition that the cursor of the filter does not have.
-        let is_late = |part: &wire::Part| {
-            self.start == Start::New
-                && part.from == Position::default()
-                && not_begun.contains(&PartitionId(part.partition))
-        };
-        let late = parts.iter().copied().filter(|part| !part.waits && is_late(part));
-        self.too_old.extend(late.map(|part| (PartitionId(part.partition), part.head)));
-        let begun = || {
-            parts.iter().copied().filter(|part| !part.waits).map(|part| {
-                if is_late(&part) {
-                    wire::Part { from: part.head, count: 0, gap: false, ..part }
-                } else {
-                    part
-                }
-            })
-        };
+        let mut begun = Vec::from_iter(parts.iter().copied().filter(|part| !part.waits));
+        for part in begun.iter_mut().filter(|part| not_begun.contains(&PartitionId(part.partition))) {
+            self.correct_late_start(part);
+        }
+        let begun = || begun.iter().copied();
         let starts: Vec<_> = begun().map(|part| (PartitionId(part.partition), part.from)).collect();
         let is_new = |part: &wire::Part| {
             let partition = PartitionId(part.partition);
@@ -224,6 +212,21 @@ impl Subscription {
             self.push(Event::Subscribed { parts: new }, ReceivedFrame::NONE, cursor_update);
         }
         is_news
+    }
+
+    /// Gives the start that the application has asked for to a partition that was unreachable when the subscription began.
+    ///
+    /// After a reconnect, the cursor of the filter lacks that partition. The node then sends all its messages, after a gap for the
+    /// earlier generations, although the application has missed nothing in those.
+    fn correct_late_start(&mut self, part: &mut wire::Part) {
+        let (from, count) = match self.start {
+            _ if part.from != Position::default() => return,
+            Start::New => (part.head, 0),
+            Start::First | Start::Last => (Position { offset: wire::Offset(0), ..part.head }, part.count),
+            Start::Values | Start::Since(_) | Start::After(_) => return,
+        };
+        self.too_old.insert(PartitionId(part.partition), from);
+        *part = wire::Part { from, count, gap: false, ..*part };
     }
 
     /// Processes the SUBSCRIBED of a group, which lists all lanes that the member has now.
