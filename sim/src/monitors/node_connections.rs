@@ -149,7 +149,7 @@ impl NodeConnections {
                 continue;
             }
             // The node reads no further requests while a client takes no answers. The kernel ends such a connection after
-            // 30 s (TCP_USER_TIMEOUT), which is longer than a run.
+            // 30 s (TCP_USER_TIMEOUT).
             if connection.liveness.awaits_answers() && connection.sockets.borrow().waiting(connection.id) > 0
             {
                 continue;

@@ -21,6 +21,9 @@ use turmoil::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 /// retransmissions.
 const ORPHAN_MAX: Duration = Duration::from_secs(5);
 
+/// Time after which any socket is reset if its peer takes nothing, as with the `TCP_USER_TIMEOUT` that a node sets.
+const USER_TIMEOUT: Duration = Duration::from_secs(30);
+
 pub(super) struct Acceptor {
     pub(super) world: Rc<World>,
     pub(super) node: usize,
@@ -229,6 +232,7 @@ impl Relay {
     async fn write(&self, write: &mut OwnedWriteHalf, bytes: &[u8]) -> bool {
         let mut writing = std::pin::pin!(write.write_all(bytes));
         let mut orphaned = false;
+        let deadline = tokio::time::Instant::now() + USER_TIMEOUT;
         loop {
             tokio::select! {
                 biased;
@@ -240,6 +244,7 @@ impl Relay {
                     orphaned = self.sockets.borrow().gone(self.id);
                 }
                 () = tokio::time::sleep(ORPHAN_MAX), if orphaned => return false,
+                () = tokio::time::sleep_until(deadline) => return false,
             }
         }
     }
