@@ -14,7 +14,7 @@ use multibeam_client::{Connector, TcpConnector, TlsConnector};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::ErrorKind;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -25,9 +25,9 @@ const ANSWER_BYTES_MAX: usize = 32 << 20;
 /// Options of all commands that use an admin server.
 #[derive(Debug, Args)]
 pub(super) struct AdminArgs {
-    /// Address of the node's admin server.
-    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:7480", value_parser = values::address)]
-    admin: SocketAddr,
+    /// Address of the node's admin server [default: 127.0.0.1:7480].
+    #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
+    admin: Option<SocketAddr>,
     /// Connect with HTTPS, and trust the CA certificates in this PEM file. The node's certificate must name its IP address.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
     tls_ca: Option<TlsConnector<TcpConnector>>,
@@ -37,13 +37,17 @@ pub(super) struct AdminArgs {
 }
 
 impl AdminArgs {
-    pub(super) const fn address(&self) -> SocketAddr {
-        self.admin
+    pub(super) fn address(&self) -> SocketAddr {
+        self.admin.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 7480).into())
+    }
+
+    pub(super) const fn names_node(&self) -> bool {
+        self.admin.is_some()
     }
 
     /// See [`request`].
     pub(super) async fn request(&self, question: &Question) -> Result<Answer, String> {
-        request(self.admin, self.tls_ca.as_ref(), self.timeout, question).await
+        request(self.address(), self.tls_ca.as_ref(), self.timeout, question).await
     }
 }
 
@@ -121,7 +125,7 @@ pub(super) fn ask(args: &AdminArgs, question: &Question) -> Result<String, Failu
 pub(super) fn ask_for_bytes(args: &AdminArgs, question: &Question) -> Result<Vec<u8>, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-    runtime.block_on(args.request(question))?.bytes(args.admin)
+    runtime.block_on(args.request(question))?.bytes(args.address())
 }
 
 /// Prints a response as JSON or as text.

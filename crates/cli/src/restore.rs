@@ -89,6 +89,11 @@ fn check_messages(args: &RestoreArgs, file: &str, backup: BackupFile<Input>) -> 
 }
 
 fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Result<(), Failure> {
+    if args.admin.names_node() {
+        return Err("a backup with messages can't be loaded into a running node; stop the node, and name its empty data directory \
+            with --config or --data-dir instead of --admin"
+            .to_owned().into());
+    }
     let mut overrides = Overrides::default();
     if let Some(path) = &args.data_dir {
         overrides.set("--data-dir", "data_dir", path)?;

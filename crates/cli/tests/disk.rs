@@ -406,6 +406,7 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
     drop(node);
 
     let restore = ["restore", file, "--data-dir", data_dir.to_str().unwrap()];
+    fails(&[&restore[..], &["--admin", "127.0.0.1:1"]].concat(), 1, &["running node", "--data-dir"]);
     let whole = fs::read(file).unwrap();
     fs::write(file, &whole[..whole.len() - 1]).unwrap();
     fails(&["restore", file, "--check"], 1, &["incomplete"]);
