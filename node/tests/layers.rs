@@ -85,6 +85,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
         "smol_str",
         "thiserror",
         "time",
+        "triomphe",
     ];
     assert_eq!(direct("multibeam-proto"), proto.map(str::to_owned).into());
     // rand_core: openraft takes its random numbers from a trait of it.

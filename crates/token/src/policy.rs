@@ -290,6 +290,12 @@ impl Policy {
         self.anonymous.as_ref().is_some_and(|rights| !has_logins || rights.has_topics())
     }
 
+    /// Whether a client can prove who it is, with a token, a password or a certificate.
+    #[must_use]
+    pub fn identifies_clients(&self) -> bool {
+        !self.keys.is_empty() || self.takes_passwords() || self.accepts_certificates
+    }
+
     /// As [`Policy::verify`], for the token of a subscription on a connection of `subject`.
     ///
     /// # Errors

@@ -63,8 +63,8 @@ const SMALL_MEMORY_BYTES: usize = 1 << 30;
 pub(super) const HEADS_PART: usize = 4;
 
 /// What a stored MQTT session with a will and one subscription is charged, and a short last value.
-const SESSION_BYTES: usize = 720;
-const VALUE_BYTES: usize = 400;
+const SESSION_BYTES: usize = 512;
+const VALUE_BYTES: usize = 240;
 
 /// On a small machine the system gets up to twice its part, to reach this much.
 const SYSTEM_BYTES_MIN: usize = 256 << 20;

@@ -470,14 +470,14 @@ impl Shard {
     /// The topics of the last values of a partition, each with whether the value has a time to live. For checks.
     pub fn values(&self, partition: PartitionId) -> impl Iterator<Item = (&str, bool)> {
         let values = self.logs.values.in_partition(partition, "");
-        values.map(|value| (value.topic.as_str(), value.expires_at().is_some()))
+        values.map(|value| (value.topic(), value.expires_at().is_some()))
     }
 
     /// The memory that this shard has charged to its budgets, and the sum of these budgets.
     #[must_use]
     pub fn memory(&self) -> Memory {
         let config = &self.turn.config;
-        let StoredBytes { messages, topics, values } = self.logs.budgets;
+        let StoredBytes { messages, topics, values, sessions } = self.logs.budgets;
         let stored = self.logs.message_bytes() + self.logs.values.bytes() + self.partitions.dedup_bytes();
         Memory {
             charged: self.clients.ledger.bytes()
@@ -492,8 +492,8 @@ impl Shard {
             budget: config.users_bytes_max
                 + 2 * topics
                 + messages
-                + 2 * values
-                + values / 8
+                + values
+                + (sessions + sessions / 8)
                 + 2 * config.dedup_bytes_max,
         }
     }

@@ -6,13 +6,14 @@ use multibeam_proto::{ShardConfig, StoredBytes};
 use multibeam_rings::Reserve;
 use std::sync::Arc;
 
-/// The parts of the three budgets that belong to no shard.
+/// The parts of the budgets that belong to no shard.
 #[derive(Clone, Debug)]
 pub struct Reserves {
     part: StoredBytes,
     messages: Arc<Reserve>,
     topics: Arc<Reserve>,
     values: Arc<Reserve>,
+    sessions: Arc<Reserve>,
 }
 
 impl Reserves {
@@ -26,6 +27,7 @@ impl Reserves {
             messages: reserve(part.messages),
             topics: reserve(part.topics),
             values: reserve(part.values),
+            sessions: reserve(part.sessions),
         }
     }
 }
@@ -85,11 +87,13 @@ impl<K: Kernel> Loop<K> {
             messages: adjust(&reserves.messages, part.messages, used.messages, &mut borrowed.messages),
             topics: adjust(&reserves.topics, part.topics, used.topics, &mut borrowed.topics),
             values: adjust_values(&reserves.values, part.values, used.values, &mut borrowed.values),
+            sessions: adjust_values(&reserves.sessions, part.sessions, used.sessions, &mut borrowed.sessions),
         };
         let borrowable = StoredBytes {
             messages: reserves.messages.left(),
             topics: reserves.topics.left(),
             values: reserves.values.left(),
+            sessions: reserves.sessions.left(),
         };
         self.shard.set_stored_bytes_max(limits, borrowable);
     }

@@ -158,7 +158,12 @@ impl<K: Copy + Ord> Default for Shares<K> {
 impl<K: Copy + Ord + Debug> Shares<K> {
     /// Shares in which [`Shares::largest`] finds only a user that is large in this budget. The others then take less memory.
     pub(crate) const fn of_large_users(budget: Budget) -> Self {
-        Self { amounts: BTreeMap::new(), ranking: Ranking::new(budget.spared + 1), total: 0 }
+        Self::ranking_from(budget.spared + 1)
+    }
+
+    /// As [`Shares::of_large_users`], for a budget whose limit changes. No user with less than `amount_min` is large in it.
+    pub(crate) const fn ranking_from(amount_min: usize) -> Self {
+        Self { amounts: BTreeMap::new(), ranking: Ranking::new(amount_min), total: 0 }
     }
 
     pub(crate) fn adjust(&mut self, user: K, released: usize, charged: usize) {

@@ -277,6 +277,11 @@ impl Entry {
         })
     }
 
+    /// Whether it has no other header than that of a [`condition`].
+    pub(crate) fn has_only_condition(&self) -> bool {
+        Headers::from_encoded(&self.properties.headers).iter().map(|(name, _)| name).eq([CONDITION_HEADER])
+    }
+
     /// When its time to live is over.
     pub(crate) fn expires_at(&self) -> Option<Time> {
         let ttl_ms = self.properties.ttl_ms;

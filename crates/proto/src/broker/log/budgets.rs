@@ -15,12 +15,15 @@ const HEADROOM_BYTES: usize = 16 << 20;
 /// Loans change in steps of this size, unless the part is small.
 const STEP_BYTES: usize = 1 << 20;
 
-/// A number of bytes for each of the three budgets.
+/// A number of bytes for each of the budgets that shards share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoredBytes {
     pub messages: usize,
     pub topics: usize,
     pub values: usize,
+    /// The last values that are MQTT sessions or the progress of groups. They have the same limit as other values, but a loan of their
+    /// own, because they are on other shards.
+    pub sessions: usize,
 }
 
 impl StoredBytes {
@@ -31,6 +34,7 @@ impl StoredBytes {
             messages: config.messages_bytes_max,
             topics: config.topics_bytes_max,
             values: config.values_bytes_max,
+            sessions: config.values_bytes_max,
         }
     }
 
@@ -39,6 +43,7 @@ impl StoredBytes {
             messages: self.messages / divisor,
             topics: self.topics / divisor,
             values: self.values / divisor,
+            sessions: self.sessions / divisor,
         }
     }
 
@@ -47,11 +52,15 @@ impl StoredBytes {
             messages: self.messages.saturating_sub(other.messages),
             topics: self.topics.saturating_sub(other.topics),
             values: self.values.saturating_sub(other.values),
+            sessions: self.sessions.saturating_sub(other.sessions),
         }
     }
 
     pub(crate) const fn is_within(self, limits: Self) -> bool {
-        self.messages <= limits.messages && self.topics <= limits.topics && self.values <= limits.values
+        self.messages <= limits.messages
+            && self.topics <= limits.topics
+            && self.values <= limits.values
+            && self.sessions <= limits.sessions
     }
 
     /// How much of its part a shard gives to the reserve.
@@ -98,24 +107,27 @@ impl Logs {
         let messages_max = self.budgets.messages + self.borrowable.messages;
         let topics_max = self.budgets.topics + self.borrowable.topics;
         let values_max = self.budgets.values + self.borrowable.values;
-        let [values, sessions, groups] = self.values.budgets_used().map(|used| percent(used, values_max));
+        let sessions_max = self.budgets.sessions + self.borrowable.sessions;
+        let [values, sessions, groups] = self.values.budgets_used();
         let owed_topics = percent(self.idle.bytes_of(PoolKind::Owed), topics_max / 2);
         [
             (Stat::MessagesPercent, percent(self.message_bytes(), messages_max)),
             (Stat::TopicsPercent, percent(self.used().topics, topics_max)),
             (Stat::OwedPercent, percent(self.owed_bytes(), messages_max / 2).max(owed_topics)),
-            (Stat::ValuesPercent, values),
-            (Stat::SessionsPercent, sessions),
-            (Stat::GroupsPercent, groups),
+            (Stat::ValuesPercent, percent(values, values_max)),
+            (Stat::SessionsPercent, percent(sessions, sessions_max)),
+            (Stat::GroupsPercent, percent(groups, sessions_max)),
         ]
     }
 
     /// How much of each budget is used. Where one limit applies to two kinds of use, the larger one counts.
     pub(crate) fn used(&self) -> StoredBytes {
+        let [values, sessions, groups] = self.values.budgets_used();
         StoredBytes {
             messages: self.message_bytes(),
             topics: self.idle.bytes().max(self.bytes_for_nodes),
-            values: self.values.budgets_used().into_iter().max().unwrap_or(0),
+            values,
+            sessions: sessions.max(groups),
         }
     }
 }

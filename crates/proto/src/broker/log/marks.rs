@@ -59,7 +59,11 @@ impl TopicLog {
         }
         let messages = frames.memory_used_from(start) - frames.memory_used_from(end);
         if mark == UNMARKED {
-            StoredBytes { messages: messages + size_of::<Frames>(), topics: self.home_bytes(), values: 0 }
+            StoredBytes {
+                messages: messages + size_of::<Frames>(),
+                topics: self.home_bytes(),
+                ..StoredBytes::default()
+            }
         } else {
             StoredBytes { messages, ..StoredBytes::default() }
         }
@@ -180,8 +184,12 @@ impl Logs {
     }
 
     /// What has been added to the budgets for messages and topics since the start, other than for caches.
-    pub(crate) const fn added(&self) -> StoredBytes {
-        StoredBytes { messages: self.ages.stored_bytes() as usize, topics: self.idle_bytes_added, values: 0 }
+    pub(crate) fn added(&self) -> StoredBytes {
+        StoredBytes {
+            messages: self.ages.stored_bytes() as usize,
+            topics: self.idle_bytes_added,
+            ..StoredBytes::default()
+        }
     }
 
     /// Lets the messages of a log count as mere history, because too much is owed.

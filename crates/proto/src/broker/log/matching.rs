@@ -6,7 +6,7 @@
 use multibeam_wire::TopicFilter;
 use smol_str::SmolStr;
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Range};
 use std::ops::Bound;
 
 /// Where a scan goes on after a name.
@@ -23,11 +23,29 @@ pub(crate) fn candidates<'a, T>(
     filter: &'a str,
     from: &str,
 ) -> impl Iterator<Item = (&'a SmolStr, &'a T)> + use<'a, T> {
-    let seek = move |name: &str| topics.range::<str, _>((Bound::Included(name), Bound::Unbounded));
+    scan(seek_in(topics), filter, from)
+}
+
+/// Lets a scan seek in a map.
+pub(super) fn seek_in<'a, T>(topics: &'a BTreeMap<SmolStr, T>) -> impl Fn(&str) -> Range<'a, SmolStr, T> {
+    move |name| topics.range::<str, _>((Bound::Included(name), Bound::Unbounded))
+}
+
+/// As [`candidates`], for any index. `seek` returns its entries in order, from the first whose name is not before the given one.
+fn scan<'a, Entries, Seek, Name, T>(
+    seek: Seek,
+    filter: &'a str,
+    from: &str,
+) -> impl Iterator<Item = (Name, T)> + use<'a, Entries, Seek, Name, T>
+where
+    Seek: Fn(&str) -> Entries,
+    Entries: Iterator<Item = (Name, T)>,
+    Name: AsRef<str>,
+{
     let mut range = Some(seek(from.max(literal_of(filter))));
     std::iter::from_fn(move || {
         let (name, value) = range.as_mut()?.next()?;
-        match next_after(name, filter) {
+        match next_after(name.as_ref(), filter) {
             Next::Following => {}
             Next::From(start) => range = Some(seek(&start)),
             Next::End => range = None,
@@ -47,22 +65,24 @@ pub(crate) fn next_candidate<'a>(name: &'a str, filter: &'a str) -> Option<Cow<'
 }
 
 /// Lists the values of the topics that a filter matches, with the number of entries examined, which is at most about `step`.
+/// `seek` is as for [`scan`].
 ///
 /// There is no list if the filter is so wide that a scan by offset finds its messages sooner. That is assumed once it has a sixteenth of
 /// `step` more matches than it has skipped ranges.
-pub(super) fn list_matches<T: Copy>(
-    topics: &BTreeMap<SmolStr, T>,
+pub(super) fn list_matches<Name: AsRef<str>, T, Entries: Iterator<Item = (Name, T)>>(
+    seek: impl Fn(&str) -> Entries,
     filter: &str,
     step: usize,
 ) -> (Option<Vec<T>>, usize) {
     if !TopicFilter::has_wildcard(filter) {
-        return (Some(Vec::from_iter(topics.get(filter).copied())), 1);
+        let found = seek(filter).next().filter(|(topic, _)| topic.as_ref() == filter);
+        return (Some(Vec::from_iter(found.map(|(_, value)| value))), 1);
     }
     let mut matches = Vec::new();
     let mut skips = 0;
-    for (topic, value) in candidates(topics, filter, "") {
-        if TopicFilter::selects(filter, topic) {
-            matches.push(*value);
+    for (topic, value) in scan(seek, filter, "") {
+        if TopicFilter::selects(filter, topic.as_ref()) {
+            matches.push(value);
         } else {
             skips += 1;
         }
@@ -114,7 +134,7 @@ mod tests {
             let names =
                 (0..10).flat_map(|site| (0..devices).map(move |device| format!("site.{site}.{device}.cmd")));
             let topics: BTreeMap<SmolStr, ()> = names.map(|name| (name.into(), ())).collect();
-            let (matches, examined) = list_matches(&topics, "site.*.7.cmd", 4096);
+            let (matches, examined) = list_matches(seek_in(&topics), "site.*.7.cmd", 4096);
             (matches.map(|matches| matches.len()), examined)
         };
         assert_eq!([examined(10), examined(5_000)], [(Some(10), 30); 2]);

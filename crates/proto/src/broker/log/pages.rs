@@ -11,7 +11,7 @@
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
 use super::losses::{Baseline, LossTracker, Losses};
-use super::matching::{candidates, list_matches};
+use super::matching::{candidates, list_matches, seek_in};
 use super::seek::Seek;
 use crate::broker::base::LogSlot;
 use crate::broker::base::entry::Entry;
@@ -296,12 +296,10 @@ impl Logs {
 
     /// The topics that a log selects, and the number of names examined. There is no list for a wide filter.
     fn list_topics(&self, name: &TopicLogName, step: usize) -> (Option<Vec<LogSlot>>, usize) {
-        let (mut topics, examined) =
-            list_matches(&self.partitions[&name.partition].topics.names, &name.text, step);
-        if let Some(topics) = &mut topics {
-            topics.retain(|slot| name.lane.has_topic(&self[*slot].text));
-        }
-        (topics, examined)
+        let (matches, examined) =
+            list_matches(seek_in(&self.partitions[&name.partition].topics.names), &name.text, step);
+        let is_in_lane = |slot: &LogSlot| name.lane.has_topic(&self[*slot].text);
+        (matches.map(|slots| slots.into_iter().copied().filter(is_in_lane).collect()), examined)
     }
 
     /// Adds the messages up to an offset to a page, until it is full. Returns it with the number of entries examined.

@@ -4,45 +4,53 @@
 //! it is replaced or deleted, when its time to live is over, or with its generation. To keep their memory within a budget, the leader
 //! refuses new ones, first those of the users that have most.
 
+mod value;
+
+pub(crate) use value::Value;
+
+use super::budgets::StoredBytes;
 use super::matching::list_matches;
-use crate::broker::base::budget::{Budget, Shares};
+use crate::broker::base::budget::{Budget, Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
-use crate::class::{ClassId, GROUP_KEY_PREFIX, PartitionId, SESSION_SUFFIX, is_internal};
+use crate::class::{ClassId, GROUP_KEY_PREFIX, PartitionId, is_internal, is_session_record};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
+use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::sync::Arc;
+use value::{ByExpiry, ByOffset, ByTopic, VALUE_OVERHEAD_BYTES};
 
 /// Maximum number of values in a partition. The list of their offsets has to fit into a snapshot chunk.
 const PARTITION_VALUES_MAX: usize = 1 << 23;
 
-/// Memory of the index entries of a value, and of those of its user.
-const INDEX_BYTES: usize = 192;
+/// Memory of the entry that each user has in the shares of a budget.
+const USER_BYTES: usize = 32;
 
-/// The budgets for the values of clients, for MQTT sessions and for the progress of groups, as divisors of `values_bytes_max`.
-const BUDGET_PARTS: [usize; 3] = [1, 1, 8];
+/// The progress of groups gets this part of the budget that sessions have.
+const GROUPS_PART: usize = 8;
 
 /// A user with at most this part of a budget may use its reserve. It takes 64 such users to fill that.
 const SMALL_USER_PART: usize = 2048;
 
 /// A user with this many bytes is small in any budget. In the smallest ones, a single value would otherwise be too much.
 const SMALL_USER_BYTES_MIN: usize = 1024;
+
 /// Values that expire, or are freed, in one step.
 const REMOVED_MAX: usize = 1024;
 
 /// The last values of the replicas on a shard.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Values {
     partitions: BTreeMap<PartitionId, PartitionValues>,
-    expiry: BTreeSet<(Time, PartitionId, Offset)>,
+    /// The partitions that have values with a time to live, by the end of the first one.
+    expiry: BTreeSet<(Time, PartitionId)>,
     /// The values of earlier generations. They count against the budgets until they are freed.
-    cleared: Vec<(PartitionId, PartitionValues)>,
-    /// Memory of the values in each budget, see [`budget_of`].
-    bytes: [Shares<UserId>; BUDGET_PARTS.len()],
+    cleared: Vec<PartitionValues>,
+    /// Memory of the values of each [`Kind`].
+    bytes: [Shares<UserId>; 3],
     /// The topics of groups that have got or lost a value since the last turn.
     group_changes: Vec<(SmolStr, ValueChange)>,
 }
@@ -57,46 +65,125 @@ pub(crate) enum ValueChange {
 
 #[derive(Debug, Default)]
 struct PartitionValues {
-    by_offset: BTreeMap<Offset, Arc<Entry>>,
-    by_topic: BTreeMap<SmolStr, Offset>,
-    counts: Shares<UserId>,
+    by_offset: BTreeSet<ByOffset>,
+    by_topic: BTreeSet<ByTopic>,
+    /// Only the values that have a time to live.
+    by_expiry: BTreeSet<ByExpiry>,
     /// The highest offset of a deletion or of an expired value. A replica that has not reached it may still have values
     /// that are gone here.
     removed_to: Offset,
 }
 
-/// The index in [`BUDGET_PARTS`] of the budget that a value is charged to.
-fn budget_of(entry: &Entry) -> usize {
-    match (is_internal(&entry.topic), entry.topic.ends_with(SESSION_SUFFIX)) {
-        (false, _) => 0,
-        (true, true) if mutations::on(Mutation::SessionsTakeValues) => 0,
-        (true, true) => 1,
-        (true, false) => 2,
+impl PartitionValues {
+    fn insert(&mut self, value: Value) {
+        self.by_expiry.extend(value.expires_at().map(|_| ByExpiry(value.clone())));
+        self.by_topic.insert(ByTopic(value.clone()));
+        self.by_offset.insert(ByOffset(value));
+    }
+
+    fn remove(&mut self, value: &Value) {
+        if value.expires_at().is_some() {
+            self.by_expiry.remove(&ByExpiry(value.clone()));
+        }
+        self.by_topic.remove(&ByTopic(value.clone()));
+        self.by_offset.remove(&value.offset());
+    }
+
+    fn next_expiry(&self) -> Option<Time> {
+        self.by_expiry.first()?.0.expires_at()
+    }
+
+    /// The values in the order of their topics.
+    fn topics_from(&self, start: Bound<&str>) -> impl Iterator<Item = &Value> + use<'_> {
+        self.by_topic.range::<[u8], _>((start.map(str::as_bytes), Unbounded)).map(|value| &value.0)
     }
 }
 
-fn memory_of(entry: &Entry) -> usize {
-    entry.bytes() + INDEX_BYTES
+/// Each kind of value has a budget of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    OfClient,
+    Session,
+    GroupProgress,
+}
+
+impl Kind {
+    fn of(topic: &str) -> Self {
+        match (is_internal(topic), is_session_record(topic)) {
+            (false, _) => Self::OfClient,
+            (true, true) if mutations::on(Mutation::SessionsTakeValues) => Self::OfClient,
+            (true, true) => Self::Session,
+            (true, false) => Self::GroupProgress,
+        }
+    }
+
+    const fn bytes_max(self, limits: StoredBytes) -> usize {
+        match self {
+            Self::OfClient => limits.values,
+            Self::Session => limits.sessions,
+            Self::GroupProgress => limits.sessions / GROUPS_PART,
+        }
+    }
+}
+
+/// What a user has to pay for values of this size. Its first value also pays for its entry in the shares.
+fn charge_for(shares: &Shares<UserId>, user: UserId, bytes: usize) -> usize {
+    if shares.of(user) == 0 { bytes + USER_BYTES } else { bytes }
+}
+
+impl Default for Values {
+    fn default() -> Self {
+        Self {
+            partitions: BTreeMap::new(),
+            expiry: BTreeSet::new(),
+            cleared: Vec::new(),
+            bytes: std::array::from_fn(|_| Shares::ranking_from(SMALL_USER_BYTES_MIN)),
+            group_changes: Vec::new(),
+        }
+    }
 }
 
 impl Values {
     /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by one that is not larger.
-    pub(crate) fn has_capacity(&self, partition: PartitionId, entry: &Entry, bytes_max: usize) -> bool {
-        let values = self.partitions.get(&partition);
+    ///
+    /// `identifies_clients` says whether clients have a way to identify themselves. If they have none, all sessions belong to one user, and so
+    /// nothing has to be kept free for others.
+    pub(crate) fn has_capacity(
+        &self,
+        partition: PartitionId,
+        entry: &Entry,
+        limits: StoredBytes,
+        identifies_clients: bool,
+    ) -> bool {
         let replaced = self.get(partition, &entry.topic);
-        let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
-        let bytes_max = bytes_max / BUDGET_PARTS[budget_of(entry)];
+        let growth = Value::memory_for(entry).saturating_sub(replaced.map_or(0, Value::memory_bytes));
+        if entry.body.is_empty() || growth == 0 {
+            return true;
+        }
+        let user = entry.properties.user;
+        let kind = Kind::of(&entry.topic);
+        let shares = &self.bytes[kind as usize];
+        if replaced.is_none() && !self.has_slot(partition, shares.of(user)) {
+            return false;
+        }
+        let bytes_max = kind.bytes_max(limits);
+        let charge = charge_for(shares, user, growth);
+        if user == UserId::ANONYMOUS && kind == Kind::Session && !identifies_clients {
+            return shares.total() + charge <= bytes_max;
+        }
         let small_part = (bytes_max / SMALL_USER_BYTES_MIN).clamp(1, SMALL_USER_PART);
         let bytes = Budget::lasting(bytes_max).sparing(small_part);
-        let count = Budget::lasting(PARTITION_VALUES_MAX).sparing(SMALL_USER_PART);
-        let user = entry.properties.user;
-        let has_slot =
-            replaced.is_some() || values.is_none_or(|values| count.admits(values.counts.usage(user).with(1)));
-        let shares = &self.bytes[budget_of(entry)];
         // A replica takes values from its disk and its leader whatever its limit is, so large users can hold more than the whole budget.
-        let has_bytes =
-            || bytes.admits(shares.usage(user).with(growth)) || shares.fits_into_reserve(bytes, user, growth);
-        entry.body.is_empty() || growth == 0 || (has_slot && has_bytes())
+        bytes.admits(shares.usage(user).with(charge)) || shares.fits_into_reserve(bytes, user, charge)
+    }
+
+    /// Whether a user whose values take `user_bytes` may add one to a partition.
+    fn has_slot(&self, partition: PartitionId, user_bytes: usize) -> bool {
+        let total = self.partitions.get(&partition).map_or(0, |values| values.by_offset.len());
+        // An upper bound of the user's values is good enough for a limit that few nodes reach, and needs no further table of users.
+        let own = total.min(user_bytes / VALUE_OVERHEAD_BYTES);
+        let usage = Usage { own, total, ..Usage::default() };
+        Budget::lasting(PARTITION_VALUES_MAX).sparing(SMALL_USER_PART).admits(usage.with(1))
     }
 
     /// Whether the user of this value stays within a quota, in all budgets together. A user that is above it may still
@@ -106,46 +193,59 @@ impl Values {
         let held: usize = self.bytes.iter().map(|shares| shares.of(user)).sum();
         // Replacing the value of another user counts in full, or two users together could exceed any quota. Groups are
         // the exception, because each member must be able to save the progress.
-        let is_own = |value: &&Arc<Entry>| value.properties.user == user || is_internal(&entry.topic);
+        let is_own = |value: &&Value| value.user() == user || is_internal(&entry.topic);
         let replaced = self.get(partition, &entry.topic).filter(is_own);
-        let growth = memory_of(entry).saturating_sub(replaced.map_or(0, |replaced| memory_of(replaced)));
+        let growth = Value::memory_for(entry).saturating_sub(replaced.map_or(0, Value::memory_bytes));
         let is_of_node = user == UserId::default();
         entry.body.is_empty() || growth == 0 || is_of_node || held + growth <= quota
     }
 
-    pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Arc<Entry>> {
-        let values = self.partitions.get(&partition)?;
-        values.by_offset.get(values.by_topic.get(topic)?)
+    pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Value> {
+        Some(&self.partitions.get(&partition)?.by_topic.get(topic.as_bytes())?.0)
     }
 
     /// Applies a committed message that sets or deletes the value of its topic.
     pub(crate) fn apply(&mut self, partition: PartitionId, offset: Offset, entry: &Entry) {
-        let replaced = self.partitions.entry(partition).or_default().by_topic.get(&entry.topic).copied();
-        if let Some(replaced) = replaced {
+        let replaced = self.get(partition, &entry.topic).cloned();
+        if let Some(replaced) = &replaced {
             self.remove(partition, replaced);
         }
-        if entry.body.is_empty() {
-            self.note_change(entry, ValueChange::Deleted);
-        } else if replaced.is_none() {
-            self.note_change(entry, ValueChange::Created);
-        }
-        let values = self.partitions.entry(partition).or_default();
-        if entry.body.is_empty() {
-            values.removed_to = offset.max(values.removed_to);
+        let Some(value) = Value::new(offset, entry) else {
+            self.note_change(&entry.topic, ValueChange::Deleted);
+            self.note_removal(partition, offset);
             return;
+        };
+        if replaced.is_none() {
+            self.note_change(&entry.topic, ValueChange::Created);
         }
-        // The buffers of a copy have no unused capacity.
-        let value = Entry { producer: Default::default(), number: 0, trim: None, ..entry.clone() };
-        self.bytes[budget_of(entry)].adjust(entry.properties.user, 0, memory_of(entry));
-        values.counts.adjust(entry.properties.user, 0, 1);
-        self.expiry.extend(entry.expires_at().map(|at| (at, partition, offset)));
-        values.by_topic.insert(entry.topic.clone(), offset);
-        values.by_offset.insert(offset, Arc::new(value));
+        let shares = &mut self.bytes[Kind::of(&entry.topic) as usize];
+        shares.adjust(value.user(), 0, charge_for(shares, value.user(), value.memory_bytes()));
+        self.change(partition, |values| values.insert(value));
     }
 
-    fn note_change(&mut self, value: &Entry, change: ValueChange) {
-        if value.topic.starts_with(GROUP_KEY_PREFIX) {
-            self.group_changes.push((value.topic.clone(), change));
+    /// Changes the values of a partition, and keeps its entry in `expiry` up to date.
+    fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionValues)) {
+        let values = self.partitions.entry(partition).or_default();
+        let before = values.next_expiry();
+        change(values);
+        let after = values.next_expiry();
+        if before != after {
+            if let Some(at) = before {
+                self.expiry.remove(&(at, partition));
+            }
+            self.expiry.extend(after.map(|at| (at, partition)));
+        }
+    }
+
+    /// Records that a replica which has not reached this offset may have values that are gone here.
+    fn note_removal(&mut self, partition: PartitionId, offset: Offset) {
+        let values = self.partitions.entry(partition).or_default();
+        values.removed_to = offset.max(values.removed_to);
+    }
+
+    fn note_change(&mut self, topic: &str, change: ValueChange) {
+        if topic.starts_with(GROUP_KEY_PREFIX) {
+            self.group_changes.push((topic.into(), change));
         }
     }
 
@@ -158,52 +258,47 @@ impl Values {
         !self.group_changes.is_empty()
     }
 
-    fn remove(&mut self, partition: PartitionId, offset: Offset) -> Arc<Entry> {
-        let values = self.partitions.get_mut(&partition).expect("the partition has the value");
-        let value = values.by_offset.remove(&offset).expect("the partition has the value");
-        values.by_topic.remove(&value.topic);
-        self.bytes[budget_of(&value)].adjust(value.properties.user, memory_of(&value), 0);
-        values.counts.adjust(value.properties.user, 1, 0);
-        if let Some(at) = value.expires_at() {
-            self.expiry.remove(&(at, partition, offset));
-        }
-        value
+    fn remove(&mut self, partition: PartitionId, value: &Value) {
+        self.change(partition, |values| values.remove(value));
+        self.release(value);
     }
 
-    fn remove_if(&mut self, partition: PartitionId, mut is_gone: impl FnMut(Offset, &Arc<Entry>) -> bool) {
-        let gone = self.after(partition, Offset(0)).filter(|(offset, value)| is_gone(*offset, value));
-        for offset in gone.map(|(offset, _)| offset).collect::<Vec<_>>() {
-            let value = self.remove(partition, offset);
-            self.note_change(&value, ValueChange::Expired);
+    /// Gives the memory of a value back to its user.
+    fn release(&mut self, value: &Value) {
+        let shares = &mut self.bytes[Kind::of(value.topic()) as usize];
+        let held = shares.of(value.user());
+        let is_last = held == value.memory_bytes() + USER_BYTES;
+        shares.adjust(value.user(), if is_last { held } else { value.memory_bytes() }, 0);
+    }
+
+    fn remove_if(&mut self, partition: PartitionId, mut is_gone: impl FnMut(&Value) -> bool) {
+        let gone: Vec<Value> =
+            self.after(partition, Offset(0)).filter(|value| is_gone(value)).cloned().collect();
+        for value in gone {
+            self.remove(partition, &value);
+            self.note_change(value.topic(), ValueChange::Expired);
         }
     }
 
     /// Removes the values of a partition that begins a new generation. Their memory is freed over several turns.
     pub(crate) fn clear(&mut self, partition: PartitionId) {
         if let Some(values) = self.partitions.remove(&partition) {
-            self.cleared.push((partition, values));
+            if let Some(at) = values.next_expiry() {
+                self.expiry.remove(&(at, partition));
+            }
+            self.cleared.push(values);
             self.free_cleared();
         }
     }
 
     fn free_cleared(&mut self) {
-        let Some((partition, mut values)) = self.cleared.pop() else { return };
+        let Some(mut values) = self.cleared.pop() else { return };
         for _ in 0..REMOVED_MAX {
-            let Some((offset, value)) = values.by_offset.pop_first() else { return };
-            // The index is not searched any more, so it does not matter whose entry this is.
-            values.by_topic.pop_first();
-            self.bytes[budget_of(&value)].adjust(value.properties.user, memory_of(&value), 0);
-            if let Some(at) = value.expires_at().filter(|at| !self.expires_at(*at, partition, offset)) {
-                self.expiry.remove(&(at, partition, offset));
-            }
+            let Some(ByOffset(value)) = values.by_offset.pop_first() else { return };
+            values.remove(&value);
+            self.release(&value);
         }
-        self.cleared.push((partition, values));
-    }
-
-    /// Whether this entry of `expiry` stands for a present value, and not only for a cleared one.
-    fn expires_at(&self, at: Time, partition: PartitionId, offset: Offset) -> bool {
-        let value = self.partitions.get(&partition).and_then(|values| values.by_offset.get(&offset));
-        value.is_some_and(|value| value.expires_at() == Some(at))
+        self.cleared.push(values);
     }
 
     /// Whether [`Values::expire`] has memory to free.
@@ -221,9 +316,9 @@ impl Values {
         let mut moved = Vec::new();
         let affected = self.partitions.keys().filter(|partition| losing.contains(&partition.class));
         for partition in affected.copied().collect::<Vec<_>>() {
-            self.remove_if(partition, |_, value| {
-                let has_moved = partition_of(&value.topic) != partition;
-                moved.extend(has_moved.then(|| (partition, Arc::clone(value))));
+            self.remove_if(partition, |value| {
+                let has_moved = partition_of(value.topic()) != partition;
+                moved.extend(has_moved.then(|| (partition, Arc::new(value.to_entry()))));
                 has_moved
             });
         }
@@ -234,52 +329,40 @@ impl Values {
     pub(super) fn expire(&mut self, now: Time) {
         self.free_cleared();
         for _ in 0..REMOVED_MAX {
-            let Some((at, partition, offset)) = self.expiry.first().copied().filter(|(at, ..)| *at <= now)
-            else {
-                break;
-            };
-            if !self.expires_at(at, partition, offset) {
-                self.expiry.pop_first();
-                continue;
-            }
-            let value = self.remove(partition, offset);
-            self.note_change(&value, ValueChange::Expired);
+            let Some(&(_, partition)) = self.expiry.first().filter(|(at, _)| *at <= now) else { break };
+            let first = self.partitions[&partition].by_expiry.first();
+            let value = first.expect("a listed partition has a value that expires").0.clone();
+            self.remove(partition, &value);
+            self.note_change(value.topic(), ValueChange::Expired);
             // A replica that misses this value would keep the one that it has replaced.
-            if let Some(values) = self.partitions.get_mut(&partition) {
-                values.removed_to = offset.max(values.removed_to);
-            }
+            self.note_removal(partition, value.offset());
         }
     }
 
     pub(super) fn next_expiry(&self) -> Option<Time> {
-        self.expiry.first().map(|(at, ..)| *at)
+        self.expiry.first().map(|(at, _)| *at)
     }
 
     /// The values of a partition after an offset, in order.
-    pub(crate) fn after(
-        &self,
-        partition: PartitionId,
-        after: Offset,
-    ) -> impl Iterator<Item = (Offset, &Arc<Entry>)> {
-        let range = (Bound::Excluded(after), Bound::Unbounded);
-        let values =
-            self.partitions.get(&partition).into_iter().flat_map(move |values| values.by_offset.range(range));
-        values.map(|(offset, value)| (*offset, value))
+    pub(crate) fn after(&self, partition: PartitionId, after: Offset) -> impl Iterator<Item = &Value> {
+        let values = self.partitions.get(&partition).into_iter();
+        values
+            .flat_map(move |values| values.by_offset.range((Excluded(after), Unbounded)))
+            .map(|value| &value.0)
     }
 
     /// The values whose topics begin with `prefix`, by partition and then by topic. They begin after the topic `after` of the
     /// partition `first`.
     pub(crate) fn with_prefix<'a>(
         &'a self,
-        prefix: &'a str,
+        prefix: &str,
         first: PartitionId,
-        after: &'a str,
-    ) -> impl Iterator<Item = (PartitionId, &'a Entry)> {
+        after: &str,
+    ) -> impl Iterator<Item = (PartitionId, &'a Value)> {
         self.partitions.range(first..).flat_map(move |(partition, values)| {
             let start = if *partition == first { prefix.max(after) } else { prefix };
-            let topics = values.by_topic.range::<str, _>((Bound::Excluded(start), Bound::Unbounded));
-            let matching = topics.take_while(move |(topic, _)| topic.starts_with(prefix));
-            matching.map(|(_, offset)| (*partition, &*values.by_offset[offset]))
+            let values = values.topics_from(Excluded(start));
+            values.take_while(move |value| value.topic().starts_with(prefix)).map(|value| (*partition, value))
         })
     }
 
@@ -288,12 +371,9 @@ impl Values {
         &'a self,
         partition: PartitionId,
         prefix: &'a str,
-    ) -> impl Iterator<Item = &'a Entry> {
+    ) -> impl Iterator<Item = &'a Value> {
         self.partitions.get(&partition).into_iter().flat_map(move |values| {
-            let topics = values.by_topic.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-            topics
-                .take_while(move |(topic, _)| topic.starts_with(prefix))
-                .map(|(_, offset)| &*values.by_offset[offset])
+            values.topics_from(Included(prefix)).take_while(move |value| value.topic().starts_with(prefix))
         })
     }
 
@@ -309,24 +389,25 @@ impl Values {
         now: Time,
     ) -> (Vec<(Offset, Arc<Entry>)>, Offset, usize) {
         let Some(values) = self.partitions.get(&partition) else { return (Vec::new(), to, 0) };
-        let (matches, listed) = list_matches(&values.by_topic, text, step);
+        let seek = |name: &str| values.topics_from(Included(name)).map(|value| (value.topic(), value));
+        let (matches, listed) = list_matches(seek, text, step);
         let is_narrow = matches.is_some();
-        let mut offsets = matches.unwrap_or_default();
-        offsets.retain(|offset| *offset > after);
-        offsets.sort_unstable();
-        let named = offsets.into_iter().map(|offset| (offset, &values.by_offset[&offset]));
-        let candidates = named.chain(self.after(partition, after).take_while(|_| !is_narrow));
+        let mut named = matches.unwrap_or_default();
+        named.retain(|value| value.offset() > after);
+        named.sort_unstable_by_key(|value| value.offset());
+        let candidates = named.into_iter().chain(self.after(partition, after).take_while(|_| !is_narrow));
         let mut found = Vec::new();
         let mut examined = 0;
         let mut bytes = 0;
-        for (offset, value) in candidates.take_while(|(offset, _)| *offset <= to) {
+        for value in candidates.take_while(|value| value.offset() <= to) {
             if examined == step || bytes >= 16 * step {
-                return (found, Offset(offset.0 - 1), listed + examined);
+                return (found, Offset(value.offset().0 - 1), listed + examined);
             }
             examined += 1;
-            if TopicFilter::selects(text, &value.topic) && value.expires_at().is_none_or(|at| now < at) {
-                bytes += value.bytes();
-                found.push((offset, Arc::clone(value)));
+            if TopicFilter::selects(text, value.topic()) && !value.has_expired(now) {
+                let entry = value.to_entry();
+                bytes += entry.bytes();
+                found.push((value.offset(), Arc::new(entry)));
             }
         }
         (found, to, listed + examined)
@@ -336,7 +417,7 @@ impl Values {
     /// before. `None` if a replica at its start can't have a value that is gone.
     pub(crate) fn kept(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Vec<u64>> {
         let values = self.partitions.get(&partition).filter(|values| values.removed_to > from)?;
-        let offsets = values.by_offset.range(..=to).map(|(offset, _)| offset.0);
+        let offsets = values.by_offset.range(..=to).map(|value| value.0.offset().0);
         Some(offsets.scan(0, |before, offset| Some(offset - std::mem::replace(before, offset))).collect())
     }
 
@@ -354,12 +435,12 @@ impl Values {
             last
         };
         let mut kept = kept.iter().map(next).peekable();
-        self.remove_if(partition, |offset, _| {
+        self.remove_if(partition, |value| {
+            let offset = value.offset();
             while kept.next_if(|kept| *kept < offset).is_some() {}
             kept.peek() != Some(&offset) && !mutations::on(Mutation::DeletedValueKept)
         });
-        let values = self.partitions.entry(partition).or_default();
-        values.removed_to = to.max(values.removed_to);
+        self.note_removal(partition, to);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -371,24 +452,27 @@ impl Values {
         self.bytes.iter().map(Shares::total).sum()
     }
 
-    /// For each budget, the smallest `values_bytes_max` at which it holds its values.
-    pub(super) fn budgets_used(&self) -> [usize; BUDGET_PARTS.len()] {
-        std::array::from_fn(|budget| BUDGET_PARTS[budget] * self.bytes[budget].total())
+    /// For each [`Kind`], the smallest `values_bytes_max` at which it holds its values.
+    pub(super) fn budgets_used(&self) -> [usize; 3] {
+        let [values, sessions, groups] = self.bytes.each_ref().map(Shares::total);
+        [values, sessions, GROUPS_PART * groups]
     }
 
     pub(super) fn invariants(&self) {
-        let all = || self.partitions.values().flat_map(|values| values.by_offset.values());
-        let cleared = self.cleared.iter().flat_map(|(_, values)| values.by_offset.values());
+        let all = self.partitions.values().chain(&self.cleared).flat_map(|values| &values.by_offset);
+        let users: usize = self.bytes.iter().map(Shares::users).sum();
         assert_eq!(
-            all().chain(cleared).map(|value| memory_of(value)).sum::<usize>(),
+            all.map(|value| value.0.memory_bytes()).sum::<usize>() + users * USER_BYTES,
             self.bytes(),
             "the memory of values is miscounted"
         );
-        let present =
-            self.expiry.iter().filter(|(at, id, offset)| self.expires_at(*at, *id, *offset)).count();
-        assert!(self.has_cleared() || present == self.expiry.len(), "a removed value still has a timer");
-        assert_eq!(all().filter_map(|value| value.expires_at()).count(), present, "a value never expires");
-        assert!(self.partitions.values().all(|values| values.by_topic.len() == values.by_offset.len()));
+        for values in self.partitions.values() {
+            let expiring = values.by_offset.iter().filter(|value| value.0.expires_at().is_some());
+            assert_eq!(expiring.count(), values.by_expiry.len(), "a value never expires");
+            assert_eq!(values.by_topic.len(), values.by_offset.len());
+        }
+        let due = self.partitions.iter().filter_map(|(id, values)| Some((values.next_expiry()?, *id)));
+        assert_eq!(due.collect::<BTreeSet<_>>(), self.expiry, "the timer of a partition is outdated");
     }
 }
 
@@ -405,19 +489,40 @@ mod tests {
         Entry { topic: topic.into(), body: body.to_vec().into(), properties, ..Entry::default() }
     }
 
+    /// Whether a node with logins accepts a value while each budget has this limit.
+    fn is_accepted(values: &Values, entry: &Entry, bytes_max: usize) -> bool {
+        let limits = StoredBytes { values: bytes_max, sessions: bytes_max, ..StoredBytes::default() };
+        values.has_capacity(PARTITION, entry, limits, true)
+    }
+
+    #[test]
+    fn sessions_take_their_whole_budget_only_if_nobody_can_log_in() {
+        let limits = StoredBytes { sessions: 64 << 10, ..StoredBytes::default() };
+        let used_percent = |identifies_clients| {
+            let mut values = Values::default();
+            for number in 1.. {
+                let mut entry = value(&format!("$.{number}.session"), b"1", 0);
+                entry.properties.user = UserId::ANONYMOUS;
+                if !values.has_capacity(PARTITION, &entry, limits, identifies_clients) {
+                    break;
+                }
+                values.apply(PARTITION, Offset(number), &entry);
+            }
+            100 * values.bytes() / limits.sessions
+        };
+        assert_eq!([true, false].map(used_percent), [87, 99]);
+    }
+
     #[test]
     fn full_budget_refuses_only_growth() {
         let mut values = Values::default();
         let first = value("a", b"12", 0);
         values.apply(PARTITION, Offset(1), &first);
-        let fits = |topic, body| values.has_capacity(PARTITION, &value(topic, body, 0), memory_of(&first));
+        let fits = |topic, body| is_accepted(&values, &value(topic, body, 0), values.bytes());
         assert!(fits("a", &b"34"[..]) && fits("a", b"") && fits("b", b""));
         assert!(!fits("a", b"345") && !fits("b", b"1"));
         values.apply(PARTITION, Offset(2), &value("b", &[0; 4000], 0));
-        assert!(
-            values.has_capacity(PARTITION, &value("$.group", b"1", 0), 4200),
-            "groups have their own budget"
-        );
+        assert!(is_accepted(&values, &value("$.group", b"1", 0), 4200), "groups have their own budget");
     }
 
     #[test]
@@ -430,11 +535,11 @@ mod tests {
             };
             let mut values = Values::default();
             let mut number = 0;
-            while values.has_capacity(PARTITION, &of(1, number), 256 << 10) {
+            while is_accepted(&values, &of(1, number), 256 << 10) {
                 values.apply(PARTITION, Offset(number + 1), &of(1, number));
                 number += 1;
             }
-            values.has_capacity(PARTITION, &of(2, number), 256 << 10)
+            is_accepted(&values, &of(2, number), 256 << 10)
         };
         assert_eq!(["a", "$"].map(has_space_left), [true; 2]);
     }
@@ -451,9 +556,9 @@ mod tests {
         (1..=40)
             .for_each(|number| values.apply(PARTITION, Offset(number), &of(1 + number % 2, number, 16_000)));
         let copied = values.bytes();
-        assert!(copied > limit && !values.has_capacity(PARTITION, &of(1, 0, 1), limit));
+        assert!(copied > limit && !is_accepted(&values, &of(1, 0, 1), limit));
         let mut number = 41;
-        while values.has_capacity(PARTITION, &of(number, number, 10), limit) {
+        while is_accepted(&values, &of(number, number, 10), limit) {
             values.apply(PARTITION, Offset(number), &of(number, number, 10));
             number += 1;
         }
@@ -486,7 +591,7 @@ mod tests {
             let now = Time(1000);
             leader.expire(now);
             leader.kept(PARTITION, from, end).into_iter().for_each(|kept| replica.keep_only(PARTITION, &kept, end));
-            leader.after(PARTITION, from).for_each(|(offset, value)| replica.apply(PARTITION, offset, value));
+            leader.after(PARTITION, from).for_each(|value| replica.apply(PARTITION, value.offset(), &value.to_entry()));
             let expected: BTreeSet<Offset> = model.into_values().flatten().collect();
             for values in [leader, replica] {
                 values.invariants();

@@ -279,6 +279,7 @@ impl<E> SnapshotChunk<E> {
             .try_fold(self.from, |last, it| (last < it.offset && it.prev < it.offset).then_some(it.offset));
         self.from < self.to
             && last.is_some_and(|last| last <= self.to)
+            && self.values.is_sorted_by(|(earlier, _), (later, _)| earlier < later)
             && self.emptied.iter().all(|(_, to)| *to <= self.to)
             && self.starts.is_sorted_by_key(|start| start.listed_at)
             && self.starts.iter().all(|start| {

@@ -273,7 +273,8 @@ impl Partitions<'_> {
             return Err(ErrorCode::DedupFull);
         }
         let fits = || {
-            self.logs.values.has_capacity(partition, entry, self.logs.budgets.values)
+            let identifies_clients = self.turn.config.access.policy.identifies_clients();
+            self.logs.values.has_capacity(partition, entry, self.logs.budgets, identifies_clients)
                 && self.logs.values.is_within_quota(
                     partition,
                     entry,

@@ -10,6 +10,7 @@
 use super::Partitions;
 use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
 use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
+use crate::broker::log::values::Value;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -34,18 +35,19 @@ impl Partitions<'_> {
         let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
         let tail = self.state.known(partition).replication.tail().rev();
         let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
-        let is_present = |value: &&Arc<Entry>| value.expires_at().is_none_or(|at| now < at);
-        let committed = self.logs.values.get(partition, &entry.topic);
-        let body = uncommitted.or(committed).filter(is_present).map_or(&[][..], |value| &value.body);
+        let committed = self.logs.values.get(partition, &entry.topic).filter(|value| !value.has_expired(now));
+        let body: &[u8] = match uncommitted {
+            Some(other) if other.expires_at().is_some_and(|at| at <= now) => &[],
+            Some(other) => &other.body,
+            None => committed.map_or(&[], Value::body),
+        };
         let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
         match uncommitted {
             _ if is_met || *body == *entry.body || mutations::on(Mutation::ConditionIgnored) => {
                 Ok(*body == *entry.body && uncommitted.is_none())
             }
             // The topic has a value whether or not that entry is lost.
-            Some(_) if expected == 0 && committed.filter(is_present).is_some() => {
-                Err(ErrorCode::ValueChanged)
-            }
+            Some(_) if expected == 0 && committed.is_some() => Err(ErrorCode::ValueChanged),
             // That entry may still be lost, so the writer has to ask again.
             Some(_) => Err(ErrorCode::Offline),
             None => Err(ErrorCode::ValueChanged),
@@ -90,7 +92,7 @@ impl Partitions<'_> {
         if mutations::on(Mutation::ObsoleteMessageStored) {
             return Ok(());
         }
-        let value = self.logs.values.get(partition, topic).map(|value| value.metadata());
+        let value = self.logs.values.get(partition, topic).map(Value::metadata);
         let log = self.logs.find_topic(topic).map(|slot| &self.logs[slot]);
         let log = log.filter(|log| log.partition == partition);
         let latest =

@@ -261,14 +261,16 @@ impl Partitions<'_> {
     ) -> Vec<(Offset, Arc<Entry>)> {
         let mut values = Vec::new();
         let mut bytes = 0;
-        for (offset, value) in self.logs.values.after(partition, from) {
+        for value in self.logs.values.after(partition, from) {
+            let offset = value.offset();
             if offset > *to || bytes >= bytes_max {
                 *to = (*to).min(Offset(offset.0 - 1));
                 break;
             }
-            bytes += value.bytes();
-            self.turn.work += work::FRAME + work::of_bytes(value.body.len());
-            values.push((offset, Arc::clone(value)));
+            let entry = value.to_entry();
+            bytes += entry.bytes();
+            self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
+            values.push((offset, Arc::new(entry)));
         }
         values
     }

@@ -1,9 +1,9 @@
 //! The persistent sessions of MQTT whose records are in the partitions that this shard leads, and the messages that sessions have not read.
 
 use super::{INTERNAL_PREFIX, OpenQuery, Queries};
-use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
+use crate::broker::log::values::Value;
 use crate::broker::log::{PageRequest, TopicLogName};
 use crate::broker::mail::groups::{Lag, offsets_between};
 use crate::broker::mail::sessions::{SessionList, StoredCursor, StoredSessionRow};
@@ -15,7 +15,7 @@ use smol_str::SmolStr;
 
 /// Describes a last value if it is a stored session, and if the closure accepts its name and its id. Only MQTT knows the format.
 pub(super) type ListSession =
-    fn(&Entry, &Routes, Time, &mut dyn FnMut(&str, &str) -> bool) -> Option<StoredSessionRow>;
+    fn(&Value, &Routes, Time, &mut dyn FnMut(&str, &str) -> bool) -> Option<StoredSessionRow>;
 
 /// A search through the last values of a shard.
 #[derive(Debug, Default)]
@@ -37,7 +37,7 @@ impl Queries<'_> {
         let work_max = turn.end_of_share();
         let (first, examined) = search.examined_to.clone();
         for (partition, value) in logs.values.with_prefix(INTERNAL_PREFIX, first, &examined) {
-            turn.work += work::FRAME + work::of_bytes(value.body.len());
+            turn.work += work::FRAME + work::of_bytes(value.body().len());
             let routes = turn.routes();
             let mut is_wanted = |name: &str, id: &str| {
                 let is_match = (name.starts_with(prefix) && name > after) || id == prefix;
@@ -48,10 +48,10 @@ impl Queries<'_> {
                 && let Some(row) = (self.list_session)(value, routes, turn.now, &mut is_wanted)
             {
                 search.list.insert(row);
-                turn.work += work::LOG + work::of_parsed(value.body.len());
+                turn.work += work::LOG + work::of_parsed(value.body().len());
             }
             if turn.work >= work_max {
-                search.examined_to = (partition, value.topic.clone());
+                search.examined_to = (partition, value.topic().into());
                 return false;
             }
         }

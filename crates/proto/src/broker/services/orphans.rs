@@ -3,10 +3,9 @@
 //! It scans the values after each change of the members or the leaders. A publish of such a node may still be on its way, so the scan is
 //! repeated after growing pauses. The values of a node are spared for a while, so that its clients can move to another node first.
 
-use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::{Turn, work};
-use crate::broker::log::values::Values;
+use crate::broker::log::values::{Value, Values};
 use crate::class::PartitionId;
 use crate::time::Time;
 use smol_str::SmolStr;
@@ -21,7 +20,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(64);
 pub(crate) struct Rules {
     /// The beginning of their topics.
     pub(crate) prefix: &'static str,
-    pub(crate) owner_of: fn(&Entry) -> Option<Membership>,
+    pub(crate) owner_of: fn(&Value) -> Option<Membership>,
     /// Time for which they are spared after the first of them was found.
     pub(crate) delay: Duration,
     /// If no value has an owner, the scans end once their pause has reached this.
@@ -33,7 +32,7 @@ pub(super) enum Scanned<'a> {
     /// No scan is in progress.
     Nothing,
     Kept,
-    Orphan(&'a Entry),
+    Orphan(&'a Value),
 }
 
 #[derive(Debug, Default)]
@@ -77,15 +76,12 @@ impl Orphans {
             return Scanned::Nothing;
         }
         let (first, after) = self.scanned_to.take().unwrap_or_default();
-        let next = values.with_prefix(rules.prefix, first, &after).next();
-        let Some((partition, value)) =
-            next.and_then(|(partition, value)| Some((partition, values.get(partition, &value.topic)?)))
-        else {
+        let Some((partition, value)) = values.with_prefix(rules.prefix, first, &after).next() else {
             self.end_scan(rules, now);
             return Scanned::Nothing;
         };
         turn.work += work::SUBSCRIPTION;
-        self.scanned_to = Some((partition, value.topic.clone()));
+        self.scanned_to = Some((partition, value.topic().into()));
         let owner = (rules.owner_of)(value);
         let routes = turn.routes();
         self.has_found_owner |= owner.is_some();

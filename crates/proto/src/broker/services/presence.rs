@@ -109,14 +109,14 @@ impl Presence {
     ) -> bool {
         let rules = Rules {
             prefix: PRESENCE_PREFIX,
-            owner_of: |value| membership_in(&value.topic),
+            owner_of: |value| membership_in(value.topic()),
             delay: LEAVE_DELAY,
             unused_pause_max: if turn.config.presence.is_empty() { Duration::ZERO } else { Duration::MAX },
         };
         match self.orphans.step(&rules, values, turn, now) {
             Scanned::Nothing => return false,
             Scanned::Orphan(value) if !mutations::on(Mutation::GoneNodeKept) => {
-                topics.put(value.properties.user, &value.topic, Vec::new(), Kind::LastValue(None));
+                topics.put(value.user(), &value.topic().into(), Vec::new(), Kind::LastValue(None));
             }
             Scanned::Orphan(_) | Scanned::Kept => {}
         }

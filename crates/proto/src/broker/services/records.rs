@@ -31,12 +31,12 @@ use super::topics::{
     self, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched,
 };
 use crate::broker::base::budget::{Shares, Usage};
-use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
+use crate::broker::log::values::Value;
 use crate::class::is_internal;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -495,12 +495,12 @@ impl<H: Holder> Records<H> {
         true
     }
 
-    fn adopt(&mut self, value: &Entry, turn: &mut Turn) {
-        turn.work += work::FRAME + work::of_bytes(value.body.len());
-        let Some(record) = Record::decode(&value.body) else { return };
-        let Some(holder) = H::adopt(&value.topic, record.content, turn.now) else { return };
+    fn adopt(&mut self, value: &Value, turn: &mut Turn) {
+        turn.work += work::FRAME + work::of_bytes(value.body().len());
+        let Some(record) = Record::decode(value.body()) else { return };
+        let Some(holder) = H::adopt(value.topic(), record.content, turn.now) else { return };
         let id = ClaimId(turn.random.next_u64());
-        let payer = Payer { user: value.properties.user, queue: UserKey::NONE };
+        let payer = Payer { user: value.user(), queue: UserKey::NONE };
         self.add(id, Claim::adopt(id.0, holder, record.tag), payer);
         self.news.push_back((id, News::Adopted));
     }

@@ -233,7 +233,7 @@ impl Holder for ClaimedHold {
     const ORPHANS: Option<Rules> = Some(Rules {
         prefix: GROUP_KEY_PREFIX,
         owner_of: |value| {
-            let owner = is_hold_topic(&value.topic).then(|| Owner::of_record(&value.body))??;
+            let owner = is_hold_topic(value.topic()).then(|| Owner::of_record(value.body()))??;
             Some(owner.membership)
         },
         delay: WILL_GRACE,

@@ -104,7 +104,7 @@ impl Holder for StoredSession {
     const ORPHANS: Option<Rules> = Some(Rules {
         prefix: "$.",
         owner_of: |value| {
-            let owner = value.topic.ends_with(SESSION_SUFFIX).then(|| Owner::of_record(&value.body))??;
+            let owner = value.topic().ends_with(SESSION_SUFFIX).then(|| Owner::of_record(value.body()))??;
             Some(owner.membership)
         },
         delay: WILL_GRACE,

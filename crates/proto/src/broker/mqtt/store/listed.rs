@@ -5,6 +5,7 @@ use super::record::{SessionKey, SessionRecord};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::Routes;
 use crate::broker::log::TopicLogName;
+use crate::broker::log::values::Value;
 use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
 use crate::broker::mqtt::session::{Cursor, Session, Subscription};
 use crate::broker::mqtt::shared::holds_of;
@@ -16,22 +17,22 @@ use multibeam_wire::Position;
 
 /// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and its id.
 pub(crate) fn list_session(
-    value: &Entry,
+    value: &Value,
     routes: &Routes,
     now: Time,
     is_wanted: &mut dyn FnMut(&str, &str) -> bool,
 ) -> Option<StoredSessionRow> {
-    if !value.topic.ends_with(SESSION_SUFFIX) || value.expires_at().is_some_and(|at| at <= now) {
+    if !value.topic().ends_with(SESSION_SUFFIX) || value.has_expired(now) {
         return None;
     }
-    let Record { owner, is_in_use, content, .. } = Record::<SessionRecord>::decode(&value.body)?;
-    let id = value.topic.split('.').nth(1)?;
+    let Record { owner, is_in_use, content, .. } = Record::<SessionRecord>::decode(value.body())?;
+    let id = value.topic().split('.').nth(1)?;
     if content.expiry_s == 0 || !is_wanted(&content.name, id) {
         return None;
     }
     let owner = owner.filter(|owner| is_in_use && !routes.has_ended(owner.membership));
     let session = Session::decode(&content.state, true);
-    let holds = holds_of(SessionKey::of_topic(&value.topic)?, &session.subscriptions);
+    let holds = holds_of(SessionKey::of_topic(value.topic())?, &session.subscriptions);
     Some(StoredSessionRow {
         name: content.name,
         id: id.into(),
@@ -40,7 +41,7 @@ pub(crate) fn list_session(
         has_will: content.will.is_some(),
         in_flight: session.in_flight.len(),
         subscriptions: session.subscriptions.iter().map(subscription_row).collect(),
-        topic: value.topic.clone(),
+        topic: value.topic().into(),
         holds: holds.into_iter().map(|(topic, _)| topic).collect(),
         eviction: owner.map(|owner| eviction_of(StoredSession::NAME, owner)),
     })

@@ -139,7 +139,7 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
     }
     let records = values.in_partition(partition, &lanes);
     let records: Vec<_> =
-        records.filter_map(|value| Some((value, Record::<Progress>::decode(&value.body)?))).collect();
+        records.filter_map(|value| Some((value, Record::<Progress>::decode(value.body())?))).collect();
     turn.work += records.len() as u64 * work::SUBSCRIPTION;
     if records.is_empty() || records.iter().any(|(_, record)| record.content.has_native_member) {
         return Verdict::Settled;
@@ -153,7 +153,7 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
     }
     let deletions = records.into_iter().map(|(value, record)| {
         let write = Write::<Progress> { expected: Some(record.tag), record: None };
-        let mut deletion = write.message(value.topic.clone(), value.properties.user, None);
+        let mut deletion = write.message(value.topic().into(), value.user(), None);
         add_absence_condition(&holds, &mut deletion.properties.headers);
         deletion
     });

@@ -43,10 +43,10 @@ impl Services<'_> {
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
         for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
             scanned += 1;
-            let is_wanted = leads(stored_in) && is_listed(&value.topic) && !is_hold_topic(&value.topic);
-            let progress = is_wanted.then(|| Progress::of_record(&value.body)).flatten();
+            let is_wanted = leads(stored_in) && is_listed(value.topic()) && !is_hold_topic(value.topic());
+            let progress = is_wanted.then(|| Progress::of_record(value.body())).flatten();
             let Some(Progress { lane, position: Some(position), text, .. }) = progress else { continue };
-            let name = GroupName::new(name_of(&value.topic), &text, order_of(&value.topic));
+            let name = GroupName::new(name_of(value.topic()), &text, order_of(value.topic()));
             let Some(row) = list.row(name, 1) else { break };
             row.progress.insert(lane, routes.continued(lane.partition, position));
         }

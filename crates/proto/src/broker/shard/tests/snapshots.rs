@@ -37,7 +37,7 @@ fn replica_that_catches_up_has_the_values_of_the_leader() {
         set(&mut nodes, 0, b"");
         set(&mut nodes, 1, b"second");
         nodes.set_in_sync(3, 1, &[1], &[1, 2]);
-        nodes.shard(2).logs.values.after(partition, Offset(0)).map(|(offset, _)| offset.0).collect()
+        nodes.shard(2).logs.values.after(partition, Offset(0)).map(|value| value.offset().0).collect()
     }
     check(history, &vec![3, 5], Mutation::DeletedValueKept);
     check(history, &vec![3, 5], Mutation::ValuesNotInSnapshot);
