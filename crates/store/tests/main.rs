@@ -9,7 +9,7 @@ mod journal;
 mod salvaging;
 
 use multibeam_proto::mutations::{Mutation, detects};
-use multibeam_proto::replication::{Entry, SnapshotChunk};
+use multibeam_proto::replication::{Entry, Retained, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim, Write,
 };
@@ -237,6 +237,18 @@ impl Node {
         });
     }
 
+    /// Finds its damaged block, and repairs it from another replica.
+    fn repair_from(&mut self, other: &Self) {
+        assert_eq!(self.messages().unwrap(), None);
+        let damage = *self.store().status().damaged.first().unwrap();
+        let ReadResult::Chunk(chunk) = other.read(ReadKind::Repair(damage.from), damage.to).unwrap() else {
+            panic!("the other replica is damaged too")
+        };
+        let repairs = vec![(damage, *chunk)];
+        self.store().write(vec![Write { context: self.context(), changes: Vec::new(), repairs }]).unwrap();
+        self.settle();
+    }
+
     /// Flips a bit at an index of the block that has this number, wherever the file has its bytes.
     fn damage_block(&self, number: usize, index: impl Fn(&[u8]) -> usize) {
         let file = self.files[1].copy();
@@ -304,22 +316,52 @@ fn damaged_block_is_reported_and_repaired() {
             node.settle();
         }
         node.damage_block(2, |block| block.len() - 10);
-        assert_eq!(node.messages().unwrap(), None);
-        let damage = *node.store().status().damaged.first().unwrap();
-        let ReadResult::Chunk(chunk) = other.read(ReadKind::Repair(damage.from), damage.to).unwrap() else {
-            panic!()
-        };
-        node.store()
-            .write(vec![Write {
-                context: node.context(),
-                changes: Vec::new(),
-                repairs: vec![(damage, *chunk)],
-            }])
-            .unwrap();
-        node.settle();
+        node.repair_from(&other);
         node.start().unwrap();
         assert_eq!(node.messages().unwrap(), Some(node.expected()));
     });
+}
+
+/// The first block has the oldest records of its topics, and the other one has records with predecessors.
+#[test]
+fn repaired_messages_are_displaced_like_others() {
+    for block in [0, 2] {
+        let [mut node, mut other] = [Retention { messages: 20, ..KEEP_ALL }; 2].map(Node::new);
+        for node in [&mut node, &mut other] {
+            node.run(60, 3).unwrap();
+            node.settle();
+        }
+        node.damage_block(block, |block| block.len() - 10);
+        node.repair_from(&other);
+        for number in 0..60 {
+            node.publish(&format!("topic.{}", number % 3)).unwrap();
+            assert_eq!(node.messages().unwrap(), Some(node.expected()));
+        }
+    }
+}
+
+/// The other replica has deleted the head of the topic, and so names the message of another topic as the one before.
+#[test]
+fn repair_takes_no_totals_from_another_topic() {
+    let mut node = Node::new(Retention { messages: 20, ..KEEP_ALL });
+    node.run(40, 1).unwrap();
+    node.publish("other").unwrap();
+    node.settle();
+    node.publish("topic.0").unwrap();
+    node.settle();
+    let last_block = stored_blocks(&node.files[MESSAGES].copy()).unwrap().len() - 1;
+    node.damage_block(last_block, |block| block.len() - 10);
+    assert_eq!(node.messages().unwrap(), None);
+    let damage = *node.store().status().damaged.first().unwrap();
+    let retained =
+        vec![Retained { offset: Offset(42), prev: Offset(41), entry: Arc::clone(&node.acknowledged[41]) }];
+    let chunk = SnapshotChunk { from: Offset(41), to: Offset(42), retained, ..SnapshotChunk::default() };
+    assert_eq!((damage.from, damage.to), (chunk.from, chunk.to));
+    let repairs = vec![(damage, chunk)];
+    node.store().write(vec![Write { context: node.context(), changes: Vec::new(), repairs }]).unwrap();
+    node.settle();
+    node.publish("topic.0").unwrap();
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use multibeam_testkit::core::replication::Entry;
 use multibeam_testkit::core::store::{Clock, Context, Read, ReadKind, ReadResult};
 use multibeam_testkit::core::{PartitionId, Time};
 use multibeam_wire::link::StoreId;
-use multibeam_wire::{Headers, Offset, Position};
+use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -27,8 +27,7 @@ pub(crate) fn compare(world: &World, metadata: &ClusterMetadata) {
         return;
     }
     let mut first = BTreeMap::new();
-    // The limits of a topic do not apply to a repaired block until a sweep has passed it.
-    for node in world.nodes.iter().filter(|node| !node.disk(MESSAGES_FILE).was_damaged()) {
+    for node in &world.nodes {
         let histories = match read_histories(world, node, metadata) {
             Ok(histories) => histories,
             Err(error) => {
@@ -75,7 +74,7 @@ fn read_histories(world: &World, node: &Node, metadata: &ClusterMetadata) -> Res
     Ok(histories)
 }
 
-/// `None` if a block is damaged.
+/// `None` if a block is damaged, or was lost because no other replica could be asked for it.
 fn read_offsets(
     store: &MessageStore,
     context: &Context,
@@ -88,16 +87,16 @@ fn read_offsets(
         let kind = ReadKind::Snapshot(after);
         let read = Read { context: context.clone(), partition, generation, end, step: READ_STEP, kind };
         let ReadResult::Chunk(chunk) = store.read(&read)? else { return Ok(None) };
+        if chunk.is_incomplete {
+            return Ok(None);
+        }
         offsets.extend(chunk.retained.iter().filter(|it| is_compared(&it.entry)).map(|it| it.offset));
         after = chunk.to;
     }
     Ok(Some(offsets))
 }
 
-/// Each replica frees expired messages and ended records when it sweeps, and no subscriber gets those. How many messages with QoS 0 a
-/// topic keeps beyond its limit depends on the sweeps too.
+/// Each replica frees expired messages and ended records when it sweeps, and no subscriber gets those.
 fn is_compared(entry: &Entry) -> bool {
-    let is_at_most_once =
-        Headers::from_encoded(&entry.properties.headers).iter().any(|it| it == ("$qos", "0"));
-    entry.properties.ttl_ms == 0 && !entry.topic.starts_with("$.") && !is_at_most_once
+    entry.properties.ttl_ms == 0 && !entry.topic.starts_with("$.")
 }

@@ -29,7 +29,6 @@ struct Faults {
     stalled: watch::Sender<bool>,
     /// Whether a job has been waiting since the disk has stalled.
     has_waiting_job: bool,
-    was_damaged: bool,
 }
 
 impl SimDisk {
@@ -43,7 +42,6 @@ impl SimDisk {
             delay_ms: 0..=0,
             stalled,
             has_waiting_job: false,
-            was_damaged: false,
         }));
         let file = MemoryDisk::default();
         let shared = Arc::clone(&faults);
@@ -112,14 +110,7 @@ impl SimDisk {
                 self.file.flip_bit(8 * offset + random.length(0..=8 * block.len() - 1));
             }
         }
-        self.faults().was_damaged |= !chosen.is_empty();
         !chosen.is_empty()
-    }
-
-    /// Whether [`SimDisk::damage_blocks`] has ever flipped a bit.
-    #[must_use]
-    pub fn was_damaged(&self) -> bool {
-        self.faults().was_damaged
     }
 
     /// Lets writes of a running node wait, or continue.

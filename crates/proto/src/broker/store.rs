@@ -21,7 +21,8 @@
 //! | `reader` | follows the records of a topic, or scans the blocks |
 //! | `pages` | reads pages for subscriptions |
 //! | `matches` | keeps what pages need to know of the many topics of a filter |
-//! | `copies` | reads messages for other replicas, and repairs blocks with theirs |
+//! | `copies` | reads messages for other replicas |
+//! | `repair` | replaces a damaged block by the messages of another replica |
 //! | `sweep` | removes the records that are no longer retained |
 //! | `expiry` | estimates how many records have outlived their time to live |
 //! | `pace` | makes the flushes of a slow disk smaller |
@@ -40,6 +41,7 @@ mod numbers;
 mod pace;
 mod pages;
 mod reader;
+mod repair;
 mod rule;
 mod salvage;
 mod stored_log;
@@ -56,11 +58,12 @@ pub use crate::broker::mail::store::{
     RefusedUsers, Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts,
     Write, WriteFault, WriteHealth,
 };
-pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads, load_heads};
+pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads};
 pub use block::Block;
 pub use headroom::Headroom;
 pub use pace::FlushPace;
 pub use reader::{Source, read};
+pub use repair::repair;
 pub use salvage::SalvagedLog;
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;

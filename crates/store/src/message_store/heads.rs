@@ -59,15 +59,18 @@ impl State {
         read: impl Fn(Key) -> Result<HeadBlock, StorageError>,
     ) -> Result<(), StorageError> {
         let mut fetched = BTreeMap::new();
-        for (partition, missing) in self.load_heads(batch, &fetched) {
-            let (number, _) = self.replicas[&partition];
-            let read = |id| read(head_block_key(number, id)).map(|block| Some(Arc::new(block)));
-            fetched.entry(partition).or_default().fetch(missing, read)?;
+        loop {
+            let missing = self.load_heads(batch, &fetched);
+            if missing.is_empty() {
+                self.apply(batch, block_bytes);
+                return Ok(());
+            }
+            for (partition, missing) in missing {
+                let (number, _) = self.replicas[&partition];
+                let read = |id| read(head_block_key(number, id)).map(|block| Some(Arc::new(block)));
+                fetched.entry(partition).or_default().fetch(missing, read)?;
+            }
         }
-        let missing = self.load_heads(batch, &fetched);
-        assert!(missing.is_empty(), "no head has moved meanwhile");
-        self.apply(batch, block_bytes);
-        Ok(())
     }
 
     /// Brings the heads that a batch needs into memory. Returns those that have to be fetched first.

@@ -175,22 +175,23 @@ impl MessageStore {
     /// Turns the messages that other replicas have sent into blocks. Also returns their partitions.
     fn build_repairs(&self, wall_ms: u64) -> Result<(Rewrites, Vec<PartitionId>), StorageError> {
         let repairs = std::mem::take(&mut lock(&self.state).repairs);
-        for (damage, chunk) in &repairs {
-            if let Some(mut source) = ReplicaSource::new(self, damage.partition) {
-                let topics = chunk.emptied.iter().map(|(topic, _)| topic.as_str());
-                store::load_heads(&mut source, topics).or_else(Unreadable::into_failure)?;
-            }
-        }
-        let state = &mut *lock(&self.state);
         let mut rewrites = Vec::new();
         let mut repaired = Vec::new();
         for (damage @ Damage { partition, from, .. }, chunk) in repairs {
+            // The source comes first, so that it is of the damaged generation if the damage is still listed afterwards.
+            let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             // Several replicas may have answered.
-            let is_wanted = state.status.damaged.contains(&damage) && !repaired.contains(&partition);
-            let Some((number, log)) = state.replicas.get_mut(&partition).filter(|_| is_wanted) else {
+            if repaired.contains(&partition) || !lock(&self.state).status.damaged.contains(&damage) {
                 continue;
-            };
-            rewrites.push((*number, log.repair(&damage, &chunk, wall_ms)));
+            }
+            match store::repair(&mut source, &chunk, wall_ms) {
+                Ok(rewrite) => rewrites.push((source.number, rewrite)),
+                Err(error) => {
+                    error.into_failure()?;
+                    continue;
+                }
+            }
+            let mut state = lock(&self.state);
             repaired.push(partition);
             let partition = multibeam_wire::PartitionId(partition.number());
             let after = from.0;

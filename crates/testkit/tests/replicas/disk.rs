@@ -30,7 +30,8 @@ impl Disk {
             Change::Reset(generation) => *self = Self { closed_by: self.closed_by, ..Self::of(generation) },
             Change::Delete => *self = Self::default(),
             Change::Relabel(generation) => self.generation = generation,
-            Change::Trim(_) => unreachable!("the chunks of this model have no trims"),
+            // This disk keeps all entries, so that they can be compared.
+            Change::Trim(_) => {}
             Change::Append(entries) => {
                 self.entries.extend(entries);
                 self.is_copying = false;

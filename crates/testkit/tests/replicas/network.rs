@@ -5,6 +5,7 @@
 
 use super::oracle::Oracle;
 use multibeam_proto::replication::{Committed, Entry, ReplicaMessage, Replication, Retained, SnapshotChunk};
+use multibeam_proto::store::Trims;
 use multibeam_proto::{NodeId, Replica, Time};
 use multibeam_wire::Offset;
 use multibeam_wire::link::Incarnation;
@@ -226,7 +227,12 @@ impl Network {
 fn chunk(state: &[Arc<Entry>], after: Offset) -> SnapshotChunk {
     let first = usize::try_from(after.0).unwrap();
     let entries = (after.0 + 1..).map(Offset).zip(state[first..].iter().cloned());
+    let mut trims: Option<Box<Trims>> = None;
+    for (offset, entry) in (1..).map(Offset).zip(state) {
+        entry.trim.iter().for_each(|trim| trims.get_or_insert_default().apply(offset, trim));
+    }
     SnapshotChunk {
+        trims,
         from: after,
         to: Offset(state.len() as u64),
         retained: entries.map(|(offset, entry)| Retained { offset, prev: Offset(0), entry }).collect(),

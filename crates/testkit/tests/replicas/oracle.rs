@@ -1,6 +1,7 @@
 //! What was committed and acknowledged, by any replica.
 
 use multibeam_proto::replication::{Ancestors, Entry};
+use multibeam_proto::store::Trim;
 use multibeam_wire::{Generation, Offset};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +25,7 @@ impl Oracle {
         let history = self.committed.entry(generation).or_default();
         let at = usize::try_from(offset.0).unwrap() - 1;
         match history.get(at) {
-            Some(known) if known.number == entry.number => Ok(()),
+            Some(known) if (known.number, &known.trim) == (entry.number, &entry.trim) => Ok(()),
             Some(known) => Err(format!(
                 "P3: at {}:{} are messages {} and {}",
                 generation.0, offset.0, known.number, entry.number
@@ -55,6 +56,15 @@ impl Oracle {
 
     pub(crate) fn last(&self, generation: Generation) -> Offset {
         Offset(self.committed.get(&generation).map_or(0, Vec::len) as u64)
+    }
+
+    /// D22: checks that a replica of a generation removes messages only by a trim that is committed in that generation.
+    pub(crate) fn check_trim(&self, generation: Generation, trim: &Trim) -> Result<(), String> {
+        let mut history = self.committed.get(&generation).into_iter().flatten();
+        if history.any(|entry| entry.trim.as_ref().is_some_and(|it| it.time_ms == trim.time_ms)) {
+            return Ok(());
+        }
+        Err(format!("D22: the trim {} is applied in {}, but not committed there", trim.time_ms, generation.0))
     }
 
     /// D21: checks that each earlier generation has the same messages as this one, as far as its ancestors say.

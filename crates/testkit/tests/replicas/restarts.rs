@@ -1,7 +1,8 @@
-//! Random histories of a partition on disk with three replicas, for the rules D18, D19 and D21.
+//! Random histories of a partition on disk with three replicas, for the rules D18, D19, D21 and D22.
 //!
 //! Nodes crash and stop in order, leaders hand over, messages and proposals are late, disks fill up, and an operator gives up the
-//! in-sync replicas. The disk of one node also goes back to earlier states. The metadata is the real one.
+//! in-sync replicas. The disk of one node also goes back to earlier states. In some histories, leaders append trims between their
+//! messages. The metadata is the real one.
 
 use super::disk::Disk;
 use super::network::{Network, index, node, tell};
@@ -11,7 +12,7 @@ use multibeam_proto::cluster::metadata::{
 use multibeam_proto::cluster::{MemberLogs, best_copy};
 use multibeam_proto::mutations::{self, Mutation, activate};
 use multibeam_proto::replication::{Entry, SlowReplicas};
-use multibeam_proto::store::{Change, Space, StoreStatus};
+use multibeam_proto::store::{Change, Space, StoreStatus, Trim};
 use multibeam_proto::{Class, NodeId, PartitionId, Replica, Storage, catch_all};
 use multibeam_random::Random;
 use multibeam_wire::link::DiskId;
@@ -44,6 +45,9 @@ struct World {
     snapshots: Vec<Disk>,
     proposals: Vec<Op>,
     published: u64,
+    has_trims: bool,
+    /// How often a full disk has applied a trim ahead of its log.
+    early_trims: u64,
     /// The messages that the present generation has to begin with (D19).
     kept: Vec<u64>,
 }
@@ -64,6 +68,8 @@ impl World {
             snapshots: Vec::new(),
             proposals: Vec::new(),
             published: 0,
+            has_trims: false,
+            early_trims: 0,
             kept: Vec::new(),
         };
         world.network.story = has_story.then(Vec::new);
@@ -114,6 +120,9 @@ impl World {
         }
         let PartitionRecord { generation, ancestors, .. } = self.record();
         self.network.oracle.check_ancestors(*generation, ancestors)?;
+        if self.has_trims {
+            self.check_trim_on_full_disks()?;
+        }
         // The first node leaves the in-sync set, and then only one of the other two returns with it.
         let first = self.draw(3);
         self.stop(first);
@@ -127,7 +136,7 @@ impl World {
     fn step(&mut self) -> Result<(), String> {
         let at = self.draw(3);
         let other = (at + 1 + self.draw(2)) % 3;
-        match self.draw(40) {
+        match self.draw(if self.has_trims { 48 } else { 40 }) {
             0..=5 => self.exchange(at, other)?,
             6..=7 => _ = self.network.send(at, other),
             8..=11 => self.write(at)?,
@@ -161,7 +170,9 @@ impl World {
                 let space = [Space::Enough, Space::Full][self.draw(2)];
                 self.set_space(at, space);
             }
-            _ => self.settle(1)?,
+            36..=39 => self.settle(1)?,
+            40..=41 => self.set_space(at, Space::Full),
+            _ => NODES.into_iter().for_each(|at| self.trim(at)),
         }
         Ok(())
     }
@@ -312,7 +323,13 @@ impl World {
     fn write(&mut self, at: usize) -> Result<(), String> {
         let Some(process) = &mut self.network.processes[at] else { return Ok(()) };
         if let Some(changes) = self.writing[at].take() {
-            changes.into_iter().for_each(|change| self.disks[at].apply(change));
+            for change in changes {
+                if let Change::Trim(trim) = &change {
+                    self.early_trims += 1;
+                    self.network.oracle.check_trim(self.disks[at].generation, trim)?;
+                }
+                self.disks[at].apply(change);
+            }
             process.replication.end_write();
         }
         self.writing[at] = Some(process.replication.begin_write());
@@ -350,6 +367,32 @@ impl World {
             self.published = number;
             tell!(self.network, "{at} appends {number} at {}", offset.0);
         }
+    }
+
+    /// Its time identifies a trim, as the number does a message.
+    fn trim(&mut self, at: usize) {
+        let now = self.network.now;
+        let Some(process) = &mut self.network.processes[at] else { return };
+        let time_ms = self.published + 1;
+        let trim = Trim { time_ms, aged_to: process.replication.applied(), ..Trim::default() };
+        if let Ok(offset) = process.replication.append_trim(trim, time_ms, now) {
+            self.published = time_ms;
+            tell!(self.network, "{at} appends the trim {time_ms} at {}", offset.0);
+        }
+    }
+
+    /// Full disks have to commit a trim, because nothing else frees their space.
+    fn check_trim_on_full_disks(&mut self) -> Result<(), String> {
+        NODES.into_iter().for_each(|at| self.set_space(at, Space::Full));
+        NODES.into_iter().for_each(|at| self.trim(at));
+        self.settle(2)?;
+        let has_trim =
+            |disk: &Disk| disk.entries[..disk.commit].last().is_some_and(|it| it.time_ms == self.published);
+        if let Some(at) = self.disks.iter().position(|disk| !has_trim(disk)) {
+            return Err(format!("D22: the full disk of {at} has not committed a trim"));
+        }
+        NODES.into_iter().for_each(|at| self.set_space(at, Space::Enough));
+        Ok(())
     }
 
     fn propose(&mut self, at: usize) {
@@ -415,7 +458,9 @@ impl World {
         }
         self.settle(2)?;
         let has_message = |at: &usize| {
-            self.disks[*at].entries[..self.disks[*at].commit].iter().any(|it| it.number > before)
+            self.disks[*at].entries[..self.disks[*at].commit]
+                .iter()
+                .any(|it| it.trim.is_none() && it.number > before)
         };
         match NODES.iter().find(|at| self.own(**at).is_some() && !has_message(at)) {
             Some(at) => Err(format!("{rule}: no new message has reached {at}")),
@@ -441,6 +486,24 @@ fn stops_and_new_generations_on_disk_lose_no_message() {
     {
         panic!("{}", failure(seed, None, true).unwrap());
     }
+}
+
+#[test]
+fn replicas_apply_only_committed_trims() {
+    let mut early_trims = 0;
+    for seed in 0..super::setting("REPLICAS_SEEDS").unwrap_or(SEEDS) {
+        let run = |has_story| {
+            let mut world = World { has_trims: true, ..World::new(seed, has_story) };
+            (world.run(), world)
+        };
+        let (result, world) = run(false);
+        if let Err(error) = result {
+            let (_, world) = run(true);
+            panic!("{}\nhistory {seed}: {error}", world.network.story.unwrap_or_default().join("\n"));
+        }
+        early_trims += world.early_trims;
+    }
+    assert!(early_trims > 0, "no disk was too full for a chunk");
 }
 
 /// Each mutation with the first history that detects it. If a change of the histories moves that, the test searches, and prints the new one.

@@ -93,7 +93,7 @@ pub struct Trims {
 
 impl Trims {
     /// Applies the trim of the entry at an offset. It takes effect before the message of that entry.
-    pub(crate) fn apply(&mut self, offset: Offset, trim: &Trim) {
+    pub fn apply(&mut self, offset: Offset, trim: &Trim) {
         let Trim { limits, burst_to, .. } = self.present;
         if limits != trim.limits && limits != Limits::default() {
             self.former.push(FormerLimits { limits, burst_to, replaced_at: offset });

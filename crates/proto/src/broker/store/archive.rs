@@ -1,18 +1,25 @@
 //! [`Archive`]: the heads that have moved from memory to the file, so that a store can have more topics than fit into its memory (K3).
 //!
 //! ```text
-//!  directory:   "a.1" ──────────► "m.7" ──────────► "t.2" ──────────►
-//!  file:        │ head block 4 │  │ head block 9 │  │ head block 5 │
+//!  recent:  "a.1" ─────────────────────────────► "t.2" ─────────────────────────────►
+//!           │          head block 12           │ │          head block 13           │
+//!  base:    "a.1" ──────────► "m.7" ───────────► "t.2" ──────────► "w.5" ───────────►
+//!           │ head block 4  │ │ head block 9   │ │ head block 5  │ │ head block 6   │
 //! ```
 //!
-//! A *head block* has the archived heads from its first name up to that of the next block. It never changes, but is replaced by blocks
-//! with new ids. A head in memory takes precedence over an archived one. The directory stays in memory, and is stored in the summaries.
+//! A *head block* has archived heads from its first name up to that of the next block of its [`Level`]. It never changes, but is replaced
+//! by blocks with new ids. Most heads are in *base* blocks. Up to ten of these form a *group*, which also has one *recent* block for the
+//! heads that have arrived since its base blocks were written. With a single level, an archive that is much larger than the memory would
+//! have to rewrite a whole block for every one or two heads. This is a log-structured merge-tree with two levels (O'Neil et al., 1996).
+//!
+//! A head in memory takes precedence over a recent one, and that over one in a base block. The directory of all blocks stays in memory,
+//! and is stored in the summaries.
 
 mod lookup;
 mod moves;
 
-pub use lookup::{FetchedHeads, MissingHeads, load_heads};
-pub(super) use lookup::{read_head, with_heads};
+pub use lookup::{FetchedHeads, MissingHeads};
+pub(super) use lookup::{load_heads, read_head, with_heads};
 pub use moves::archive_heads;
 
 use super::summary::Head;
@@ -36,9 +43,24 @@ const BLOOM_PROBES: usize = 4;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct HeadBlockId(pub u64);
 
+/// The two kinds of head blocks, in the order of their precedence. See the module's documentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Level {
+    Recent,
+    Base,
+}
+
+/// The key of a block in the directory: its first name and its level. A recent block has the first name of its group, so it comes
+/// just before the base blocks of that.
+pub(super) type DirectoryKey = (SmolStr, Level);
+
 /// Encoded topic names with their heads, sorted by name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct HeadBlock(#[serde(with = "serde_bytes")] Vec<u8>);
+pub struct HeadBlock {
+    pub(super) level: Level,
+    #[serde(with = "serde_bytes")]
+    encoded: Vec<u8>,
+}
 
 /// What the directory says of a head block, so that most searches need not read it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -57,8 +79,8 @@ pub(super) struct Listing {
 
 #[derive(Debug, Default)]
 pub(super) struct Archive {
-    /// By the first name of each block.
-    directory: BTreeMap<SmolStr, Listing>,
+    /// The blocks of each level by their first names.
+    directory: [BTreeMap<SmolStr, Listing>; 2],
     /// The space that the blocks take in the file.
     file_bytes: u64,
     /// The blocks that the next flush has to store, and those that it has to remove.
@@ -71,13 +93,13 @@ pub(super) struct Archive {
 }
 
 impl HeadBlock {
-    fn new(heads: &[(SmolStr, Head)]) -> Self {
+    fn new(level: Level, heads: &[(SmolStr, Head)]) -> Self {
         let encoded = heads.iter().try_fold(Vec::new(), |bytes, head| postcard::to_extend(head, bytes));
-        Self(encoded.expect("all sequences have a known length"))
+        Self { level, encoded: encoded.expect("all sequences have a known length") }
     }
 
     pub(super) fn heads(&self) -> impl Iterator<Item = (&str, Head)> {
-        let mut rest = &self.0[..];
+        let mut rest = &self.encoded[..];
         std::iter::from_fn(move || {
             (!rest.is_empty()).then(|| {
                 let (head, later) =
@@ -123,26 +145,34 @@ fn bloom_bits(topic: &str, secret: CellKey) -> [(usize, u64); BLOOM_PROBES] {
     })
 }
 
-fn oldest_empty_ms(directory: &BTreeMap<SmolStr, Listing>) -> Option<u64> {
-    directory.values().filter_map(|listing| listing.oldest_empty_ms).min()
-}
-
 impl Archive {
-    pub(super) fn new(directory: BTreeMap<SmolStr, Listing>) -> Self {
-        Self {
-            file_bytes: directory.values().map(Listing::file_bytes).sum(),
-            oldest_empty_ms: oldest_empty_ms(&directory),
-            directory,
-            ..Self::default()
-        }
+    pub(super) fn new(listings: impl Iterator<Item = (DirectoryKey, Listing)>) -> Self {
+        let mut archive = Self::default();
+        listings.for_each(|(key, listing)| archive.list(key, listing));
+        archive
+    }
+
+    /// Adds a block to the directory.
+    fn list(&mut self, (first, level): DirectoryKey, listing: Listing) {
+        self.file_bytes += listing.file_bytes();
+        self.oldest_empty_ms = self.oldest_empty_ms.into_iter().chain(listing.oldest_empty_ms).min();
+        self.directory[level as usize].insert(first, listing);
+    }
+
+    fn blocks(&self, level: Level) -> &BTreeMap<SmolStr, Listing> {
+        &self.directory[level as usize]
+    }
+
+    fn listings(&self) -> impl Iterator<Item = &Listing> {
+        self.directory.iter().flat_map(BTreeMap::values)
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.directory.is_empty()
+        self.blocks(Level::Base).is_empty()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.directory.len() * LISTED_BYTES
+        self.directory.iter().map(BTreeMap::len).sum::<usize>() * LISTED_BYTES
     }
 
     pub(super) const fn file_bytes(&self) -> u64 {
@@ -151,26 +181,33 @@ impl Archive {
 
     /// Whether a block has not been replaced. This visits the whole directory.
     pub(super) fn has_block(&self, id: HeadBlockId) -> bool {
-        self.directory.values().any(|listing| listing.id == id)
+        self.listings().any(|listing| listing.id == id)
     }
 
-    /// The blocks from the one that covers a name on, each with its first name.
-    pub(super) fn blocks_from(&self, name: &str) -> impl Iterator<Item = (&SmolStr, &Listing)> + use<'_> {
-        let first = self.covering(name).map_or("", |(first, _)| first);
-        self.directory.range::<str, _>((Included(first), Unbounded))
+    /// The blocks of a level from the one that covers a name on, each with its first name. The first block of a level also covers the
+    /// names before its own.
+    pub(super) fn blocks_from(
+        &self,
+        level: Level,
+        name: &str,
+    ) -> impl Iterator<Item = (&SmolStr, &Listing)> + use<'_> {
+        let first = self.covering(level, name).map_or("", |(first, _)| first);
+        self.blocks(level).range::<str, _>((Included(first), Unbounded))
     }
 
-    /// The block that may have the head of a topic.
-    fn block_of(&self, topic: &str, secret: CellKey) -> Option<HeadBlockId> {
-        let (_, listing) = self.covering(topic)?;
-        bloom_bits(topic, secret)
-            .iter()
-            .all(|(word, bit)| listing.bloom[*word] & bit != 0)
-            .then_some(listing.id)
+    /// The block of a level that covers a name, with its first name. There is one unless the archive is empty.
+    pub(super) fn covering(&self, level: Level, name: &str) -> Option<(&SmolStr, &Listing)> {
+        let blocks = self.blocks(level);
+        blocks.range::<str, _>((Unbounded, Included(name))).next_back().or_else(|| blocks.first_key_value())
     }
 
-    fn covering(&self, name: &str) -> Option<(&SmolStr, &Listing)> {
-        self.directory.range::<str, _>((Unbounded, Included(name))).next_back()
+    /// The blocks that may have the head of a topic, in the order of their precedence.
+    fn blocks_of(&self, topic: &str, secret: CellKey) -> impl Iterator<Item = HeadBlockId> {
+        let bits = bloom_bits(topic, secret);
+        [Level::Recent, Level::Base].into_iter().filter_map(move |level| {
+            let (_, listing) = self.covering(level, topic)?;
+            bits.iter().all(|(word, bit)| listing.bloom[*word] & bit != 0).then_some(listing.id)
+        })
     }
 }
 

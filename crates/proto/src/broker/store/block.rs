@@ -19,6 +19,8 @@ pub(super) struct Record<'a> {
     pub(super) prev: Offset,
     /// The totals of its topic, including this message.
     pub(super) totals: Totals,
+    /// If the message has QoS 0, the run of its topic up to and including it.
+    pub(super) run: Option<Run>,
     pub(super) time_ms: u64,
     pub(super) topic: &'a str,
     #[serde(borrow)]
@@ -36,8 +38,36 @@ pub(super) struct Totals {
     pub(super) at_most_once: u64,
 }
 
+/// The last message of a topic that does not have QoS 0, and those with QoS 0 after it. They stay for as long as it does, because they must
+/// not displace it (K6), and a log has no holes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Run {
+    /// The offset of its first message, or 0 if the topic has no such message.
+    pub(super) first: Offset,
+    /// The number of the messages with QoS 0.
+    pub(super) at_most_once: u32,
+    /// The size of all its messages.
+    pub(super) bytes: u32,
+}
+
+impl Run {
+    /// The run after one more record.
+    pub(super) fn with(self, record: &Record<'_>) -> Self {
+        let bytes = record.bytes() as u32;
+        if record.properties.is_at_most_once() {
+            Self {
+                first: self.first,
+                at_most_once: self.at_most_once.saturating_add(1),
+                bytes: self.bytes.saturating_add(bytes),
+            }
+        } else {
+            Self { first: record.offset, at_most_once: 0, bytes }
+        }
+    }
+}
+
 impl Totals {
-    /// For a record that has come from another replica in a repair. No limit by count or size applies to it.
+    /// For a repaired record whose neighbours can't be read either. No limit by count or size applies to it.
     pub(super) const UNKNOWN: Self = Self { messages: u64::MAX, bytes: u64::MAX, at_most_once: u64::MAX };
 
     /// The messages that do not have QoS 0.
@@ -58,13 +88,43 @@ impl Totals {
             at_most_once: self.at_most_once + u64::from(record.properties.is_at_most_once()),
         }
     }
+
+    /// The totals before a record, if these include it.
+    pub(super) fn without(self, record: &Record<'_>) -> Self {
+        Self {
+            messages: self.messages.saturating_sub(1),
+            bytes: self.bytes.saturating_sub(record.bytes()),
+            at_most_once: self.at_most_once.saturating_sub(record.properties.is_at_most_once().into()),
+        }
+    }
 }
 
 impl<'a> Record<'a> {
-    pub(super) fn of(entry: &'a Entry, offset: Offset, prev: Offset, totals: Totals) -> Self {
+    /// The record of a message, without totals. [`Record::after`] adds those.
+    pub(super) fn of(entry: &'a Entry, offset: Offset, prev: Offset) -> Self {
         let topic = &entry.topic;
         let properties = entry.properties.borrowed();
-        Self { offset, prev, totals, time_ms: entry.time_ms, topic, properties, body: &entry.body }
+        Self {
+            offset,
+            prev,
+            totals: Totals::UNKNOWN,
+            run: None,
+            time_ms: entry.time_ms,
+            topic,
+            properties,
+            body: &entry.body,
+        }
+    }
+
+    /// The same record in a topic that had these totals and this run before it.
+    pub(super) fn after(self, totals: Totals, run: Run) -> Self {
+        let run = self.properties.is_at_most_once().then(|| run.with(&self));
+        Self { totals: totals.with(&self), run, ..self }
+    }
+
+    /// The run of its topic, up to and including this record.
+    pub(super) fn run_so_far(&self) -> Run {
+        self.run.unwrap_or_else(|| Run::default().with(self))
     }
 
     /// Its size for retention.

@@ -1,18 +1,15 @@
-//! Copies: messages for a replica that catches up or has a damaged block, and the repair of such a block.
+//! Copies: messages for a replica that catches up or has a damaged block.
 
-use super::block::{Block, Record, Totals};
+use super::block::Record;
 use super::matches::{self, SortKey};
 use super::reader::{Reader, Scanned, Source};
-use super::stored_log::StoredLog;
 use super::summary::Head;
-use super::sweep::Rewrite;
 use crate::broker::mail::replica_message::{EMPTIED_MAX, Retained, SnapshotChunk};
-use crate::broker::mail::store::{Damage, ReadKind};
+use crate::broker::mail::store::ReadKind;
 use multibeam_wire::Offset;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{Break, Continue};
-use std::sync::Arc;
 
 /// Bytes of messages in a chunk, for each unit of the step. That is 256 KiB by default, since the receiver syncs each chunk.
 const CHUNK_BYTES_PER_STEP: usize = 64;
@@ -90,23 +87,5 @@ impl<S: Source> Reader<'_, S> {
         chunk.emptied = removed.into_iter().map(|(topic, to)| (topic.into(), to.min(chunk.to))).collect();
         chunk.evicted_to = chunk.evicted_to.max(evicted_to).min(chunk.to);
         Ok(chunk)
-    }
-}
-
-impl StoredLog {
-    /// Builds the replacement for a damaged block from the messages of another replica. The chunk may end before the block does, which
-    /// then stays as the damaged block of the remaining offsets. The heads of the topics in `chunk.emptied` must be [loaded](super::load_heads).
-    pub fn repair(&mut self, damage: &Damage, chunk: &SnapshotChunk, wall_ms: u64) -> Rewrite {
-        let mut block = Block::at(damage.from);
-        for (topic, to) in &chunk.emptied {
-            self.remove_up_to(topic, *to, wall_ms);
-        }
-        for Retained { offset, prev, entry } in &chunk.retained {
-            block.push(&Record::of(entry, *offset, *prev, Totals::UNKNOWN));
-        }
-        block.to = chunk.to;
-        block.is_incomplete = chunk.evicted_to > damage.from;
-        self.changes();
-        Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] }
     }
 }

@@ -3,7 +3,7 @@
 //! The first read visits the heads and builds a *view* of them. If they are many, the view is kept and brought up to date with each change
 //! of a head, so that reading a backlog takes linear time however many topics there are. This is only a cache.
 
-use super::archive::{HeadBlock, HeadBlockId, Listing, read_head};
+use super::archive::{HeadBlock, HeadBlockId, Level, Listing, read_head};
 use super::reader::Source;
 use super::stored_log::StoredLog;
 use super::summary::Head;
@@ -87,6 +87,17 @@ pub(super) struct Matches {
     pub(super) visits: usize,
 }
 
+/// The head block of each level that a reader has read last.
+#[derive(Default)]
+struct FetchedBlocks(BTreeMap<Level, (HeadBlockId, Arc<HeadBlock>)>);
+
+impl FetchedBlocks {
+    /// Returns the id as an error if the block has to be read first.
+    fn get(&self, id: HeadBlockId) -> Result<&HeadBlock, HeadBlockId> {
+        self.0.values().find(|(fetched, _)| *fetched == id).map(|(_, block)| &**block).ok_or(id)
+    }
+}
+
 /// The ranking of the topics of a filter. Only its offsets after `after` are reliable.
 pub(super) fn ranking<S: Source>(
     source: &mut S,
@@ -164,10 +175,12 @@ fn read_view<S: Source, T>(
         matches.last_serial
     })?;
     let mut from = SmolStr::default();
-    let mut fetched = None;
-    while let Some((next, id)) = source.with_log(|log| log.visit_heads(serial, &from, fetched.take()))? {
+    let mut fetched = FetchedBlocks::default();
+    while let Some((next, id)) = source.with_log(|log| log.visit_heads(serial, &from, &fetched))? {
         from = next;
-        fetched = source.head_block(id)?.map(|block| (id, block));
+        if let Some(block) = source.head_block(id)? {
+            fetched.0.insert(block.level, (id, block));
+        }
     }
     source.with_log(|log| {
         let view = log.matches.unfinished.remove(&serial).expect("only its reader removes the view");
@@ -179,36 +192,51 @@ fn read_view<S: Source, T>(
 }
 
 impl StoredLog {
-    /// Adds the heads from a name on to an unfinished view, until it needs another head block than the one that is `fetched`. Returns that
-    /// block, and the name with which it has to go on.
+    /// Adds the heads from a name on to an unfinished view, until it needs a head block that is not `fetched`. Returns that block, and the
+    /// name with which it has to go on.
     ///
-    /// Memory and archive are visited together for each range of names, so a head that moves between them is never missed.
+    /// Memory and both levels of the archive are visited together for each range of names, so a head that moves between them is never
+    /// missed.
     fn visit_heads(
         &mut self,
         serial: u64,
         from: &str,
-        fetched: Option<(HeadBlockId, Arc<HeadBlock>)>,
+        fetched: &FetchedBlocks,
     ) -> Option<(SmolStr, HeadBlockId)> {
         let view = self.matches.unfinished.get_mut(&serial).expect("only its reader removes the view");
         let filter = view.name.as_ref().map_or(SmolStr::new_static(">"), |name| name.text.clone());
         let from = &*next_candidate(from, &filter)?;
         let mut next: Option<(SmolStr, HeadBlockId)> = None;
-        let mut blocks = self.archive.blocks_from(from).peekable();
-        while next.is_none()
-            && let Some((first, listing)) = blocks.next()
-            && let Some(candidate) = next_candidate(from.max(first), &filter)
+        let mut blocks = self.archive.blocks_from(Level::Base, from).peekable();
+        let mut start = from;
+        while let Some((first, base)) = blocks.next()
+            && let Some(candidate) = next_candidate(start, &filter)
         {
-            if !view.may_need(listing) || blocks.peek().is_some_and(|(end, _)| end.as_str() <= &*candidate) {
-                continue;
+            let end = blocks.peek().map(|(end, _)| end.as_str());
+            let is_in_range = |topic: &str| start <= topic && end.is_none_or(|end| topic < end);
+            let (_, recent) =
+                self.archive.covering(Level::Recent, first).expect("each group has a recent block");
+            // The offsets of a head only grow. So if the view needs no recent head, it does not need their older versions either.
+            let needed = [base, recent]
+                .into_iter()
+                .filter(|listing| is_in_range(&candidate) && view.may_need(listing));
+            match needed.map(|listing| fetched.get(listing.id)).collect::<Result<Vec<_>, _>>() {
+                Ok(needed) => {
+                    let mut heads = BTreeMap::new();
+                    heads.extend(
+                        needed.into_iter().flat_map(HeadBlock::heads).filter(|(topic, _)| is_in_range(topic)),
+                    );
+                    for (topic, head) in heads.iter().filter(|(topic, _)| !self.heads.contains_key(**topic)) {
+                        view.visits += 1;
+                        view.update(topic, None, head, self.header.evicted_to);
+                    }
+                }
+                Err(id) => {
+                    next = Some((start.into(), id));
+                    break;
+                }
             }
-            let Some((_, block)) = fetched.as_ref().filter(|(id, _)| *id == listing.id) else {
-                next = Some((from.max(first).into(), listing.id));
-                continue;
-            };
-            for (topic, head) in block.heads().filter(|(topic, _)| !self.heads.contains_key(*topic)) {
-                view.visits += 1;
-                view.update(topic, None, &head, self.header.evicted_to);
-            }
+            start = end.unwrap_or_default();
         }
         let is_reached = |topic: &SmolStr| next.as_ref().is_none_or(|(end, _)| topic < end);
         for (topic, head) in candidates(&self.heads, &filter, from).take_while(|(topic, _)| is_reached(topic))

@@ -56,7 +56,6 @@ impl ReplayStart {
         earlier.totals.messages = head.totals.messages.saturating_sub(later);
         earlier.totals.bytes = if later > 0 { 0 } else { head.totals.bytes };
         earlier.start = Offset(0);
-        earlier.reliable_removed = 0;
         self.rule.retains(&earlier, record)
     }
 }

@@ -36,13 +36,19 @@ impl Rule {
 
     /// The messages that a topic does not retain all come before those that it does.
     pub(super) fn retains(&self, head: &Head, record: &Record<'_>) -> bool {
-        let allows = |trim: &Trim| Bounds::new(trim.limits, head, head.totals).keep(record, trim.burst_to);
+        record.offset > head.start && Candidate::of_run(record).any(|message| self.allows(head, message))
+    }
+
+    /// Whether the age and all limits allow a message. The log start offset does not matter here, because sweeps raise it at other times
+    /// on each replica.
+    fn allows(&self, head: &Head, message: Candidate) -> bool {
+        let allows = |trim: &Trim| message.is_kept(trim.limits, head.totals, trim.burst_to);
         let has_allowed = |former: &FormerLimits| {
             let totals =
-                head.totals_before(former.replaced_at).filter(|_| record.offset < former.replaced_at);
-            totals.is_none_or(|totals| Bounds::new(former.limits, head, totals).keep(record, former.burst_to))
+                head.totals_before(former.replaced_at).filter(|_| message.offset < former.replaced_at);
+            totals.is_none_or(|totals| message.is_kept(former.limits, totals, former.burst_to))
         };
-        record.offset > head.start.max(self.trims.present.aged_to)
+        message.offset > self.trims.present.aged_to
             && allows(&self.trims.present)
             && self.early_trim.iter().all(allows)
             && self.trims.former.iter().all(has_allowed)
@@ -50,7 +56,7 @@ impl Rule {
 
     /// Whether a record is within the limits of its topic for the number and the bytes of messages.
     pub(super) fn fits(&self, head: &Head, record: &Record<'_>) -> bool {
-        Bounds::new(self.trims.present.limits, head, head.totals).fit(record)
+        Candidate::of_run(record).any(|message| message.fits(self.trims.present.limits, head.totals))
     }
 
     /// Whether the trims since an earlier rule may have removed the message at an offset.
@@ -64,41 +70,59 @@ impl Rule {
     }
 }
 
-/// The limits of one topic, at a moment at which it had these totals.
-struct Bounds {
-    limits: Limits,
-    totals: Totals,
-    /// See [`Head::reliable_removed`].
-    reliable_removed: u64,
+/// A message that may be retained, as far as the limits need to know it.
+#[derive(Clone, Copy)]
+struct Candidate {
+    offset: Offset,
+    /// The messages of its topic, up to and including this one.
+    messages: u64,
+    /// Those of them that do not have QoS 0, unless this one has it.
+    reliable: Option<u64>,
+    /// The bytes of the earlier messages.
+    bytes_before: u64,
 }
 
-impl Bounds {
-    const fn new(limits: Limits, head: &Head, totals: Totals) -> Self {
-        Self { limits, totals, reliable_removed: head.reliable_removed }
+impl Candidate {
+    /// The messages that can keep a record: its own, and the first one of its [`Run`](super::block::Run).
+    fn of_run(record: &Record<'_>) -> impl Iterator<Item = Self> {
+        let totals = record.totals;
+        let own = Self {
+            offset: record.offset,
+            messages: totals.messages,
+            reliable: record.run.is_none().then_some(totals.reliable()),
+            bytes_before: totals.bytes.saturating_sub(record.bytes()),
+        };
+        let first = record.run.filter(|run| run.first > Offset(0)).map(|run| Self {
+            offset: run.first,
+            messages: totals.messages.saturating_sub(run.at_most_once.into()),
+            reliable: Some(totals.reliable()),
+            bytes_before: totals.bytes.saturating_sub(run.bytes.into()),
+        });
+        std::iter::once(own).chain(first)
     }
 
-    /// Whether a record fits, or belongs to a burst. Bursts have ended up to `burst_to`.
-    fn keep(&self, record: &Record<'_>, burst_to: Offset) -> bool {
-        let is_young = !self.limits.retention.burst.is_zero()
-            && record.offset > burst_to
+    /// Whether it fits, or belongs to a burst. Bursts have ended up to `burst_to`.
+    fn is_kept(self, limits: Limits, totals: Totals, burst_to: Offset) -> bool {
+        let is_young = !limits.retention.burst.is_zero()
+            && self.offset > burst_to
             && !mutations::on(Mutation::BurstEvicted);
-        self.fit(record) || (is_young && self.bytes_from(record) <= BURST_BYTES_MAX.into())
+        self.fits(limits, totals) || (is_young && self.bytes_from(totals) <= BURST_BYTES_MAX.into())
     }
 
-    fn fit(&self, record: &Record<'_>) -> bool {
-        let Limits { retention, conflates } = self.limits;
-        let later = self.totals.messages.saturating_sub(record.totals.messages);
-        let count_max = u64::from(retention.messages);
-        // Messages with QoS 0 do not displace others (K6). A log has no holes, so they stay too while an earlier one of those does.
-        let reliable = record.totals.reliable();
-        let is_spared = !conflates
-            && reliable > self.reliable_removed
-            && self.totals.reliable().saturating_sub(reliable) < count_max;
-        later == 0 || ((later < count_max || is_spared) && self.bytes_from(record) <= retention.bytes.into())
+    /// Whether it is within the limits at a moment at which its topic has these totals.
+    fn fits(self, Limits { retention, conflates }: Limits, totals: Totals) -> bool {
+        let later = totals.messages.saturating_sub(self.messages);
+        // Messages with QoS 0 do not displace others (K6).
+        let displacing = match self.reliable {
+            Some(reliable) if !conflates => later.min(totals.reliable().saturating_sub(reliable)),
+            Some(_) | None => later,
+        };
+        later == 0
+            || (displacing < retention.messages.into() && self.bytes_from(totals) <= retention.bytes.into())
     }
 
-    /// The bytes of a record and of the later ones of its topic.
-    const fn bytes_from(&self, record: &Record<'_>) -> u64 {
-        self.totals.bytes.saturating_sub(record.totals.bytes) + record.bytes()
+    /// The bytes of the message and of the later ones of its topic.
+    const fn bytes_from(self, totals: Totals) -> u64 {
+        totals.bytes.saturating_sub(self.bytes_before)
     }
 }

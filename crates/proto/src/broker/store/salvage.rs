@@ -1,6 +1,6 @@
 //! [`SalvagedLog`]: builds a replica anew from the summaries and the blocks that can still be read.
 
-use super::archive::{HeadBlock, HeadBlockId};
+use super::archive::{HeadBlock, HeadBlockId, Level};
 use super::block::{Block, Record, Totals};
 use super::stored_log::StoredLog;
 use super::summary::{Head, ReplicaState, Summary};
@@ -9,6 +9,8 @@ use crate::broker::base::trim::Limits;
 use crate::broker::mail::store::{CellKey, UserAmounts};
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset};
+use smol_str::SmolStr;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +22,8 @@ pub struct SalvagedLog {
     /// Some summaries are lost, so the heads and the last values have to be taken from the records.
     lacks_summaries: bool,
     messages: u64,
+    /// The topics of the last recent block that was counted. The base blocks that follow it may have older heads of them.
+    recent_topics: BTreeSet<SmolStr>,
 }
 
 impl SalvagedLog {
@@ -54,7 +58,7 @@ impl SalvagedLog {
         summary.header.sweeps.bytes = 0;
         summary.header.bytes_by_user = UserAmounts::default();
         summary.header.topics = 0;
-        Self { summary, cell_key, lacks_summaries, messages: 0 }
+        Self { summary, cell_key, lacks_summaries, messages: 0, recent_topics: BTreeSet::new() }
     }
 
     /// The number of messages that were copied, including those whose commit was not stored yet.
@@ -69,10 +73,18 @@ impl SalvagedLog {
         self.summary.head_blocks()
     }
 
-    /// Counts the heads of one of those blocks.
+    /// Counts the heads of one of those blocks. It has to be called for them in their order.
     pub fn count_heads(&mut self, block: &HeadBlock) {
-        for (topic, head) in block.heads().filter(|(topic, _)| !self.summary.heads.contains_key(*topic)) {
-            count_head(&mut self.summary.header, topic, &head);
+        let is_recent = block.level == Level::Recent;
+        if is_recent {
+            self.recent_topics = block.heads().map(|(topic, _)| topic.into()).collect();
+        }
+        for (topic, head) in block.heads() {
+            let has_newer =
+                self.summary.heads.contains_key(topic) || (!is_recent && self.recent_topics.contains(topic));
+            if !has_newer {
+                count_head(&mut self.summary.header, topic, &head);
+            }
         }
     }
 
@@ -110,6 +122,7 @@ impl SalvagedLog {
         }
         if record.totals != Totals::UNKNOWN {
             head.totals = record.totals;
+            head.run = record.run_so_far();
         }
         head.last = record.offset;
         head.time_ms = record.time_ms;

@@ -1,7 +1,7 @@
 //! [`StoredLog`]: the part of a replica on disk that the store keeps in memory.
 
 use super::archive::{Archive, HeadBlock, HeadBlockId};
-use super::block::{Block, Blocks, Record};
+use super::block::{Block, Blocks, Record, Run};
 use super::matches::Matches;
 use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Memory of a head with a short name, including the unused capacity of its tree.
-const HEAD_BYTES: usize = 250;
+const HEAD_BYTES: usize = 264;
 
 /// A name of up to this many bytes is part of its entry.
 const INLINE_NAME_BYTES: usize = 23;
@@ -79,10 +79,10 @@ impl StoredLog {
         let heads = std::mem::take(&mut summary.heads).into_iter();
         let heads: BTreeMap<_, _> = heads.filter_map(|(topic, head)| Some((topic, head?))).collect();
         let directory =
-            summary.directory.iter().filter_map(|(first, listing)| Some((first.clone(), listing.clone()?)));
+            summary.directory.iter().filter_map(|(key, listing)| Some((key.clone(), listing.clone()?)));
         Self {
             head_bytes: heads.keys().map(|topic| head_bytes(topic)).sum(),
-            archive: Archive::new(directory.collect()),
+            archive: Archive::new(directory),
             unflushed: Blocks::new(header.commit, block_bytes),
             header,
             heads,
@@ -324,12 +324,11 @@ impl StoredLog {
             self.header.sweeps.purged_to = self.header.sweeps.purged_to.max(Some(head.last));
             head = self.remove_up_to(&entry.topic, head.last, entry.time_ms);
         }
-        let mut record = Record::of(entry, offset, head.last, head.totals);
+        let record = Record::of(entry, offset, head.last).after(head.totals, head.run);
         let user = self.cell_key.cells(entry.properties.user);
         self.header.bytes_by_user.add(user, record.share_bytes());
         self.header.expiring.add(&record);
-        let totals = head.totals.with(&record);
-        record.totals = totals;
+        let totals = record.totals;
         let bytes = self.unflushed.push(&record) as u64;
         let sweeps = &mut self.header.sweeps;
         let is_full = totals.exceed(self.header.trims.present.limits.retention);
@@ -341,7 +340,7 @@ impl StoredLog {
         let creator = if head.totals.messages == 0 { user } else { head.creator };
         self.set_head(
             entry.topic.clone(),
-            Head { last: offset, totals, time_ms: entry.time_ms, creator, ..head },
+            Head { last: offset, totals, run: record.run_so_far(), time_ms: entry.time_ms, creator, ..head },
         );
     }
 
@@ -407,9 +406,11 @@ impl StoredLog {
             let overflow_to = if has_expired { head.overflow_to() } else { to };
             head.expired_offsets = u32::try_from(to.0 - overflow_to.0).unwrap_or(u32::MAX);
             head.start = to;
+            let last = head.last;
             head.last = head.last.max(to);
-            if head.is_empty() {
-                head.reliable_removed = head.totals.reliable();
+            // The totals lack the messages that this replica has missed, so the first of the run could seem to be within the limits.
+            if to > last {
+                head.run = Run::default();
             }
             let (highest, at_ms) = self.header.sweeps.removed;
             self.header.sweeps.removed = (highest.max(to), at_ms.max(wall_ms));

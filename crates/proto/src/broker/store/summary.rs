@@ -2,8 +2,8 @@
 //!
 //! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged into one, its checkpoint.
 
-use super::archive::{HeadBlock, HeadBlockId, Listing};
-use super::block::Totals;
+use super::archive::{DirectoryKey, HeadBlock, HeadBlockId, Listing};
+use super::block::{Run, Totals};
 use super::expiry::Expiring;
 use super::numbers;
 use crate::broker::base::entry::Entry;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The usual size of an encoded head without its name.
-const ENCODED_HEAD_BYTES: usize = 20;
+const ENCODED_HEAD_BYTES: usize = 24;
 
 /// What is known of a topic without reading a block.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,8 +36,8 @@ pub(super) struct Head {
     pub(super) creator: UserCells,
     /// The number of offsets before `start` whose messages had all expired.
     pub(super) expired_offsets: u32,
-    /// [`Totals::reliable`] of the last record that is known to be removed.
-    pub(super) reliable_removed: u64,
+    /// The run up to and including the last message.
+    pub(super) run: Run,
     /// The totals before each entry that has replaced limits which the topic had exceeded. They are saved with its next message.
     pub(super) saved_totals: Box<[(Offset, Totals)]>,
 }
@@ -140,7 +140,7 @@ pub struct Summary {
     pub(super) header: ReplicaState,
     /// The heads in memory, and the directory of the archive. In both, `None` removes the entry of an earlier summary.
     pub(super) heads: BTreeMap<SmolStr, Option<Head>>,
-    pub(super) directory: BTreeMap<SmolStr, Option<Listing>>,
+    pub(super) directory: BTreeMap<DirectoryKey, Option<Listing>>,
     /// The sequence numbers of producers, sorted by offset.
     pub(super) numbers: Vec<StoredNumber>,
     pub(super) has_evicted_producers: bool,
@@ -187,7 +187,7 @@ impl Summary {
         self.has_evicted_producers |= numbers::trim(&mut self.numbers, numbers_max, young_after_ms);
     }
 
-    /// The head blocks of a merged summary.
+    /// The head blocks of a merged summary. The recent block of each group comes before its base blocks.
     #[must_use]
     pub fn head_blocks(&self) -> Vec<HeadBlockId> {
         self.directory.values().flatten().map(|listing| listing.id).collect()

@@ -9,7 +9,6 @@ use super::block::{Block, Blocks, Record};
 use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Source};
 use super::stored_log::StoredLog;
-use super::summary::Head;
 use crate::broker::base::entry::WRONG_LEAD_MS;
 use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, is_internal, is_session_record};
 use crate::mutations::{self, Mutation};
@@ -154,13 +153,7 @@ impl StoredLog {
             }
             if !is_retained && let Some(head) = head.filter(|head| record.offset > head.start) {
                 self.load_head(record.topic, head.clone());
-                let head = self.raise_start(record.topic, record.offset, wall_ms, is_expired);
-                if record.totals.reliable() > head.reliable_removed {
-                    self.set_head(
-                        record.topic.into(),
-                        Head { reliable_removed: record.totals.reliable(), ..head },
-                    );
-                }
+                self.raise_start(record.topic, record.offset, wall_ms, is_expired);
             }
             let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
             if is_complete && is_retained && !record.has_expired(passed_ms) {

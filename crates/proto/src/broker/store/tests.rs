@@ -6,7 +6,8 @@ mod trims;
 
 use super::{
     Block, Change, Clock, Context, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, NextTrim, Read,
-    ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, read, sweep,
+    ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, matches, read,
+    sweep,
 };
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
@@ -723,6 +724,88 @@ fn filter_with_many_topics_is_read_in_linear_time() {
         assert_eq!(messages, COUNT);
         let visits = replicas.disk.log.matches.visits;
         assert!(visits < 20 * COUNT, "{visits} heads were visited");
+    }
+}
+
+/// A replica whose memory has room for few heads.
+struct Inboxes {
+    disk: Disk,
+    heads_max: usize,
+    /// The offset of the last message of each topic.
+    last: BTreeMap<String, Offset>,
+    /// What the moves to the archive have written.
+    written_bytes: usize,
+}
+
+impl Inboxes {
+    const RETENTION: Retention =
+        Retention { messages: 1000, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+
+    fn new(block_bytes: usize, heads_max: usize) -> Self {
+        Self { disk: Disk::new(block_bytes), heads_max, last: BTreeMap::new(), written_bytes: 0 }
+    }
+
+    /// Publishes to the inbox of a user. Their names are in no particular order.
+    fn publish(&mut self, user: u64) {
+        let topic = format!("user.{:016x}", multibeam_random::mix(user));
+        let offset = Offset(self.disk.log.commit().0 + 1);
+        let entry = Entry { topic: topic.as_str().into(), time_ms: START_MS, ..Entry::default() };
+        self.disk.apply(&Change::Append(vec![Arc::new(entry)]));
+        self.disk.apply(&Change::Commit(offset));
+        self.last.insert(topic, offset);
+        while self.disk.log.heads.len() > self.heads_max {
+            let block_bytes = self.disk.block_bytes;
+            let Ok(bytes) = archive_heads(&mut self.disk, Self::RETENTION, START_MS, block_bytes);
+            self.written_bytes += bytes;
+        }
+    }
+}
+
+/// With one level, a head costs about 3,500 bytes at the larger size.
+#[test]
+fn archive_that_is_much_larger_than_the_memory_writes_little_for_each_head() {
+    for (users, bytes_max) in [(40_000, 1500), (5_000, 900)] {
+        let mut inboxes = Inboxes::new(4000, 500);
+        for user in 0..users {
+            inboxes.publish(user);
+            if user % 1000 == 0 {
+                inboxes.disk.flush();
+            }
+        }
+        let bytes = inboxes.written_bytes / users as usize;
+        assert!(bytes < bytes_max, "each of {users} heads has cost {bytes} bytes");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn lookups_views_and_salvage_see_only_the_newest_head_of_each_topic(
+        block_bytes in select(vec![40, 100, 400]),
+        users in vec(0..200u64, 1..600),
+        after_percent in 0..100u64,
+    ) {
+        let mut inboxes = Inboxes::new(block_bytes, 6);
+        users.iter().for_each(|user| inboxes.publish(*user));
+        let Inboxes { mut disk, last, .. } = inboxes;
+        disk.restart();
+        for (topic, offset) in &last {
+            let Ok(head) = super::archive::read_head(&mut disk, topic);
+            prop_assert_eq!(head.map(|head| head.last), Some(*offset));
+        }
+
+        let end = disk.log.commit();
+        let after = Offset(end.0 * after_percent / 100);
+        let Ok((listed, _)) = matches::sorted(&mut disk, None, matches::SortKey::LastMessage, (after, end), 1000);
+        let mut expected: matches::Listed = last.iter().map(|(topic, offset)| (*offset, topic.into())).collect();
+        expected.retain(|(offset, _)| *offset > after);
+        expected.sort();
+        prop_assert_eq!(listed, expected);
+
+        let (mut salvaged, _) = super::SalvagedLog::complete(disk.summary, disk.log);
+        salvaged.head_blocks().iter().for_each(|id| salvaged.count_heads(&disk.head_blocks[id]));
+        prop_assert_eq!(salvaged.into_checkpoint(end).header.topics, last.len() as u64);
     }
 }
 

@@ -17,7 +17,7 @@ pub type MissingHeads = BTreeMap<HeadBlockId, BTreeSet<SmolStr>>;
 
 /// The results of lookups. Each holds for as long as its block is not replaced.
 #[derive(Debug, Default)]
-pub struct FetchedHeads(BTreeMap<SmolStr, (HeadBlockId, Option<Head>)>);
+pub struct FetchedHeads(BTreeMap<HeadBlockId, BTreeMap<SmolStr, Option<Head>>>);
 
 impl FetchedHeads {
     /// Looks up the missing heads. `read` is as [`Source::head_block`].
@@ -35,14 +35,14 @@ impl FetchedHeads {
             for topic in topics {
                 while heads.next_if(|(name, _)| *name < topic.as_str()).is_some() {}
                 let head = heads.next_if(|(name, _)| *name == topic.as_str()).map(|(_, head)| head);
-                self.0.insert(topic, (id, head));
+                self.0.entry(id).or_default().insert(topic, head);
             }
         }
         Ok(())
     }
 
     pub(in crate::broker::store) fn len(&self) -> usize {
-        self.0.len()
+        self.0.values().map(BTreeMap::len).sum()
     }
 }
 
@@ -84,8 +84,13 @@ impl StoredLog {
         if let Some(head) = self.heads.get(topic) {
             return Ok(Some(head.clone()));
         }
-        let Some(id) = self.archive.block_of(topic, self.cell_key) else { return Ok(None) };
-        fetched.0.get(topic).filter(|(from, _)| *from == id).map(|(_, head)| head.clone()).ok_or(id)
+        for id in self.archive.blocks_of(topic, self.cell_key) {
+            let found = fetched.0.get(&id).and_then(|heads| heads.get(topic)).ok_or(id)?;
+            if found.is_some() {
+                return Ok(found.clone());
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -123,10 +128,7 @@ pub(in crate::broker::store) fn read_head<S: Source>(
 }
 
 /// Brings the heads of these topics into memory, where they stay until the next call of [`super::archive_heads`].
-///
-/// # Errors
-/// Those of the source.
-pub fn load_heads<'a, S: Source>(
+pub(in crate::broker::store) fn load_heads<'a, S: Source>(
     source: &mut S,
     topics: impl Iterator<Item = &'a str> + Clone,
 ) -> Result<(), S::Error> {

@@ -1,9 +1,9 @@
 //! Moves heads from memory to the archive, and deletes those that have long had no messages.
 //!
-//! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of one block at a time, so that
-//! a block is rewritten once for many heads.
+//! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of one group at a time, and
+//! adds them to the recent block of that group. When that block is full, the group is *compacted*: all its heads go into new base blocks.
 
-use super::{HeadBlock, HeadBlockId, Listing, oldest_empty_ms};
+use super::{Archive, DirectoryKey, HeadBlock, HeadBlockId, Level, Listing};
 use crate::broker::store::reader::{BLOCK_OVERHEAD, Source};
 use crate::broker::store::stored_log::StoredLog;
 use crate::broker::store::summary::Head;
@@ -24,16 +24,63 @@ const BLOCK_BYTES_PER_HEAD: usize = 16;
 /// In a very large archive it has one head for this many blocks, so that the directory grows only with the square root of the topics.
 const BLOCKS_PER_HEAD: usize = 64;
 
-/// One move takes the heads for at most this many new blocks, which bounds the time for which the replica is locked.
+/// One move takes the heads for at most this many new blocks, which together with the size of a group bounds the time for which the replica is locked.
 const NEW_BLOCKS_MAX: usize = 8;
+
+/// A group has up to this many base blocks. Larger groups get more heads with each step, but each compaction rewrites more.
+const GROUP_BLOCKS_MAX: usize = 10;
 
 /// One step of the hand.
 struct Move {
-    /// The neighbouring blocks that it replaces, each with its first name.
-    blocks: Vec<(SmolStr, HeadBlockId)>,
+    /// The blocks that it replaces, with the recent ones last. That is a single recent block, or else all blocks of neighbouring groups.
+    blocks: Vec<(DirectoryKey, HeadBlockId)>,
     /// The heads in memory that it takes. All are within the range of those blocks.
     topics: Vec<SmolStr>,
+    is_compaction: bool,
+    sizes: Sizes,
+}
+
+#[derive(Clone, Copy)]
+struct Sizes {
     heads_per_block_max: usize,
+    blocks_per_group_max: usize,
+}
+
+/// A group of blocks in the directory.
+struct Group<'a> {
+    first: &'a SmolStr,
+    /// The first name of the next group.
+    end: Option<&'a SmolStr>,
+    recent: &'a Listing,
+    base: Vec<(&'a SmolStr, &'a Listing)>,
+}
+
+impl Group<'_> {
+    fn base_heads(&self) -> usize {
+        self.base.iter().map(|(_, listing)| listing.heads).sum()
+    }
+
+    fn has_empty_head_before(&self, before_ms: u64) -> bool {
+        let listings = self.base.iter().map(|(_, listing)| *listing).chain([self.recent]);
+        listings.filter_map(|listing| listing.oldest_empty_ms).any(|time_ms| time_ms < before_ms)
+    }
+}
+
+/// The time for which a topic without messages keeps its head.
+fn empty_kept_for(retention: Retention) -> Duration {
+    retention.age.unwrap_or(EMPTY_KEPT_FOR)
+}
+
+/// An empty head from before this time is worth a compaction. The slack lets each compaction delete many.
+fn overdue_before_ms(retention: Retention, horizon_ms: u64) -> u64 {
+    let age = empty_kept_for(retention);
+    horizon_ms.saturating_sub((age + age / AGE_SLACK_PART).as_millis() as u64)
+}
+
+/// Splits items into as few parts as possible, all of about the same length.
+fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> {
+    let parts = items.len().div_ceil(length_max).max(1);
+    items.chunks(items.len().div_ceil(parts).max(1))
 }
 
 /// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for that. Ages are measured at
@@ -47,8 +94,8 @@ pub fn archive_heads<S: Source>(
     horizon_ms: u64,
     block_bytes: usize,
 ) -> Result<usize, S::Error> {
-    let deleted_to_ms = horizon_ms.saturating_sub(retention.age.unwrap_or(EMPTY_KEPT_FOR).as_millis() as u64);
-    let Some(step) = source.with_log(|log| log.plan_move(deleted_to_ms, block_bytes))? else {
+    let overdue_ms = overdue_before_ms(retention, horizon_ms);
+    let Some(step) = source.with_log(|log| log.plan_move(overdue_ms, block_bytes))? else {
         return Ok(BLOCK_OVERHEAD);
     };
     let mut archived = BTreeMap::new();
@@ -56,54 +103,79 @@ pub fn archive_heads<S: Source>(
         let block = source.head_block(*id)?.expect("only a move replaces a block");
         archived.extend(block.heads().map(|(topic, head)| (SmolStr::from(topic), head)));
     }
+    let deleted_to_ms = horizon_ms.saturating_sub(empty_kept_for(retention).as_millis() as u64);
     source.with_log(|log| BLOCK_OVERHEAD + log.apply_move(step, archived, deleted_to_ms))
+}
+
+impl Archive {
+    fn sizes(&self, block_bytes: usize) -> Sizes {
+        let heads_per_block_max =
+            block_bytes.div_ceil(BLOCK_BYTES_PER_HEAD).max(self.blocks(Level::Base).len() / BLOCKS_PER_HEAD);
+        // Tests and the simulator have tiny blocks and few topics, and still need several groups.
+        let blocks_per_group_max = (heads_per_block_max / 4).clamp(2, GROUP_BLOCKS_MAX);
+        Sizes { heads_per_block_max, blocks_per_group_max }
+    }
+
+    /// The group at the hand. If it has lost most of its heads, then also the following ones with which it can be merged.
+    fn groups_at_hand(&self, sizes: Sizes) -> Vec<Group<'_>> {
+        let mut groups = Vec::new();
+        let mut heads = 0;
+        let mut recent_blocks = self.blocks_from(Level::Recent, &self.hand).peekable();
+        while let Some((first, recent)) = recent_blocks.next() {
+            let end = recent_blocks.peek().map(|(end, _)| *end);
+            let range = (Included(first), end.map_or(Unbounded, Excluded));
+            let base = self.blocks(Level::Base).range::<SmolStr, _>(range).collect();
+            let group = Group { first, end, recent, base };
+            heads += group.base_heads() + recent.heads;
+            if !groups.is_empty() && heads > sizes.blocks_per_group_max * sizes.heads_per_block_max / 2 {
+                break;
+            }
+            groups.push(group);
+        }
+        groups
+    }
 }
 
 impl StoredLog {
     /// Whether archived heads are overdue for deletion at `horizon_ms`, so that the hand has to go round although memory is not short.
     #[must_use]
     pub fn has_obsolete_heads(&self, retention: Retention, horizon_ms: u64) -> bool {
-        let age = retention.age.unwrap_or(EMPTY_KEPT_FOR);
-        let overdue_ms = (age + age / AGE_SLACK_PART).as_millis() as u64;
-        self.archive.oldest_empty_ms.is_some_and(|time_ms| time_ms + overdue_ms < horizon_ms)
+        self.archive.oldest_empty_ms.is_some_and(|time_ms| time_ms < overdue_before_ms(retention, horizon_ms))
     }
 
     /// Advances the hand. Returns `None` if there is nothing to do in the range that it has passed.
-    fn plan_move(&mut self, deleted_to_ms: u64, block_bytes: usize) -> Option<Move> {
+    fn plan_move(&mut self, overdue_ms: u64, block_bytes: usize) -> Option<Move> {
         if self.archive.hand.is_empty() {
-            self.archive.oldest_empty_ms = oldest_empty_ms(&self.archive.directory);
+            self.archive.oldest_empty_ms =
+                self.archive.listings().filter_map(|listing| listing.oldest_empty_ms).min();
         }
-        let archive = &self.archive;
-        let heads_per_block_max =
-            block_bytes.div_ceil(BLOCK_BYTES_PER_HEAD).max(archive.directory.len() / BLOCKS_PER_HEAD);
-        let mut blocks = Vec::new();
-        let mut end = None;
-        let mut count = 0;
-        let mut has_obsolete = false;
-        for (first, listing) in archive.blocks_from(&archive.hand) {
-            count += listing.heads;
-            // Blocks that have lost most of their heads are merged.
-            if !blocks.is_empty() && count > heads_per_block_max / 2 {
-                end = Some(first);
-                break;
-            }
-            has_obsolete |= listing.oldest_empty_ms.is_some_and(|time_ms| time_ms <= deleted_to_ms);
-            blocks.push((first.clone(), listing.id));
-        }
+        let sizes = self.archive.sizes(block_bytes);
+        let groups = self.archive.groups_at_hand(sizes);
+        let end = groups.last().and_then(|group| group.end);
+
         // The topics of the latest messages stay. Those are at most half of the heads.
         let idle_to = self.header.commit.0.saturating_sub(self.heads.len() as u64 / 2);
         let range =
-            self.heads.range::<SmolStr, _>((Included(&archive.hand), end.map_or(Unbounded, Excluded)));
+            self.heads.range::<SmolStr, _>((Included(&self.archive.hand), end.map_or(Unbounded, Excluded)));
         let mut idle =
             range.filter(|(_, head)| head.is_empty() || head.last.0 <= idle_to).map(|(topic, _)| topic);
         let topics: Vec<SmolStr> =
-            idle.by_ref().take(NEW_BLOCKS_MAX * heads_per_block_max).cloned().collect();
-        self.archive.hand = idle.next().or(end).cloned().unwrap_or_default();
-        (has_obsolete || blocks.len() > 1 || !topics.is_empty()).then_some(Move {
-            blocks,
-            topics,
-            heads_per_block_max,
-        })
+            idle.by_ref().take(NEW_BLOCKS_MAX * sizes.heads_per_block_max).cloned().collect();
+        let next_hand = idle.next().or(end).cloned().unwrap_or_default();
+
+        let needs_cleanup =
+            groups.len() > 1 || groups.iter().any(|group| group.has_empty_head_before(overdue_ms));
+        // A recent block saves nothing once it is as large as the base blocks of its group.
+        let has_space = groups.first().is_some_and(|group| {
+            group.recent.heads + topics.len() <= sizes.heads_per_block_max.min(group.base_heads())
+        });
+        let is_compaction = needs_cleanup || !has_space;
+        let base = groups.iter().filter(|_| is_compaction).flat_map(|group| &group.base);
+        let base = base.map(|(first, listing)| ((SmolStr::clone(first), Level::Base), listing.id));
+        let recent = groups.iter().map(|group| ((group.first.clone(), Level::Recent), group.recent.id));
+        let blocks = base.chain(recent).collect();
+        self.archive.hand = next_hand;
+        (needs_cleanup || !topics.is_empty()).then_some(Move { blocks, topics, is_compaction, sizes })
     }
 
     /// `heads` are those of the replaced blocks. Returns the space that the new blocks take.
@@ -113,38 +185,48 @@ impl StoredLog {
             let head = self.unload_head(&topic);
             heads.insert(topic, head);
         }
-        // Only here are both copies of a head at hand. Deleting the one in memory alone would bring back the archived one.
+        step.blocks.iter().for_each(|(key, _)| self.remove_head_block(key));
+        if !step.is_compaction {
+            let (key, _) = &step.blocks[0];
+            return self.add_head_block(key.clone(), &Vec::from_iter(heads));
+        }
+        // Only here are all copies of a head at hand. Deleting the newest one alone would bring back an older one.
         for (topic, head) in heads.extract_if(.., |_, head| head.is_empty() && head.time_ms <= deleted_to_ms)
         {
             self.handle_deleted_head(&topic, &head);
         }
-        for (first, id) in step.blocks {
-            let listing = self.archive.directory.remove(&first).expect("only a move replaces a block");
-            self.archive.file_bytes -= listing.file_bytes();
-            self.archive.unflushed.remove(&id);
-            self.archive.replaced.push(id);
-            self.changes().directory.insert(first, None);
-        }
-        if heads.is_empty() {
-            return 0;
-        }
+        let Sizes { heads_per_block_max, blocks_per_group_max } = step.sizes;
         let heads = Vec::from_iter(heads);
-        let blocks = heads.len().div_ceil(step.heads_per_block_max);
-        heads.chunks(heads.len().div_ceil(blocks)).map(|heads| self.add_head_block(heads)).sum()
+        let mut bytes = 0;
+        for group in equal_parts(&heads, blocks_per_group_max * heads_per_block_max) {
+            bytes += self.add_head_block((group[0].0.clone(), Level::Recent), &[]);
+            for block in equal_parts(group, heads_per_block_max) {
+                bytes += self.add_head_block((block[0].0.clone(), Level::Base), block);
+            }
+        }
+        bytes
     }
 
-    fn add_head_block(&mut self, heads: &[(SmolStr, Head)]) -> usize {
+    fn remove_head_block(&mut self, key: &DirectoryKey) {
+        let (first, level) = key;
+        let listing =
+            self.archive.directory[*level as usize].remove(first).expect("only a move replaces a block");
+        self.archive.file_bytes -= listing.file_bytes();
+        self.archive.unflushed.remove(&listing.id);
+        self.archive.replaced.push(listing.id);
+        self.changes().directory.insert(key.clone(), None);
+    }
+
+    /// Returns the space that the block takes.
+    fn add_head_block(&mut self, key: DirectoryKey, heads: &[(SmolStr, Head)]) -> usize {
         self.header.last_head_block.0 += 1;
-        let block = HeadBlock::new(heads);
-        let listing = Listing::new(self.header.last_head_block, heads, block.0.len(), self.cell_key);
+        let (_, level) = key;
+        let block = HeadBlock::new(level, heads);
+        let listing = Listing::new(self.header.last_head_block, heads, block.encoded.len(), self.cell_key);
         let file_bytes = listing.file_bytes();
-        let (first, _) = &heads[0];
-        self.archive.file_bytes += file_bytes;
-        self.archive.oldest_empty_ms =
-            self.archive.oldest_empty_ms.into_iter().chain(listing.oldest_empty_ms).min();
         self.archive.unflushed.insert(listing.id, Arc::new(block));
-        self.archive.directory.insert(first.clone(), listing.clone());
-        self.changes().directory.insert(first.clone(), Some(listing));
+        self.archive.list(key.clone(), listing.clone());
+        self.changes().directory.insert(key, Some(listing));
         file_bytes as usize
     }
 }

@@ -4,14 +4,15 @@
 //! sweep. The follower misses any part of the log, and catches up by entries or by chunks, with a clock that is a year ahead.
 
 use super::{BODY_BYTES, Disk, PARTITION, START_MS, TICK_MS, any_retention, classes_with, topic_name};
-use crate::broker::base::entry::{Clock, Entry, Properties};
+use crate::broker::base::entry::{Clock, Entry, Properties, QOS_HEADER, is_at_most_once};
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::store::{Change, Limits, ReadKind, ReadResult, Trim};
 use crate::class::{ClassSet, Retention};
 use crate::time::Time;
-use multibeam_wire::Offset;
+use multibeam_wire::{Headers, Offset};
 use proptest::collection::vec;
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ enum Event {
     Publish {
         topic: usize,
         size: usize,
+        is_at_most_once: bool,
     },
     Wait {
         ticks: u64,
@@ -59,6 +61,8 @@ struct Model {
     /// The entry at offset 1 comes first.
     log: Vec<Arc<Entry>>,
     retained: Vec<Offset>,
+    /// Messages that have exceeded a limit. Those with QoS 0 stay for as long as an earlier one does, even if the limit is raised.
+    displaced: BTreeSet<Offset>,
     limits: Limits,
     /// The messages up to here were too old for a burst at the time of a trim.
     burst_to: Offset,
@@ -78,7 +82,16 @@ impl Model {
             Some(trim) => self.age(trim),
             None => self.retained.push(Offset(self.log.len() as u64)),
         }
-        self.retained = self.retained.iter().copied().filter(|offset| self.keeps(*offset)).collect();
+        let displaced = Vec::from_iter(self.retained.iter().copied().filter(|offset| !self.keeps(*offset)));
+        self.displaced.extend(displaced);
+        // A topic loses its messages from the oldest on.
+        let mut kept_topics = BTreeSet::new();
+        let stays = |offset: &Offset| {
+            let topic = &self.entry(*offset).topic;
+            kept_topics.extend((!self.displaced.contains(offset)).then_some(topic));
+            kept_topics.contains(topic)
+        };
+        self.retained = self.retained.iter().copied().filter(stays).collect();
     }
 
     /// It judges the messages by their own times, and so checks the offsets that the store has found.
@@ -97,8 +110,10 @@ impl Model {
     fn keeps(&self, offset: Offset) -> bool {
         let Retention { messages, bytes, burst, .. } = self.limits.retention;
         let own = self.log[offset.0 as usize - 1..].iter().filter(|it| it.topic == self.entry(offset).topic);
-        let sizes: Vec<usize> = own.map(|it| OVERHEAD_BYTES + it.body.len()).collect();
-        let fits = sizes.len() <= messages as usize && sizes.iter().sum::<usize>() <= bytes as usize;
+        let sizes: Vec<usize> = own.clone().map(|it| OVERHEAD_BYTES + it.content_bytes()).collect();
+        let is_reliable = |entry: &Entry| !is_at_most_once(&entry.properties.headers);
+        let count = own.filter(|it| is_reliable(it) || !is_reliable(self.entry(offset))).count();
+        let fits = count <= messages as usize && sizes.iter().sum::<usize>() <= bytes as usize;
         fits || sizes.len() == 1 || (!burst.is_zero() && offset > self.burst_to)
     }
 }
@@ -139,12 +154,20 @@ impl Cluster {
 
     fn apply(&mut self, event: Event) {
         match event {
-            Event::Publish { topic, size } => {
+            Event::Publish { topic, size, is_at_most_once } => {
                 let limits = Limits::of(self.classes.class(PARTITION.class));
                 let trim =
                     (limits != self.model.limits).then(|| Box::new(Trim { limits, ..Trim::default() }));
                 let body = vec![0; size * BODY_BYTES].into();
-                self.append(Entry { topic: topic_name(topic).into(), body, trim, ..Entry::default() });
+                let mut properties = Properties::default();
+                Headers::encode(is_at_most_once.then_some((QOS_HEADER, "0")), &mut properties.headers);
+                self.append(Entry {
+                    topic: topic_name(topic).into(),
+                    properties,
+                    body,
+                    trim,
+                    ..Entry::default()
+                });
             }
             Event::Wait { ticks } => self.wall_ms += ticks * TICK_MS,
             Event::Change(retention) => self.classes = classes_with(retention),
@@ -203,7 +226,7 @@ fn retained(disk: &mut Disk, wall_ms: u64) -> Vec<Offset> {
 fn any_event() -> impl Strategy<Value = Event> {
     let task = prop_oneof![Just(Task::Sweep), Just(Task::Archive), Just(Task::Restart)];
     prop_oneof![
-        30 => (0..3usize, 0..3usize).prop_map(|(topic, size)| Event::Publish { topic, size }),
+        30 => (0..3usize, 0..3usize, any::<bool>()).prop_map(|(topic, size, is_at_most_once)| Event::Publish { topic, size, is_at_most_once }),
         6 => (1..8u64).prop_map(|ticks| Event::Wait { ticks }),
         4 => any_retention().prop_map(Event::Change),
         6 => any::<bool>().prop_map(|is_carried| Event::Check { is_carried }),

@@ -1,0 +1,105 @@
+//! Repairs: replaces a damaged block by the messages of another replica.
+//!
+//! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts only the messages that it has
+//! stored. So they are derived from the neighbours that the records have here.
+
+use super::archive::{load_heads, read_head};
+use super::block::{Block, Record, Run, Totals};
+use super::reader::Source;
+use super::summary::Head;
+use super::sweep::Rewrite;
+use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
+use multibeam_wire::Offset;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The blocks that a repair may read for its totals. Flushes wait meanwhile.
+const BLOCKS_READ_MAX: usize = 4096;
+
+/// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before the block, which then stays as
+/// the damaged block of the remaining offsets. No heads may be archived meanwhile.
+///
+/// # Errors
+/// Those of the source, except that it does without other blocks that it can't read.
+pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) -> Result<Rewrite, S::Error> {
+    load_heads(source, chunk.emptied.iter().map(|(topic, _)| topic.as_str()))?;
+    source.with_log(|log| {
+        for (topic, to) in &chunk.emptied {
+            log.remove_up_to(topic, *to, wall_ms);
+        }
+        log.changes();
+    })?;
+
+    let mut topics: BTreeMap<&str, Vec<Record<'_>>> = BTreeMap::new();
+    for Retained { offset, prev, entry } in &chunk.retained {
+        topics.entry(&entry.topic).or_default().push(Record::of(entry, *offset, *prev));
+    }
+    let mut neighbours = Neighbours { source, block: Arc::default(), reads_left: BLOCKS_READ_MAX };
+    for (topic, records) in &mut topics {
+        let head = read_head(neighbours.source, topic)?;
+        let Some((mut totals, mut run)) = head.and_then(|head| neighbours.state_before(&head, records))
+        else {
+            continue;
+        };
+        for record in records {
+            *record = record.after(totals, run);
+            totals = record.totals;
+            run = record.run_so_far();
+        }
+    }
+
+    let mut records = Vec::from_iter(topics.into_values().flatten());
+    records.sort_unstable_by_key(|record| record.offset);
+    let mut block = Block::at(chunk.from);
+    records.iter().for_each(|record| block.push(record));
+    block.to = chunk.to;
+    block.is_incomplete = chunk.evicted_to > chunk.from;
+    Ok(Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] })
+}
+
+/// Reads the records around a damaged block.
+struct Neighbours<'a, S> {
+    source: &'a mut S,
+    /// The block that was read last.
+    block: Arc<Block>,
+    reads_left: usize,
+}
+
+impl<S: Source> Neighbours<'_, S> {
+    /// The totals and the run that a topic had before its repaired records, if those can be found out.
+    fn state_before(&mut self, head: &Head, records: &mut [Record<'_>]) -> Option<(Totals, Run)> {
+        // With a hole among them, some would seem to have more successors than they have, and be removed too early.
+        if !records.windows(2).all(|pair| pair[0].offset == pair[1].prev) {
+            return None;
+        }
+        let first = records.first_mut()?;
+        if first.prev > head.start
+            && let Some(before) = self.read(first.prev)
+        {
+            if before.topic == first.topic {
+                return Some((before.totals, before.run_so_far()));
+            }
+            // The other replica had deleted the head of the topic, and begun it anew at an offset that belongs to any topic.
+            first.prev = head.start;
+        }
+        // Without a predecessor, only the head leads to these records.
+        let last = records.last()?.offset;
+        let mut offset = head.last;
+        let mut totals = head.totals;
+        while offset > last.max(head.start) {
+            let record = self.read(offset)?;
+            offset = record.prev;
+            totals = record.totals.without(&record);
+        }
+        (offset == last).then(|| (records.iter().fold(totals, Totals::without), Run::default()))
+    }
+
+    /// The record at an offset, if it can be read and has totals. If the disk has failed, the flush of the repair reports that.
+    fn read(&mut self, offset: Offset) -> Option<Record<'_>> {
+        if offset <= self.block.from || offset > self.block.to {
+            self.reads_left = self.reads_left.checked_sub(1)?;
+            self.block = self.source.block(offset).ok()?;
+        }
+        self.block.records().find(|record| record.offset == offset && record.totals != Totals::UNKNOWN)
+    }
+}
