@@ -133,11 +133,7 @@ fn damaged_journal_gives_the_copy_a_new_id() {
     assert_eq!(node.messages().unwrap().unwrap(), node.expected()[..403]);
 }
 
-#[test]
-fn replica_without_summaries_is_rebuilt_from_its_blocks() {
-    let mut node = Node::new(KEEP_ALL);
-    node.run(200, 7).unwrap();
-    node.settle();
+fn damage_summaries(node: &mut Node) {
     // Only the heads in the summaries have a topic without a body after it.
     node.edit(MESSAGES, |bytes| {
         let has = |page: &[u8], text: &[u8]| page.windows(text.len()).any(|it| it == text);
@@ -149,6 +145,28 @@ fn replica_without_summaries_is_rebuilt_from_its_blocks() {
             starts.into_iter().for_each(|at| page[at] = b'x');
         }
     });
+}
+
+#[test]
+fn rebuilt_replica_admits_that_any_topic_may_have_had_messages_in_a_lost_block() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(200, 7).unwrap();
+    node.settle();
+    node.damage_block(1, |block| block.len() / 2);
+    damage_summaries(&mut node);
+    let [lost] = node.salvage().unwrap().lost[..] else { panic!("one block is lost") };
+    let before = node.read(ReadKind::Snapshot(Offset(0)), lost.after).unwrap();
+    assert!(
+        matches!(before, ReadResult::Chunk(chunk) if chunk.evicted_to == lost.after && chunk.to > Offset(0))
+    );
+}
+
+#[test]
+fn replica_without_summaries_is_rebuilt_from_its_blocks() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(200, 7).unwrap();
+    node.settle();
+    damage_summaries(&mut node);
     assert_eq!(node.salvage().unwrap().rebuilt, [PARTITION]);
     assert_eq!((node.store().id(), node.messages().unwrap()), (NEW_ID, Some(node.expected())));
 }

@@ -191,6 +191,7 @@ impl<'a> Writer<'a> {
                 report.lost.push(LostRange { partition, generation, after: reached, to: next });
                 // An empty value has no valid checksum.
                 self.insert((number, next.0), &[])?;
+                log.skip(next);
                 reached = next;
             }
             let Some(block) = block else { break };

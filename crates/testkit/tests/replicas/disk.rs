@@ -57,6 +57,7 @@ impl Disk {
     pub(crate) fn restore(&mut self, process: &mut Process, now: Time) {
         self.is_proven = false;
         let restored = RestoredReplica {
+            is_rebuilt: false,
             generation: self.generation,
             tail_epoch: self.tail_epoch,
             committed: SnapshotChunk { to: Offset(self.commit as u64), ..SnapshotChunk::default() },

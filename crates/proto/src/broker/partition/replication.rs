@@ -309,7 +309,7 @@ impl Replication {
         self.invariants();
     }
 
-    /// R6: rejects a leader that is older than one accepted before.
+    /// R6: rejects a leader that is older than one accepted before. Otherwise this replica gets ready to follow it.
     fn accepts(&mut self, from: NodeId, generation: Generation, leader_epoch: u64) -> bool {
         let is_old = leader_epoch < self.accepted_epoch && !mutations::on(Mutation::LowerEpochAccepted);
         if is_old || generation < self.generation {
@@ -317,6 +317,7 @@ impl Replication {
             self.answer(from, ReplicaMessage::Refused { accepted_epoch });
             return false;
         }
+        self.discard_if_rebuilt();
         true
     }
 

@@ -43,6 +43,7 @@ impl SalvagedLog {
     #[must_use]
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;
+        summary.header.is_rebuilt = true;
         summary.has_evicted_producers = true;
         // A lost summary may have raised the limits. The leader's next trim states them again.
         summary.header.trims.present.limits = Limits::default();
@@ -108,6 +109,14 @@ impl SalvagedLog {
         copy.is_incomplete = block.is_incomplete;
         self.summary.header.sweeps.bytes += copy.bytes() as u64;
         copy
+    }
+
+    /// The next blocks, up to an offset, can't be read.
+    pub fn skip(&mut self, to: Offset) {
+        // No head may lead to the messages in them, so readers would not notice that they are missing.
+        if self.lacks_summaries {
+            self.summary.header.evicted_to = self.summary.header.evicted_to.max(to);
+        }
     }
 
     fn restore_head(&mut self, record: &Record<'_>) {

@@ -218,6 +218,7 @@ impl StoredLog {
                 // An OPEN that changes nothing may only mark the log as proven (D18).
                 self.header.is_copying &= self.header.tail_epoch == *epoch && entries.is_empty();
                 self.header.tail_epoch = *epoch;
+                self.header.is_rebuilt = false;
             }
             Change::Commit(to) => {
                 while self.header.commit < *to {

@@ -87,6 +87,8 @@ pub(super) struct ReplicaState {
     pub(super) tail_epoch: u64,
     /// Whether a snapshot chunk was stored after that leader's tail.
     pub(super) is_copying: bool,
+    /// See [`RestoredReplica::is_rebuilt`].
+    pub(super) is_rebuilt: bool,
     /// The time of the last committed message.
     pub(super) time_ms: u64,
     /// The entry at the commit offset. It is unknown only in the middle of a snapshot, and after a restore from a backup.
@@ -215,7 +217,8 @@ impl Summary {
     /// What the shard needs of a merged summary.
     #[must_use]
     pub fn into_restored(mut self) -> RestoredReplica {
-        let ReplicaState { generation, commit, tail_epoch, time_ms, last_entry, .. } = self.header;
+        let ReplicaState { generation, commit, tail_epoch, time_ms, last_entry, is_rebuilt, .. } =
+            self.header;
         let values = self.take_values();
         if mutations::on(Mutation::NumbersNotRestored) {
             self.numbers.clear();
@@ -233,6 +236,13 @@ impl Summary {
             trims: Some(Box::new(self.header.trims)),
             ..SnapshotChunk::default()
         };
-        RestoredReplica { generation, tail_epoch, committed, tail: self.header.tail, closed_by: None }
+        RestoredReplica {
+            generation,
+            tail_epoch,
+            committed,
+            tail: self.header.tail,
+            closed_by: None,
+            is_rebuilt,
+        }
     }
 }

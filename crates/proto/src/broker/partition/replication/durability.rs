@@ -33,6 +33,8 @@ pub(super) struct Durability {
     pub(super) is_proven: bool,
     /// See [`crate::store::RestoredReplica::closed_by`].
     pub(super) closed_by: Option<Incarnation>,
+    /// See [`crate::store::RestoredReplica::is_rebuilt`].
+    pub(super) is_rebuilt: bool,
     /// The generation that this replica has last given to its log (D19).
     pub(super) relabelled_to: Generation,
     /// The leader that sends a snapshot, and is told after each write how much of it is synced.
@@ -81,6 +83,7 @@ impl Durability {
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
                 self.is_proven = true;
+                self.is_rebuilt = false;
                 if !mutations::on(Mutation::EarlierSyncCounts) {
                     self.invalidate();
                 }

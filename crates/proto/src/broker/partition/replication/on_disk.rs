@@ -27,7 +27,8 @@ impl Replication {
     /// If the replica is not empty.
     pub fn put_on_disk(&mut self, restored: Option<RestoredReplica>, clock: Clock) {
         assert_eq!(self.generation, Generation(0), "only an empty replica can move to the disk");
-        let Some(RestoredReplica { generation, tail_epoch, mut committed, tail, closed_by }) = restored
+        let Some(RestoredReplica { generation, tail_epoch, mut committed, tail, closed_by, is_rebuilt }) =
+            restored
         else {
             self.disk = Some(Box::default());
             return;
@@ -35,6 +36,7 @@ impl Replication {
         let commit = Position { generation, offset: committed.to };
         let mut disk = Durability::restored(commit, committed.last_entry, tail_epoch);
         disk.closed_by = closed_by;
+        disk.is_rebuilt = is_rebuilt;
         self.disk = Some(Box::new(disk));
         self.generation = generation;
         self.applied = commit.offset;
@@ -79,6 +81,13 @@ impl Replication {
         {
             // This leaves the log as it is, and tells the store that it is proven.
             disk.record(Change::Open { epoch: disk.tail_epoch, after, entries: Vec::new() });
+        }
+    }
+
+    /// Another replica leads, so one that a salvage has rebuilt copies everything again.
+    pub(super) fn discard_if_rebuilt(&mut self) {
+        if self.disk.as_mut().is_some_and(|disk| std::mem::take(&mut disk.is_rebuilt)) {
+            self.discard();
         }
     }
 
@@ -362,6 +371,30 @@ mod tests {
         open(&mut replica, Vec::new());
         replica.set_store_status(&full_status());
         replica
+    }
+
+    #[test]
+    fn replica_that_a_salvage_has_rebuilt_asks_its_leader_for_everything() {
+        let [intact, rebuilt] = [false, true].map(|is_rebuilt| {
+            let generation = Generation(1);
+            let committed = SnapshotChunk { to: Offset(9), ..SnapshotChunk::default() };
+            let tail = VecDeque::new();
+            let restored =
+                RestoredReplica { generation, tail_epoch: 1, committed, tail, closed_by: None, is_rebuilt };
+            let mut replica = Replication::new(Replica { node: NodeId(2), ..LEADER });
+            replica.put_on_disk(Some(restored), Clock { now: NOW, wall_ms: 0 });
+            replica.connected(LEADER);
+            replica.handle(
+                LEADER,
+                ReplicaMessage::Ask { generation, leader_epoch: 1, ancestors: Default::default() },
+                NOW,
+            );
+            write(&mut replica);
+            let answer = replica.poll_message(LEADER.node, |_| unreachable!("it follows"));
+            let Some(ReplicaMessage::Have { commit, .. }) = answer else { panic!("{answer:?}") };
+            commit
+        });
+        assert_eq!((intact, rebuilt), (Offset(9), Offset(0)));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use multibeam_wire::{Start, Subscribe, SubscriptionId, SystemStart};
 fn restarted_node() -> Nodes {
     let mut nodes = Nodes::new(1);
     let restored = RestoredReplica {
+        is_rebuilt: false,
         generation: Generation(1),
         tail_epoch: 1,
         committed: SnapshotChunk::default(),
