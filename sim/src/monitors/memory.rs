@@ -29,8 +29,8 @@ const CLUSTER_OVERHEAD_BYTES: u64 = 2_560 << 10;
 /// The cache that the event streams of a shard share. Only the traffic of an aged plan fills it.
 const EVENT_CACHE_BYTES: u64 = 2 << 20;
 
-/// What the readings of an aged plan take of the buffer in which a shard stages its output.
-const AGED_STAGING_BYTES: u64 = 1 << 20;
+/// What a backlog takes of the buffer in which a shard stages its output: the readings of an aged plan, or the messages that a failover has held up.
+const BACKLOG_STAGING_BYTES: u64 = 1 << 20;
 
 /// The state of a replica and of its followers. A leader takes about 2.6 KB more than a follower, and keeps that when it hands over.
 const REPLICA_BYTES: u64 = 3 << 10;
@@ -102,7 +102,9 @@ impl Memory {
         // Only large messages fill the buffer in which a shard stages its output. It keeps its size, which a setting limits.
         let has_large = world.plan.workload.publishers.iter().any(|publisher| publisher.large_percent > 0);
         let of_staging = if has_large { knobs.stage_bytes as u64 } else { 0 };
-        let of_aging = if world.plan.is_aged { EVENT_CACHE_BYTES + AGED_STAGING_BYTES } else { 0 };
+        let of_aging = if world.plan.is_aged { EVENT_CACHE_BYTES } else { 0 };
+        let has_backlog = world.plan.is_aged || world.plan.cluster.nodes > 1;
+        let of_staging = of_staging + if has_backlog { BACKLOG_STAGING_BYTES } else { 0 };
         let overhead = (of_shard + of_aging + of_mqtt + of_replicas + of_staging) * stats.len() as u64;
         if held > charged + overhead {
             let detail =
