@@ -55,10 +55,12 @@ impl PartitionId {
         Self { class: ClassId((number >> 16) as u16), index: number as u16 }
     }
 
-    /// Home shard on a node with `shards` shards.
+    /// Home shard on a node with `shards` shards. The partitions of a class take the shards in turn, so that they use as many as possible.
     #[must_use]
     pub fn home(self, shards: u16) -> ShardId {
-        ShardId((stable_hash(&self.number().to_be_bytes()) % u64::from(shards)) as u16)
+        let shards = u64::from(shards);
+        let first = stable_hash(&Self { index: 0, ..self }.number().to_be_bytes()) % shards;
+        ShardId(((first + u64::from(self.index)) % shards) as u16)
     }
 }
 

@@ -180,3 +180,11 @@ fn changes_that_lose_messages_on_disk_are_found() {
         assert!(discards(&[&class("order.eu.*", Storage::Disk), &orders, &rest]));
     });
 }
+
+#[test]
+fn partitions_of_a_class_use_as_many_shards_as_possible() {
+    for shards in [2, 16, 64] {
+        let homes = (0..shards).map(|index| PartitionId { class: ClassId(3), index }.home(shards));
+        assert_eq!(homes.collect::<std::collections::BTreeSet<_>>().len(), usize::from(shards));
+    }
+}
