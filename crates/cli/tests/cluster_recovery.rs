@@ -237,7 +237,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     assert!(unasked.code == Some(1) && unasked.stderr.contains("discards the history"), "{unasked:?}");
     output_of(multibeam(&["restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
     let [classes, revocations] = lasting(&nodes[0]);
-    assert_eq!((&classes, revocations.as_object().unwrap().len()), (&kept[0], 2));
+    assert_eq!((&classes, revocations["subjects"].as_array().unwrap().len()), (&kept[0], 2));
     fs::write(&file, "{}").unwrap();
     assert_refused(&output(multibeam(&["restore", name, "--admin", &admin])), "is not a backup");
 }

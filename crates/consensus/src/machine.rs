@@ -174,10 +174,13 @@ impl RaftSnapshotBuilder<Types> for Machine {
             last_membership: self.membership.clone(),
             snapshot_id: self.applied.map_or_else(String::new, |id| id.to_string()),
         };
-        let stored = StoredSnapshot { meta, metadata: self.metadata.encode().into() };
-        let snapshot = stored.snapshot();
-        let put = self.store.in_background(move |store| store.put_snapshot(stored)).await;
-        put.map_err(|error| failed(&error, ErrorVerb::Write))?;
-        Ok(snapshot)
+        // With many revocations, encoding takes milliseconds, for which this thread would send no heartbeat.
+        let metadata = Arc::clone(&self.metadata);
+        let put = self.store.in_background(move |store| {
+            let stored = StoredSnapshot { meta, metadata: metadata.encode().into() };
+            let snapshot = stored.snapshot();
+            store.put_snapshot(stored).map(|()| snapshot)
+        });
+        put.await.map_err(|error| failed(&error, ErrorVerb::Write))
     }
 }

@@ -13,6 +13,7 @@ use crate::store::StoredSnapshot;
 use crate::types::{Snapshot, Types, Vote};
 use message::decode_response;
 use multibeam_proto::cluster::MEMBERS_MAX;
+use multibeam_proto::cluster::metadata::REVOKED_BYTES_MAX;
 use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, DEPARTED_MAX};
 use multibeam_proto::{CLASSES_MAX, PARTITIONS_MAX};
 use multibeam_wire::link::DiskId;
@@ -29,7 +30,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Bytes of an RPC. The largest possible metadata fits as a snapshot (usual ones have 35 KB), and so does the
 /// largest set of entries that is sent at once. A link buffers one such message per sender.
-pub const RPC_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const RPC_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Bytes of a partition record with five replicas and numbers of maximum length.
 const RECORD_BYTES_MAX: usize = 220;
@@ -37,8 +38,10 @@ const RECORD_BYTES_MAX: usize = 220;
 /// Members take up to 300 bytes each, former members 40.
 const MEMBERS_BYTES_MAX: usize = MEMBERS_MAX * 300 + DEPARTED_MAX * 40 + 4096;
 
-const _: () =
-    assert!(CLASSES_MAX * PARTITIONS_MAX as usize * RECORD_BYTES_MAX + MEMBERS_BYTES_MAX <= RPC_BYTES_MAX);
+const _: () = assert!(
+    CLASSES_MAX * PARTITIONS_MAX as usize * RECORD_BYTES_MAX + MEMBERS_BYTES_MAX + REVOKED_BYTES_MAX
+        <= RPC_BYTES_MAX
+);
 
 /// Bytes of an entry besides its batch.
 const ENTRY_OVERHEAD_MAX: usize = 1024;

@@ -297,6 +297,25 @@ fn revocation_is_spread_over_turns() {
 }
 
 #[test]
+fn revocation_costs_the_same_with_any_number_of_other_clients() {
+    let [few, many] = [50, 1000].map(|size| {
+        let mut world = World::new(size, 1_000_000);
+        let mut routes = Routes::alone(Replica::default(), Generation(3));
+        let revocation = Revocation::new("neighbour", START_S, START_S, Duration::from_secs(LIFETIME_S));
+        Arc::make_mut(&mut routes.revoked).add(&revocation);
+        world.node.send(ShardCommand::Routes(Arc::new(routes)));
+        let mut work = 0;
+        while world.node.stat(Stat::Subscriptions) > 2 * size as u64 {
+            assert!(work < 1_000_000, "the revoked client stays");
+            world.turn();
+            work += 1 + world.node.shard.shard().turn_work();
+        }
+        work
+    });
+    assert_eq!(few, many);
+}
+
+#[test]
 fn removal_of_a_key_is_spread_over_turns() {
     let mut world = world();
     world.node.reload(keys(false));

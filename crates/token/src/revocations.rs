@@ -4,24 +4,20 @@
 //! A revocation is forgotten when its tokens have expired. A longer `lifetime_max` or a clock that is set back would make them valid
 //! again, so the time of the newest forgotten revocation stays, and applies to all subjects.
 
+mod table;
+
 use crate::rights::{covers, overlap};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
-use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
+use table::{Entry, Table};
 
-/// Maximum number of subjects that are revoked at the same time. Each takes 15 bytes in the encoded metadata, 480 KiB in
-/// all.
-pub const REVOCATIONS_MAX: usize = 32 * 1024;
+/// The range of the limit for removals, in bytes of the encoded metadata. Revocations of whole subjects have the same limit again.
+pub const REVOCATIONS_BYTES: RangeInclusive<usize> = 2 << 20..=16 << 20;
 
-/// Maximum number of subjects after [`Revocations::merge`].
-pub const MERGED_REVOCATIONS_MAX: usize = 2 * REVOCATIONS_MAX;
-
-/// Maximum size of all removals in the encoded metadata, in bytes. [`Revocations::merge`] may double it.
-pub const REMOVALS_BYTES_MAX: usize = 512 * 1024;
-
-/// Size of a removal in the encoded metadata, without its topic.
-const REMOVAL_BYTES: usize = 18;
+/// [`Revocations::merge`] may double each of the two.
+pub const MERGED_BYTES_MAX: usize = 2 * *REVOCATIONS_BYTES.end();
 
 /// Maximum number of removals of one subject. Each of its requests is compared with all of them.
 const REMOVALS_PER_SUBJECT_MAX: usize = 256;
@@ -29,16 +25,21 @@ const REMOVALS_PER_SUBJECT_MAX: usize = 256;
 /// Stands for all subjects. No subject has this fingerprint.
 const ALL_SUBJECTS: u64 = 0;
 
+/// The number by which revocations name a subject.
+#[must_use]
+pub fn subject_id(subject: &str) -> u64 {
+    crate::fingerprint(subject.as_bytes())
+}
+
 /// Revokes the tokens that were issued to one subject up to some time.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Revocation {
-    subject_id: u64,
-    /// Set for a removal: the topic or filter for which the tokens are revoked.
-    topic: Option<SmolStr>,
-    /// The latest `iat` that is revoked, in seconds since 1970.
-    at_s: u64,
+    entry: Entry,
     /// Tokens that were issued before this time have expired.
     forget_before_s: u64,
+    /// It is refused if those of its kind would then take more than this. The nodes of a cluster may have different limits, but all
+    /// have to come to the same result.
+    bytes_max: usize,
 }
 
 impl Revocation {
@@ -47,169 +48,162 @@ impl Revocation {
     pub fn new(subject: &str, issued_up_to_s: u64, now_s: u64, lifetime_max: Duration) -> Self {
         // The clocks of other nodes may be behind.
         let forget_before_s = now_s.saturating_sub(lifetime_max.as_secs() + 60);
-        let subject_id = crate::fingerprint(subject.as_bytes());
-        Self { subject_id, topic: None, at_s: issued_up_to_s, forget_before_s }
+        let entry = Entry { subject_id: subject_id(subject), topic: None, at_s: issued_up_to_s };
+        Self { entry, forget_before_s, bytes_max: usize::MAX }
     }
 
     /// Makes it a removal from a valid topic or filter. With `None` it applies to all topics.
     #[must_use]
     pub fn for_topic(self, topic: Option<SmolStr>) -> Self {
-        Self { topic, ..self }
+        Self { entry: Entry { topic, ..self.entry }, ..self }
+    }
+
+    /// Lowers the limit that it has to fit into. A value outside of [`REVOCATIONS_BYTES`] counts as the nearest end of that range.
+    #[must_use]
+    pub fn with_limit(self, bytes_max: usize) -> Self {
+        Self { bytes_max, ..self }
     }
 
     #[must_use]
     pub const fn is_removal(&self) -> bool {
-        self.topic.is_some()
+        self.entry.topic.is_some()
     }
 }
 
-/// For each subject, the latest `iat` that is revoked.
+/// For each subject, the latest `iat` that is revoked. A clone shares most of its memory with the original, also after changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Revocations {
-    subjects: BTreeMap<u64, u64>,
+    /// The time of the newest forgotten revocation.
+    all_subjects_s: Option<u64>,
+    subjects: Table,
     /// The same for single topics and filters of a subject.
-    removals: BTreeMap<u64, BTreeMap<SmolStr, u64>>,
+    removals: Table,
 }
 
 impl Revocations {
     /// Number of subjects whose tokens are revoked as a whole.
     #[must_use]
-    pub fn len(&self) -> usize {
-        self.subjects.len() - usize::from(self.subjects.contains_key(&ALL_SUBJECTS))
+    pub const fn len(&self) -> usize {
+        self.subjects.len()
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0 && self.removals.is_empty()
+    pub const fn is_empty(&self) -> bool {
+        self.len() == 0 && self.removals.len() == 0
     }
 
     /// Whether the table is no larger than [`Revocations::merge`] can make it.
     #[must_use]
-    pub fn is_within_limits(&self) -> bool {
-        self.len() <= MERGED_REVOCATIONS_MAX && self.removal_bytes(0) <= 2 * REMOVALS_BYTES_MAX
+    pub const fn is_within_limits(&self) -> bool {
+        self.subjects.bytes() <= MERGED_BYTES_MAX && self.removals.bytes() <= MERGED_BYTES_MAX
     }
 
     /// The latest `iat` that is revoked for a subject.
     #[must_use]
     pub fn issued_up_to_s(&self, subject: &str) -> Option<u64> {
-        self.time_of(crate::fingerprint(subject.as_bytes()))
+        self.time_of(subject_id(subject))
     }
 
     pub(crate) fn time_of(&self, subject_id: u64) -> Option<u64> {
-        self.subjects.get(&subject_id).max(self.subjects.get(&ALL_SUBJECTS)).copied()
+        self.subjects.of(subject_id).first().map(|entry| entry.at_s).max(self.all_subjects_s)
     }
 
     /// Whether a token that was issued at `issued_s` has lost a topic that `text` matches.
     #[inline]
     pub(crate) fn has_removed(&self, subject_id: u64, issued_s: u64, text: &str) -> bool {
-        let mut removals = self.removals.get(&subject_id).into_iter().flatten();
-        removals.any(|(topic, at_s)| issued_s <= *at_s && overlap(topic, text))
+        self.removed_topics(subject_id, issued_s).any(|topic| overlap(topic, text))
     }
 
     /// Whether such a token has lost all topics that `text` matches, by one removal.
     pub(crate) fn has_removed_all(&self, subject_id: u64, issued_s: u64, text: &str) -> bool {
-        let mut removals = self.removals.get(&subject_id).into_iter().flatten();
-        removals.any(|(topic, at_s)| issued_s <= *at_s && covers(topic, text, str::eq))
+        self.removed_topics(subject_id, issued_s).any(|topic| covers(topic, text, str::eq))
+    }
+
+    #[inline]
+    fn removed_topics(&self, subject_id: u64, issued_s: u64) -> impl Iterator<Item = &str> {
+        let removals = self.removals.of(subject_id).iter().filter(move |entry| issued_s <= entry.at_s);
+        removals.filter_map(|entry| entry.topic.as_deref())
     }
 
     /// Whether all tokens of this revocation are revoked already.
     #[must_use]
     pub fn has(&self, revocation: &Revocation) -> bool {
-        let of_topic = |topic| self.removals.get(&revocation.subject_id)?.get(topic).copied();
-        self.time_of(revocation.subject_id).max(revocation.topic.as_ref().and_then(of_topic))
-            >= Some(revocation.at_s)
+        let entry = &revocation.entry;
+        let of_topic = self.removals.of(entry.subject_id).iter().find(|own| own.topic == entry.topic);
+        self.time_of(entry.subject_id).max(of_topic.map(|own| own.at_s)) >= Some(entry.at_s)
+    }
+
+    /// The [ids](subject_id) of the subjects that have a later revocation or removal than in `earlier`. An id may appear more than once.
+    /// If this is a changed clone of `earlier`, the work depends only on the changes.
+    pub fn changed_subjects<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = u64> + 'a {
+        let changed = self.subjects.not_in(&earlier.subjects).chain(self.removals.not_in(&earlier.removals));
+        changed.map(|entry| entry.subject_id)
+    }
+
+    /// The latest `iat` that is revoked for all subjects, because revocations were forgotten.
+    #[must_use]
+    pub const fn all_subjects_s(&self) -> Option<u64> {
+        self.all_subjects_s
     }
 
     #[must_use]
     pub fn has_capacity_for(&self, revocation: &Revocation) -> bool {
-        let Revocation { subject_id, topic, forget_before_s, .. } = revocation;
-        let Some(topic) = topic else {
-            return self.len() < REVOCATIONS_MAX
-                || *subject_id == ALL_SUBJECTS
-                || self.subjects.contains_key(subject_id)
-                || self.subjects.range(ALL_SUBJECTS + 1..).any(|(_, at_s)| at_s < forget_before_s);
-        };
-        let own = || self.removals.get(subject_id).into_iter().flatten();
-        own().any(|(known, _)| known == topic)
-            || (own().filter(|(_, at_s)| *at_s >= forget_before_s).count() < REMOVALS_PER_SUBJECT_MAX
-                && self.removal_bytes(*forget_before_s) + REMOVAL_BYTES + topic.len() <= REMOVALS_BYTES_MAX)
-    }
-
-    /// The size of the removals from a time on.
-    fn removal_bytes(&self, from_s: u64) -> usize {
-        let kept = self.removals.values().flatten().filter(|(_, at_s)| **at_s >= from_s);
-        kept.map(|(topic, _)| REMOVAL_BYTES + topic.len()).sum()
-    }
-
-    /// Adds a revocation that [fits](Self::has_capacity_for), and forgets those whose tokens have all expired.
-    pub fn add(&mut self, revocation: &Revocation) {
-        self.forget_before(revocation.forget_before_s);
-        self.insert(revocation);
-    }
-
-    fn forget_before(&mut self, before_s: u64) {
-        let expired = self.subjects.extract_if(ALL_SUBJECTS + 1.., |_, at_s| *at_s < before_s);
-        let mut newest_s = expired.map(|(_, at_s)| at_s).max();
-        self.removals.retain(|_, topics| {
-            let expired = topics.extract_if(.., |_, at_s| *at_s < before_s);
-            newest_s = newest_s.max(expired.map(|(_, at_s)| at_s).max());
-            !topics.is_empty()
-        });
-        if let Some(at_s) = newest_s {
-            self.insert(&Revocation { subject_id: ALL_SUBJECTS, topic: None, at_s, forget_before_s: 0 });
+        let Revocation { entry, forget_before_s, bytes_max } = revocation;
+        let table = if revocation.is_removal() { &self.removals } else { &self.subjects };
+        let own = table.of(entry.subject_id);
+        if entry.subject_id == ALL_SUBJECTS || own.iter().any(|own| own.topic == entry.topic) {
+            return true;
         }
+        let bytes_max = (*bytes_max).clamp(*REVOCATIONS_BYTES.start(), *REVOCATIONS_BYTES.end());
+        let forgotten_bytes: usize = table.next_to_forget(*forget_before_s).map(Entry::bytes).sum();
+        own.iter().filter(|own| own.at_s >= *forget_before_s).count() < REMOVALS_PER_SUBJECT_MAX
+            && table.bytes() + entry.bytes() <= bytes_max + forgotten_bytes
     }
 
-    fn insert(&mut self, revocation: &Revocation) {
-        let Revocation { subject_id, topic, at_s, .. } = revocation;
-        let known_s = match topic {
-            Some(topic) => self.removals.entry(*subject_id).or_default().entry(topic.clone()).or_default(),
-            None => self.subjects.entry(*subject_id).or_default(),
-        };
-        *known_s = (*at_s).max(*known_s);
-        // This frees the capacity of a subject for further removals.
-        if topic.is_none() {
-            if let Some(topics) = self.removals.get_mut(subject_id) {
-                topics.retain(|_, it| *it > *at_s);
-            }
-            self.removals.extract_if(*subject_id..=*subject_id, |_, topics| topics.is_empty()).for_each(drop);
+    /// Adds a revocation that [fits](Self::has_capacity_for), and forgets some of those whose tokens have all expired.
+    pub fn add(&mut self, revocation: &Revocation) {
+        self.forget_some(revocation.forget_before_s);
+        self.insert(revocation.entry.clone());
+    }
+
+    fn forget_some(&mut self, before_s: u64) {
+        let newest_s = self.subjects.forget_some(before_s).max(self.removals.forget_some(before_s));
+        self.all_subjects_s = self.all_subjects_s.max(newest_s);
+    }
+
+    fn insert(&mut self, entry: Entry) {
+        if entry.subject_id == ALL_SUBJECTS {
+            self.all_subjects_s = self.all_subjects_s.max(Some(entry.at_s));
+        } else if entry.topic.is_some() {
+            self.removals.insert(entry);
+        } else {
+            // This frees the capacity of a subject for further removals.
+            self.removals.remove_up_to(entry.subject_id, entry.at_s);
+            self.subjects.insert(entry);
         }
     }
 
     /// Returns each revocation, to be added to another table. Adding it removes nothing from that table.
     pub fn iter(&self) -> impl Iterator<Item = Revocation> + '_ {
-        let whole = self.subjects.iter().map(|(subject_id, at_s)| (subject_id, None, at_s));
-        let removals = self.removals.iter().flat_map(|(subject_id, topics)| {
-            topics.iter().map(move |(topic, at_s)| (subject_id, Some(topic.clone()), at_s))
-        });
-        whole.chain(removals).map(|(&subject_id, topic, &at_s)| Revocation {
-            subject_id,
-            topic,
-            at_s,
-            forget_before_s: 0,
-        })
+        let all = self.all_subjects_s.map(|at_s| Entry { subject_id: ALL_SUBJECTS, topic: None, at_s });
+        let entries = all.into_iter().chain(self.subjects.iter().chain(self.removals.iter()).cloned());
+        entries.map(|entry| Revocation { entry, forget_before_s: 0, bytes_max: usize::MAX })
     }
 
-    /// Adds the revocations of another table, also beyond [`REVOCATIONS_MAX`]. Beyond [`MERGED_REVOCATIONS_MAX`], which takes several
+    /// Adds the revocations of another table, also beyond [`REVOCATIONS_BYTES`]. Beyond [`MERGED_BYTES_MAX`], which takes several
     /// merges of full tables, the oldest ones are forgotten.
     pub fn merge(&mut self, other: &Self) {
+        self.merge_within(other, MERGED_BYTES_MAX);
+    }
+
+    fn merge_within(&mut self, other: &Self, bytes_max: usize) {
         for revocation in other.iter() {
             if !self.has(&revocation) {
-                self.insert(&revocation);
+                self.insert(revocation.entry);
             }
         }
-        if self.is_within_limits() {
-            return;
-        }
-        let mut times: Vec<u64> = self.iter().map(|revocation| revocation.at_s.saturating_add(1)).collect();
-        times.sort_unstable();
-        let is_too_early = |before_s: &u64| {
-            let mut rest = self.clone();
-            rest.forget_before(*before_s);
-            !rest.is_within_limits()
-        };
-        let enough = times.partition_point(is_too_early).min(times.len() - 1);
-        self.forget_before(times[enough]);
+        let newest_s = self.subjects.shrink_to(bytes_max).max(self.removals.shrink_to(bytes_max));
+        self.all_subjects_s = self.all_subjects_s.max(newest_s);
     }
 }
 
@@ -217,27 +211,33 @@ impl Revocations {
 mod tests {
     use super::*;
 
+    const LIFETIME: Duration = Duration::from_secs(100);
+
+    fn at(subject: &str, seconds: u64) -> Revocation {
+        Revocation::new(subject, seconds, seconds, LIFETIME)
+    }
+
+    fn table(subjects: std::ops::Range<u32>, seconds: u64) -> Revocations {
+        let mut revoked = Revocations::default();
+        subjects.for_each(|subject| revoked.insert(at(&subject.to_string(), seconds).entry));
+        revoked
+    }
+
     #[test]
     fn merge_of_full_tables_applies_no_late_revocation_to_other_subjects() {
-        let count = REVOCATIONS_MAX as u64;
-        let full = |number: u64, at_s: u64| Revocations {
-            subjects: (1..=count).map(|id| (number * count + id, at_s)).collect(),
-            ..Revocations::default()
-        };
-        let mut revoked = full(0, 1000);
-        revoked.merge(&full(1, 90_000));
-        assert_eq!((revoked.len(), revoked.issued_up_to_s("admin")), (MERGED_REVOCATIONS_MAX, None));
-        revoked.merge(&full(2, 80_000));
-        assert_eq!((revoked.len(), revoked.issued_up_to_s("admin")), (MERGED_REVOCATIONS_MAX, Some(1000)));
+        let mut revoked = table(0..100, 1000);
+        let bytes_max = 2 * revoked.subjects.bytes();
+        revoked.merge_within(&table(100..200, 90_000), bytes_max);
+        assert_eq!((revoked.len(), revoked.issued_up_to_s("admin")), (200, None));
+        revoked.merge_within(&table(200..300, 80_000), bytes_max);
+        assert_eq!((revoked.len(), revoked.issued_up_to_s("admin")), (200, Some(1000)));
     }
 
     #[test]
     fn removal_covers_the_earlier_tokens_of_one_subject_for_overlapping_filters() {
-        let removal = |topic: &str, seconds| {
-            Revocation::new("a", seconds, seconds, Duration::from_secs(100)).for_topic(Some(topic.into()))
-        };
+        let removal = |topic: &str, seconds| at("a", seconds).for_topic(Some(topic.into()));
         let mut revoked = Revocations::default();
-        let id = crate::fingerprint(b"a");
+        let id = subject_id("a");
         revoked.add(&removal("room.1.>", 1000));
         assert!(["room.1.x", "room.*.x", ">"].iter().all(|text| revoked.has_removed(id, 1000, text)));
         assert!(!revoked.has_removed(id, 1000, "room.2.x") && !revoked.has_removed(id, 1001, "room.1.x"));
@@ -251,22 +251,49 @@ mod tests {
         revoked.add(&removal("more", 1161));
         assert_eq!(revoked.issued_up_to_s("b"), Some(1000), "a forgotten removal applies to all subjects");
         revoked.add(&removal("more", 1161).for_topic(None));
-        assert!(revoked.removals.is_empty() && revoked.has(&removal("1", 1010)));
+        assert!(revoked.removals.len() == 0 && revoked.has(&removal("1", 1010)));
     }
 
     #[test]
     fn full_table_has_capacity_again_when_its_tokens_have_expired() {
-        let at = |subject: &str, seconds: u64| {
-            Revocation::new(subject, seconds, seconds, Duration::from_secs(100))
-        };
-        let mut revoked = Revocations {
-            subjects: (1..REVOCATIONS_MAX as u64).map(|id| (id, 1000)).collect(),
-            ..Revocations::default()
-        };
-        revoked.add(&at("a", 1050));
-        assert!(!revoked.has_capacity_for(&at("b", 1160)) && revoked.has_capacity_for(&at("a", 1160)));
-        assert!(revoked.has_capacity_for(&at("b", 1161)));
-        revoked.add(&at("b", 1161));
+        let small = |subject, seconds| at(subject, seconds).with_limit(0);
+        let mut revoked = table(1..32 * 1024, 1000);
+        revoked.add(&small("a", 1050));
+        assert!(!revoked.has_capacity_for(&small("b", 1160)) && revoked.has_capacity_for(&small("a", 1160)));
+        assert!(revoked.has_capacity_for(&at("b", 1160)), "a node with more memory has a higher limit");
+        assert!(revoked.has_capacity_for(&small("b", 1161)));
+        (0..1024).for_each(|_| revoked.add(&small("b", 1161)));
         assert!(revoked.len() == 2 && revoked.has(&at("a", 1050)) && !revoked.has(&at("a", 1051)));
+    }
+
+    #[test]
+    fn node_with_two_gibibytes_holds_a_hundred_thousand_removals() {
+        let mut revoked = Revocations::default();
+        for user in 0..100_000 {
+            let topic = format!("chat.{user:036}.>");
+            let removal = at(&user.to_string(), 1000).for_topic(Some(topic.into())).with_limit(8 << 20);
+            revoked.insert(removal.entry.clone());
+            assert!(user % 1000 != 999 || revoked.has_capacity_for(&removal.for_topic(Some("x".into()))));
+        }
+    }
+
+    #[test]
+    fn change_copies_and_compares_only_a_small_part_of_a_large_table() {
+        let earlier = table(0..50_000, 1000);
+        let mut later = earlier.clone();
+        later.add(&at("a", 1001));
+        later.add(&at("7", 1001).for_topic(Some("room".into())));
+        assert_eq!(Vec::from_iter(later.changed_subjects(&earlier)), [subject_id("a"), subject_id("7")]);
+        let copied = later.subjects.unshared(&earlier.subjects).map(|(own, _)| own.len()).sum::<usize>();
+        assert!(copied < 100, "{copied} entries were copied");
+    }
+
+    #[test]
+    fn decoded_table_is_equal_and_has_no_changes() {
+        let mut revoked = table(0..3000, 1000);
+        revoked.add(&at("a", 2000).for_topic(Some("room".into())));
+        let decoded: Revocations = serde_json::from_str(&serde_json::to_string(&revoked).unwrap()).unwrap();
+        assert_eq!(decoded, revoked);
+        assert_eq!(decoded.changed_subjects(&revoked).count(), 0);
     }
 }

@@ -7,15 +7,14 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_token::{MERGED_REVOCATIONS_MAX, REMOVALS_BYTES_MAX};
+use multibeam_token::MERGED_BYTES_MAX;
 use std::convert::identity;
 
 /// A body holds three flags and the addresses of up to 100 survivors.
 const OPTIONS_BYTES_MAX: usize = 32 << 10;
 
-/// All classes, and all revocations with two numbers each, and all removals, whose JSON may be three times their size.
-pub(super) const BACKUP_BYTES_MAX: usize =
-    CLASSES_BYTES_MAX + 48 * MERGED_REVOCATIONS_MAX + 6 * REMOVALS_BYTES_MAX;
+/// All classes, all revocations, and all removals, whose JSON may be four times their size.
+pub(super) const BACKUP_BYTES_MAX: usize = CLASSES_BYTES_MAX + 5 * MERGED_BYTES_MAX;
 
 pub(super) async fn recover(State(admin): State<Admin>, body: Body) -> Response {
     let Some(options) = read_json(body, OPTIONS_BYTES_MAX).await else {

@@ -23,6 +23,7 @@ pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
 pub use recovery::{Backup, BadBackup, Recovery};
+pub use revocations::REVOKED_BYTES_MAX;
 pub use tickets::TicketKey;
 
 use crate::class::{ClassSet, PartitionId, stable_hash};

@@ -74,7 +74,8 @@ impl<P: Platform> Operator<P> {
         if issued_up_to_s > latest_s {
             return Err(RevokeError::TooFarAhead(latest_s));
         }
-        let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max);
+        let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max)
+            .with_limit(crate::config::capacity::revocations_bytes_max(&self.reloader.current().config));
         self.add_revocations(&[revocation.for_topic(topic.clone())], deadline).await?;
         tracing::info!(
             node = %self.base.id(),

@@ -55,7 +55,7 @@ mod tests {
         assert_eq!(parts.add(1, &part(false, b"c")), Ok(Some(b"abc".to_vec())));
         assert_eq!((parts.bytes, parts.incomplete.len()), (1, 1));
         let long = vec![0; 65_024];
-        let ends = (0..1000).find_map(|_| parts.add(9, &part(true, &long)).err());
+        let ends = (0..=BYTES_MAX / long.len()).find_map(|_| parts.add(9, &part(true, &long)).err());
         assert_eq!(ends, Some(LimitExceeded));
         let mut parts = Parts::default();
         let ends = (0..100).find(|number| parts.add(*number, &part(true, b"")).is_err());

@@ -5,6 +5,7 @@
 
 use super::subscription_tokens::{INDEX_BYTES, PUBLISH_FILTERS_BYTES_MAX, TOKENS_PER_CLIENT_MAX};
 use super::{Clients, ClientsState, CloseDetail, Exceeded, Phase};
+use crate::broker::base::columns::has_socket;
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn, work};
@@ -12,7 +13,7 @@ use crate::class::NOTICE_PATTERN;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_token::{Action, Authorization, Manage, Policy, Token, TokenError};
+use multibeam_token::{Action, Authorization, Manage, Policy, Revocations, Token, TokenError};
 use multibeam_wire::limits::{DETAIL_BYTES_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, SubscriptionId};
 use std::collections::VecDeque;
@@ -29,14 +30,31 @@ pub struct Denial {
     pub detail: String,
 }
 
+/// A check lists up to this many clients, and otherwise visits all.
+const LISTED_MAX: usize = 4096;
+
+/// The clients that a check of rights has to visit.
+#[derive(Debug, Default)]
+struct Affected {
+    /// All those with a slot below this.
+    below: ClientSlot,
+    listed: Vec<ConnectionId>,
+}
+
+impl Affected {
+    const fn is_empty(&self) -> bool {
+        self.below == 0 && self.listed.is_empty()
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct AccessChecks {
     /// See [`crate::Shard::set_metadata_current_until`].
     current_until: Time,
-    /// Rights may have shrunk since the last check of all clients began.
-    is_due: bool,
-    /// The present check has not looked at the slots below this.
-    unchecked: ClientSlot,
+    /// The clients whose rights may have shrunk since the present check began.
+    due: Affected,
+    /// The clients that the present check has not looked at.
+    unchecked: Affected,
     /// The epoch of the metadata when the present check began, and the same for the last one that is complete.
     began_in: u64,
     checked_in: u64,
@@ -51,7 +69,7 @@ fn needs_no_right(text: &str) -> bool {
 
 impl AccessChecks {
     pub(super) const fn has_backlog(&self) -> bool {
-        self.is_due || self.unchecked > 0
+        !self.due.is_empty() || !self.unchecked.is_empty()
     }
 
     pub(super) fn report_close(&mut self, connection: ConnectionId, code: CloseCode, detail: String) {
@@ -91,9 +109,11 @@ impl ClientsState {
         self.checks.current_until = until;
     }
 
-    /// Tokens were revoked, or the policy has changed, so all clients have to be checked.
+    /// The policy has changed, so all clients have to be checked.
     pub(crate) fn request_revocation_check(&mut self) {
-        self.checks.is_due = !mutations::on(Mutation::RevokedSessionsKept);
+        if !mutations::on(Mutation::RevokedSessionsKept) {
+            self.checks.due = Affected { below: self.slots(), listed: Vec::new() };
+        }
     }
 
     /// Whether all clients have been checked against the revocations of an epoch that the shard has.
@@ -136,17 +156,22 @@ impl ClientsState {
 
     /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations reach all slots.
     pub(crate) fn begin_revocation_check(&mut self, epoch: u64) {
-        if self.checks.unchecked == 0 && std::mem::take(&mut self.checks.is_due) {
+        if self.checks.unchecked.is_empty() && !self.checks.due.is_empty() {
             self.checks.checked_in = std::mem::replace(&mut self.checks.began_in, epoch);
-            self.checks.unchecked = self.slots();
+            self.checks.unchecked = std::mem::take(&mut self.checks.due);
         }
     }
 
     /// The next open client that the check has not looked at.
     pub(crate) fn poll_unchecked(&mut self) -> Option<ConnectionId> {
+        while let Some(id) = self.checks.unchecked.listed.pop() {
+            if self.get(id).is_some_and(|client| client.phase == Phase::Open) {
+                return Some(id);
+            }
+        }
         loop {
-            let next = self.last_below(self.checks.unchecked);
-            self.checks.unchecked = next.map_or(0, |id| id.slot);
+            let next = self.last_below(self.checks.unchecked.below);
+            self.checks.unchecked.below = next.map_or(0, |id| id.slot);
             if self[next?.slot].phase == Phase::Open {
                 return next;
             }
@@ -155,6 +180,24 @@ impl ClientsState {
 }
 
 impl Clients<'_> {
+    /// Has the clients checked whose subjects have new revocations. It is called before the routes are replaced.
+    pub(crate) fn handle_revocations(&mut self, after: &Revocations, now: Time) {
+        let before = &self.turn.routes().revoked;
+        let state = &mut *self.state;
+        let slots = after.changed_subjects(before).flat_map(|id| state.ledger.connections_of_subject(id));
+        let ids = slots.filter(|slot| has_socket(*slot)).map(|slot| state.id(slot));
+        let affected: Vec<ConnectionId> = ids.take(LISTED_MAX).collect();
+        // A forgotten revocation applies to all subjects. Its tokens have expired, unless a merge or a node with other settings forgot it.
+        let access = &self.turn.config.access;
+        let expired_s = (access.wall_ms(now) / 1000).saturating_sub(access.policy.lifetime_max.as_secs());
+        let concerns_all = after.all_subjects_s() > before.all_subjects_s().max(Some(expired_s));
+        if concerns_all || state.checks.due.listed.len() + affected.len() >= LISTED_MAX {
+            state.request_revocation_check();
+        } else if !mutations::on(Mutation::RevokedSessionsKept) {
+            state.checks.due.listed.extend(affected);
+        }
+    }
+
     pub(crate) fn set_access(&mut self, access: Access) {
         if self.turn.config.access.policy != access.policy {
             self.state.request_revocation_check();

@@ -23,9 +23,8 @@ use crate::broker::base::config::ShardConfig;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::slot_index::SlotIndex;
-use crate::broker::log::hash;
 use multibeam_random::mix;
-use multibeam_token::Authorization;
+use multibeam_token::{Authorization, subject_id};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -96,6 +95,8 @@ pub(crate) struct Account {
     newest: ClientSlot,
     /// The part of `bytes` for the groups that the user has opened on this shard.
     group_bytes: u32,
+    /// The [`user_hash`], which is too costly to compute whenever the index moves an entry.
+    hash: u32,
 }
 
 /// A charge that outlives the connection that has caused it.
@@ -156,15 +157,25 @@ const fn budget(max: usize) -> Budget {
     Budget::revocable(max, RESERVE_PART).sparing(LARGE_PART)
 }
 
-fn user_hash(secret: u64, user: &User) -> u64 {
+/// It follows from the id of a subject, because a revocation has only that.
+fn user_hash(secret: u64, user: &User) -> u32 {
     match user {
-        User::Subject(subject) => hash(secret, subject, 0),
-        User::Address(address) => mix(mix(secret ^ address.bits()) ^ secret),
+        User::Subject(subject) => keyed_hash(secret, subject_id(subject)),
+        User::Address(address) => keyed_hash(secret, address.bits()),
     }
 }
 
-fn rehash(secret: u64, accounts: &Table<Account>) -> impl Fn(&u32) -> u64 + '_ {
-    move |slot| accounts.at(*slot).map_or(0, |account| user_hash(secret, &account.user))
+const fn keyed_hash(secret: u64, bits: u64) -> u32 {
+    mix(mix(secret ^ bits) ^ secret) as u32
+}
+
+/// The index needs all 64 bits.
+const fn widen(hash: u32) -> u64 {
+    mix(hash as u64)
+}
+
+fn rehash(accounts: &Table<Account>) -> impl Fn(&u32) -> u64 + '_ {
+    move |slot| accounts.at(*slot).map_or(0, |account| widen(account.hash))
 }
 
 impl Ledger {
@@ -211,7 +222,7 @@ impl Ledger {
 
     /// A key that does not depend on whether the user has an account.
     pub(crate) fn hashed_key(&self, user: &User) -> UserKey {
-        UserKey(user_hash(self.secret, user) as u32)
+        UserKey(user_hash(self.secret, user))
     }
 
     /// The bytes of the user with this key, or `None` if it has no account.
@@ -235,7 +246,7 @@ impl Ledger {
     pub(crate) fn find(&self, user: &User) -> Option<&Account> {
         self.at(self
             .index
-            .find(user_hash(self.secret, user), |slot| self.account(AccountId(*slot)).user == *user)?)
+            .find(widen(user_hash(self.secret, user)), |slot| self.account(AccountId(*slot)).user == *user)?)
     }
 
     fn account_mut(&mut self, id: AccountId) -> &mut Account {
@@ -262,7 +273,7 @@ impl Ledger {
 
     fn open_account(&mut self, user: User) -> AccountId {
         let hash = user_hash(self.secret, &user);
-        let known = self.index.find(hash, |slot| self.account(AccountId(*slot)).user == user);
+        let known = self.index.find(widen(hash), |slot| self.account(AccountId(*slot)).user == user);
         AccountId(known.unwrap_or_else(|| {
             let (slot, _) = self.accounts.insert(Account {
                 user,
@@ -270,8 +281,9 @@ impl Ledger {
                 connections: 0,
                 newest: NONE,
                 group_bytes: 0,
+                hash,
             });
-            self.index.insert(hash, slot, rehash(self.secret, &self.accounts));
+            self.index.insert(widen(hash), slot, rehash(&self.accounts));
             slot
         }))
     }
@@ -330,8 +342,8 @@ impl Ledger {
         self.bytes = self.bytes + charged - released;
         self.by_bytes.update(id, before, after);
         if after == 0 {
-            let hash = user_hash(self.secret, &self.account(id).user);
-            self.index.remove(hash, id.0, rehash(self.secret, &self.accounts));
+            let hash = widen(self.account(id).hash);
+            self.index.remove(hash, id.0, rehash(&self.accounts));
             self.accounts.remove(id.0);
         }
     }
@@ -486,6 +498,17 @@ impl Ledger {
     /// The connections of the user with this key that are not closing, newest first.
     pub(crate) fn connections_of(&self, user: UserKey) -> impl Iterator<Item = ClientSlot> {
         self.bytes_of(user).into_iter().flat_map(move |_| self.connections(AccountId(user.0)))
+    }
+
+    /// The same for the subject with this [id](subject_id).
+    pub(super) fn connections_of_subject(&self, id: u64) -> impl Iterator<Item = ClientSlot> {
+        let hash = keyed_hash(self.secret, id);
+        let matches = |slot: &u32| {
+            let account = self.account(AccountId(*slot));
+            account.hash == hash
+                && matches!(&account.user, User::Subject(subject) if subject_id(subject) == id)
+        };
+        self.index.find(widen(hash), matches).into_iter().flat_map(|slot| self.connections(AccountId(slot)))
     }
 
     /// The connections of an account that are not closing, newest first.

@@ -8,7 +8,7 @@ use crate::time::Time;
 use multibeam_wire::{CloseCode, ErrorCode};
 
 impl Broker<'_> {
-    /// Continues to end the subscriptions whose tokens have expired, and to check all clients after a revocation or a change of the
+    /// Continues to end the subscriptions whose tokens have expired, and to check clients after a revocation or a change of the
     /// policy. This takes at most half of the output of a turn.
     pub(crate) fn check_revocations(&mut self) {
         self.0.clients.begin_revocation_check(self.0.turn.routes().epoch);

@@ -10,7 +10,7 @@ use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
 use crate::mutations::{self, Mutation};
 use crate::replication::Ancestors;
 use crate::store::DiskState;
-use multibeam_token::{REVOCATIONS_MAX, Revocation};
+use multibeam_token::Revocation;
 use multibeam_wire::limits::ZONE_BYTES_MAX;
 use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
@@ -199,7 +199,7 @@ pub enum Refusal {
     #[error("node {:016x} cannot leave the cluster, because all other members are leaving too", .0.0)]
     LastMember(NodeId),
     #[error(
-        "the limit of {REVOCATIONS_MAX} revoked users is reached; remove the key that signed the tokens \
+        "the limit for revoked users is reached; remove the key that signed the tokens \
          instead, or use tokens with a shorter lifetime"
     )]
     RevocationsFull,

@@ -1,8 +1,11 @@
 //! Revoked tokens: all nodes refuse them, also those that join or restart later.
 
 use super::{ClusterMetadata, Refusal};
-use multibeam_token::{Revocation, Revocations};
+use multibeam_token::{MERGED_BYTES_MAX, Revocation, Revocations};
 use std::sync::Arc;
+
+/// Most bytes of the encoded revocations. One for a whole subject takes less than half of what it is charged.
+pub const REVOKED_BYTES_MAX: usize = MERGED_BYTES_MAX + MERGED_BYTES_MAX / 2;
 
 impl ClusterMetadata {
     #[must_use]
