@@ -78,6 +78,7 @@ pub(super) fn check_complete(counts: Counts) -> Result<(), Failure> {
 
 /// Copies the frames of a backup from the node to `output`, and returns what they contain.
 fn download(admin: &AdminArgs, output: &mut impl Write) -> io::Result<Counts> {
+    ask_for_bytes(admin, &Question::Change("/backup/prepare", json!({}))).map_err(io::Error::other)?;
     let (manifest, frame): (Manifest, _) = request(admin, &Question::Change("/backup", json!({})))?;
     output.write_all(&[MAGIC, &frame].concat())?;
     let mut counts = Counts::new(&manifest.classes, manifest.partitions.len());

@@ -108,7 +108,7 @@ fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Resu
     print_answer(&format!("{}\n", json!(counts)), args.json, |_| {
         let warning = "The other partitions are in none of the backups, and begin empty.\n";
         format!(
-            "restored {counts} into {}\n{}Start this node, and then any other nodes with empty data directories.\n",
+            "restored {counts} into {}\n{}Start this node, and then any other nodes with empty data directories. Do not restore on those too.\n",
             config.data_dir.display(),
             if counts.is_partial() { warning } else { "" }
         )

@@ -163,6 +163,32 @@ fn sessions_are_listed_with_their_unread_messages_and_deleted() {
 
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
+fn restored_session_repeats_nothing_that_it_had_acknowledged_before_the_backup() {
+    let config = "storage = 'disk'";
+    let node = NodeProcess::start(Command::new(PROGRAM), config);
+    let mut device = Device::persistent(node.clients(), "device");
+    device.subscribe("cmd");
+    output(client("pub", node.clients(), &["cmd", "done"])).good();
+    let received = device.receive();
+    let [.., high, low, b'd', b'o', b'n', b'e'] = received[..] else { panic!("{received:?}") };
+    device.send(&Packet::Ack(Ack::new(AckKind::PubAck, u16::from_be_bytes([high, low]))));
+    device.publish("status", b"the node has read the acknowledgement");
+
+    let folder = scratch("mqtt-backup");
+    let [file, data_dir] = ["backup", "data"].map(|name| folder.join(name));
+    let file = file.to_str().unwrap();
+    output(multibeam(&["backup", file, "--admin", &node.admin().to_string()])).good();
+    drop((node, device));
+    output(multibeam(&["restore", file, "--data-dir", data_dir.to_str().unwrap()])).good();
+    let node = NodeProcess::start_in(Command::new(PROGRAM), config, data_dir);
+    output(client("pub", node.clients(), &["cmd", "next"])).good();
+    assert!(Device::persistent(node.clients(), "device").receive().ends_with(b"next"));
+    drop(node);
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+#[ignore = "slow; run it with `just test-slow`"]
 fn will_does_not_follow_the_birth_message_of_a_client_that_is_back_with_another_id() {
     let announce = |node: &NodeProcess, client_id, name: &str| {
         let payload = format!("{name} is offline");

@@ -83,7 +83,7 @@ pub use mail::query::{
 pub use mail::self_checks::{PendingCheck, SelfChecks};
 pub use mail::sessions::{SessionList, StoredCursor, StoredSessionRow, StoredSubscription};
 pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
-pub use mqtt::session_topic;
+pub use mqtt::{SESSION_SAVE_DELAY, session_topic};
 pub use native::{FrameRange, Output, Staged};
 pub use partition::replication;
 pub use query::LISTED_MAX;

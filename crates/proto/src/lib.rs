@@ -24,12 +24,12 @@ pub use broker::{
     LISTED_MAX, Lag, LinksCommand, Login, LoginResult, Loss, MemberRow, Memory, Needs, NodeCounters, Output,
     PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, PendingCheck,
     Predecessor, Probed, Properties, PublishRefusal, PublishRequest, Query, QueryResult, RESERVE_PART,
-    Received, Redirect, RequestNumber, Routes, RuntimeCommand, Scheduler, SelfChecks, SessionList, Shard,
-    ShardCommand, ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity, Staged, Stall, Stat,
-    StatKind, Stats, StoreCommand, Stored, StoredBytes, StoredCursor, StoredSessionRow, StoredSubscription,
-    StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList, TopicLogName,
-    TopicLogState, TopicOrder, TopicRow, UnprotectedBacklogs, Usage, User, UserId, UserKey, UserRow, Wake,
-    bound_producer, footprint, progress_topics, session_topic,
+    Received, Redirect, RequestNumber, Routes, RuntimeCommand, SESSION_SAVE_DELAY, Scheduler, SelfChecks,
+    SessionList, Shard, ShardCommand, ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity,
+    Staged, Stall, Stat, StatKind, Stats, StoreCommand, Stored, StoredBytes, StoredCursor, StoredSessionRow,
+    StoredSubscription, StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList,
+    TopicLogName, TopicLogState, TopicOrder, TopicRow, UnprotectedBacklogs, Usage, User, UserId, UserKey,
+    UserRow, Wake, bound_producer, footprint, progress_topics, session_topic,
 };
 pub use broker::{latency, replication, store, trace_event, why};
 pub use class::{

@@ -5,7 +5,32 @@ use super::problem::Problem;
 use crate::control::Request;
 use axum::body::Bytes;
 use axum::extract::State;
+use multibeam_proto::{Query, QueryResult, SESSION_SAVE_DELAY};
 use multibeam_store::backup::frame;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// Groups save their progress within this time, and sessions begin their saves within it once those are due.
+const SAVE_MARGIN: Duration = Duration::from_millis(250);
+
+/// A busy cluster may never be without a save in progress. Those that were due before have long ended after this time.
+const SAVES_WAIT_MAX: Duration = Duration::from_secs(4);
+const SAVES_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Waits until groups and MQTT sessions have stored the progress that they had at the time of the request. Otherwise they would repeat
+/// messages after a restore that they had finished before the backup began.
+pub(super) async fn prepare(State(admin): State<Admin>) {
+    let saves = async || admin.ask_cluster(Query::Saves).await.ok().map(|(result, _)| result);
+    let has_no_sessions =
+        matches!(saves().await, Some(QueryResult::Saves { has_had_mqtt_clients: false, .. }));
+    sleep(if has_no_sessions { SAVE_MARGIN } else { SESSION_SAVE_DELAY + SAVE_MARGIN }).await;
+    let saved = async {
+        while matches!(saves().await, Some(QueryResult::Saves { is_saving: true, .. })) {
+            sleep(SAVES_CHECK_INTERVAL).await;
+        }
+    };
+    let _ = timeout(SAVES_WAIT_MAX, saved).await;
+}
 
 pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Problem> {
     // Without a lease, the node may not know which replicas are in sync.

@@ -69,7 +69,7 @@ fn is_healthy(link: &LinkStatus) -> bool {
 fn problems(status: &ClusterStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if status.cluster.is_empty() {
-        problems.push("this node belongs to no cluster: run 'multibeam cluster bootstrap'".to_owned());
+        problems.push("this node belongs to no cluster: run 'multibeam cluster bootstrap', or start the node on which you have restored a backup".to_owned());
     } else if status.isolated && status.absent.is_empty() && status.links.iter().all(is_healthy) {
         problems.push("this node is isolated although its links work; this is normal for a moment after a bootstrap or a start".to_owned());
     } else if status.isolated {

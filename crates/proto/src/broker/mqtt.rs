@@ -40,6 +40,7 @@ mod shared;
 mod store;
 mod subscribe;
 
+pub use ownership::SESSION_SAVE_DELAY;
 pub use store::session_topic;
 pub(crate) use store::{list_session, session_cursors};
 

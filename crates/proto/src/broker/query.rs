@@ -14,6 +14,7 @@ mod users;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::identity::ClientInfo;
+use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
@@ -178,6 +179,10 @@ impl Queries<'_> {
                 self.count_unread(cursors, open).then(|| QueryResult::Unread(take(&mut open.unread)))
             }
             Query::Commits => Some(QueryResult::Commits(self.shard.partitions.commits_in_memory())),
+            Query::Saves => Some(QueryResult::Saves {
+                has_had_mqtt_clients: self.shard.turn.stats.load(Stat::MqttConnections) > 0,
+                is_saving: self.shard.is_sending(),
+            }),
             Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
             Query::Subscriptions { client } => (self.find_sessions(client, open)
                 && self.list_subscriptions(open))

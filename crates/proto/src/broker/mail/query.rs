@@ -78,6 +78,8 @@ pub enum Query {
     },
     /// How far the replicas in memory are committed.
     Commits,
+    /// Whether groups or sessions may have progress that is not stored yet.
+    Saves,
 }
 
 /// The result from one shard, or the merged results from several.
@@ -106,6 +108,12 @@ pub enum QueryResult {
     /// By the index of the cursor. A partition without a leader has no entry.
     Unread(BTreeMap<u32, Lag>),
     Commits(BTreeMap<PartitionId, Position>),
+    Saves {
+        /// An MQTT client has connected since the start. Its session may wait for [`crate::SESSION_SAVE_DELAY`] before it is saved.
+        has_had_mqtt_clients: bool,
+        /// A save may be in progress. Others are only queued while that is so.
+        is_saving: bool,
+    },
 }
 
 impl Query {
@@ -125,6 +133,7 @@ impl Query {
                 | Self::StoredSessions { .. }
                 | Self::Unread { .. }
                 | Self::Commits
+                | Self::Saves
         )
     }
 }
@@ -166,6 +175,14 @@ impl QueryResult {
             (Self::StoredSessions(own), Self::StoredSessions(other), _) => own.merge(other),
             (Self::Unread(own), Self::Unread(other), _) => own.extend(other),
             (Self::Commits(own), Self::Commits(other), _) => own.extend(other),
+            (
+                Self::Saves { has_had_mqtt_clients, is_saving },
+                Self::Saves { has_had_mqtt_clients: other_has_had, is_saving: is_other_saving },
+                _,
+            ) => {
+                *has_had_mqtt_clients |= other_has_had;
+                *is_saving |= is_other_saving;
+            }
             (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,
             (Self::Message(own), Self::Message(other), _) => own.merge(other),
             (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {

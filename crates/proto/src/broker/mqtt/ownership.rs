@@ -15,7 +15,7 @@ use std::time::Duration;
 const BACKLOG_MAX: Duration = Duration::from_millis(500);
 
 /// Cursors that have moved are saved after this time. If the node fails, the messages since the last save are delivered again.
-const SAVE_DELAY: Duration = Duration::from_secs(5);
+pub const SESSION_SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// Each save has a version, and version 0 is always saved. A session without a record has the default, in which nothing waits for a save.
 #[derive(Debug, Default)]
@@ -171,7 +171,9 @@ impl Ownership {
 
     /// The state has changed in a way that nothing waits for.
     pub(super) fn note_change(&mut self, now: Time) {
-        self.change(|owned| owned.due_at = owned.due_at.or(owned.is_persistent.then(|| now + SAVE_DELAY)));
+        self.change(|owned| {
+            owned.due_at = owned.due_at.or(owned.is_persistent.then(|| now + SESSION_SAVE_DELAY))
+        });
     }
 
     /// When the next save has to begin, if it is delayed.

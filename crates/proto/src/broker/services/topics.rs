@@ -170,6 +170,10 @@ pub(crate) struct ServiceTopics {
 
 /// For the services.
 impl ServiceTopics {
+    pub(super) fn is_sending(&self) -> bool {
+        !self.sends.is_empty()
+    }
+
     /// Stores the latest value of a topic, in the share of a user.
     pub(super) fn put(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, kind: Kind) {
         if self.values.insert(topic.clone(), Value { user, body, kind, is_newer: true }).is_none() {

@@ -12,6 +12,11 @@ use multibeam_wire::Position;
 use smol_str::{SmolStr, format_smolstr};
 
 impl Services<'_> {
+    /// Whether a message of a service has no result yet, such as the progress of a group or a session.
+    pub(crate) fn is_sending(&self) -> bool {
+        self.state.topics.is_sending()
+    }
+
     /// Lists the groups with members here, and those whose progress is in a partition that this shard leads. With `only`, it lists those
     /// of that name.
     pub(crate) fn list_groups(&mut self, only: Option<&str>) -> GroupList {
