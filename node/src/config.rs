@@ -228,6 +228,8 @@ impl NodeConfig {
         config.shard.values_bytes_max = config.values_bytes_max / config.shards;
         config.shard.users_bytes_max = config.users_bytes_max / config.shards;
         config.shard.topics_bytes_max = config.topics_bytes_max / config.shards;
+        config.ring_commands = capacity::ring_quota(config.shards);
+        config.shard.ring_replies = capacity::ring_quota(config.shards);
         config.store.idempotency_window = config.shard.idempotency_window;
         config.store.topics_bytes_max = config.topics_bytes_max / capacity::HEADS_PART;
         config.store.fit_into(capacity::store_bytes_max(&config));
@@ -368,11 +370,17 @@ mod tests {
     }
 
     #[test]
-    fn rings_hold_the_quotas_of_the_most_shards() {
-        let config = NodeConfig::with_data_dir("x".into());
-        // Every thread, also the runtime, the link thread and the admin thread, has its quota in each ring.
-        let slots = (SHARDS.end() + 3) * (config.ring_commands + config.shard.ring_replies);
-        assert!(slots <= multibeam_rings::mpsc::CAPACITY_MAX);
+    fn ring_of_a_thread_does_not_grow_with_the_shards() {
+        let slots = |shards: usize| {
+            let mut overrides = Overrides::default();
+            overrides.set("--shards", "shards", &shards.to_string()).unwrap();
+            overrides.set("--set", "limits.messages_bytes_max", "17179869184").unwrap();
+            let config = NodeConfig::load(None, overrides, with(&[])).unwrap();
+            let quota = config.ring_commands + config.shard.ring_replies;
+            (multibeam_proto::ShardSetup::threads_for(shards) * quota).next_power_of_two()
+        };
+        assert_eq!([16, 64, 128].map(slots), [slots(8); 3]);
+        assert_eq!(slots(*SHARDS.end()), 2 * slots(8));
     }
 
     #[test]

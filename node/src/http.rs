@@ -30,6 +30,7 @@ mod timeseries;
 mod top;
 mod topics;
 mod trace;
+mod verified_tokens;
 mod watchdog;
 mod why;
 
@@ -37,23 +38,23 @@ pub use api::Calls;
 pub use audit::TARGET as AUDIT_TARGET;
 pub use console::Console;
 pub use exposition::Exposition;
+pub use server::{ApiThreads, Listeners};
 pub use watchdog::WatchdogTask;
 
 use crate::config::CurrentReaders;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
 use crate::control::{ClusterControl, ControlError, LeaseStatus, Request};
 use crate::linux::monitor::Monitor;
-use crate::platform::{Background, MonotonicClock};
+use crate::platform::{Background, HttpListener, MonotonicClock, Platform};
 use crate::shard::lease::LeaseCell;
 use crate::shard::refusal_log::RefusalLog;
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
-use axum::serve::Listener;
-use axum::{Extension, Router};
 use caller::Restricted;
 use multibeam_proto::{Class, NodeId, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
@@ -61,11 +62,12 @@ use problem::Problem;
 use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
 use server::Peer;
-use std::net::SocketAddr;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use verified_tokens::VerifiedTokens;
 
 const INDEX: &str = "Multibeam node
 
@@ -99,6 +101,7 @@ const INDEX: &str = "Multibeam node
 /cluster/backup     POST: returns topic classes and revocations, like 'multibeam backup --metadata-only'
 /cluster/restore    POST such a backup: load it, like 'multibeam restore'
 /backup             POST: begins a backup with the messages on disk; use 'multibeam backup'
+/backup/prepare     POST: waits until groups and sessions have saved their progress
 /backup/page        POST a cursor: one page of such a backup
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
                     nodes, like 'multibeam classes apply'; ?discard=true allows discarding messages on disk
@@ -116,9 +119,12 @@ const JSON: &str = "application/json";
 /// Time to receive the body of a request. The largest batch then needs a link of about 400 kbit/s.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the admin server reads and controls.
+/// The state of all handlers on one thread. axum clones it several times for each request.
+pub type Admin = Arc<AdminState>;
+
+/// What the admin server reads and controls. Each of its threads has its own `calls`, `turn` and `verified_tokens`.
 #[derive(Clone, Debug)]
-pub struct Admin {
+pub struct AdminState {
     pub control: Control,
     pub cluster: ClusterControl,
     pub exposition: Arc<Exposition>,
@@ -133,14 +139,13 @@ pub struct Admin {
     pub(crate) background_turn: Arc<tokio::sync::Mutex<()>>,
     /// Held during work for the HTTP API that takes milliseconds.
     pub(crate) turn: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) verified_tokens: Arc<Mutex<VerifiedTokens>>,
     pub(crate) checked: Arc<tokio::sync::Mutex<LastCheck>>,
     pub(crate) probed: Arc<tokio::sync::Mutex<LastProbe>>,
     /// Why the node is stuck, if the watchdog has found that it is.
     pub(crate) stuck: Arc<Mutex<Option<String>>>,
     /// The longest body that a caller may publish.
     pub message_bytes_max: usize,
-    /// The server has a loopback address.
-    pub is_local: bool,
     /// For the expiry of tokens.
     pub clock: Arc<dyn TimeProvider>,
     /// Tells whether the revocations are current, by `monotonic_clock`.
@@ -159,7 +164,7 @@ type LastProbe = Option<(Instant, Option<Probed>)>;
 /// Time for which the result of a probe is reused. This limits the load, because `/readyz` needs no token.
 const PROBE_KEPT: Duration = Duration::from_millis(250);
 
-impl Admin {
+impl AdminState {
     /// Requests that wait together share one check, so that no number of them is too many. `None` if the node is ending.
     async fn health(&self) -> Option<Health> {
         let asked_at = Instant::now();
@@ -235,19 +240,57 @@ impl Admin {
     }
 }
 
-/// Serves until `stop` is sent or dropped, then finishes the responses in progress. `api_listener` serves only the
-/// HTTP API and the health checks.
-pub async fn serve<L: Listener<Addr = SocketAddr>>(
-    listener: L,
-    api_listener: Option<L>,
+/// Starts one API thread for each mailbox. They end when the result is dropped.
+///
+/// # Errors
+/// The system has no room for another thread.
+pub fn spawn_api_threads<P: Platform>(
+    platform: &P,
+    admin: &AdminState,
+    mailboxes: Vec<P::RuntimeMailbox>,
+) -> io::Result<ApiThreads<P::AdminListener>> {
+    let mut threads = ApiThreads::default();
+    for (index, mailbox) in mailboxes.into_iter().enumerate() {
+        let (calls, call_task) = admin.calls.for_another_thread();
+        let own =
+            AdminState { calls, turn: Arc::default(), verified_tokens: Arc::default(), ..admin.clone() };
+        let thread = threads.add();
+        platform.spawn_http(&format!("api-{index}"), mailbox, async move |mailbox| {
+            tokio::task::spawn_local(call_task.serve(mailbox));
+            thread.serve(handler(Arc::new(own))).await;
+        })?;
+    }
+    Ok(threads)
+}
+
+/// Runs the admin thread until `stop` is sent or dropped, and then waits for the responses in progress on all threads.
+///
+/// # Errors
+/// This thread can't take over a listener.
+pub async fn serve<L: HttpListener>(
+    listeners: Listeners<L>,
+    api_threads: ApiThreads<L>,
     admin: Admin,
     stop: oneshot::Receiver<()>,
-) {
-    let settings = admin.settings.register();
-    if let Some(source) = &settings.load().config.reload {
-        tokio::task::spawn_local(reload::on_signal(admin.clone(), Arc::clone(&source.requested)));
+) -> io::Result<()> {
+    if let Some(source) = &admin.settings.register().load().config.reload {
+        tokio::task::spawn_local(reload::on_signal(Arc::clone(&admin), Arc::clone(&source.requested)));
     }
-    tokio::task::spawn_local(console::feed(admin.clone()));
+    tokio::task::spawn_local(console::feed(Arc::clone(&admin)));
+    server::serve(listeners, api_threads, handler(admin), stop).await
+}
+
+fn handler(admin: Admin) -> server::Handler {
+    let settings = admin.settings.register();
+    let limits = server::Limits {
+        connections: settings.load().config.http_connections_max,
+        bytes: crate::config::capacity::api_bytes(&settings.load().config),
+        ..server::LIMITS
+    };
+    server::Handler { router: router(admin), settings, limits }
+}
+
+fn router(admin: Admin) -> Router {
     let monitoring = Router::new()
         .route("/metrics", get(metrics))
         .route("/cluster", get(status))
@@ -289,18 +332,14 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record));
     // Only the beginning of a backup is audited.
     let backup_pages = Router::new()
+        .route("/backup/prepare", post(backup::prepare))
         .route("/backup/page", post(backup::page))
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state(
             Restricted::new(&admin, Manage::Admin),
             audit::record_refusal,
         ));
-    let limits = server::Limits {
-        connections: settings.load().config.http_connections_max,
-        bytes: crate::config::capacity::api_bytes(&settings.load().config),
-        ..server::LIMITS
-    };
-    let router = page::routes()
+    page::routes()
         .route("/healthz", get(healthz))
         .route("/readyz", get(readyz))
         .merge(monitoring)
@@ -308,10 +347,7 @@ pub async fn serve<L: Listener<Addr = SocketAddr>>(
         .merge(backup_pages)
         .merge(api::routes(&admin))
         .fallback(not_found)
-        .layer(middleware::from_fn(hide_admin_endpoints))
-        .layer(middleware::from_fn_with_state(admin.clone(), origin::check_host))
-        .with_state(admin);
-    server::serve(listener, api_listener, router, settings, limits, stop).await;
+        .with_state(admin)
 }
 
 async fn not_found(uri: axum::http::Uri) -> Response {
@@ -323,26 +359,19 @@ async fn not_found(uri: axum::http::Uri) -> Response {
     Problem::new(StatusCode::NOT_FOUND, error).into_response()
 }
 
-/// Middleware for all requests.
-async fn hide_admin_endpoints(
-    Extension(peer): Extension<Peer>,
-    request: axum::extract::Request,
-    next: Next,
-) -> Response {
+/// Refuses a request that no handler may see. This is not a middleware, because each of those costs every request several allocations.
+fn refusal<B>(peer: &Peer, request: &axum::http::Request<B>) -> Option<Response> {
     let path = request.uri().path();
-    if peer.is_api_only
-        && !path.starts_with("/v1/")
-        && !["/healthz", "/readyz", "/multibeam.min.js"].contains(&path)
-    {
-        return failed(
+    let is_public = path.starts_with("/v1/") || ["/healthz", "/readyz", "/multibeam.min.js"].contains(&path);
+    let hidden = || {
+        failed(
             StatusCode::NOT_FOUND,
             "this address serves only the HTTP API under /v1; use the admin address for all other paths",
-        );
-    }
-    next.run(request).await
+        )
+    };
+    origin::refuse_host(peer, request.headers()).or_else(|| (peer.is_api_only && !is_public).then(hidden))
 }
 
-/// Only the admin thread takes these locks; axum needs state that other threads could share.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -38,14 +38,16 @@ pub struct Started<M, E> {
     /// The bound client address.
     pub listening: SocketAddr,
     /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, the link thread,
-    /// the admin thread and the store thread.
+    /// the admin thread, the store thread and the API threads.
     pub mailbox: M,
     /// The link thread's mailbox.
     pub links_mailbox: M,
-    /// The admin thread's mailbox, for the HTTP API.
+    /// The admin thread's mailbox.
     pub admin_mailbox: M,
     /// The store thread's mailbox.
     pub store_mailbox: M,
+    /// One mailbox for each API thread.
+    pub api_mailboxes: Vec<M>,
     /// Completes when all shards have ended, or as soon as one failed.
     pub ended: E,
 }
@@ -101,6 +103,24 @@ pub trait LinkThread: Clone + 'static {
     fn adopt(&self, stream: &mut Self::Stream) -> io::Result<()>;
 }
 
+/// A listener of the admin server. It and its connections can move to other threads.
+pub trait HttpListener: axum::serve::Listener<Addr = SocketAddr> + Sized {
+    /// Takes over a listener that was opened on another thread, which it wakes no more.
+    ///
+    /// # Errors
+    /// The system has no memory left to watch it.
+    fn adopt(self) -> io::Result<Self>;
+
+    /// The same for a connection.
+    ///
+    /// # Errors
+    /// The system has no memory left to watch it.
+    fn adopt_stream(stream: Self::Io) -> io::Result<Self::Io>;
+
+    /// Waits for input, and copies its beginning without consuming it. Returns the number of bytes, which is 0 at the end.
+    fn peek(stream: &mut Self::Io, bytes: &mut [u8]) -> impl Future<Output = io::Result<usize>>;
+}
+
 /// Everything a node uses outside its own memory.
 pub trait Platform: Clone + 'static {
     type Kernel: Kernel + 'static;
@@ -115,7 +135,7 @@ pub trait Platform: Clone + 'static {
     type LinkListener: axum::serve::Listener<Io = Self::LinkStream, Addr = SocketAddr>;
     /// An HTTP client for the back end that checks logins.
     type BackendClient;
-    type AdminListener: axum::serve::Listener<Addr = SocketAddr>;
+    type AdminListener: HttpListener;
 
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
     fn now(&self) -> Time;
@@ -226,18 +246,16 @@ pub trait Platform: Clone + 'static {
     /// Names the address.
     fn bind_admin(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::AdminListener>>;
 
-    /// Runs the admin server, where its requests delay no heartbeat and no lease.
+    /// Runs the admin thread or an API thread, where requests delay no heartbeat and no lease.
     ///
     /// # Errors
     /// The system has no room for another thread.
-    fn spawn_admin<F>(
+    fn spawn_http(
         &self,
-        listener: Self::AdminListener,
+        name: &str,
         mailbox: Self::RuntimeMailbox,
-        serve: F,
-    ) -> io::Result<()>
-    where
-        F: AsyncFnOnce(Self::AdminListener, Self::RuntimeMailbox) + Send + 'static;
+        serve: impl AsyncFnOnce(Self::RuntimeMailbox) + Send + 'static,
+    ) -> io::Result<()>;
 
     /// Runs the link thread or the store thread, where messages delay no heartbeat and no lease.
     ///

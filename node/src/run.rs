@@ -12,7 +12,7 @@ use crate::config::{Current, CurrentReaders, NodeConfig};
 use crate::control::certificates::Certificates;
 use crate::control::runtime::{self, Control};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
-use crate::http::{self, Admin, Calls, Console, Exposition, WatchdogTask};
+use crate::http::{self, AdminState, Calls, Console, Exposition, WatchdogTask};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
 use crate::platform::{Platform, ShardsSetup, Started};
@@ -134,7 +134,7 @@ pub async fn run<P: Platform>(
     let (opened, storage, restored) = open_files(&platform, &config)?;
     let metrics: Arc<[Arc<ShardMetrics>]> = (0..config.shards).map(|_| ShardMetrics::new()).collect();
     let lease = LeaseCell::none();
-    let Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended } =
+    let Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, api_mailboxes, ended } =
         start(&platform, &config, opened.replica(), restored, &metrics, &lease, settings.clone()).await?;
     let (stop_store, mut store_ended) =
         spawn_store(&platform, &config, storage.clone(), opened.replica(), store_mailbox)?;
@@ -168,7 +168,7 @@ pub async fn run<P: Platform>(
         start_single_node(&config, &cluster).await?;
     }
     let (calls, call_task) = Calls::new(config.shards);
-    let admin_state = Admin {
+    let admin_state = Arc::new(AdminState {
         control: control.clone(),
         cluster: cluster.serve_requests(),
         exposition: Arc::new(Exposition {
@@ -185,28 +185,33 @@ pub async fn run<P: Platform>(
         background: platform.background(),
         background_turn: Arc::default(),
         turn: Arc::default(),
+        verified_tokens: Arc::default(),
         checked: Arc::default(),
         probed: Arc::default(),
         stuck: Arc::default(),
         message_bytes_max: config.shard.message_bytes_max,
-        is_local: admin.ip().is_loopback(),
         clock: platform.certificate_clock(),
         lease,
         monotonic_clock: platform.monotonic_clock(),
         refusals: Arc::default(),
         refused_actions: Arc::default(),
-    };
+    });
+    let api_threads =
+        http::spawn_api_threads(&platform, &admin_state, api_mailboxes).map_err(RunError::Admin)?;
     let (stop_admin, admin_stopped) = oneshot::channel();
     let (end_admin, admin_ended) = oneshot::channel();
     let watchdog =
         WatchdogTask::new(config.shards, config.watchdog, platform.random(), platform.supervisor());
-    let serve_admin = async move |listener, mailbox| {
+    let serve_admin = async move |mailbox| {
         tokio::task::spawn_local(call_task.serve(mailbox));
-        tokio::task::spawn_local(watchdog.run(admin_state.clone()));
-        http::serve(listener, api_listener, admin_state, admin_stopped).await;
+        tokio::task::spawn_local(watchdog.run(Arc::clone(&admin_state)));
+        let listeners = http::Listeners { admin: admin_listener, api: api_listener };
+        if let Err(error) = http::serve(listeners, api_threads, admin_state, admin_stopped).await {
+            tracing::error!(%error, "the admin server can't accept connections");
+        }
         let _ = end_admin.send(());
     };
-    platform.spawn_admin(admin_listener, admin_mailbox, serve_admin).map_err(RunError::Admin)?;
+    platform.spawn_http("admin", admin_mailbox, serve_admin).map_err(RunError::Admin)?;
     let own = cluster.own();
     let node = crate::peer::hex(own.node.0);
     tracing::info!(%node, address = %listening, %admin, "node started");

@@ -372,12 +372,14 @@ impl Platform for SimPlatform {
         SimAdminListener::bind(address, self.world.plan.node.tokens.is_some()).await
     }
 
-    fn spawn_admin<F>(&self, listener: SimAdminListener, mailbox: SimMailbox, serve: F) -> io::Result<()>
-    where
-        F: AsyncFnOnce(SimAdminListener, SimMailbox) + Send + 'static,
-    {
+    fn spawn_http(
+        &self,
+        _: &str,
+        mailbox: SimMailbox,
+        serve: impl AsyncFnOnce(SimMailbox) + Send + 'static,
+    ) -> io::Result<()> {
         // Its tasks have a set of their own, so that they all stand still while the process is suspended.
-        let thread = async move { LocalSet::new().run_until(serve(listener, mailbox)).await };
+        let thread = async move { LocalSet::new().run_until(serve(mailbox)).await };
         tokio::task::spawn_local(self.incarnation.pause.clone().run(thread));
         Ok(())
     }
@@ -402,12 +404,8 @@ impl Platform for SimPlatform {
         let listener = turmoil::net::TcpListener::bind(setup.listen).await?;
         let listening = listener.local_addr()?;
         let chooser = Rc::clone(&self.incarnation.chooser);
-        let mailboxes = Mailboxes::new(
-            setup.shards + multibeam_testkit::core::ShardSetup::OTHER_THREADS,
-            setup.ring_commands,
-            setup.ring_replies,
-            chooser,
-        );
+        let threads = multibeam_testkit::core::ShardSetup::threads_for(setup.shards);
+        let mailboxes = Mailboxes::new(threads, setup.ring_commands, setup.ring_replies, chooser);
         *self.incarnation.mailboxes.borrow_mut() = Some(Rc::clone(&mailboxes));
         let knobs = &self.world.plan.host;
         let caps = Caps {
@@ -462,7 +460,8 @@ impl Platform for SimPlatform {
         let links_mailbox = SimMailbox::new(&mailboxes, setup.shards + 1);
         let admin_mailbox = SimMailbox::new(&mailboxes, setup.shards + 2);
         let store_mailbox = SimMailbox::new(&mailboxes, setup.shards + 3);
-        Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended })
+        let api_mailboxes = (setup.shards + 4..threads).map(|own| SimMailbox::new(&mailboxes, own)).collect();
+        Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, api_mailboxes, ended })
     }
 
     /// Simulated nodes share one process, and their work takes no time.

@@ -490,6 +490,35 @@ fn revocation_and_removal_of_a_key_end_streams_on_all_nodes() {
     wait_until("the new key is loaded", || history(&rotated) == 200);
 }
 
+/// Sends a request for which only the admin server checks the token, and returns the status.
+fn status_on(connection: &mut BufReader<TcpStream>, token: &str) -> String {
+    let headers = format!("Host: localhost\r\nAuthorization: Bearer {token}");
+    write!(connection.get_mut(), "GET /v1/presence?topic=a HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+    let mut lines = connection.lines().map(Result::unwrap);
+    let status = lines.next().unwrap();
+    lines.find(|line| line.starts_with('{')).expect("the body is one line of JSON");
+    status
+}
+
+#[test]
+fn open_connection_is_refused_once_its_token_is_revoked_or_its_key_is_removed() {
+    let (key, auth) = secret("api-open-connection");
+    let node = NodeProcess::start(Command::new(PROGRAM), &format!("{auth}anonymous = 'manage admin'"));
+    let [first, second] = ["42", "43"].map(|subject| token(&key, &[subject, "--manage", "monitor"]));
+    let mut connection = BufReader::new(TcpStream::connect(node.admin().to_string()).unwrap());
+    for token in [&first, &second, &first] {
+        assert_eq!(status_on(&mut connection, token), "HTTP/1.1 200 OK");
+    }
+    assert_eq!(ask(&node, "/v1/disconnect", "", &["-d", r#"{"sub": "42"}"#]).0, 200);
+    assert_eq!(status_on(&mut connection, &first), "HTTP/1.1 401 Unauthorized");
+    assert_eq!(status_on(&mut connection, &second), "HTTP/1.1 200 OK");
+
+    fs::remove_file(&key).unwrap();
+    token(&key, &["anybody"]);
+    output(multibeam(&["reload", "--admin", &node.admin().to_string()])).good();
+    assert_eq!(status_on(&mut connection, &second), "HTTP/1.1 401 Unauthorized");
+}
+
 #[test]
 fn command_is_refused_if_its_token_is_revoked_before_its_body_arrives() {
     let (key, auth) = secret("api-held-body");

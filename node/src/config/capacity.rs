@@ -1,7 +1,7 @@
 //! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
-use multibeam_proto::{Budget, RESERVE_PART, ShardConfig, StoredBytes, footprint};
+use multibeam_proto::{Budget, RESERVE_PART, ShardConfig, ShardSetup, StoredBytes, footprint};
 use multibeam_store::StoreSettings;
 use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
@@ -98,6 +98,15 @@ const PROCESS_BYTES: usize = 32 << 20;
 /// Buffers, ring and stack samples of a shard.
 const SHARD_BYTES: usize = 8 << 20;
 
+/// The slots in the ring of a thread. All threads divide them, so that the memory does not grow with the square of their number.
+const RING_SLOTS: usize = 8192;
+
+/// The commands of one sender in a ring, and again its replies. A smaller quota would not hold one batch.
+const RING_QUOTA: RangeInclusive<usize> = multibeam_rings::mailbox::FLUSH_ITEMS_MAX..=256;
+
+/// The removals from topics get this part of the memory in their encoded form, and take about twice as much.
+const REVOCATIONS_PART: usize = 256;
+
 /// Memory for each shard beyond the second, so that a small container on a large host does not spend it on shards.
 const MEMORY_PER_SHARD_MIN: usize = 256 << 20;
 
@@ -151,6 +160,16 @@ pub(crate) fn api_bytes(config: &NodeConfig) -> usize {
     let bytes =
         config.memory_bytes.map_or(bytes, |memory| bytes.min(memory / HTTP_PART).max(API_BYTES_LEAST));
     bytes.max(API_MESSAGES_MIN * config.shard.message_bytes_max)
+}
+
+/// The commands that one thread may have in the ring of another, and again the replies.
+pub(super) fn ring_quota(shards: usize) -> usize {
+    (RING_SLOTS / 2 / ShardSetup::threads_for(shards)).clamp(*RING_QUOTA.start(), *RING_QUOTA.end())
+}
+
+/// The limit that this node sets for the revocations that it proposes. See [`multibeam_token::Revocation::with_limit`].
+pub(crate) fn revocations_bytes_max(config: &NodeConfig) -> usize {
+    config.memory_bytes.map_or(usize::MAX, |memory| memory / REVOCATIONS_PART)
 }
 
 /// The memory for the cache and the unflushed messages of the store. It follows that for messages in memory.

@@ -36,6 +36,7 @@ use multibeam_proto::CallResult;
 use multibeam_token::Manage;
 use multibeam_wire::CloseCode;
 use serde::Serialize;
+use std::sync::Arc;
 
 const _: () = assert!(
     BODY_TIMEOUT.as_millis() + WAIT_MAX.as_millis() + calls::RESULT_MAX.as_millis()
@@ -56,7 +57,7 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
         .route("/v1/presence", get(presence::presence))
         .route("/v1/disconnect", post(revoke::disconnect.layer(audited(Manage::Revoke))))
         .route("/v1/unsubscribe", post(revoke::unsubscribe.layer(audited(Manage::Revoke))))
-        .route_layer(middleware::from_fn_with_state(admin.clone(), check_origin))
+        .route_layer(middleware::from_fn_with_state(Arc::clone(admin), check_origin))
 }
 
 /// Allows requests from the origins that may open a WebSocket (CORS), and refuses all others.

@@ -3,7 +3,8 @@
 use super::problem::Problem;
 use super::server::Peer;
 use super::shares::{Charge, Slot};
-use super::{Admin, lock};
+use super::verified_tokens::VerifiedToken;
+use super::{Admin, AdminState, lock};
 use crate::control;
 use axum::extract::{FromRequestParts, Request, State};
 use axum::http::request::Parts;
@@ -12,7 +13,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use multibeam_proto::http::{Code, bearer_token, cookie_token};
 use multibeam_proto::{ClientAddress, Time, User};
-use multibeam_token::{Authorization, Manage, Policy, Token, TokenError};
+use multibeam_token::{Authorization, Limits, Manage, Policy, TokenError};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -38,8 +39,10 @@ const START_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// A client that the node accepts.
 pub(super) struct Caller {
     pub(super) address: IpAddr,
-    /// The token and its authorization; `None` for an anonymous caller.
-    pub(super) token: Option<(String, Authorization)>,
+    /// `None` for an anonymous caller.
+    pub(super) token: Option<Arc<VerifiedToken>>,
+    /// Whether its user has a publish rate, or another limit in its token.
+    pub(super) is_limited: bool,
     pub(super) policy: Arc<Policy>,
     pub(super) user: User,
     /// The slot of its connection.
@@ -55,12 +58,14 @@ impl FromRequestParts<Admin> for Caller {
         let token = authenticate(parts, admin, peer)
             .await
             .map_err(|problem| admin.log_refusal(peer.address, problem))?;
-        let subject = token.as_ref().map(|(_, authorization)| authorization.subject.clone());
+        let subject = token.as_ref().map(|token| token.authorization.subject.clone());
         let user = subject.map_or(User::Address(peer.address.into()), User::Subject);
         peer.slot.assign(&user);
         let policy = Arc::clone(peer.current.policy());
         let slot = peer.slot.clone();
-        Ok(Self { address: peer.address, token, policy, user, slot })
+        let is_limited = peer.current.config.shard.has_publish_rate()
+            || token.as_ref().is_some_and(|token| token.authorization.limits != Limits::default());
+        Ok(Self { address: peer.address, token, is_limited, policy, user, slot })
     }
 }
 
@@ -68,7 +73,7 @@ async fn authenticate(
     parts: &Parts,
     admin: &Admin,
     peer: &Peer,
-) -> Result<Option<(String, Authorization)>, Problem> {
+) -> Result<Option<Arc<VerifiedToken>>, Problem> {
     if peer.current.transports.requires_tls.main() && !peer.has_tls && !peer.is_local {
         return Err(Problem::closed(
             CloseCode::TlsRequired,
@@ -94,17 +99,18 @@ async fn authenticate(
     if !is_current && !is_for_repair(parts) {
         return Err(TokenError::NotReady.into());
     }
-    let verified = policy.verify(&Token::parse(text)?, &admin.control.routes().revoked, admin.wall_ms());
+    let verified =
+        lock(&admin.verified_tokens).verify(policy, text, &admin.control.routes().revoked, admin.wall_ms());
     if matches!(verified, Err(TokenError::UnknownKey(_))) {
         let _ = admin.cluster.ask(control::Request::UnknownKey).await;
     }
-    let authorization = verified?;
+    let token = verified?;
     if !is_current {
         let known = admin.cluster.ask(control::Request::LastKnownRevocations).await.ok().flatten();
         let known = known.ok_or(TokenError::NotReady)?;
-        policy.check_revocation(&authorization, &known)?;
+        policy.check_revocation(&token.authorization, &known)?;
     }
-    Ok(Some((text.to_owned(), authorization)))
+    Ok(Some(token))
 }
 
 /// A proxy without health checks sends requests as soon as the port is open, and does not repeat a POST that is refused.
@@ -131,7 +137,7 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
 
 impl Caller {
     pub(super) fn authorization(&self) -> Option<&Authorization> {
-        self.token.as_ref().map(|(_, authorization)| authorization)
+        self.token.as_ref().map(|token| &token.authorization)
     }
 
     /// Charges a request with this many bytes of its own.
@@ -139,7 +145,7 @@ impl Caller {
     /// # Errors
     /// The user has its share.
     pub(super) fn charge(&self, bytes: usize) -> Result<Charge, Problem> {
-        let token_bytes = self.token.as_ref().map_or(0, |(token, _)| token.len());
+        let token_bytes = self.token.as_ref().map_or(0, |token| token.text.len());
         self.slot.charge(&self.user, REQUEST_BYTES + 2 * token_bytes + bytes)
     }
 
@@ -190,7 +196,7 @@ pub(super) struct Restricted {
 
 impl Restricted {
     pub(super) fn new(admin: &Admin, right: Manage) -> Self {
-        Self { admin: admin.clone(), right }
+        Self { admin: Arc::clone(admin), right }
     }
 }
 
@@ -205,7 +211,7 @@ pub(super) async fn require(
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
-impl Admin {
+impl AdminState {
     /// Logs the problem like a refusal on the client port, and returns it.
     pub(super) fn log_refusal(&self, address: IpAddr, problem: Problem) -> Problem {
         if let Some(Code { number: code, name: reason }) = problem.body.code

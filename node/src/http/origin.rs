@@ -5,40 +5,33 @@
 //!
 //! * The name of a page's server may be changed to resolve to 127.0.0.1 (DNS rebinding). The page then counts as part
 //!   of this server, and could read its responses. But browsers name the page's server in `Host`, so a `Host` has to be
-//!   a loopback address or `localhost` ([`check_host`]). Health checks of HTTP/1.0 have none, and browsers always do.
+//!   a loopback address or `localhost` ([`refuse_host`]). Health checks of HTTP/1.0 have none, and browsers always do.
 //! * Requests of other pages carry `Origin`, and the content type `application/json` needs a CORS preflight, which this
 //!   server does not answer. So a command needs that content type. If it has an `Origin`, it has to come from
 //!   the console of this server, with a token or at a loopback address ([`check_command`]).
 
 use super::caller::bearer;
 use super::server::Peer;
-use super::{Admin, JSON, failed};
+use super::{JSON, failed};
 use axum::Extension;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use std::net::IpAddr;
 
-/// Middleware for all requests. A request with a token may have come through a reverse proxy, so its `Host` is not
-/// checked.
-pub(super) async fn check_host(
-    State(admin): State<Admin>,
-    Extension(peer): Extension<Peer>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let has_token = has_token(&peer, request.headers());
-    let api = peer.current.config.api.filter(|_| peer.is_api_only);
-    if !api.map_or(admin.is_local, |api| api.ip().is_loopback()) || has_token || is_local(request.headers()) {
-        return next.run(request).await;
-    }
-    failed(
-        StatusCode::FORBIDDEN,
-        "the header host must name a loopback address or localhost, so that web pages can't use this server; \
-         use a URL such as http://localhost:7480",
-    )
+/// Applies to all requests. A request with a token may have come through a reverse proxy, so its `Host` is not checked.
+pub(super) fn refuse_host(peer: &Peer, headers: &HeaderMap) -> Option<Response> {
+    let config = &peer.current.config;
+    let address = config.api.filter(|_| peer.is_api_only).unwrap_or(config.admin);
+    (address.ip().is_loopback() && !has_token(peer, headers) && !is_local(headers)).then(|| {
+        failed(
+            StatusCode::FORBIDDEN,
+            "the header host must name a loopback address or localhost, so that web pages can't use this server; \
+             use a URL such as http://localhost:7480",
+        )
+    })
 }
 
 /// Whether the request has a token that will be verified. No browser adds one by itself.

@@ -31,7 +31,7 @@ pub(super) async fn reload(State(admin): State<Admin>) -> Result<Response, Probl
 pub(super) async fn on_signal(admin: Admin, requested: Arc<Notify>) {
     loop {
         requested.notified().await;
-        let status = reload(State(admin.clone())).await.into_response().status();
+        let status = reload(State(Admin::clone(&admin))).await.into_response().status();
         let from = "SIGHUP".to_owned();
         let action = "/reload".to_owned();
         drop(Line { subject: None, from, action, arguments: String::new(), status: Some(status.as_u16()) });

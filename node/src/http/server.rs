@@ -10,12 +10,15 @@
 //!
 //! A new connection never waits for others: beyond `Limits::connections`, the user with the most connections loses one (see
 //! `shares`). So a health check is answered while other connections are stuck. With a certificate, the first byte tells HTTPS from HTTP.
+//!
+//! The admin thread accepts all connections. It passes those that begin with a TLS handshake or with a request under `/v1/` to the API
+//! threads in turn, so that they delay no health check. Each thread can answer every request.
 
 use super::shares::{HttpShares, Slot};
 use crate::config::capacity::API_BYTES;
 use crate::config::{Current, CurrentReader};
+use crate::platform::HttpListener;
 use axum::Router;
-use axum::serve::Listener;
 use hyper::Request;
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
@@ -27,15 +30,16 @@ use multibeam_transport::forwarded_for;
 use rustls::ServerConfig;
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::IpAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader};
-use tokio::sync::{oneshot, watch};
-use tokio::task::{JoinSet, yield_now};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_rustls::TlsAcceptor;
 
@@ -69,6 +73,15 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// First byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
+/// The first bytes of a connection that decide its thread. They hold the longest method and the beginning of the path.
+const PEEKED_BYTES: usize = 16;
+
+/// Connections on their way to one API thread. Further ones wait on the admin thread, where they can still be closed.
+const MOVING_MAX: usize = 64;
+
+/// The limit of connections is logged again only after it was not reached for this long.
+const LIMIT_QUIET: Duration = Duration::from_secs(10);
+
 /// Extension of each request: where it comes from, and the settings that apply to it.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
@@ -100,29 +113,71 @@ impl Activity {
     }
 }
 
-/// Serves until `stop` is sent or dropped, then finishes the responses in progress. The second listener is that of
-/// the address `api`. Needs a `LocalSet`.
-pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
-    mut listener: L,
-    mut api: Option<L>,
-    router: Router,
-    settings: CurrentReader,
-    limits: Limits,
+/// The listeners of the admin server.
+#[derive(Debug)]
+pub struct Listeners<L> {
+    pub admin: L,
+    /// It serves only the HTTP API and the health checks.
+    pub api: Option<L>,
+}
+
+/// The queues of the API threads.
+pub struct ApiThreads<L: HttpListener> {
+    queues: Vec<mpsc::Sender<(L::Io, Accepted)>>,
+    /// The thread that gets the next connection.
+    next: Cell<usize>,
+}
+
+/// The other end of one such queue.
+pub(super) struct ApiThread<L: HttpListener>(mpsc::Receiver<(L::Io, Accepted)>);
+
+/// What one thread needs to answer requests.
+pub(super) struct Handler {
+    pub(super) router: Router,
+    pub(super) settings: CurrentReader,
+    pub(super) limits: Limits,
+}
+
+/// A connection without its socket. It gives up its slot when it is dropped.
+struct Accepted {
+    at: Instant,
+    address: IpAddr,
+    is_api_only: bool,
+    slot: Slot,
+    /// It changes when the server stops, which then waits until all receivers are dropped.
+    stopped: watch::Receiver<()>,
+    /// Set if the client has begun a TLS handshake.
+    tls: Option<Arc<ServerConfig>>,
+}
+
+impl Drop for Accepted {
+    fn drop(&mut self) {
+        self.slot.free();
+    }
+}
+
+/// Serves until `stop` is sent or dropped, then waits for the responses in progress. Needs a `LocalSet`.
+pub(super) async fn serve<L: HttpListener>(
+    listeners: Listeners<L>,
+    api_threads: ApiThreads<L>,
+    handler: Handler,
     mut stop: oneshot::Receiver<()>,
-) {
+) -> io::Result<()> {
+    let mut admin = listeners.admin.adopt()?;
+    let mut api = listeners.api.map(L::adopt).transpose()?;
     let (stopping, stopped) = watch::channel(());
-    let settings = Rc::new(settings);
+    let limits = handler.limits;
+    let handler = Rc::new(handler);
+    let api_threads = Rc::new(api_threads);
     let shares = HttpShares::new(limits.connections, limits.bytes);
-    let mut connections = JoinSet::new();
     let mut full_at: Option<Instant> = None;
     loop {
         let ((io, from), is_api_only) = tokio::select! {
             biased;
             _ = &mut stop => break,
-            accepted = listener.accept() => (accepted, false),
+            accepted = admin.accept() => (accepted, false),
             Some(accepted) = async { Some(api.as_mut()?.accept().await) } => (accepted, true),
         };
-        while connections.try_join_next().is_some() {}
         let address = from.ip().to_canonical();
         let (slot, is_full) = shares.open(User::Address(address.into()));
         if is_full && full_at.replace(Instant::now()).is_none_or(|at| at.elapsed() >= LIMIT_QUIET) {
@@ -131,82 +186,118 @@ pub(super) async fn serve<L: Listener<Addr = SocketAddr>>(
                 "admin server has too many connections; closing those of the users with the most"
             );
         }
-        let activity = Rc::new(Cell::new(Activity::Waiting(Instant::now())));
-        let router = router.clone();
+        let at = Instant::now();
         let stopped = stopped.clone();
-        let settings = Rc::clone(&settings);
-        let served =
-            Served { router, limits, activity, stopped, settings, address, is_api_only, slot: slot.clone() };
-        let own = slot.clone();
-        slot.set_task(connections.spawn_local(async move {
-            served.open(io).await;
-            own.free();
-        }));
+        let accepted = Accepted { at, address, is_api_only, slot: slot.clone(), stopped, tls: None };
+        let task = spawn_local(Rc::clone(&api_threads).dispatch(io, accepted, Rc::clone(&handler)));
+        slot.set_task(task.abort_handle());
         // The new connection reads its request before further ones are accepted, which could displace it.
         yield_now().await;
     }
-    drop((listener, api, stopping));
-    while connections.join_next().await.is_some() {}
+    drop((admin, api, stopped));
+    stopping.send_replace(());
+    stopping.closed().await;
+    Ok(())
 }
 
-/// The limit of connections is logged again only after it was not reached for this long.
-const LIMIT_QUIET: Duration = Duration::from_secs(10);
-
-/// One connection.
-struct Served {
-    router: Router,
-    limits: Limits,
-    activity: Rc<Cell<Activity>>,
-    stopped: watch::Receiver<()>,
-    settings: Rc<CurrentReader>,
-    address: IpAddr,
-    is_api_only: bool,
-    slot: Slot,
+impl<L: HttpListener> Default for ApiThreads<L> {
+    fn default() -> Self {
+        Self { queues: Vec::new(), next: Cell::new(0) }
+    }
 }
 
-impl Served {
-    async fn open(mut self, io: impl AsyncRead + AsyncWrite + Unpin + 'static) {
-        let Some(tls) = self.settings.load().transports.tls.clone() else {
-            return self.serve(io, false).await;
-        };
-        let mut io = BufReader::with_capacity(1, io);
-        let deadline = self.activity.get().deadline(self.limits);
-        let has_tls = tokio::select! {
+impl<L: HttpListener> std::fmt::Debug for ApiThreads<L> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ApiThreads").field("threads", &self.queues.len()).finish_non_exhaustive()
+    }
+}
+
+impl<L: HttpListener> ApiThreads<L> {
+    pub(super) fn add(&mut self) -> ApiThread<L> {
+        let (queue, connections) = mpsc::channel(MOVING_MAX);
+        self.queues.push(queue);
+        ApiThread(connections)
+    }
+
+    /// Waits for the first bytes of a connection, and then serves it here or passes it to an API thread.
+    async fn dispatch(self: Rc<Self>, mut io: L::Io, mut accepted: Accepted, handler: Rc<Handler>) {
+        let mut first = [0; PEEKED_BYTES];
+        let peeked = tokio::select! {
             biased;
-            first = timeout_at(deadline, io.fill_buf()) => matches!(first, Ok(Ok([TLS_HANDSHAKE]))),
-            _ = self.stopped.changed() => return,
+            peeked = timeout_at(accepted.at + handler.limits.wait, L::peek(&mut io, &mut first)) => peeked,
+            _ = accepted.stopped.changed() => return,
         };
-        if !has_tls {
-            self.serve(io, false).await;
-        } else if let Ok(Ok(io)) = timeout_at(deadline, acceptor(&tls).accept(io)).await {
-            self.serve(io, true).await;
+        let Ok(Ok(bytes)) = peeked else { return };
+        let first = &first[..bytes];
+        accepted.tls =
+            handler.settings.load().transports.tls.clone().filter(|_| first.starts_with(&[TLS_HANDSHAKE]));
+        let is_for_api = first.windows(5).any(|part| part == b" /v1/");
+        if accepted.tls.is_none() && !is_for_api {
+            return handler.serve(io, accepted).await;
+        }
+        // A client that has sent its request is not the first to give way, even if its thread has yet to read it.
+        accepted.slot.set_served(is_for_api);
+        let thread = self.next.replace((self.next.get() + 1) % self.queues.len());
+        // This fails only if the thread has panicked, which ends the process.
+        let _ = self.queues[thread].send((io, accepted)).await;
+    }
+}
+
+impl<L: HttpListener> ApiThread<L> {
+    /// Serves the connections that it gets, until the [`ApiThreads`] are dropped. Needs a `LocalSet`.
+    pub(super) async fn serve(mut self, handler: Handler) {
+        let handler = Rc::new(handler);
+        while let Some((io, accepted)) = self.0.recv().await {
+            let Ok(io) = L::adopt_stream(io) else { continue };
+            let slot = accepted.slot.clone();
+            slot.set_task(spawn_local(Rc::clone(&handler).open(io, accepted)).abort_handle());
+        }
+    }
+}
+
+impl Handler {
+    /// Completes the TLS handshake if the client has begun one, and serves the connection.
+    async fn open(self: Rc<Self>, io: impl AsyncRead + AsyncWrite + Unpin + 'static, accepted: Accepted) {
+        accepted.slot.set_served(false);
+        let Some(tls) = accepted.tls.as_deref().map(acceptor) else { return self.serve(io, accepted).await };
+        if let Ok(Ok(io)) = timeout_at(accepted.at + self.limits.wait, tls.accept(io)).await {
+            self.serve(io, accepted).await;
         }
     }
 
-    /// Serves until the connection ends, exceeds a limit, or `stopped` is closed and the last response is sent.
-    async fn serve(self, io: impl AsyncRead + AsyncWrite + Unpin + 'static, has_tls: bool) {
-        let Self { router, limits, activity, mut stopped, settings, address, is_api_only, slot } = self;
-        let router = TowerToHyperService::new(router);
+    /// Serves until the connection ends, exceeds a limit, or the server stops and the last response is sent.
+    async fn serve(
+        self: Rc<Self>,
+        io: impl AsyncRead + AsyncWrite + Unpin + 'static,
+        mut accepted: Accepted,
+    ) {
+        let limits = self.limits;
+        let Accepted { address, is_api_only, .. } = accepted;
+        let has_tls = accepted.tls.is_some();
+        let slot = accepted.slot.clone();
+        let router = TowerToHyperService::new(self.router.clone());
+        let activity = Rc::new(Cell::new(Activity::Waiting(accepted.at)));
         let answering = Rc::clone(&activity);
         let answer = service_fn(move |mut request: Request<Incoming>| {
             answering.set(Activity::Answering(Instant::now()));
             slot.set_served(request.body().is_end_stream());
-            let current = Arc::clone(&settings.load());
+            let current = Arc::clone(&self.settings.load());
             let is_local = address.is_loopback();
             let address = client_address(&request, address, &current);
-            request.extensions_mut().insert(Peer {
-                address,
-                is_local,
-                has_tls,
-                is_api_only,
-                slot: slot.clone(),
-                current,
-            });
-            let response = router.call(request);
+            let peer = Peer { address, is_local, has_tls, is_api_only, slot: slot.clone(), current };
+            let refusal = super::refusal(&peer, &request);
+            request.extensions_mut().insert(peer);
+            let routed = match refusal {
+                None => Ok(router.call(request)),
+                Some(refusal) => Err(refusal),
+            };
             let activity = Rc::clone(&answering);
             let slot = slot.clone();
             async move {
-                let response = response.await;
+                let response = match routed {
+                    Ok(response) => response.await,
+                    Err(refusal) => Ok(refusal),
+                };
                 activity.set(Activity::Waiting(Instant::now()));
                 slot.set_served(false);
                 response
@@ -219,7 +310,7 @@ impl Served {
                 .writev(true)
                 .serve_connection(TokioIo::new(io), answer)
         );
-        let mut timeout = pin!(sleep_until(activity.get().deadline(limits)));
+        let mut timer = pin!(sleep_until(activity.get().deadline(limits)));
         let mut is_stopping = false;
         loop {
             let ended = poll_fn(|cx| {
@@ -227,13 +318,23 @@ impl Served {
                 if connection.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
-                timeout.as_mut().reset(activity.get().deadline(limits));
-                timeout.as_mut().poll(cx)
+                // Each request moves the deadline twice. The timer follows only when it would be late, or has expired too early.
+                let deadline = activity.get().deadline(limits);
+                if deadline < timer.deadline() {
+                    timer.as_mut().reset(deadline);
+                }
+                while timer.as_mut().poll(cx).is_ready() {
+                    if timer.deadline() == deadline {
+                        return Poll::Ready(());
+                    }
+                    timer.as_mut().reset(deadline);
+                }
+                Poll::Pending
             });
             tokio::select! {
                 biased;
                 () = ended => return,
-                _ = stopped.changed(), if !is_stopping => {
+                _ = accepted.stopped.changed(), if !is_stopping => {
                     is_stopping = true;
                     connection.as_mut().graceful_shutdown();
                 }
@@ -264,23 +365,24 @@ mod tests {
     use super::*;
     use axum::routing::get;
     use std::io::Write;
+    use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::Notify;
-    use tokio::task::{JoinHandle, spawn_local};
+    use tokio::task::JoinHandle;
 
     /// Everything in a test happens far earlier.
     const PATIENCE: Duration = Duration::from_secs(30);
     const LONG: Duration = Duration::from_secs(3600);
     const RELAXED: Limits = Limits { connections: 2, wait: LONG, answer: LONG, ..LIMITS };
 
-    /// A running server. `/slow` answers once `finish` is notified, and notifies `asked` before.
+    /// A running server with two API threads. `/slow` and `/v1/slow` answer once `finish` is notified, and notify `asked` before.
     struct Server {
         address: SocketAddr,
         asked: Arc<Notify>,
         finish: Arc<Notify>,
         stop: oneshot::Sender<()>,
-        task: JoinHandle<()>,
+        task: JoinHandle<io::Result<()>>,
     }
 
     impl Server {
@@ -295,11 +397,27 @@ mod tests {
                 notify.1.notified().await;
                 "done"
             };
-            let router = Router::new().route("/", get("fine")).route("/slow", get(slow));
+            let router = Router::new()
+                .route("/", get("fine"))
+                .route("/slow", get(slow.clone()))
+                .route("/v1/slow", get(slow));
             let (stop, stopped) = oneshot::channel();
             let config = crate::config::NodeConfig::with_data_dir("x".into());
-            let settings = Current::cell(config, Default::default()).1.register();
-            let task = spawn_local(serve(listener, None, router, settings, limits, stopped));
+            let settings = Current::cell(config, Default::default()).1;
+            let handler = |name: &'static str| {
+                let router = router.clone().route("/thread", get(name)).route("/v1/thread", get(name));
+                Handler { router, settings: settings.register(), limits }
+            };
+            let mut threads = ApiThreads::default();
+            for name in ["api-0", "api-1"] {
+                spawn_local(threads.add().serve(handler(name)));
+            }
+            let task = spawn_local(serve(
+                Listeners { admin: listener, api: None },
+                threads,
+                handler("admin"),
+                stopped,
+            ));
             Self { address, asked, finish, stop, task }
         }
 
@@ -326,6 +444,7 @@ mod tests {
 
     const ONCE: &str = "GET / HTTP/1.1\r\nConnection: close\r\n\r\n";
     const SLOW: &str = "GET /slow HTTP/1.1\r\n\r\n";
+    const SLOW_API: &str = "GET /v1/slow HTTP/1.1\r\n\r\n";
 
     #[test]
     fn new_connection_replaces_the_one_that_waits_longest() {
@@ -346,6 +465,29 @@ mod tests {
             server.asked.notified().await;
             assert_eq!(rest(slow).await, "");
             drop((other, third));
+        });
+    }
+
+    #[test]
+    fn api_threads_take_turns_and_get_no_health_checks() {
+        run(async {
+            let server = Server::start(RELAXED).await;
+            for (path, thread) in [("/v1", "api-0"), ("", "admin"), ("/v1", "api-1"), ("/v1", "api-0")] {
+                let request = format!("GET {path}/thread HTTP/1.1\r\nConnection: close\r\n\r\n");
+                let answer = rest(server.connect(&request).await).await;
+                assert!(answer.ends_with(thread), "{answer}");
+            }
+        });
+    }
+
+    #[test]
+    fn connection_on_an_api_thread_gives_way_too() {
+        run(async {
+            let server = Server::start(Limits { connections: 1, ..RELAXED }).await;
+            let slow = server.connect(SLOW_API).await;
+            server.asked.notified().await;
+            assert!(rest(server.connect(ONCE).await).await.ends_with("fine"));
+            assert_eq!(rest(slow).await, "");
         });
     }
 
@@ -394,14 +536,15 @@ mod tests {
         run(async {
             let server = Server::start(RELAXED).await;
             let silent = server.connect("").await;
-            let slow = server.connect(SLOW).await;
+            let slow = server.connect(SLOW_API).await;
             server.asked.notified().await;
             server.stop.send(()).unwrap();
             assert_eq!(rest(silent).await, "");
+            assert!(!server.task.is_finished());
             server.finish.notify_one();
             let answer = rest(slow).await;
             assert!(answer.ends_with("done"), "{answer}");
-            server.task.await.unwrap();
+            server.task.await.unwrap().unwrap();
         });
     }
 }

@@ -206,10 +206,16 @@ impl State {
 }
 
 impl Slot {
-    /// Sets the task that is aborted when the connection has to give way.
+    /// A number that no other connection has.
+    pub(super) const fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Sets the task that is aborted when the connection has to give way. That may have happened while it moved to another thread.
     pub(super) fn set_task(&self, task: AbortHandle) {
-        if let Some(connection) = lock(&self.shares.0).connection(self.id) {
-            connection.task = Some(task);
+        match lock(&self.shares.0).connection(self.id) {
+            Some(connection) => connection.task = Some(task),
+            None => task.abort(),
         }
     }
 

@@ -27,7 +27,7 @@ use crate::config::{Backend, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage};
-use crate::platform::{Background, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
+use crate::platform::{Background, HttpListener, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::RunError;
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
@@ -146,6 +146,14 @@ async fn bind(address: SocketAddr, failure: &str, remedy: &str) -> io::Result<Tc
     })
 }
 
+/// Starts a thread with a runtime of its own.
+fn spawn_runtime(name: &str, serve: impl AsyncFnOnce() + Send + 'static) -> io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let work = move || LocalSet::new().block_on(&runtime, serve());
+    std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
+    Ok(())
+}
+
 /// Replaces this process by a new one with the same process id and arguments. Returns only if that fails.
 fn restart() -> io::Error {
     let mut arguments = std::env::args_os();
@@ -205,6 +213,21 @@ struct BlockingPool;
 impl Background for BlockingPool {
     fn spawn(&self, work: Box<dyn FnOnce() + Send>) {
         tokio::task::spawn_blocking(work);
+    }
+}
+
+/// A socket of tokio belongs to the runtime in which it was created.
+impl HttpListener for TcpListener {
+    fn adopt(self) -> io::Result<Self> {
+        Self::from_std(self.into_std()?)
+    }
+
+    fn adopt_stream(stream: TcpStream) -> io::Result<TcpStream> {
+        TcpStream::from_std(stream.into_std()?)
+    }
+
+    async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
+        stream.peek(bytes).await
     }
 }
 
@@ -354,29 +377,21 @@ impl Platform for OsPlatform {
         Ok(listener)
     }
 
-    fn spawn_admin<F>(&self, listener: TcpListener, mailbox: RingMailbox, serve: F) -> io::Result<()>
-    where
-        F: AsyncFnOnce(TcpListener, RingMailbox) + Send + 'static,
-    {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let listener = {
-            let _entered = runtime.enter();
-            TcpListener::from_std(listener.into_std()?)?
-        };
-        let work = move || LocalSet::new().block_on(&runtime, serve(listener, mailbox));
-        std::thread::Builder::new().name("admin".to_owned()).spawn(work)?;
-        Ok(())
+    fn spawn_http(
+        &self,
+        name: &str,
+        mailbox: RingMailbox,
+        serve: impl AsyncFnOnce(RingMailbox) + Send + 'static,
+    ) -> io::Result<()> {
+        spawn_runtime(name, async move || serve(mailbox).await)
     }
 
     fn spawn_thread<F>(&self, name: &str, mailbox: RingMailbox, serve: F) -> io::Result<()>
     where
         F: AsyncFnOnce(OsLinkThread, RingMailbox) + Send + 'static,
     {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let thread = OsLinkThread(self.inner.clock);
-        let work = move || LocalSet::new().block_on(&runtime, serve(thread, mailbox));
-        std::thread::Builder::new().name(name.to_owned()).spawn(work)?;
-        Ok(())
+        spawn_runtime(name, async move || serve(thread, mailbox).await)
     }
 
     async fn start_shards<F>(

@@ -34,3 +34,17 @@ impl axum::serve::Listener for SimAdminListener {
         Ok(self.address)
     }
 }
+
+impl multibeam_node::platform::HttpListener for SimAdminListener {
+    fn adopt(self) -> io::Result<Self> {
+        Ok(self)
+    }
+
+    fn adopt_stream(stream: TcpStream) -> io::Result<TcpStream> {
+        Ok(stream)
+    }
+
+    async fn peek(stream: &mut TcpStream, bytes: &mut [u8]) -> io::Result<usize> {
+        stream.peek(bytes).await
+    }
+}

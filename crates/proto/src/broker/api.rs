@@ -1,4 +1,4 @@
-//! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of the admin thread on a client without a
+//! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of an HTTP thread on a client without a
 //! socket, which has the token and the address of the caller. So admission, rights and the shares of a user apply as for any client.
 //! What the node itself publishes, such as notices and the feed of the console, takes the same path with a trusted client.
 //!
@@ -9,8 +9,8 @@
 //! | `page` | keeps those that belong to the page |
 //!
 //! A client has one call at a time, and then waits a while for the next one of its caller. That saves a busy caller the admission, the
-//! check of its token and a new producer for each request. Results wait until the ring has a free slot. The admin thread limits them,
-//! because it charges each call to its user until the result has arrived.
+//! check of its token and a new producer for each request. Results wait until the ring has a free slot. The HTTP threads limit them,
+//! because they charge each call to its user until the result has arrived.
 
 mod history;
 mod page;
@@ -32,7 +32,7 @@ use history::Reading;
 use multibeam_random::mix;
 use multibeam_wire::{CloseCode, ProducerId, SystemStart};
 use publish::Publishing;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Time for which a client waits for the next call of its caller.
@@ -49,8 +49,8 @@ pub(crate) struct ApiState {
     /// Clients that have to run, by user.
     due: FairQueue<ConnectionId>,
     timers: BTreeSet<(Time, ConnectionId)>,
-    /// Results that wait for the ring, with the numbers of their calls.
-    results: VecDeque<(u64, CallResult)>,
+    /// Results that wait for the ring of each calling thread, with the numbers of their calls.
+    results: BTreeMap<ShardId, VecDeque<(u64, CallResult)>>,
 }
 
 /// What the protocol keeps beside the row of a client.
@@ -74,6 +74,8 @@ struct Session {
 
 #[derive(Debug)]
 struct OpenCall {
+    /// The thread that has made the call, and has given it its number.
+    from: ShardId,
     number: u64,
     call: Box<Call>,
     /// `None` until the client is admitted.
@@ -113,10 +115,12 @@ impl ApiState {
         self.due.push(user, id);
     }
 
-    /// Sends results while the ring to the admin thread has free slots.
-    pub(crate) fn send_results(&mut self, outbox: &mut Outbox, admin: ShardId) {
-        while let Some((number, result)) = self.results.pop_front_if(|_| outbox.quotas_mut().take(admin)) {
-            outbox.send_to_admin(AdminCommand::CallResult(number, Box::new(result)));
+    /// Sends results while the rings to their threads have free slots.
+    pub(crate) fn send_results(&mut self, outbox: &mut Outbox) {
+        for (&thread, results) in &mut self.results {
+            while let Some((number, result)) = results.pop_front_if(|_| outbox.quotas_mut().take(thread)) {
+                outbox.send_to_admin(thread, AdminCommand::CallResult(number, Box::new(result)));
+            }
         }
     }
 
@@ -142,7 +146,7 @@ impl ApiState {
 
 impl Api<'_> {
     /// Gives a call to an idle client of its caller, or to a new one.
-    pub(crate) fn handle_call(&mut self, number: u64, call: Box<Call>, now: Time) {
+    pub(crate) fn handle_call(&mut self, from: ShardId, number: u64, call: Box<Call>, now: Time) {
         let caller = call.sender.clone();
         let idle = self.state.idle.range((caller.clone(), ConnectionId::default())..).next();
         let id = match idle.filter(|(known, _)| *known == caller).cloned() {
@@ -153,7 +157,7 @@ impl Api<'_> {
             None => self.open(caller, now),
         };
         let session = self.state.session(id).expect("the client exists");
-        session.call = Some(OpenCall { number, call, progress: None });
+        session.call = Some(OpenCall { from, number, call, progress: None });
         session.deadline = now + CALL_MAX;
         self.state.handle_touched(id);
     }
@@ -215,21 +219,20 @@ impl Api<'_> {
         let request_deadline = client.request_deadline();
         let caller = session.caller.clone();
         match ended {
-            Some((
-                OpenCall { number, call, .. },
-                CallResult::Closed { code: CloseCode::TopicsMoved, .. },
-            )) if now < session.deadline => {
+            Some((open, CallResult::Closed { code: CloseCode::TopicsMoved, .. }))
+                if now < session.deadline =>
+            {
                 let deadline = session.deadline;
                 self.remove(id);
                 let id = self.open(caller, now);
                 let session = self.state.session(id).expect("the client exists");
-                session.call = Some(OpenCall { number, call, progress: None });
+                session.call = Some(OpenCall { progress: None, ..open });
                 session.deadline = deadline;
                 return self.state.handle_touched(id);
             }
-            Some((OpenCall { number, .. }, result)) => {
+            Some((OpenCall { from, number, .. }, result)) => {
                 session.deadline = now + IDLE_MAX;
-                self.state.results.push_back((number, result));
+                self.state.results.entry(from).or_default().push_back((number, result));
                 if !is_usable || self.state.idle.len() >= IDLE_CLIENTS_MAX {
                     return self.remove(id);
                 }

@@ -63,13 +63,28 @@ pub struct ShardSetup {
 }
 
 impl ShardSetup {
-    /// The threads beside the shards that exchange commands: the runtime, the link thread, the admin thread and the store thread.
-    pub const OTHER_THREADS: usize = 4;
+    /// The threads that every node has beside its shards: the runtime, the link thread, the admin thread and the store thread.
+    const FIXED_THREADS: usize = 4;
+
+    /// More API threads than this would mostly wait for the accounts that they share.
+    const API_THREADS_MAX: usize = 16;
+
+    /// Number of threads that serve the HTTP API on a node with this many shards. They are numbered after all others.
+    #[must_use]
+    pub fn api_threads(shards: usize) -> usize {
+        shards.div_ceil(2).min(Self::API_THREADS_MAX)
+    }
+
+    /// Number of threads that exchange commands on a node with this many shards.
+    #[must_use]
+    pub fn threads_for(shards: usize) -> usize {
+        shards + Self::FIXED_THREADS + Self::api_threads(shards)
+    }
 
     /// Number of threads that exchange commands.
     #[must_use]
     pub fn threads(&self) -> usize {
-        usize::from(self.shards) + Self::OTHER_THREADS
+        Self::threads_for(self.shards.into())
     }
 
     /// The thread that takes [`crate::RuntimeCommand::Propose`].
@@ -82,12 +97,6 @@ impl ShardSetup {
     #[must_use]
     pub const fn link_thread(&self) -> ShardId {
         ShardId(self.shards + 1)
-    }
-
-    /// The thread that takes [`crate::AdminCommand::CallResult`].
-    #[must_use]
-    pub const fn admin_thread(&self) -> ShardId {
-        ShardId(self.shards + 2)
     }
 
     /// The thread that takes [`crate::StoreCommand::ToStore`].

@@ -41,7 +41,6 @@ pub(crate) struct Outbox {
     commands: VecDeque<(ShardId, Command)>,
     runtime_thread: ShardId,
     link_thread: ShardId,
-    admin_thread: ShardId,
     store_thread: ShardId,
     quotas: RingQuotas,
     peers: Vec<Peer>,
@@ -56,7 +55,6 @@ impl Outbox {
             commands: VecDeque::new(),
             runtime_thread: setup.runtime_thread(),
             link_thread: setup.link_thread(),
-            admin_thread: setup.admin_thread(),
             store_thread: setup.store_thread(),
             quotas: RingQuotas::new(setup.threads(), replies_max),
             peers: Vec::new(),
@@ -80,8 +78,9 @@ impl Outbox {
         self.commands.push_back((self.link_thread, Command::Links(command)));
     }
 
-    pub(crate) fn send_to_admin(&mut self, command: AdminCommand) {
-        self.commands.push_back((self.admin_thread, Command::Admin(command)));
+    /// `thread` is the admin thread or an API thread.
+    pub(crate) fn send_to_admin(&mut self, thread: ShardId, command: AdminCommand) {
+        self.commands.push_back((thread, Command::Admin(command)));
     }
 
     pub(crate) fn send_to_store(&mut self, command: StoreCommand) {

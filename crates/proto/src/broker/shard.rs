@@ -227,7 +227,7 @@ impl Shard {
         self.queries().advance(now);
         self.internal().send(now);
         self.api().advance(now);
-        self.api.send_results(&mut self.outbox, self.turn.setup.admin_thread());
+        self.api.send_results(&mut self.outbox);
         let work_max = self.turn.end_of_share();
         while let Some(reply) = self.partitions().poll_intake(work_max, now) {
             self.clients().handle_reply(reply);

@@ -200,7 +200,7 @@ impl Node {
 fn runtime(setup: &Setup, chooser: &Rc<RefCell<dyn Chooser>>) -> ModelMailbox {
     let (requests, replies) = setup.quotas;
     ModelMailbox::new(
-        Mailboxes::new(setup.shards + ShardSetup::OTHER_THREADS, requests, replies, Rc::clone(chooser)),
+        Mailboxes::new(ShardSetup::threads_for(setup.shards), requests, replies, Rc::clone(chooser)),
         setup.shards,
     )
 }

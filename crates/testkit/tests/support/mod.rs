@@ -43,8 +43,7 @@ impl Node {
     pub(crate) fn with_idle_shards(idle: u16, config: ShardConfig, limits: LoopLimits, caps: Caps) -> Self {
         let shards = 1 + idle;
         let chooser: Rc<RefCell<dyn Chooser>> = Rc::new(RefCell::new(NoFaults));
-        let mailboxes =
-            Mailboxes::new(usize::from(shards) + ShardSetup::OTHER_THREADS, 8, 8, Rc::clone(&chooser));
+        let mailboxes = Mailboxes::new(ShardSetup::threads_for(shards.into()), 8, 8, Rc::clone(&chooser));
         let sockets = Rc::new(RefCell::new(Sockets::new(caps, chooser)));
         let kernel =
             ModelKernel::new(ModelIo::new(Rc::clone(&sockets)), ModelMailbox::new(Rc::clone(&mailboxes), 0));

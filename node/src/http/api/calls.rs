@@ -1,7 +1,10 @@
 //! Passes calls to the shards, and returns their results. This is the only way in which the admin server publishes, for the HTTP API,
-//! for operators and for the console. One task owns the mailbox of the admin thread.
+//! for operators and for the console. On each HTTP thread, one task owns the mailbox.
 //!
-//! All calls of a user go to one shard, which keeps that user's account. A call stays charged until its result has arrived, even if its
+//! Each shard has its own account for a user. All calls of a user therefore go to one shard if they read history, or if that user has a
+//! limit. Other publishes are spread over the shards by their connections, so that one back end can use them all.
+//!
+//! A call stays charged until its result has arrived, even if its
 //! caller has left, so the budget for requests limits what is queued here and in the shards.
 
 use super::super::caller::Caller;
@@ -86,6 +89,12 @@ impl Calls {
         )
     }
 
+    /// Creates the same for a thread with another mailbox. [`Calls::close`] applies to both.
+    pub(in crate::http) fn for_another_thread(&self) -> (Self, CallTask) {
+        let (calls, task) = Self::new(self.shards);
+        (Self { closed: Arc::clone(&self.closed), ..calls }, task)
+    }
+
     /// Refuses all later calls, because no shard would answer them. The admin server of a drained node outlives its shards.
     pub fn close(&self) {
         self.closed.get_or_init(|| ());
@@ -109,10 +118,12 @@ impl Calls {
                 subject: caller.authorization().map(|authorization| authorization.subject.clone()),
                 address: caller.address.into(),
             },
-            token: caller.token.as_ref().map(|(token, _)| token.clone()).unwrap_or_default(),
+            token: caller.token.as_ref().map(|token| token.text.clone()).unwrap_or_default(),
             request,
         };
-        let (result, charge) = self.run(call, Some(charge)).await.ok_or_else(|| {
+        let is_spread = !caller.is_limited && matches!(call.request, CallRequest::Publish { .. });
+        let shard = if is_spread { self.shard_for(&caller.slot.id()) } else { self.shard_for(&caller.user) };
+        let (result, charge) = self.run(shard, call, Some(charge)).await.ok_or_else(|| {
             Problem::refused(ErrorCode::Deadline, "this node did not finish the request in time and may be overloaded; try again, or check /healthz")
         })?;
         Ok((result, charge.expect("the charge returns with the result")))
@@ -131,7 +142,7 @@ impl Calls {
         }
         let request = CallRequest::Publish { key: None, messages };
         let call = Call { sender: CallSender::Node, token: String::new(), request };
-        let error = match self.run(call, charge).await {
+        let error = match self.run(self.shard_for(&call.sender.user()), call, charge).await {
             Some((CallResult::Published(results), _)) => {
                 return results.into_iter().map(|result| result.map_err(NotConfirmed::from)).collect();
             }
@@ -142,12 +153,20 @@ impl Calls {
         vec![Err(error); count]
     }
 
-    /// `None` if the shard has not answered in time.
-    async fn run(&self, call: Call, charge: Option<Charge>) -> Option<(CallResult, Option<Charge>)> {
+    fn shard_for(&self, key: &impl Hash) -> usize {
         let mut hasher = DefaultHasher::new();
-        call.sender.user().hash(&mut hasher);
+        key.hash(&mut hasher);
+        hasher.finish() as usize % self.shards
+    }
+
+    /// `None` if the shard has not answered in time.
+    async fn run(
+        &self,
+        shard: usize,
+        call: Call,
+        charge: Option<Charge>,
+    ) -> Option<(CallResult, Option<Charge>)> {
         let (reply, result) = oneshot::channel();
-        let shard = hasher.finish() as usize % self.shards;
         let _ = self.queue.send(Queued { shard, call: Box::new(call), pending: Pending { charge, reply } });
         tokio::time::timeout(RESULT_MAX, result).await.ok()?.ok()
     }

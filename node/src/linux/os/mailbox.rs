@@ -3,7 +3,7 @@
 use crate::linux::epoll::Doorbell;
 use crate::platform::RuntimeMailbox;
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::Command;
+use multibeam_proto::{Command, ShardSetup};
 use multibeam_rings::{Endpoint, Lane, Quota, Wake, mesh};
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -34,6 +34,7 @@ pub struct Mailboxes {
     pub links: RingMailbox,
     pub admin: RingMailbox,
     pub store: RingMailbox,
+    pub api: Vec<RingMailbox>,
 }
 
 impl Mailboxes {
@@ -41,16 +42,15 @@ impl Mailboxes {
     /// `commands` and `replies` are the ring quota of each producer.
     #[must_use]
     pub fn new(doorbells: Vec<Doorbell>, commands: usize, replies: usize) -> Self {
-        let task = || Bell::Task(Arc::new(Notify::new()));
-        let bells = doorbells.into_iter().map(Bell::Shard).chain([task(), task(), task(), task()]).collect();
+        let shards = doorbells.len();
+        let tasks = (shards..ShardSetup::threads_for(shards)).map(|_| Bell::Task(Arc::new(Notify::new())));
+        let bells = doorbells.into_iter().map(Bell::Shard).chain(tasks).collect();
         let quota = |_from, _to| Quota { commands, replies };
-        let mut shards: Vec<_> = mesh(quota, bells).into_iter().map(RingMailbox).collect();
-        let (Some(store), Some(admin), Some(links), Some(runtime)) =
-            (shards.pop(), shards.pop(), shards.pop(), shards.pop())
-        else {
-            unreachable!("the mesh has as many endpoints as bells")
-        };
-        Self { shards, runtime, links, admin, store }
+        let mut mailboxes = mesh(quota, bells).into_iter().map(RingMailbox);
+        let shards = mailboxes.by_ref().take(shards).collect();
+        let [runtime, links, admin, store] =
+            std::array::from_fn(|_| mailboxes.next().expect("the mesh has as many endpoints as bells"));
+        Self { shards, runtime, links, admin, store, api: mailboxes.collect() }
     }
 }
 

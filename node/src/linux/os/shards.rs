@@ -70,6 +70,7 @@ where
         links: links_mailbox,
         admin: admin_mailbox,
         store: store_mailbox,
+        api: api_mailboxes,
     } = Mailboxes::new(doorbells, setup.ring_commands, setup.ring_replies);
     // Each shard sends one result, so the channel is never full.
     let (result, results) = mpsc::channel(setup.shards);
@@ -96,7 +97,7 @@ where
         })?;
     }
     let ended = ShardsEnded { results, running: setup.shards };
-    Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, ended })
+    Ok(Started { listening, mailbox, links_mailbox, admin_mailbox, store_mailbox, api_mailboxes, ended })
 }
 
 /// Whether a thread of this name is a shard, which catches its panics.

@@ -96,6 +96,12 @@ pub struct ShardConfig {
 }
 
 impl ShardConfig {
+    /// Whether users have a publish rate even if their tokens set none.
+    #[must_use]
+    pub const fn has_publish_rate(&self) -> bool {
+        self.publishes_per_second < RATE_UNLIMITED
+    }
+
     /// Maximum number of unanswered requests for pages. They may wait for another node, so they get only an eighth of the reply slots.
     pub(crate) fn page_requests_max(&self) -> usize {
         (self.ring_replies / 8).max(1)

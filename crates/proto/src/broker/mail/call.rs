@@ -1,4 +1,4 @@
-//! Calls: requests of the HTTP API, of operators and of the console that the admin thread passes to a shard, and their results. `api/` runs them.
+//! Calls: requests of the HTTP API, of operators and of the console that an HTTP thread passes to a shard, and their results. `api/` runs them.
 
 use super::command::{PublishRefusal, Stored};
 use super::json_page::PageJson;

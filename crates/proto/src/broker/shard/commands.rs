@@ -102,7 +102,7 @@ impl Shard {
             ShardCommand::Counters(counters) => self.protocols.mqtt.set_counters(counters),
             ShardCommand::SettingsChanged => {}
             ShardCommand::Query(id, query) => self.queries().handle_query(id, query),
-            ShardCommand::Call(number, call) => self.api().handle_call(number, call, now),
+            ShardCommand::Call(number, call) => self.api().handle_call(from, number, call, now),
             ShardCommand::LoginResult(result) => self.clients.handle_login_result(result.0, result.1, now),
             ShardCommand::Stop => {
                 self.clients.stop();
@@ -173,9 +173,7 @@ impl Shard {
         {
             self.set_classes(classes, now);
         }
-        if routes.revoked != self.turn.routes().revoked {
-            self.clients.request_revocation_check();
-        }
+        self.clients().handle_revocations(&routes.revoked, now);
         self.services.handle_routes(&mut self.turn, &routes, now);
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
         self.turn.setup.routes = routes;
