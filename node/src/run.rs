@@ -199,17 +199,14 @@ pub async fn run<P: Platform>(
     let api_threads =
         http::spawn_api_threads(&platform, &admin_state, api_mailboxes).map_err(RunError::Admin)?;
     let (stop_admin, admin_stopped) = oneshot::channel();
-    let (end_admin, admin_ended) = oneshot::channel();
+    let (end_admin, mut admin_ended) = oneshot::channel();
     let watchdog =
         WatchdogTask::new(config.shards, config.watchdog, platform.random(), platform.supervisor());
     let serve_admin = async move |mailbox| {
         tokio::task::spawn_local(call_task.serve(mailbox));
         tokio::task::spawn_local(watchdog.run(Arc::clone(&admin_state)));
         let listeners = http::Listeners { admin: admin_listener, api: api_listener };
-        if let Err(error) = http::serve(listeners, api_threads, admin_state, admin_stopped).await {
-            tracing::error!(%error, "the admin server can't accept connections");
-        }
-        let _ = end_admin.send(());
+        drop(end_admin.send(http::serve(listeners, api_threads, admin_state, admin_stopped).await));
     };
     platform.spawn_http("admin", admin_mailbox, serve_admin).map_err(RunError::Admin)?;
     let own = cluster.own();
@@ -223,6 +220,7 @@ pub async fn run<P: Platform>(
         biased;
         end = &mut ended => Err(unexpected_end(end)),
         Ok(Err(error)) = &mut store_ended => Err(RunError::Storage(storage::stop_reason(&platform, &config, &error))),
+        Ok(Err(error)) = &mut admin_ended => Err(RunError::Admin(error)),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
         for_good = drained(&platform, &cluster, &metrics, &mut shutdown, &node) => {
             calls.close();
@@ -250,7 +248,7 @@ pub async fn run<P: Platform>(
     {
         tracing::warn!(%node, %error, "the journal could not be flushed; the next start will do that");
     }
-    if platform.timeout(ADMIN_STOP_MAX, admin_ended).await.is_none() {
+    if !admin_ended.is_terminated() && platform.timeout(ADMIN_STOP_MAX, admin_ended).await.is_none() {
         tracing::warn!(%node, "admin server did not finish its responses in time");
     }
     result

@@ -55,7 +55,7 @@ impl PartitionId {
         Self { class: ClassId((number >> 16) as u16), index: number as u16 }
     }
 
-    /// Home shard on a node with `shards` shards. The partitions of a class take the shards in turn, so that they use as many as possible.
+    /// Home shard on a node with `shards` shards. The partitions of a class are assigned round-robin, so that they use as many as possible.
     #[must_use]
     pub fn home(self, shards: u16) -> ShardId {
         let shards = u64::from(shards);

@@ -37,7 +37,7 @@ pub struct Revocation {
     entry: Entry,
     /// Tokens that were issued before this time have expired.
     forget_before_s: u64,
-    /// It is refused if those of its kind would then take more than this. The nodes of a cluster may have different limits, but all
+    /// The limit for all removals if it is a removal, and otherwise for all revocations of subjects. The nodes of a cluster may have different limits, but all
     /// have to come to the same result.
     bytes_max: usize,
 }

@@ -20,16 +20,21 @@ const SAVES_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Waits until groups and MQTT sessions have stored the progress that they had at the time of the request. Otherwise they would repeat
 /// messages after a restore that they had finished before the backup began.
 pub(super) async fn prepare(State(admin): State<Admin>) {
-    let saves = async || admin.ask_cluster(Query::Saves).await.ok().map(|(result, _)| result);
-    let has_no_sessions =
-        matches!(saves().await, Some(QueryResult::Saves { has_had_mqtt_clients: false, .. }));
+    let answer = admin.ask_cluster(Query::Saves).await;
+    // A node that has not answered may have sessions too.
+    let has_no_sessions = matches!(answer, Ok((QueryResult::Saves { has_had_mqtt_clients: false, .. }, silent)) if silent.is_empty());
     sleep(if has_no_sessions { SAVE_MARGIN } else { SESSION_SAVE_DELAY + SAVE_MARGIN }).await;
     let saved = async {
-        while matches!(saves().await, Some(QueryResult::Saves { is_saving: true, .. })) {
+        while !matches!(
+            admin.ask_cluster(Query::Saves).await,
+            Ok((QueryResult::Saves { is_saving: false, .. }, _))
+        ) {
             sleep(SAVES_CHECK_INTERVAL).await;
         }
     };
-    let _ = timeout(SAVES_WAIT_MAX, saved).await;
+    if timeout(SAVES_WAIT_MAX, saved).await.is_err() {
+        tracing::info!("a backup begins while groups or sessions are still saving their progress");
+    }
 }
 
 pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Problem> {

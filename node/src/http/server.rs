@@ -12,7 +12,7 @@
 //! `shares`). So a health check is answered while other connections are stuck. With a certificate, the first byte tells HTTPS from HTTP.
 //!
 //! The admin thread accepts all connections. It passes those that begin with a TLS handshake or with a request under `/v1/` to the API
-//! threads in turn, so that they delay no health check. Each thread can answer every request.
+//! threads round-robin, so that they delay no health check over plain HTTP. Each thread can answer every request.
 
 use super::shares::{HttpShares, Slot};
 use crate::config::capacity::API_BYTES;

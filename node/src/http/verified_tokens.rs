@@ -29,7 +29,7 @@ pub(crate) struct VerifiedTokens {
 }
 
 impl VerifiedTokens {
-    /// Has the same result as [`Policy::verify`].
+    /// Verifies a token with [`Policy::verify`], unless it is in the table.
     pub(super) fn verify(
         &mut self,
         policy: &Arc<Policy>,

@@ -4,8 +4,8 @@
 //! Each shard has its own account for a user. All calls of a user therefore go to one shard if they read history, or if that user has a
 //! limit. Other publishes are spread over the shards by their connections, so that one back end can use them all.
 //!
-//! A call stays charged until its result has arrived, even if its
-//! caller has left, so the budget for requests limits what is queued here and in the shards.
+//! A call stays charged until its result has arrived, even if its caller has left, so the
+//! budget for requests limits what is queued here and in the shards.
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;
@@ -89,7 +89,7 @@ impl Calls {
         )
     }
 
-    /// Creates the same for a thread with another mailbox. [`Calls::close`] applies to both.
+    /// Creates a handle and a task for another thread, which has its own mailbox. [`Calls::close`] applies to both.
     pub(in crate::http) fn for_another_thread(&self) -> (Self, CallTask) {
         let (calls, task) = Self::new(self.shards);
         (Self { closed: Arc::clone(&self.closed), ..calls }, task)

@@ -31,7 +31,7 @@ pub struct Denial {
 }
 
 /// A check lists up to this many clients, and otherwise visits all.
-const LISTED_MAX: usize = 4096;
+const AFFECTED_MAX: usize = 4096;
 
 /// The clients that a check of rights has to visit.
 #[derive(Debug, Default)]
@@ -180,18 +180,18 @@ impl ClientsState {
 }
 
 impl Clients<'_> {
-    /// Has the clients checked whose subjects have new revocations. It is called before the routes are replaced.
+    /// Schedules a check of the clients whose subjects have new revocations. It is called before the routes are replaced.
     pub(crate) fn handle_revocations(&mut self, after: &Revocations, now: Time) {
         let before = &self.turn.routes().revoked;
         let state = &mut *self.state;
         let slots = after.changed_subjects(before).flat_map(|id| state.ledger.connections_of_subject(id));
         let ids = slots.filter(|slot| has_socket(*slot)).map(|slot| state.id(slot));
-        let affected: Vec<ConnectionId> = ids.take(LISTED_MAX).collect();
+        let affected: Vec<ConnectionId> = ids.take(AFFECTED_MAX).collect();
         // A forgotten revocation applies to all subjects. Its tokens have expired, unless a merge or a node with other settings forgot it.
         let access = &self.turn.config.access;
         let expired_s = (access.wall_ms(now) / 1000).saturating_sub(access.policy.lifetime_max.as_secs());
         let concerns_all = after.all_subjects_s() > before.all_subjects_s().max(Some(expired_s));
-        if concerns_all || state.checks.due.listed.len() + affected.len() >= LISTED_MAX {
+        if concerns_all || state.checks.due.listed.len() + affected.len() >= AFFECTED_MAX {
             state.request_revocation_check();
         } else if !mutations::on(Mutation::RevokedSessionsKept) {
             state.checks.due.listed.extend(affected);

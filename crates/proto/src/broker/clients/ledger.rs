@@ -157,7 +157,7 @@ const fn budget(max: usize) -> Budget {
     Budget::revocable(max, RESERVE_PART).sparing(LARGE_PART)
 }
 
-/// It follows from the id of a subject, because a revocation has only that.
+/// A subject is hashed by its id, because revocations name subjects only by their ids.
 fn user_hash(secret: u64, user: &User) -> u32 {
     match user {
         User::Subject(subject) => keyed_hash(secret, subject_id(subject)),

@@ -111,7 +111,7 @@ pub enum QueryResult {
     Saves {
         /// An MQTT client has connected since the start. Its session may wait for [`crate::SESSION_SAVE_DELAY`] before it is saved.
         has_had_mqtt_clients: bool,
-        /// A save may be in progress. Others are only queued while that is so.
+        /// A save may be in progress. If none is, no save is queued either.
         is_saving: bool,
     },
 }

@@ -188,8 +188,8 @@ pub struct RestoredReplica {
     pub tail: VecDeque<Arc<Entry>>,
     /// The process that has closed the store in order while this replica was proven (D18).
     pub closed_by: Option<Incarnation>,
-    /// A salvage has rebuilt its state from the blocks, so it may lack heads and last values that no repair brings back. It is only good
-    /// enough to lead a partition that has no other copy.
+    /// A salvage has rebuilt its state from the blocks, so it may lack heads and last values that no repair brings back. It keeps its
+    /// log only if it becomes the leader of a new generation (D19).
     pub is_rebuilt: bool,
 }
 

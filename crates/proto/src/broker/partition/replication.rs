@@ -265,6 +265,7 @@ impl Replication {
                     self.accepted_epoch = leader_epoch;
                     self.leader = None;
                     self.source = None;
+                    self.discard_if_rebuilt();
                     self.begin(generation);
                     let is_applied = self.apply_chunk(chunk);
                     self.answer_chunk(from.node, is_applied);
@@ -309,7 +310,7 @@ impl Replication {
         self.invariants();
     }
 
-    /// R6: rejects a leader that is older than one accepted before. Otherwise this replica gets ready to follow it.
+    /// R6: rejects a leader that is older than one accepted before.
     fn accepts(&mut self, from: NodeId, generation: Generation, leader_epoch: u64) -> bool {
         let is_old = leader_epoch < self.accepted_epoch && !mutations::on(Mutation::LowerEpochAccepted);
         if is_old || generation < self.generation {
@@ -317,7 +318,6 @@ impl Replication {
             self.answer(from, ReplicaMessage::Refused { accepted_epoch });
             return false;
         }
-        self.discard_if_rebuilt();
         true
     }
 
@@ -380,6 +380,7 @@ impl Replication {
     ) {
         self.accepted_epoch = leader_epoch;
         self.leader = None;
+        self.discard_if_rebuilt();
         self.begin(generation);
         // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10). An OPEN that
         // follows a refused chunk needs no such care, because it begins after the end of this log.

@@ -84,7 +84,8 @@ impl Replication {
         }
     }
 
-    /// Another replica leads, so one that a salvage has rebuilt copies everything again.
+    /// A replica that a salvage has rebuilt copies everything again once a leader sends it messages. An ASK is not enough, because it may
+    /// come from a leader that is still unproven.
     pub(super) fn discard_if_rebuilt(&mut self) {
         if self.disk.as_mut().is_some_and(|disk| std::mem::take(&mut disk.is_rebuilt)) {
             self.discard();
@@ -389,12 +390,15 @@ mod tests {
                 ReplicaMessage::Ask { generation, leader_epoch: 1, ancestors: Default::default() },
                 NOW,
             );
+            assert_eq!(replica.end(), Offset(9), "an unproven leader may have asked");
+            let open =
+                ReplicaMessage::Open { generation, leader_epoch: 1, commit: Offset(9), entries: Vec::new() };
+            replica.handle(LEADER, open, NOW);
             write(&mut replica);
             let answer = replica.poll_message(LEADER.node, |_| unreachable!("it follows"));
-            let Some(ReplicaMessage::Have { commit, .. }) = answer else { panic!("{answer:?}") };
-            commit
+            (replica.end(), matches!(answer, Some(ReplicaMessage::Have { commit: Offset(0), .. })))
         });
-        assert_eq!((intact, rebuilt), (Offset(9), Offset(0)));
+        assert_eq!([intact, rebuilt], [(Offset(9), false), (Offset(0), true)]);
     }
 
     #[test]
