@@ -761,7 +761,6 @@ impl Inboxes {
     }
 }
 
-/// With one level, a head costs about 3,500 bytes at the larger size.
 #[test]
 fn archive_that_is_much_larger_than_the_memory_writes_little_for_each_head() {
     for (users, bytes_max) in [(40_000, 1500), (5_000, 900)] {
