@@ -91,9 +91,9 @@ impl Partitions<'_> {
             let needs = Position { generation: damage.generation, offset: damage.to };
             let kind = ReadKind::Repair(damage.from);
             self.state.storage.read(Reader::Repair(from, damage), damage.partition, needs, damage.to, kind);
-        } else if !replication.is_proven() && replication.leader_epoch().is_none() {
-            // This replica has to copy the messages from its leader (D10), which can't read them if it is the one that asks.
-            // If they are in the stored tail, they can be read for the next request.
+        } else if replication.leader_epoch().is_none() {
+            // If this replica or its leader has just started, it learns of earlier commits only by copying the messages (D8, D10).
+            // The leader can't read them if it is the one that asks. If they are in the tail, they can be read for the next request.
             let has_messages = committed.is_some_and(|committed| replication.commit_up_to(committed));
             let leader = self.turn.routes().record(damage.partition).and_then(|record| record.leader);
             if !has_messages && leader == Some(from) {

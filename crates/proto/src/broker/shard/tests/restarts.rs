@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::broker::clients::Credentials;
-use crate::broker::mail::replica_message::SnapshotChunk;
-use crate::broker::mail::store::{RestoredReplica, StoreReply};
+use crate::broker::mail::command::StoreCommand;
+use crate::broker::mail::replica_message::{EntryId, SnapshotChunk};
+use crate::broker::mail::store::{Damage, Restored, RestoredReplica, StoreReply, StoreRequest};
 use crate::class::Storage;
 use crate::ids::ConnectionId;
 use multibeam_wire::{Start, Subscribe, SubscriptionId, SystemStart};
@@ -19,17 +20,22 @@ fn restarted_node() -> Nodes {
         tail: (1..=3).map(|number| Arc::new(entry(&topic(), number))).collect(),
         closed_by: None,
     };
+    start_on_disk(&mut nodes, [(partition().0, restored)].into(), &[1]);
+    nodes.follow(1, 0, &topic());
+    nodes
+}
+
+/// Starts node 1 with a class on disk. The first node of `in_sync` leads.
+fn start_on_disk(nodes: &mut Nodes, restored: Restored, in_sync: &[u64]) {
     let class = crate::Class { storage: Storage::Disk, ..classes().class(nodes.partition.class).clone() };
     let classes = Arc::new(ClassSet::new(vec![class]).unwrap());
     let config = ShardConfig { classes: Arc::clone(&classes), ..config() };
-    *nodes.shard(1) = shard(config, routes(1, 0, [])).with_restored([(partition().0, restored)].into());
-    let records = [(nodes.partition, partition_info(2, 1, &[1], &[1]))];
+    *nodes.shard(1) = shard(config, routes(1, 0, [])).with_restored(restored);
+    let records = [(nodes.partition, partition_info(2, 1, in_sync, in_sync))];
     let routes = Routes::new(replica(1), 2, Some(classes), records.into());
     nodes.command(1, RUNTIME, ShardCommand::Routes(routes.into()));
     let store_thread = nodes.shard(1).turn.setup.store_thread();
     nodes.shard(1).set_quota(store_thread, 1000);
-    nodes.follow(1, 0, &topic());
-    nodes
 }
 
 fn reported_head(nodes: &Nodes) -> Option<Offset> {
@@ -83,4 +89,39 @@ fn reader_does_not_wait_for_ever_if_the_tail_cannot_be_committed() {
     assert!(nodes.shards[&1].wake().is_due(nodes.now));
     nodes.run();
     assert_eq!(reported_head(&nodes), Some(Offset(0)));
+}
+
+/// The leader has committed the message and lost its power. It can't send a copy now, because its block is damaged.
+#[test]
+fn follower_that_has_not_restarted_repairs_a_block_of_its_leader_from_its_tail() {
+    let mut nodes = Nodes::new(1);
+    start_on_disk(&mut nodes, Restored::default(), &[2, 1]);
+    nodes.command(1, LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) });
+    let (partition, generation) = (nodes.partition, Generation(1));
+    let message = Arc::new(entry(&topic(), 1));
+    let damage = Damage { partition, generation, from: Offset(0), to: Offset(1) };
+    let request = PeerMessage::ReadRepair(damage, Some(EntryId::new(Offset(1), &message)));
+    let open =
+        ReplicaMessage::Open { generation, leader_epoch: 2, commit: Offset(0), entries: vec![message] };
+
+    let mut is_read = false;
+    for message in [&PeerMessage::Replica(open), &request, &request, &request] {
+        nodes.now = nodes.now + Duration::from_millis(500);
+        let now = nodes.now;
+        for (store_thread, command) in turn(nodes.shard(1), vec![from_peer(2, partition, message)], 1000, now)
+        {
+            match command {
+                Command::Store(StoreCommand::ToStore(request))
+                    if matches!(*request, StoreRequest::Read(..)) =>
+                {
+                    is_read = true
+                }
+                Command::Store(_) => {
+                    nodes.command(1, store_thread, ShardCommand::FromStore(Box::new(StoreReply::Written)))
+                }
+                _ => {}
+            }
+        }
+    }
+    assert!(is_read);
 }
