@@ -4,7 +4,8 @@ use super::cluster::{self, failover_ms};
 use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, workload};
 use crate::plan::{
-    ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure, Settings, Target, Workload, aged,
+    ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure, PublisherPlan, Settings, Target,
+    Workload, aged,
 };
 use crate::random::Random;
 
@@ -28,6 +29,8 @@ const ORDINARY_KERNEL_FAULTS: [&str; 8] = [
 ];
 /// The most messages of one burst. That is three times what a topic retains by its count.
 const BURST_MESSAGES_MAX: u64 = 3_000;
+/// About what a stored message takes beside its body.
+const MESSAGE_OVERHEAD_BYTES: u64 = 100;
 
 pub(super) fn draw(seed: u64) -> Plan {
     let random = &mut Random::new(seed, "production");
@@ -114,8 +117,26 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
         .clients_mut()
         .filter(|client| client.interface != Interface::Sdk)
         .for_each(|client| client.backoff_ms_max = 1_000);
-    if random.chance(15) && !plan.is_aged {
+    if plan.is_aged {
+        keep_users_small(&mut plan.workload);
+    } else if random.chance(15) {
         add_bursts(plan);
+    }
+}
+
+/// Slows the heaviest publishers down until the workload fits beside the meters of an aged plan.
+///
+/// The oracles allow no loss for the workload, because old messages of the largest user are evicted first. With more traffic, one of its
+/// publishers would become that user, and a slow subscriber would rightly miss its old messages.
+fn keep_users_small(workload: &mut Workload) {
+    let rate = |publisher: &PublisherPlan| {
+        let messages_per_burst = publisher.burst.div_ceil(2);
+        messages_per_burst * (publisher.body_bytes as u64 + MESSAGE_OVERHEAD_BYTES) * 1_000
+            / publisher.pause_ms
+    };
+    while workload.publishers.iter().map(rate).sum::<u64>() > aged::WORKLOAD_BYTES_PER_SECOND_MAX {
+        let heaviest = workload.publishers.iter_mut().max_by_key(|publisher| rate(publisher));
+        heaviest.expect("the sum is not zero").pause_ms *= 2;
     }
 }
 

@@ -14,6 +14,9 @@ const BURST_S: u32 = 5;
 /// Faults are not scaled, so a subscriber can be away for longer than a burst lasts. With this limit for each topic, only the budgets evict.
 const RETAIN_MESSAGES: u32 = 50_000;
 
+/// What all publishers of the workload may store together. In a run of a minute, that is a fifth of the budget for messages.
+pub(crate) const WORKLOAD_BYTES_PER_SECOND_MAX: u64 = 7_000;
+
 /// The most shards for which the settings allow these budgets.
 pub(crate) const SHARDS_MAX: usize = 2;
 
