@@ -77,7 +77,7 @@ impl Disk {
             tail_epoch: self.tail_epoch,
             end: Offset(self.entries.len() as u64),
             is_copying: self.is_copying,
-            bytes: 0,
+            ..LogExtent::default()
         })
     }
 }

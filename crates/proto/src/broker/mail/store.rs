@@ -213,6 +213,8 @@ pub struct LogExtent {
     pub end: Offset,
     /// Whether it has stored a snapshot chunk since it got its tail.
     pub is_copying: bool,
+    /// See [`RestoredReplica::is_rebuilt`].
+    pub is_rebuilt: bool,
     /// The size of its committed messages.
     pub bytes: u64,
 }

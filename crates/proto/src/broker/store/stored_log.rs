@@ -142,13 +142,15 @@ impl StoredLog {
 
     #[must_use]
     pub fn extent(&self) -> LogExtent {
-        let ReplicaState { generation, commit, tail_epoch, is_copying, ref tail, .. } = self.header;
+        let ReplicaState { generation, commit, tail_epoch, is_copying, is_rebuilt, ref tail, .. } =
+            self.header;
         LogExtent {
             generation,
             commit,
             tail_epoch,
             end: Offset(commit.0 + tail.len() as u64),
             is_copying,
+            is_rebuilt,
             bytes: self.bytes(),
         }
     }

@@ -78,7 +78,9 @@ pub fn best_copy(
     let is_comparable =
         |log: &LogExtent| log.commit == longest.commit || (!longest.is_copying && log.end >= longest.commit);
     let complete = copies().filter(|(_, log)| log.generation == longest.generation && is_comparable(log));
-    complete.max_by_key(|(_, log)| (log.tail_epoch, log.end)).map(|(node, _)| (node, longest.committed()))
+    // A log that a salvage has rebuilt may lack topics and last values that an equally long one still has.
+    let (node, _) = complete.max_by_key(|(_, log)| (log.tail_epoch, log.end, !log.is_rebuilt))?;
+    Some((node, longest.committed()))
 }
 
 #[cfg(test)]
@@ -122,6 +124,13 @@ mod tests {
             best([log(3, 50, 3, 110), LogExtent { is_copying: true, ..log(3, 100, 0, 100) }]),
             Some(1)
         );
+    }
+
+    #[test]
+    fn intact_log_is_better_than_an_equal_one_that_a_salvage_has_rebuilt() {
+        let intact = log(3, 100, 4, 100);
+        let rebuilt = LogExtent { is_rebuilt: true, ..intact };
+        assert_eq!([best([intact, rebuilt]), best([rebuilt, intact])], [Some(0), Some(1)]);
     }
 
     #[test]
