@@ -151,6 +151,14 @@ groups:
           summary: "A topic class with one partition keeps shard {{ $labels.shard }} of {{ $labels.instance }} busy"
           description: "The console names the class. Give its busiest topics a class whose pattern has a key, such as device.{id}.>."
           runbook: docs/operations/runbook.md#multibeamclassneedskey
+      - alert: MultibeamThreadSaturated
+        expr: rate(multibeam_thread_cpu_seconds_total[1m]) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The thread {{ $labels.thread }} of {{ $labels.instance }} uses more than 80 % of a core"
+          description: "It will soon limit the node, even if other cores are idle. The runbook says what helps for each thread."
+          runbook: docs/operations/runbook.md#multibeamthreadsaturated
       - alert: MultibeamMessageMemoryFull
         expr: sum by (job, instance) (rate(multibeam_young_evicted_by_budget_total[5m])) > 0
         for: 15m

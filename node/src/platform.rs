@@ -9,6 +9,7 @@ use crate::linux::monitor::{Monitor, MonitorSetup, Usage};
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
 use multibeam_proto::Time;
+use multibeam_proto::monitoring::ThreadTime;
 use multibeam_store::Disk;
 use rustls::time_provider::TimeProvider;
 use std::io;
@@ -288,6 +289,12 @@ pub trait Platform: Clone + 'static {
 
     /// The memory and CPU time that the process uses.
     fn usage(&self) -> Usage;
+
+    /// The CPU time of each thread of the node, if the platform has threads. Any thread may call it.
+    #[must_use]
+    fn thread_times() -> Vec<ThreadTime> {
+        Vec::new()
+    }
 
     /// Completes when shutdown is requested. Requests are noticed from this call on, not only from the first
     /// poll.

@@ -175,6 +175,7 @@ pub async fn run<P: Platform>(
             shards: Arc::clone(&metrics),
             started_ms: platform.wall_ms(),
             storage: storage.into_watch(),
+            thread_times: P::thread_times,
             tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
         }),
         clients: cluster.own().clients.to_string(),

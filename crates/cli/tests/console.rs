@@ -61,6 +61,14 @@ fn time_series_has_rates_latency_memory_and_cpu() {
         assert!(point.pointer(path).and_then(Value::as_f64) > Some(0.0), "{path} in {point}");
     }
     assert_eq!(node.metric("multibeam_published_total", ""), 100);
+    let usages = get(&node, "/timeseries");
+    let usage = usages["nodes"].as_object().unwrap().values().next().unwrap();
+    assert!(usage["busiest_thread"]["name"].is_string(), "{usage}");
+    let metrics = node.get("/metrics");
+    for thread in ["control", "shard-0", "api-0", "admin", "links", "store"] {
+        let series = format!("multibeam_thread_cpu_seconds_total{{thread=\"{thread}\"}} ");
+        assert!(metrics.contains(&series), "{thread} has no CPU time");
+    }
     let mut alerts = get(&node, "/alerts");
     // These depend on the machine.
     alerts["alerts"]

@@ -11,11 +11,13 @@
 
 mod alerts;
 mod busy_classes;
+mod busy_threads;
 mod series;
 mod watchdog;
 
 pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
 pub use busy_classes::ShardLoad;
+pub use busy_threads::{ThreadLoad, ThreadTime};
 pub use series::{Budgets, Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 pub use watchdog::{Watchdog, WatchdogSettings};
 
@@ -53,6 +55,8 @@ pub struct Gauges {
     pub is_isolated: bool,
     /// The [`Recorder`] derives it from [`Reading::shards`].
     pub has_busy_class: bool,
+    /// The [`Recorder`] derives it from [`Reading::threads`].
+    pub has_saturated_thread: bool,
     pub has_certificate_error: bool,
     pub has_expiring_certificate: bool,
     /// `None` unless a class is on disk.
@@ -67,6 +71,7 @@ pub struct Reading {
     pub counters: Counters,
     pub gauges: Gauges,
     pub shards: Vec<ShardLoad>,
+    pub threads: Vec<ThreadTime>,
 }
 
 /// What a node has recorded about itself.
@@ -101,6 +106,7 @@ pub struct Recorder {
     requested_s: u64,
     series: Series,
     busy_classes: busy_classes::BusyClasses,
+    busy_threads: busy_threads::BusyThreads,
     alerts: Alerts,
 }
 
@@ -129,9 +135,14 @@ impl Recorder {
     }
 
     pub fn handle_reading(&mut self, reading: &Reading, now: Time) {
-        self.series.push(reading, now);
         self.busy_classes.push(&reading.shards, now);
-        let gauges = Gauges { has_busy_class: !self.busy_classes.patterns().is_empty(), ..reading.gauges };
+        self.busy_threads.push(&reading.threads, now);
+        self.series.push(reading, self.busy_threads.busiest(), now);
+        let gauges = Gauges {
+            has_busy_class: !self.busy_classes.patterns().is_empty(),
+            has_saturated_thread: !self.busy_threads.saturated().is_empty(),
+            ..reading.gauges
+        };
         self.alerts.evaluate(&gauges, &self.series, now);
     }
 
@@ -141,7 +152,7 @@ impl Recorder {
         Recording {
             time_ms,
             samples: self.series.last(span).cloned().collect(),
-            alerts: self.alerts.active(&self.busy_classes.patterns(), now),
+            alerts: self.alerts.active(&self.busy_classes.patterns(), &self.busy_threads.saturated(), now),
         }
     }
 

@@ -10,6 +10,7 @@ use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::StorageWatch;
 use multibeam_proto::latency::{LatencyReport, Stage};
+use multibeam_proto::monitoring::ThreadTime;
 use multibeam_proto::store::Space;
 use multibeam_proto::{ClassSet, GroupList, GroupName, GroupOrder, Stat, StatKind};
 use std::fmt::Display;
@@ -23,6 +24,7 @@ pub struct Exposition {
     pub started_ms: u64,
     pub tracker: Option<Arc<Tracker>>,
     pub storage: StorageWatch,
+    pub thread_times: fn() -> Vec<ThreadTime>,
 }
 
 impl Exposition {
@@ -60,6 +62,13 @@ impl Exposition {
              PEER_RESET or REGISTER_FAILED.",
         )
         .by("reason", CloseReason::ALL.iter().map(closed));
+        let threads = (self.thread_times)().into_iter();
+        out.family(
+            "thread_cpu_seconds",
+            COUNTER,
+            "CPU time that each thread has used. A thread whose rate approaches 1 limits the node.",
+        )
+        .by("thread", threads.map(|thread| (thread.name, float(thread.cpu_time.as_secs_f64()))));
         write_storage(&mut out, &self.storage);
         if let Some(tracker) = &self.tracker {
             write_tcp(&mut out, tracker);
@@ -378,8 +387,14 @@ mod tests {
         closed[0] = 2;
         shards[0].publish(&stats, &closed);
         shards[1].publish(&stats, &closed);
-        let text = Exposition { shards, started_ms: 1_500, tracker: None, storage: StorageWatch::default() }
-            .text(None, None, None, true);
+        let text = Exposition {
+            shards,
+            started_ms: 1_500,
+            tracker: None,
+            storage: StorageWatch::default(),
+            thread_times: Vec::new,
+        }
+        .text(None, None, None, true);
         let reason = CloseReason::ALL[0].label();
         for line in [
             "multibeam_start_time_seconds 1.5",
@@ -419,8 +434,14 @@ multibeam_c_total 4
     #[test]
     fn cluster_metrics_have_the_documented_labels() {
         let shards: Arc<[_]> = [ShardMetrics::new()].into();
-        let text = Exposition { shards, started_ms: 0, tracker: None, storage: StorageWatch::default() }
-            .text(Some(ClusterMetrics::example()), None, None, true);
+        let text = Exposition {
+            shards,
+            started_ms: 0,
+            tracker: None,
+            storage: StorageWatch::default(),
+            thread_times: Vec::new,
+        }
+        .text(Some(ClusterMetrics::example()), None, None, true);
         let expected = [
             "epoch 17",
             "members 3",

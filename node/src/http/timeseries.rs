@@ -82,6 +82,7 @@ fn usage(sample: &Sample) -> Value {
         "memory_bytes": sample.memory_bytes,
         "budgets_percent": sample.budgets,
         "cpu_percent": rounded(sample.cpu_percent()),
+        "busiest_thread": sample.busiest_thread,
         "disk": disk,
     })
 }

@@ -21,7 +21,7 @@ pub use ebpf::KernelCounts;
 pub use profile::{OFF_CPU_MAX, Profile, Sampling, WINDOW, Window};
 pub use sampler::Sampler;
 pub use tracker::{Source, Tracked, Tracker, Trouble, Troubled};
-pub use usage::Usage;
+pub use usage::{Usage, thread_times};
 
 use crate::config::CurrentReaders;
 use crate::shard::metrics::ShardMetrics;

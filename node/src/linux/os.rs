@@ -26,13 +26,14 @@ pub use signals::Signals;
 use crate::config::{Backend, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
-use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage};
+use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage, thread_times};
 use crate::platform::{Background, HttpListener, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::RunError;
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::FEATURE_LEVEL;
+use multibeam_proto::monitoring::ThreadTime;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -412,6 +413,10 @@ impl Platform for OsPlatform {
 
     fn usage(&self) -> Usage {
         Usage::read()
+    }
+
+    fn thread_times() -> Vec<ThreadTime> {
+        thread_times()
     }
 
     fn shutdown(&self) -> impl Future<Output = ()> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 /// Clock sources that take a system call to read, or advance only with the timer tick.
 const CLOCKS_SLOW: [&str; 6] = ["acpi_pm", "hpet", "jiffies", "pit", "refined-jiffies", "xen"];
 
-/// CPU time for receiving and answering a heartbeat, with the kernel's part; see `docs/internals/performance.md`.
+/// CPU time for receiving and answering a heartbeat, with the kernel's part; see `docs/operations/benchmarks.md`.
 const HEARTBEAT_CPU: Duration = Duration::from_micros(20);
 
 /// The longest interval that the settings allow.

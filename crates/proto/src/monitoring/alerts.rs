@@ -4,8 +4,8 @@
 
 mod rules;
 
-use rules::CLASS_NEEDS_KEY;
 pub use rules::RULES;
+use rules::{CLASS_NEEDS_KEY, THREAD_SATURATED};
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Gauges;
@@ -89,8 +89,8 @@ pub struct ActiveAlert {
     /// The name of the rule.
     pub name: SmolStr,
     pub active_for: Duration,
-    /// The patterns of the topic classes that it is about, if any.
-    pub classes: Vec<SmolStr>,
+    /// The patterns of the topic classes or the names of the threads that it is about, if any.
+    pub subjects: Vec<SmolStr>,
 }
 
 /// Since when the condition of each rule has held, by the name of the rule.
@@ -108,11 +108,20 @@ impl Alerts {
         }
     }
 
-    pub(super) fn active(&self, busy_classes: &[SmolStr], now: Time) -> Vec<ActiveAlert> {
+    pub(super) fn active(
+        &self,
+        busy_classes: &[SmolStr],
+        saturated_threads: &[SmolStr],
+        now: Time,
+    ) -> Vec<ActiveAlert> {
         let active = |(name, since): (&&'static str, &Time)| ActiveAlert {
             name: SmolStr::new_static(name),
             active_for: now.since(*since),
-            classes: if *name == CLASS_NEEDS_KEY { busy_classes.to_vec() } else { Vec::new() },
+            subjects: match *name {
+                CLASS_NEEDS_KEY => busy_classes.to_vec(),
+                THREAD_SATURATED => saturated_threads.to_vec(),
+                _ => Vec::new(),
+            },
         };
         self.0.iter().map(active).collect()
     }
@@ -126,7 +135,7 @@ pub struct Alert {
     pub active_for: Duration,
     /// The nodes that are affected. The list is empty if the alert is about the whole cluster.
     pub nodes: Vec<NodeId>,
-    classes: BTreeSet<SmolStr>,
+    subjects: BTreeSet<SmolStr>,
 }
 
 impl Alert {
@@ -137,19 +146,26 @@ impl Alert {
             let reports = || reported.iter().filter(|(_, alert)| alert.name == rule.name);
             let active_for = reports().map(|(_, alert)| alert.active_for).max()?;
             let nodes = reports().filter(|_| rule.scope == Scope::Node).map(|(node, _)| *node).collect();
-            let classes = reports().flat_map(|(_, alert)| alert.classes.iter().cloned()).collect();
-            Some(Self { rule, active_for, nodes, classes })
+            let subjects = reports().flat_map(|(_, alert)| alert.subjects.iter().cloned()).collect();
+            Some(Self { rule, active_for, nodes, subjects })
         };
         let mut alerts: Vec<Self> = RULES.iter().filter_map(of_rule).collect();
         alerts.sort_by_key(|alert| Reverse((alert.rule.severity, alert.is_firing())));
         alerts
     }
 
-    /// The summary of its rule, followed by the classes that it is about.
+    /// The summary of its rule, followed by the classes or the threads that it is about.
     #[must_use]
     pub fn summary(&self) -> String {
-        let classes = self.classes.iter().map(|class| format!(" The class is `{class}`."));
-        classes.fold(self.rule.summary.to_owned(), |summary, class| summary + &class)
+        let names: Vec<String> = self.subjects.iter().map(|subject| format!("`{subject}`")).collect();
+        let introduction = match (self.rule.name, names.len()) {
+            (_, 0) => return self.rule.summary.to_owned(),
+            (THREAD_SATURATED, 1) => "The thread is",
+            (THREAD_SATURATED, _) => "The threads are",
+            (_, 1) => "The class is",
+            (_, _) => "The classes are",
+        };
+        format!("{} {introduction} {}.", self.rule.summary, names.join(", "))
     }
 
     #[must_use]

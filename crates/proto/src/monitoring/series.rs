@@ -1,6 +1,6 @@
 //! The time series of a node, and the sums over the series of several nodes.
 
-use super::Reading;
+use super::{Reading, ThreadLoad};
 use crate::latency::Histogram;
 use crate::time::Time;
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ pub const SERIES_SPAN: Duration = Duration::from_secs(15 * 60);
 
 const SAMPLES_MAX: usize = samples_in(SERIES_SPAN);
 
-const _: () = assert!(SAMPLES_MAX * size_of::<Sample>() < 100 << 10, "a series takes less than 100 KiB");
+const _: () = assert!(SAMPLES_MAX * size_of::<Sample>() < 128 << 10, "a series takes less than 128 KiB");
 
 pub(super) const fn samples_in(span: Duration) -> usize {
     (span.as_secs() / SAMPLE_INTERVAL.as_secs()) as usize
@@ -143,6 +143,7 @@ pub struct Sample {
     pub memory_bytes: u64,
     pub budgets: Budgets,
     pub has_slow_replica: bool,
+    pub busiest_thread: Option<ThreadLoad>,
     pub disk: Option<DiskGauges>,
 }
 
@@ -167,7 +168,7 @@ pub(super) struct Series {
 }
 
 impl Series {
-    pub(super) fn push(&mut self, reading: &Reading, now: Time) {
+    pub(super) fn push(&mut self, reading: &Reading, busiest_thread: Option<ThreadLoad>, now: Time) {
         let Some((earlier, earlier_at)) = self.previous.replace((reading.counters.clone(), now)) else {
             self.samples.reserve_exact(SAMPLES_MAX);
             return;
@@ -186,6 +187,7 @@ impl Series {
             memory_bytes: reading.gauges.memory_bytes,
             budgets: reading.gauges.budgets,
             has_slow_replica: reading.gauges.slow_replicas > 0,
+            busiest_thread,
             disk: reading.gauges.disk,
         });
     }

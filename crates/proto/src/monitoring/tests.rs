@@ -127,7 +127,7 @@ fn merged_alert_names_its_nodes_unless_it_is_about_the_cluster() {
     let active = |name: &str, seconds| ActiveAlert {
         name: name.into(),
         active_for: Duration::from_secs(seconds),
-        classes: Vec::new(),
+        subjects: Vec::new(),
     };
     let reported = [
         (NodeId(1), &active("MultibeamNodeFailed", 5)),
@@ -153,4 +153,28 @@ fn full_and_slow_disk_raises_alerts() {
     alerts.sort_unstable();
     let names = ["MultibeamDiskFillingUp", "MultibeamDiskFull", "MultibeamSlowDisk"];
     assert_eq!(alerts, names.map(|name| (name, true)));
+}
+
+#[test]
+fn thread_that_stays_saturated_is_named_in_its_alert_and_in_the_samples() {
+    let mut node = Node::default();
+    let use_cores = |links_percent: u32| {
+        move |reading: &mut Reading| {
+            if reading.threads.is_empty() {
+                let thread = |name: &str| ThreadTime { name: name.into(), cpu_time: Duration::ZERO };
+                reading.threads = vec![thread("links"), thread("shard-0")];
+            }
+            reading.threads[0].cpu_time += SAMPLE_INTERVAL * links_percent / 100;
+            reading.threads[1].cpu_time += SAMPLE_INTERVAL * 75 / 100;
+        }
+    };
+    let busiest = |node: &Node| node.recording().samples.pop().unwrap().busiest_thread.unwrap();
+    node.run(600, use_cores(10));
+    assert_eq!((node.alerts(), busiest(&node)), (vec![], ThreadLoad { name: "shard-0".into(), percent: 75 }));
+
+    node.run(400, use_cores(95));
+    assert_eq!(busiest(&node), ThreadLoad { name: "links".into(), percent: 95 });
+    let active = node.recording().alerts;
+    let [alert] = &Alert::merge(&[(NodeId(1), &active[0])])[..] else { panic!("{active:?}") };
+    assert!(alert.is_firing() && alert.summary().ends_with("The thread is `links`."), "{alert:?}");
 }

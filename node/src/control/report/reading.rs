@@ -57,7 +57,7 @@ impl<P: Platform> Reporter<P> {
             disk: has_class_on_disk.then_some(disk),
             ..self.metrics().gauges()
         };
-        Reading { time_ms, counters, gauges, shards: self.shard_loads() }
+        Reading { time_ms, counters, gauges, shards: self.shard_loads(), threads: P::thread_times() }
     }
 
     fn budgets(&self) -> Budgets {

@@ -17,6 +17,9 @@ const fn minutes(count: u64) -> Duration {
 /// The alert that names topic classes.
 pub(in crate::monitoring) const CLASS_NEEDS_KEY: &str = "MultibeamClassNeedsKey";
 
+/// The alert that names threads.
+pub(in crate::monitoring) const THREAD_SATURATED: &str = "MultibeamThreadSaturated";
+
 pub const RULES: &[Rule] = &[
     Rule {
         name: "MultibeamNodeFailed",
@@ -189,6 +192,16 @@ pub const RULES: &[Rule] = &[
         summary: "A topic class with one partition keeps its core more than 70 % busy.",
         remedy: "Give its busiest topics a class whose pattern has a key, such as `device.{id}.>`, \
                  and run `multibeam classes apply`.",
+    },
+    Rule {
+        name: THREAD_SATURATED,
+        severity: Warning,
+        scope: Node,
+        condition: |now, _| now.has_saturated_thread,
+        pending_for: minutes(5),
+        summary: "A thread uses more than 80 % of a core, so it will soon limit its node.",
+        remedy: "If other cores are idle, spread its work with more `shards`, or with more connections of the \
+                 back end for a thread `api-N`. Otherwise add nodes.",
     },
     Rule {
         name: "MultibeamMessageMemoryFull",
