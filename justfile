@@ -186,7 +186,7 @@ bench-rings *flags:
 bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 
-# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `failover`, `rolling`, `storm`, `replication`, `inboxes` or `store`; also `--json`
+# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `failover`, `storm`, `replication`, `inboxes`, `store` or `instructions`; also `--json`
 bench-node *flags="all":
     cargo run --profile dist -p multibeam-bench -- {{flags}}
 

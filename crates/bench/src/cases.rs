@@ -1,17 +1,19 @@
 //! Cases that servers take turns at: their targets, sizes and estimated duration.
 
-use crate::baseline::Kind;
 use crate::comparison::{Contender, Effort, Quantity, Samples, prepare};
 use crate::cores::Cores;
-use crate::peer::Program;
-use crate::processes::{Server, piped};
+use crate::full;
+use crate::peer::{Peer, Program};
+use crate::processes::{Server, piped, this_program};
 use crate::progress::Progress;
 use crate::protocol::{Arrivals, ServerKind};
 use crate::report::{CaseReport, Comparison};
 use multibeam::load::{Amount, Pattern, Stopwatch};
+use multibeam::local_cluster::IN_MEMORY;
 use std::path::Path;
+use std::process::Command;
 
-pub(crate) const BASELINE: &str = "baseline";
+const FULL: &str = "full node";
 const OTHER: &str = "other build";
 const UNMONITORED: &str = "unmonitored";
 
@@ -20,8 +22,15 @@ const TWO_SHARDS_TARGET: f64 = 1.10;
 
 /// CPU time relative to a node with [`MONITORING_OFF`].
 const MONITORING_TARGET: f64 = 1.05;
-const MONITORING_OFF: [(&str, u64); 3] =
-    [("trouble_after_ms", 0), ("sample_interval_ms", 0), ("delivery_history_entries_per_shard", 0)];
+const MONITORING_OFF: &str =
+    "[limits]\ntrouble_after_ms = 0\nsample_interval_ms = 0\ndelivery_history_entries_per_shard = 0\n";
+
+/// CPU time of a node whose budgets are full, relative to an empty one.
+const FULL_TARGET: f64 = 1.15;
+
+/// CPU time of the path of a web application relative to nchan, for a broadcast and for a message to one user.
+const WEB_FANOUT_TARGET: f64 = 1.0;
+const WEB_UNICAST_TARGET: f64 = 1.2;
 
 /// Clients of a turn of `connect`. A node admits 10,000 at once, and as many per second.
 const CONNECT_ROUNDS: usize = 1000;
@@ -35,6 +44,9 @@ const TURN_NS: u64 = 80_000_000;
 /// Rough time of a round trip between two sleeping processes.
 const ROUND_TRIP_NS: u64 = 70_000;
 
+/// Rough time of an HTTP request and the delivery of its message.
+const REQUEST_NS: u64 = 50_000;
+
 /// Rounds of a turn of `pingpong`: enough for a median.
 const PING_PONG_ROUNDS: usize = 400;
 
@@ -44,36 +56,16 @@ const CONNECTS_PER_SECOND: f64 = 8_000.0;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Case {
     pattern: Pattern,
-    /// Highest ratio to the baseline.
-    target: Option<f64>,
     arrivals: Arrivals,
 }
 
 impl Case {
-    pub(crate) fn fanout(subscribers: usize, outstanding: usize) -> Self {
-        let target = match (subscribers, outstanding) {
-            (1_000, 16) => Some(1.18),
-            (1_000, 1) => Some(1.10),
-            (10_000, 4) => Some(1.08),
-            _ => None,
-        };
-        Self { pattern: Pattern::Fanout { subscribers, outstanding }, target, arrivals: Arrivals::DEFAULT }
-    }
-
-    pub(crate) fn unicast(users: usize, outstanding: usize) -> Self {
-        Self {
-            pattern: Pattern::Unicast { users, outstanding },
-            target: ((users, outstanding) == (1_000, 500)).then_some(1.3),
-            arrivals: Arrivals::DEFAULT,
-        }
-    }
-
-    pub(crate) const fn ping_pong() -> Self {
-        Self { pattern: Pattern::PingPong, target: Some(1.3), arrivals: Arrivals::DEFAULT }
+    pub(crate) const fn of(pattern: Pattern) -> Self {
+        Self { pattern, arrivals: Arrivals::DEFAULT }
     }
 
     pub(crate) const fn connect(arrivals: Arrivals) -> Self {
-        Self { pattern: Pattern::Idle, target: None, arrivals }
+        Self { pattern: Pattern::Idle, arrivals }
     }
 
     fn cpu(&self) -> Quantity {
@@ -83,13 +75,14 @@ impl Case {
     fn bench(&self) -> &'static str {
         match self.pattern {
             Pattern::Fanout { .. } => "fanout",
-            Pattern::Unicast { .. } => "unicast",
+            Pattern::Unicast { .. } | Pattern::Requests { .. } => "unicast",
             Pattern::PingPong => "pingpong",
             Pattern::Idle => "connect",
         }
     }
 
-    fn name(&self, amount: Amount) -> String {
+    fn name(&self, setting: &Setting<'_>) -> String {
+        let amount = setting.amount;
         if self.pattern == Pattern::Idle {
             let outstanding = self.arrivals.outstanding;
             let close = if self.arrivals.resets { "RST" } else { "FIN" };
@@ -109,13 +102,19 @@ impl Case {
         if amount.has_quick_acks {
             name += ", TCP_QUICKACK";
         }
+        if setting.is_web {
+            name += ", HTTP in, WebSocket with TLS out";
+        }
+        if setting.is_on_disk {
+            name += ", inboxes on disk";
+        }
         name
     }
 
     const fn subscribers(&self) -> usize {
         match self.pattern {
             Pattern::Fanout { subscribers, .. } => subscribers,
-            Pattern::Unicast { users, .. } => users,
+            Pattern::Unicast { users, .. } | Pattern::Requests { users, .. } => users,
             Pattern::PingPong => 1,
             Pattern::Idle => 0,
         }
@@ -130,20 +129,12 @@ impl Case {
         }
     }
 
-    const fn baseline(&self) -> Kind {
-        match self.pattern {
-            Pattern::Fanout { .. } => Kind::Fanout,
-            Pattern::Unicast { .. } => Kind::Unicast,
-            Pattern::PingPong => Kind::Echo,
-            Pattern::Idle => Kind::Heartbeat,
-        }
-    }
-
     /// Rough time of a round.
     const fn round_ns(&self) -> u64 {
         match self.pattern {
             Pattern::Fanout { subscribers, .. } => subscribers as u64 * SEND_NS,
             Pattern::Unicast { outstanding, .. } => outstanding as u64 * SEND_NS,
+            Pattern::Requests { outstanding, .. } => outstanding as u64 * REQUEST_NS,
             Pattern::PingPong | Pattern::Idle => ROUND_TRIP_NS,
         }
     }
@@ -152,7 +143,7 @@ impl Case {
         match self.pattern {
             Pattern::PingPong => PING_PONG_ROUNDS,
             Pattern::Idle => CONNECT_ROUNDS,
-            Pattern::Fanout { .. } | Pattern::Unicast { .. } => {
+            Pattern::Fanout { .. } | Pattern::Unicast { .. } | Pattern::Requests { .. } => {
                 (TURN_NS / self.round_ns().max(1)).clamp(1, 10_000) as usize
             }
         }
@@ -172,12 +163,16 @@ pub(crate) struct Setting<'a> {
     pub(crate) progress: &'a Progress,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
-    /// Servers that take the place of the baseline: another build, other brokers, and this build without monitoring.
+    /// The servers that the node is compared with: another build, other brokers, this build without monitoring, and this build with
+    /// full budgets.
     pub(crate) beside: Option<&'a Path>,
     pub(crate) peers: &'a [Program],
     pub(crate) is_unmonitored: bool,
-    /// The baseline runs although one of those three is given.
-    pub(crate) keeps_baseline: bool,
+    pub(crate) is_full: bool,
+    /// The clients take the [path of a web application](crate::web).
+    pub(crate) is_web: bool,
+    /// The inboxes of users stay on disk, as they are by default.
+    pub(crate) is_on_disk: bool,
     /// What all runs have in common.
     pub(crate) amount: Amount,
     pub(crate) pairs: usize,
@@ -197,10 +192,9 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         turns: setting.turns,
         pairs: setting.pairs,
     };
-    setting.progress.case(
-        &case.name(setting.amount),
-        case.estimate(&effort, setting.shards.len() + setting.peers.len().max(1)),
-    );
+    setting
+        .progress
+        .case(&case.name(setting), case.estimate(&effort, setting.shards.len() + setting.peers.len().max(1)));
     let mut samples = Samples::default();
     for pair in 0..effort.pairs {
         // Processes of one program differ by some percent for as long as they run, so each pair has new ones.
@@ -215,7 +209,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
         .flat_map(|shards| comparisons(case, &samples, *shards, setting.peers))
         .collect();
     Ok(CaseReport {
-        name: case.name(setting.amount),
+        name: case.name(setting),
         bench: case.bench(),
         subscribers: case.subscribers(),
         outstanding: case.pattern.outstanding(),
@@ -231,57 +225,56 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, Stri
 fn comparisons(case: &Case, samples: &Samples, shards: usize, peers: &[Program]) -> Vec<Comparison> {
     let of = node_name(shards);
     let one = node_name(1);
-    let is_ping_pong = case.pattern == Pattern::PingPong;
-    let cpu = case.cpu();
-    let for_one = |target: Option<f64>| target.filter(|_| shards == 1);
-    let latency = is_ping_pong.then_some((Quantity::Latency, BASELINE, for_one(case.target)));
+    let quantity = if case.pattern == Pattern::PingPong { Quantity::Latency } else { case.cpu() };
+    let has_targets = quantity == Quantity::CpuPerDelivery;
     let others = [
-        (BASELINE, for_one(case.target)),
         (OTHER, None),
-        (UNMONITORED, for_one(Some(MONITORING_TARGET))),
-        (&one, (shards == 2 && cpu == Quantity::CpuPerDelivery).then_some(TWO_SHARDS_TARGET)),
+        (UNMONITORED, (shards == 1).then_some(MONITORING_TARGET)),
+        (&one, (shards == 2 && has_targets).then_some(TWO_SHARDS_TARGET)),
     ];
-    let peers = peers.iter().map(|program| (program.peer.name(), None));
+    let is_fanout = matches!(case.pattern, Pattern::Fanout { .. });
+    let web_target = if is_fanout { WEB_FANOUT_TARGET } else { WEB_UNICAST_TARGET };
+    let peers = peers.iter().map(|it| (it.peer.name(), (it.peer == Peer::Nchan).then_some(web_target)));
     let others = others.into_iter().filter(|(to, _)| *to != of).chain(peers);
-    let all =
-        latency.into_iter().chain(others.map(|(to, target)| (cpu, to, target.filter(|_| !is_ping_pong))));
-    all.filter_map(|(quantity, to, target)| samples.compare(quantity, &of, to, target)).collect()
+    let compared = others.filter_map(|(to, target)| samples.compare(quantity, &of, to, target));
+    let full = samples.compare(quantity, FULL, &of, has_targets.then_some(FULL_TARGET));
+    let all: Vec<Comparison> = compared.chain(full).collect();
+    if all.is_empty() { samples.alone(quantity, &of).into_iter().collect() } else { all }
+}
+
+fn start_node(
+    command: Command,
+    shards: usize,
+    limits: &str,
+    setting: &Setting<'_>,
+) -> Result<Server, String> {
+    let settings = format!("{limits}{}", if setting.is_on_disk { "" } else { IN_MEMORY });
+    let start = if setting.is_web { Server::web_node } else { Server::node_with_disk };
+    start(command, setting.cores, shards, &settings)
 }
 
 fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, String> {
     let cores = setting.cores;
     let first = setting.shards[0];
-    let mut servers = Vec::new();
+    let mut nodes = Vec::new();
     for &shards in setting.shards {
-        servers.push((node_name(shards), Server::node(cores, shards, &[])?, ServerKind::Node));
+        nodes.push((node_name(shards), start_node(this_program()?, shards, "", setting)?));
     }
     if let Some(program) = setting.beside {
-        servers.push((
-            OTHER.to_owned(),
-            Server::node_of(piped(program), cores, first, "")?,
-            ServerKind::Node,
-        ));
-    }
-    for program in setting.peers {
-        servers.push((
-            program.peer.name().to_owned(),
-            Server::peer(cores, program)?,
-            ServerKind::Peer(program.peer),
-        ));
+        nodes.push((OTHER.to_owned(), start_node(piped(program), first, "", setting)?));
     }
     if setting.is_unmonitored {
-        servers.push((
-            UNMONITORED.to_owned(),
-            Server::node(cores, first, &MONITORING_OFF)?,
-            ServerKind::Node,
-        ));
+        nodes.push((UNMONITORED.to_owned(), start_node(this_program()?, first, MONITORING_OFF, setting)?));
     }
-    if setting.keeps_baseline || servers.len() == setting.shards.len() {
-        let kind = case.baseline();
-        servers.insert(
-            1,
-            (BASELINE.to_owned(), Server::baseline(cores, kind, &[])?, ServerKind::Baseline(kind)),
-        );
+    if setting.is_full {
+        let server = start_node(this_program()?, first, &full::limits(), setting)?;
+        full::fill(&server)?;
+        nodes.push((FULL.to_owned(), server));
+    }
+    let mut servers: Vec<_> = nodes.into_iter().map(|(name, node)| (name, node, ServerKind::Node)).collect();
+    for program in setting.peers {
+        let peer = program.peer;
+        servers.push((peer.name().to_owned(), Server::peer(cores, program)?, ServerKind::Peer(peer)));
     }
     let contender = |(name, server, kind): (String, _, _)| {
         let mut contender = Contender::new(&name, server, kind, case.pattern, cores)?;

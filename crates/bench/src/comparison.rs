@@ -11,6 +11,7 @@ use crate::progress::Progress;
 use crate::protocol::{Arrivals, Order, Reply, ServerKind, Setup};
 use crate::report::{Comparison, ContenderReport, Series, Shared};
 use crate::statistics::Summary;
+use crate::web::Credentials;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
 use multibeam_proto::ShardConfig;
 
@@ -62,20 +63,21 @@ impl Contender {
         let (topic, subscribers) = match pattern {
             Pattern::Fanout { subscribers, .. } => (FANOUT_TOPIC, subscribers),
             Pattern::PingPong => ("bench.ping", 1),
-            Pattern::Unicast { users, .. } => ("user.*.msg", users),
+            Pattern::Unicast { users, .. } | Pattern::Requests { users, .. } => ("user.*.msg", users),
             Pattern::Idle => ("user.*.msg", 0),
         };
         let plan = Plan {
             servers: vec![server.address()],
             pattern,
             topic: topic.to_owned(),
-            publish_at: None,
+            publish_at: server.api(),
             first_topic: 0,
             has_notices: false,
             body_bytes: BODY_BYTES,
             seed: SEED,
         };
-        let generator = Generator::start(cores, &Setup { plan, server: kind })?;
+        let web = server.api().map(|_| Credentials::new()).transpose()?;
+        let generator = Generator::start(cores, &Setup { plan, server: kind, web })?;
         Ok(Self {
             name: name.to_owned(),
             accounts: server.accounts(),
@@ -105,7 +107,9 @@ impl Contender {
     /// the retained messages, and each page costs a fault when it is first written.
     fn warm_up(&mut self, rounds: usize) -> Result<(), String> {
         let needed = match self.pattern {
-            Pattern::Unicast { users, outstanding } => (users * RETAINED * 2).div_ceil(outstanding),
+            Pattern::Unicast { users, outstanding } | Pattern::Requests { users, outstanding } => {
+                (users * RETAINED * 2).div_ceil(outstanding)
+            }
             Pattern::Fanout { subscribers, .. } => {
                 ShardConfig::default().history_entries.div_ceil(subscribers)
             }
@@ -264,6 +268,16 @@ impl Samples {
         self.0.iter().map(|(name, samples)| contender(name, samples)).collect()
     }
 
+    /// A quantity of one contender by itself.
+    pub(crate) fn alone(&self, quantity: Quantity, of: &str) -> Option<Comparison> {
+        Comparison::of_one(quantity.label(), Series { name: of, values: &self.values(quantity, of)? })
+    }
+
+    fn values(&self, quantity: Quantity, name: &str) -> Option<Vec<f64>> {
+        let (_, samples) = self.0.iter().find(|(it, _)| it == name)?;
+        samples.iter().map(|sample| quantity.of(sample)).collect()
+    }
+
     /// `of` relative to `to`, pair by pair. `None`: one of them did not run.
     pub(crate) fn compare(
         &self,
@@ -272,13 +286,10 @@ impl Samples {
         to: &str,
         target: Option<f64>,
     ) -> Option<Comparison> {
-        let samples = |name: &str| self.0.iter().find(|(it, _)| it == name).map(|(_, samples)| samples);
-        let values =
-            |name| samples(name)?.iter().map(|sample| quantity.of(sample)).collect::<Option<Vec<f64>>>();
         Comparison::of_pairs(
             quantity.label(),
-            Series { name: of, values: &values(of)? },
-            Series { name: to, values: &values(to)? },
+            Series { name: of, values: &self.values(quantity, of)? },
+            Series { name: to, values: &self.values(quantity, to)? },
             target,
         )
     }

@@ -1,4 +1,4 @@
-//! Processors: servers and baselines run on one, load generators and this process on the other.
+//! Processors: servers run on one, load generators and this process on the other.
 //!
 //! Only one server works at a time, so each has the same processor for itself. With a single processor nothing is pinned.
 
@@ -9,7 +9,7 @@ use std::process::{Child, Command};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// Measured: a node or a baseline.
+    /// Measured: a node or another broker.
     Server,
     /// Load generators and this process.
     Generator,

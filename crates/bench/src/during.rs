@@ -1,4 +1,4 @@
-//! `during`: the load of `rolling` on nodes that are running, while a command of the user restarts them.
+//! `during`: a load of SDK clients on nodes that are running, while a command of the user restarts them.
 //!
 //! New connections are counted by `multibeam_accepted_total` of each node. `MULTIBEAM_TOKEN` needs the topics `rolling.*`
 //! and the right `monitor`.

@@ -21,14 +21,16 @@ pub(crate) fn generate() -> Result<(), String> {
 
 fn process_orders() -> Result<(), String> {
     let Some(line) = next_line()? else { return Ok(()) };
-    let Setup { plan, server } =
+    let Setup { plan, server, web } =
         serde_json::from_slice(&line).map_err(|error| format!("invalid setup: {error}"))?;
-    let forwarder = match server {
+    let dialect = match server {
         ServerKind::Node => None,
-        ServerKind::Baseline(kind) => Some(crate::baseline::forwarder(kind)),
-        ServerKind::Peer(peer) => Some(peer.forwarder()),
+        ServerKind::Peer(peer) => Some(peer.dialect()),
     };
-    let mut load = LoadGenerator::new(plan, forwarder)?;
+    let mut load = LoadGenerator::new(plan, dialect)?;
+    if let Some(credentials) = web {
+        load.use_web(crate::web::path(credentials, server)?);
+    }
     let mut is_paused = false;
     loop {
         if !is_paused {

@@ -2,11 +2,9 @@
 //!
 //! Memory is measured of a new node each time: after a few clients have connected and disconnected, with two sevenths of
 //! the clients, with all of them, and after all have disconnected. The bytes of a connection are the slope between the two
-//! numbers of clients. For heartbeats, a node and a baseline have all their clients at the same time, since a node's clients
-//! can't pause while the baseline is measured.
+//! numbers of clients.
 
-use crate::baseline::Kind;
-use crate::cases::{BASELINE, Setting, node_name};
+use crate::cases::{Setting, node_name};
 use crate::comparison::Contender;
 use crate::processes::Server;
 use crate::protocol::{Order, Reply, ServerKind};
@@ -20,9 +18,6 @@ const BYTES_TARGET: f64 = 512.0;
 
 /// Memory after all clients have disconnected, relative to before.
 const LEFT_TARGET: f64 = 1.10;
-
-/// CPU time of heartbeats, relative to the baseline.
-const HEARTBEATS_TARGET: f64 = 1.3;
 
 /// Nodes measured for each number of shards.
 const MEMORY_RUNS: usize = 3;
@@ -179,48 +174,27 @@ fn compare_memory(name: &str, runs: &[Memory]) -> Vec<Comparison> {
     slope.into_iter().chain(left).collect()
 }
 
-/// CPU time for each heartbeat that clients sent, of a node and the baseline in the same intervals.
+/// CPU time for each heartbeat that clients sent.
 fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<Option<Comparison>, String> {
-    let mut contenders = node_and_baseline(shards, setting)?;
-    for contender in &mut contenders {
-        let name = contender.name.clone();
-        let progress = |clients| setting.progress.connecting(&name, clients, case.clients);
-        contender.order(Order::Connect { subscribers: case.clients }, progress)?;
-    }
+    let name = node_name(shards);
+    let limits = [("heartbeat_interval_ms", HEARTBEAT_INTERVAL_MS.into())];
+    let server = Server::node(setting.cores, shards, &limits)?;
+    let mut node = Contender::new(&name, server, ServerKind::Node, Pattern::Idle, setting.cores)?;
+    let progress = |clients| setting.progress.connecting(&name, clients, case.clients);
+    node.order(Order::Connect { subscribers: case.clients }, progress)?;
     // After one interval, work that connecting caused is done.
     std::thread::sleep(Duration::from_millis(HEARTBEAT_INTERVAL_MS.into()));
     let interval = Duration::from_secs(case.seconds) / setting.pairs as u32;
-    let mut node = Vec::new();
-    let mut baseline = Vec::new();
-    let mut last = count(&mut contenders)?;
+    let mut values = Vec::new();
+    let mut before = count(&mut node)?;
     for pair in 0..setting.pairs {
         setting.progress.pair(pair, setting.pairs);
         std::thread::sleep(interval);
-        let now = count(&mut contenders)?;
-        for ((before, after), values) in last.iter().zip(&now).zip([&mut node, &mut baseline]) {
-            values.push((after.cpu_ns - before.cpu_ns) as f64 / after.heartbeats.max(1) as f64);
-        }
-        last = now;
+        let after = count(&mut node)?;
+        values.push((after.cpu_ns - before.cpu_ns) as f64 / after.heartbeats.max(1) as f64);
+        before = after;
     }
-    let target = (shards == 1).then_some(HEARTBEATS_TARGET);
-    Ok(Comparison::of_pairs(
-        "CPU per heartbeat",
-        Series { name: &node_name(shards), values: &node },
-        Series { name: BASELINE, values: &baseline },
-        target,
-    ))
-}
-
-fn node_and_baseline(shards: usize, setting: &Setting<'_>) -> Result<[Contender; 2], String> {
-    let cores = setting.cores;
-    let interval_ms = HEARTBEAT_INTERVAL_MS;
-    let node = Server::node(cores, shards, &[("heartbeat_interval_ms", interval_ms.into())])?;
-    let baseline =
-        Server::baseline(cores, Kind::Heartbeat, &["--heartbeat-interval-ms", &interval_ms.to_string()])?;
-    Ok([
-        Contender::new(&node_name(shards), node, ServerKind::Node, Pattern::Idle, cores)?,
-        Contender::new(BASELINE, baseline, ServerKind::Baseline(Kind::Heartbeat), Pattern::Idle, cores)?,
-    ])
+    Ok(Comparison::of_one("CPU per heartbeat", Series { name: &name, values: &values }))
 }
 
 struct Count {
@@ -229,12 +203,9 @@ struct Count {
     heartbeats: u64,
 }
 
-fn count([node, baseline]: &mut [Contender; 2]) -> Result<[Count; 2], String> {
-    let count = |contender: &mut Contender| {
-        let Reply::Counted(tally) = contender.order(Order::Count, |_| {})? else {
-            return Err("the load generator sent an unexpected reply".to_owned());
-        };
-        Ok(Count { cpu_ns: contender.accounts().cpu_ns()?, heartbeats: tally.heartbeats_sent })
+fn count(node: &mut Contender) -> Result<Count, String> {
+    let Reply::Counted(tally) = node.order(Order::Count, |_| {})? else {
+        return Err("the load generator sent an unexpected reply".to_owned());
     };
-    Ok([count(node)?, count(baseline)?])
+    Ok(Count { cpu_ns: node.accounts().cpu_ns()?, heartbeats: tally.heartbeats_sent })
 }

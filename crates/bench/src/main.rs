@@ -1,27 +1,28 @@
-//! Benchmarks for developers: CPU time, memory and latency of nodes beside a *baseline*, the bare system calls that any
-//! server must make; how long clients are without service when a node fails; and replicated publishes beside NATS.
+//! Benchmarks for developers: CPU time, memory and latency of nodes beside other builds and other brokers; how long clients are
+//! without service when a node fails; and the instructions of a message.
 //!
-//! This process starts nodes, baselines and load generators as child processes, gives the generators orders and reads from
+//! This process starts servers and load generators as child processes, gives the generators orders and reads from
 //! `/proc` what the servers used. While it measures, it sleeps.
 //!
 //! ```text
 //!        ┌─ orders ─► generate (many clients) ◄─────► serve
 //!   bench┤                                               take turns
-//!     ▲  └─ orders ─► generate (as many)      ◄─────► baseline
+//!     ▲  └─ orders ─► generate (as many)      ◄─────► another server
 //!     └───── CPU time and memory of the servers
 //! ```
 
 mod accounting;
-mod baseline;
 mod cases;
 mod comparison;
 mod cores;
 mod during;
 mod failover;
+mod full;
 mod generator;
 mod hosts;
 mod idle;
 mod inboxes;
+mod instructions;
 mod million;
 mod peer;
 mod processes;
@@ -29,17 +30,17 @@ mod progress;
 mod protocol;
 mod replication;
 mod report;
-mod rolling;
 mod sdk_load;
 mod statistics;
 mod store;
 mod storm;
+mod web;
 
 use cases::{Case, Setting};
 use clap::{Args, Parser, Subcommand};
 use cores::Cores;
 use idle::IdleCase;
-use multibeam::load::{Amount, reserve_descriptors};
+use multibeam::load::{Amount, Pattern, reserve_descriptors};
 use progress::Progress;
 use protocol::Arrivals;
 use report::{Machine, Report, print};
@@ -49,7 +50,7 @@ use std::process::ExitCode;
 /// Bytes of each message.
 const BODY_BYTES: usize = 128;
 
-/// Measures nodes that it starts beside the bare system calls, or a cluster in which nodes fail. `multibeam bench` puts
+/// Measures nodes that it starts beside other servers, or a cluster in which nodes fail. `multibeam bench` puts
 /// load on nodes that are running.
 #[derive(Debug, Parser)]
 #[command(name = "multibeam-bench", version)]
@@ -68,8 +69,6 @@ enum Bench {
     All(Options),
     /// A cluster of which a node is killed, stopped or cut off: time until clients are served again, and lost messages.
     Failover(failover::FailoverArgs),
-    /// A cluster whose nodes are restarted one after the other under load: time without service, and lost messages.
-    Rolling(rolling::RollingArgs),
     /// Load on running nodes while a command restarts them: lost messages, and the peak of new connections.
     During(during::DuringArgs),
     /// Many clients that lose their node at once: time until they are back, refusals, and the latency of the others.
@@ -83,6 +82,8 @@ enum Bench {
     Inboxes(inboxes::InboxesArgs),
     /// The message store alone, filled with many gigabytes: the times of syncs, flushes, a start after a crash, and cold reads.
     Store(store::StoreArgs),
+    /// The core without I/O, under Valgrind: the instructions for a message to one user. It fails if they have become more.
+    Instructions(instructions::InstructionsArgs),
     #[command(flatten)]
     Child(Child),
 }
@@ -90,9 +91,9 @@ enum Bench {
 /// What this program starts itself for.
 #[derive(Debug, Subcommand)]
 enum Child {
-    /// The bare loop beside which nodes are measured.
+    /// The load whose instructions are counted.
     #[command(hide = true)]
-    Baseline(baseline::BaselineArgs),
+    Core,
     /// Load generator that takes orders on the standard input.
     #[command(hide = true)]
     Generate,
@@ -112,19 +113,22 @@ struct Options {
     /// Turns of each server in a pair. Four times as many halve the intervals.
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=200))]
     turns: u16,
-    /// Compares the CPU time with that of this other `multibeam` instead of the baseline, such as an earlier build.
+    /// Compares the CPU time with that of this other `multibeam`, such as an earlier build.
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
-    /// Compares it with those of these brokers instead of the baseline: nats-server, redis-server, or the program uwebsockets that
-    /// crates/bench/peer/build makes.
+    /// Compares it with those of these brokers: nats-server, redis-server, or the program uwebsockets that crates/bench/peer/build
+    /// makes. With --web, the only one is nginx, which needs the module nchan.
     #[arg(long, value_name = "FILE", num_args = 1.., value_parser = peer::Program::parse)]
     peer: Vec<peer::Program>,
-    /// Compares it with that of a node without tracking, stamps and sampling instead of the baseline.
+    /// Compares it with that of a node without tracking, stamps and sampling.
     #[arg(long)]
     unmonitored: bool,
-    /// Also runs the baseline with --beside, --peer or --unmonitored.
+    /// Compares it with that of a node whose budgets for messages and topics are full.
     #[arg(long)]
-    baseline: bool,
+    full: bool,
+    /// Keeps the inboxes of users on disk, as they are by default.
+    #[arg(long)]
+    disk: bool,
     /// Bodies are longer by 0 to this many bytes, in turn, so that consecutive messages differ in length.
     #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
     spread: u16,
@@ -140,6 +144,9 @@ struct Options {
 struct LoadArgs {
     #[command(flatten)]
     options: Options,
+    /// Publishes over HTTP with a token, to subscribers that use WebSocket with TLS.
+    #[arg(long, conflicts_with = "full")]
+    web: bool,
     /// Clients that subscribe.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     subscribers: Option<u32>,
@@ -186,6 +193,8 @@ struct IdleArgs {
 
 enum Job {
     Load(Case),
+    /// The same on the [path of a web application](web).
+    Web(Case),
     Idle(IdleCase),
 }
 
@@ -212,18 +221,20 @@ fn main() -> ExitCode {
 fn bench(bench: Bench) -> Result<(), String> {
     match bench {
         Bench::Failover(args) => failover::failover(&args),
-        Bench::Rolling(args) => rolling::rolling(&args),
+        Bench::Instructions(args) => instructions::instructions(&args),
         Bench::During(args) => during::during(&args),
         Bench::Inboxes(args) => inboxes::inboxes(&args),
         Bench::Store(args) => store::store(&args),
         Bench::Storm(args) => storm::storm(&args),
         Bench::Million(args) => million::million(&args),
         Bench::Replication(args) => replication::replication(&args),
-        Bench::Child(Child::Baseline(args)) => baseline::baseline(&args),
+        Bench::Child(Child::Core) => instructions::core(),
         Bench::Child(Child::Generate) => generator::generate(),
-        Bench::Fanout(args) => run(&args.options, &args.fanout(), args.rounds, &[1]),
+        Bench::Fanout(args) => run(&args.options, &args.fanout()?, args.rounds, &[1]),
         Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),
-        Bench::Pingpong(args) => run(&args.options, &[Job::Load(Case::ping_pong())], args.rounds, &[1]),
+        Bench::Pingpong(args) => {
+            run(&args.options, &[Job::Load(Case::of(Pattern::PingPong))], args.rounds, &[1])
+        }
         Bench::Connect(ConnectArgs { of: args, outstanding, reset }) => {
             let arrivals = Arrivals { outstanding: outstanding.into(), resets: reset };
             run(&args.options, &[Job::Load(Case::connect(arrivals))], args.rounds, &[1])
@@ -236,16 +247,20 @@ fn bench(bench: Bench) -> Result<(), String> {
 const SUBSCRIBERS: usize = 1_000;
 const UNICAST_OUTSTANDING: usize = 500;
 const FANOUT_OUTSTANDING: usize = 16;
+/// The connections of a back end, each with one request in flight.
+const WEB_OUTSTANDING: usize = 32;
 
 fn fanouts() -> Vec<Job> {
     let cases = [(SUBSCRIBERS, FANOUT_OUTSTANDING), (SUBSCRIBERS, 1), (10 * SUBSCRIBERS, 4)];
-    cases.map(|(subscribers, outstanding)| Job::Load(Case::fanout(subscribers, outstanding))).into()
+    cases
+        .map(|(subscribers, outstanding)| Job::Load(Case::of(Pattern::Fanout { subscribers, outstanding })))
+        .into()
 }
 
 fn all() -> Vec<Job> {
     let mut jobs = fanouts();
-    jobs.push(Job::Load(Case::unicast(SUBSCRIBERS, UNICAST_OUTSTANDING)));
-    jobs.push(Job::Load(Case::ping_pong()));
+    jobs.push(Job::Load(Case::of(Pattern::Unicast { users: SUBSCRIBERS, outstanding: UNICAST_OUTSTANDING })));
+    jobs.push(Job::Load(Case::of(Pattern::PingPong)));
     jobs.push(Job::Load(Case::connect(Arrivals::DEFAULT)));
     jobs.push(Job::Idle(IdleCase::DEFAULT));
     jobs
@@ -257,17 +272,26 @@ impl LoadArgs {
         (subscribers, self.outstanding.map_or(outstanding, usize::from))
     }
 
-    fn fanout(&self) -> Vec<Job> {
-        if self.subscribers.is_none() && self.outstanding.is_none() {
-            return fanouts();
+    fn fanout(&self) -> Result<Vec<Job>, String> {
+        if self.subscribers.is_none() && self.outstanding.is_none() && !self.web {
+            return Ok(fanouts());
         }
-        let (subscribers, outstanding) = self.sizes(FANOUT_OUTSTANDING);
-        vec![Job::Load(Case::fanout(subscribers, outstanding))]
+        let (subscribers, outstanding) = self.sizes(if self.web { 1 } else { FANOUT_OUTSTANDING });
+        if !self.web {
+            return Ok(vec![Job::Load(Case::of(Pattern::Fanout { subscribers, outstanding }))]);
+        } else if outstanding > 1 {
+            return Err("HTTP has no order between requests, so a broadcast needs --outstanding 1".to_owned());
+        }
+        Ok(vec![Job::Web(Case::of(Pattern::Fanout { subscribers, outstanding }))])
     }
 
     fn unicast(&self) -> Vec<Job> {
-        let (users, outstanding) = self.sizes(UNICAST_OUTSTANDING);
-        vec![Job::Load(Case::unicast(users, outstanding))]
+        let (users, outstanding) = self.sizes(if self.web { WEB_OUTSTANDING } else { UNICAST_OUTSTANDING });
+        if self.web {
+            vec![Job::Web(Case::of(Pattern::Requests { users, outstanding }))]
+        } else {
+            vec![Job::Load(Case::of(Pattern::Unicast { users, outstanding }))]
+        }
     }
 }
 
@@ -281,6 +305,10 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
     let rounds = rounds.map(|rounds| rounds as usize);
     // Clients are one process, and so is their server.
     reserve_descriptors(jobs.iter().map(|job| job.clients(rounds)).max().unwrap_or(0))?;
+    let is_web = matches!(jobs, [Job::Web(_)]);
+    if options.peer.iter().any(|program| (program.peer == peer::Peer::Nchan) != is_web) {
+        return Err("--web goes with the peer nginx, and with no other".to_owned());
+    }
     let given: Vec<usize> = options.shards.iter().copied().map(usize::from).collect();
     let shards = if given.is_empty() { shards } else { &given };
     let cores = Cores::choose();
@@ -295,7 +323,9 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
         beside: options.beside.as_deref(),
         peers: &options.peer,
         is_unmonitored: options.unmonitored,
-        keeps_baseline: options.baseline,
+        is_full: options.full,
+        is_web,
+        is_on_disk: options.disk,
         amount: Amount {
             rate: options.rate.map(f64::from),
             spread_bytes: options.spread,
@@ -329,14 +359,14 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
 impl Job {
     fn clients(&self, rounds: Option<usize>) -> usize {
         match self {
-            Self::Load(case) => case.clients(rounds),
+            Self::Load(case) | Self::Web(case) => case.clients(rounds),
             Self::Idle(case) => case.clients,
         }
     }
 
     fn run(&self, setting: &Setting<'_>) -> Result<report::CaseReport, String> {
         match self {
-            Self::Load(case) => cases::run(case, setting),
+            Self::Load(case) | Self::Web(case) => cases::run(case, setting),
             Self::Idle(case) => idle::run(case, setting),
         }
     }

@@ -189,7 +189,8 @@ impl<'a> Run<'a> {
                 body_bytes: BODY_BYTES,
                 seed: index + 1,
             };
-            let generator = Generator::start(&Cores::NONE, &Setup { plan, server: ServerKind::Node })?;
+            let generator =
+                Generator::start(&Cores::NONE, &Setup { plan, server: ServerKind::Node, web: None })?;
             generator.accounts().renice(NICENESS, |_| true);
             generators.push(generator);
         }

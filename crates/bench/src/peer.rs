@@ -1,12 +1,12 @@
 //! [`Peer`]: another broker beside which a node is measured, with the clients' side of its protocol.
 //!
-//! None of them stores, numbers or acknowledges a message, and their clients send neither acknowledgements nor heartbeats.
+//! Except for nchan, none of them stores, numbers or acknowledges a message. Their clients send neither acknowledgements nor heartbeats.
 
 mod nats;
 mod redis;
 mod uwebsockets;
 
-use multibeam::load::Forwarder;
+use multibeam::load::Dialect;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -18,6 +18,8 @@ pub(crate) enum Peer {
     Nats,
     /// The commands SUBSCRIBE and PUBLISH of Redis.
     Redis,
+    /// nginx with the module nchan, for the [path of a web application](crate::web).
+    Nchan,
 }
 
 /// The program of a peer.
@@ -34,8 +36,11 @@ impl Program {
             Some("uwebsockets") => Peer::UWebSockets,
             Some("nats-server") => Peer::Nats,
             Some("redis-server") => Peer::Redis,
+            Some("nginx") => Peer::Nchan,
             Some(_) | None => {
-                return Err("the file must be named uwebsockets, nats-server or redis-server".to_owned());
+                return Err(
+                    "the file must be named uwebsockets, nats-server, redis-server or nginx".to_owned()
+                );
             }
         };
         Ok(Self { peer, path: path.into() })
@@ -48,14 +53,15 @@ impl Peer {
             Self::UWebSockets => "uWebSockets",
             Self::Nats => "NATS",
             Self::Redis => "Redis",
+            Self::Nchan => "nchan",
         }
     }
 
-    pub(crate) const fn forwarder(self) -> Forwarder {
+    pub(crate) const fn dialect(self) -> Dialect {
         match self {
-            Self::UWebSockets => uwebsockets::FORWARDER,
-            Self::Nats => nats::FORWARDER,
-            Self::Redis => redis::FORWARDER,
+            Self::UWebSockets | Self::Nchan => uwebsockets::DIALECT,
+            Self::Nats => nats::DIALECT,
+            Self::Redis => redis::DIALECT,
         }
     }
 
@@ -63,6 +69,7 @@ impl Peer {
     pub(crate) fn arguments(self, port: &str) -> Vec<&str> {
         match self {
             Self::UWebSockets => vec![port],
+            Self::Nchan => unreachable!("nginx takes its ports from a file"),
             Self::Nats => vec!["--addr", "127.0.0.1", "--port", port],
             // It lowers the number of clients to the limit of open files. Its protected mode would refuse the other loopback addresses
             // that clients connect from.
@@ -109,7 +116,7 @@ mod tests {
             (Peer::Redis, b"\r\n*3\r\n$7\r\nmessage\r\n$3\r\na.7\r\n$12\r\n", 12),
         ];
         for (peer, head, length) in heads {
-            let body = peer.forwarder().dialect.unwrap().body;
+            let body = peer.dialect().body;
             let message = [head, &vec![b'\n'; length]].concat();
             assert_eq!(body(&message), Some(head.len()..message.len()));
             assert!((0..message.len()).all(|cut| body(&message[..cut]).is_none()));

@@ -1,13 +1,12 @@
-//! Child processes of a benchmark: nodes and baselines on one processor, load generators on the other.
+//! Child processes of a benchmark: nodes and peers on one processor, load generators on the other.
 //!
 //! A process ends when its handle is dropped. The data directory of a node is deleted with it.
 
 use crate::accounting::Accounts;
-use crate::baseline::Kind;
 use crate::cores::{Cores, Side};
-use crate::peer::Program;
+use crate::peer::{Peer, Program};
 use crate::protocol::{Order, Reply, Setup};
-use clap::ValueEnum;
+use crate::web;
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::IN_MEMORY;
@@ -37,12 +36,14 @@ pub(crate) fn piped(program: &Path) -> Command {
     command
 }
 
-/// A node or a baseline.
+/// A node or another broker.
 pub(crate) struct Server {
     child: Child,
     address: SocketAddr,
-    /// Only a node has these.
+    /// Only a node has it.
     admin: Option<SocketAddr>,
+    /// The port for HTTP publishes, if the server is set up for the [path of a web application](crate::web).
+    api: Option<SocketAddr>,
     data_dir: Option<PathBuf>,
 }
 
@@ -78,14 +79,23 @@ impl Server {
         shards: usize,
         settings: &str,
     ) -> Result<Self, String> {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let data_dir = std::env::temp_dir().join(format!("multibeam-bench-{}-{number}", std::process::id()));
-        let config = data_dir.join("node.toml");
-        std::fs::create_dir_all(&data_dir)
-            .and_then(|()| std::fs::write(&config, settings))
-            .map_err(|error| format!("can't write {}: {error}", config.display()))?;
+        let data_dir = new_folder()?;
+        write(&data_dir.join("node.toml"), settings)?;
         Self::node_in(command, cores, shards, data_dir)
+    }
+
+    /// As [`Server::node_with_disk`], for the [path of a web application](crate::web).
+    pub(crate) fn web_node(
+        command: Command,
+        cores: &Cores,
+        shards: usize,
+        settings: &str,
+    ) -> Result<Self, String> {
+        let data_dir = new_folder()?;
+        write(&data_dir.join("node.toml"), &(web::node_settings(&data_dir)? + settings))?;
+        let mut server = Self::node_in(command, cores, shards, data_dir)?;
+        server.api = server.admin;
+        Ok(server)
     }
 
     /// Starts a node in a directory that has its configuration.
@@ -109,25 +119,24 @@ impl Server {
         self.data_dir.take()
     }
 
-    /// Starts a baseline.
-    ///
-    /// # Errors
-    /// The baseline ends before it accepts clients.
-    pub(crate) fn baseline(cores: &Cores, kind: Kind, options: &[&str]) -> Result<Self, String> {
-        let kind = kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-        let mut command = this_program()?;
-        command.args(["baseline", "--kind", &kind]).args(options);
-        Self::start(cores, command, None)
-    }
-
     /// Starts another broker, and waits until it accepts clients.
     pub(crate) fn peer(cores: &Cores, Program { peer, path }: &Program) -> Result<Self, String> {
         let failed = |error| format!("can't start {}: {error}", path.display());
-        let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).map_err(failed)?;
+        let listen = || TcpListener::bind("127.0.0.1:0").map_err(failed);
+        let [address, second_address] = [listen()?, listen()?].map(|free| free.local_addr().map_err(failed));
+        let address = address?;
         let mut command = Command::new(path);
-        command.args(peer.arguments(&address.port().to_string())).stdout(Stdio::null()).stderr(Stdio::null());
-        let child = cores.spawn(Side::Server, &mut command).map_err(failed)?;
-        let mut server = Self { child, address, admin: None, data_dir: None };
+        let (api, data_dir) = if *peer == Peer::Nchan {
+            let (api, folder) = (second_address?, new_folder()?);
+            write(&folder.join("nginx.conf"), &web::nginx_settings(&folder, address, api)?)?;
+            command.arg("-p").arg(&folder).args(["-c", "nginx.conf"]);
+            (Some(api), Some(folder))
+        } else {
+            command.args(peer.arguments(&address.port().to_string())).stderr(Stdio::null());
+            (None, None)
+        };
+        let child = cores.spawn(Side::Server, command.stdout(Stdio::null())).map_err(failed)?;
+        let mut server = Self { child, address, admin: None, api, data_dir };
         let watch = Stopwatch::start();
         while TcpStream::connect(address).is_err() {
             if watch.elapsed() > REPLY_TIMEOUT {
@@ -146,7 +155,8 @@ impl Server {
         let mut child = child.map_err(|error| format!("can't start a server: {error}"))?;
         let lines = child.stdout.take().map(|out| BufReader::new(out).lines());
         // From here on, an error drops the server, which cleans up.
-        let mut server = Self { child, address: SocketAddr::from(([0, 0, 0, 0], 0)), admin: None, data_dir };
+        let mut server =
+            Self { child, address: SocketAddr::from(([0, 0, 0, 0], 0)), admin: None, api: None, data_dir };
         let mut lines = lines.into_iter().flatten().map_while(Result::ok);
         server.address =
             find_address(&mut lines, "clients ").ok_or("a server ended before it accepted clients")?;
@@ -165,6 +175,10 @@ impl Server {
         self.admin
     }
 
+    pub(crate) const fn api(&self) -> Option<SocketAddr> {
+        self.api
+    }
+
     pub(crate) fn accounts(&self) -> Accounts {
         Accounts::of(self.child.id())
     }
@@ -179,6 +193,20 @@ impl Server {
         };
         Ok(names.map(|name| text.lines().filter_map(|line| of_shard(line, name)).sum()))
     }
+}
+
+/// Creates a folder for the files of one server.
+fn new_folder() -> Result<PathBuf, String> {
+    static NEXT: AtomicU32 = AtomicU32::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    let folder = std::env::temp_dir().join(format!("multibeam-bench-{}-{number}", std::process::id()));
+    std::fs::create_dir_all(&folder)
+        .map_err(|error| format!("can't create {}: {error}", folder.display()))?;
+    Ok(folder)
+}
+
+fn write(file: &Path, text: &str) -> Result<(), String> {
+    std::fs::write(file, text).map_err(|error| format!("can't write {}: {error}", file.display()))
 }
 
 /// The address that a server prints after `label`.

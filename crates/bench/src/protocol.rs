@@ -1,6 +1,5 @@
 //! Orders to load generators and their replies: one JSON document a line, over standard input and output.
 
-use crate::baseline::Kind;
 use crate::peer::Peer;
 use multibeam::load::{Amount, Latencies, OPENING_MAX, Plan, RunReport, Tally};
 use serde::{Deserialize, Serialize};
@@ -10,12 +9,13 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Setup {
     pub(crate) plan: Plan,
     pub(crate) server: ServerKind,
+    /// Whether the clients take the [path of a web application](crate::web).
+    pub(crate) web: Option<crate::web::Credentials>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServerKind {
     Node,
-    Baseline(Kind),
     Peer(Peer),
 }
 

@@ -128,6 +128,22 @@ pub(crate) struct Series<'a> {
 }
 
 impl Comparison {
+    /// Summarises values in nanoseconds. `None`: there are none.
+    pub(crate) fn of_one(what: &str, of: Series<'_>) -> Option<Self> {
+        let result = Summary::of(of.values.iter().copied())?;
+        Some(Self {
+            what: what.to_owned(),
+            of: of.name.to_owned(),
+            to: None,
+            unit: "ns".to_owned(),
+            of_value: result.median,
+            to_value: None,
+            result,
+            target: None,
+            met: None,
+        })
+    }
+
     /// Compares values in nanoseconds pair by pair. `None`: there are none.
     pub(crate) fn of_pairs(what: &str, of: Series<'_>, to: Series<'_>, target: Option<f64>) -> Option<Self> {
         let result = Summary::of(of.values.iter().zip(to.values).map(|(of, to)| of / to))?;

@@ -67,25 +67,21 @@ fn all_counted(case: &Value, publishes: u64, deliveries: u64) {
 
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
-fn fanout_measures_nodes_and_baseline() {
+fn fanout_compares_numbers_of_shards() {
     let case =
         case(&["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5", "--shards", "1", "2"]);
-    assert_eq!(names(&case), ["1 shard", "baseline", "2 shards"]);
+    assert_eq!(names(&case), ["1 shard", "2 shards"]);
     let what = "CPU per delivery";
-    assert_eq!(
-        comparisons(&case),
-        [(what, "1 shard", "baseline"), (what, "2 shards", "baseline"), (what, "2 shards", "1 shard")]
-    );
+    assert_eq!(comparisons(&case), [(what, "1 shard", ""), (what, "2 shards", "1 shard")]);
     all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
 
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
-fn baseline_runs_on_request_and_the_report_names_the_options_of_the_load() {
+fn report_names_the_options_of_the_load() {
     let sizes = ["fanout", "--subscribers", "20", "--outstanding", "3", "--rounds", "5"];
-    let case =
-        case(&[&sizes[..], &["--unmonitored", "--baseline", "--spread", "7", "--quick-acks"]].concat());
-    assert_eq!(names(&case), ["1 shard", "baseline", "unmonitored"]);
+    let case = case(&[&sizes[..], &["--unmonitored", "--spread", "7", "--quick-acks"]].concat());
+    assert_eq!(names(&case), ["1 shard", "unmonitored"]);
     assert_eq!(case["name"], "fanout: 20 subscribers, 3 outstanding, bodies up to 7 B longer, TCP_QUICKACK");
     all_counted(&case, TURNS * 5 * 3, TURNS * 5 * 3 * 20);
 }
@@ -93,12 +89,33 @@ fn baseline_runs_on_request_and_the_report_names_the_options_of_the_load() {
 /// 300 outstanding messages need two publishers.
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
-fn unicast_measures_node_and_baseline() {
-    let case =
-        case(&["unicast", "--subscribers", "20", "--outstanding", "300", "--rounds", "4", "--shards", "2"]);
-    assert_eq!(names(&case), ["2 shards", "baseline"]);
+fn unicast_measures_inboxes_on_disk() {
+    let case = case(&[
+        "unicast",
+        "--subscribers",
+        "20",
+        "--outstanding",
+        "300",
+        "--rounds",
+        "4",
+        "--shards",
+        "2",
+        "--disk",
+    ]);
+    assert_eq!(names(&case), ["2 shards"]);
     all_counted(&case, TURNS * 4 * 300, TURNS * 4 * 300);
-    assert_eq!(comparisons(&case), [("CPU per delivery", "2 shards", "baseline")]);
+    assert_eq!(comparisons(&case), [("CPU per delivery", "2 shards", "")]);
+}
+
+#[test]
+fn web_path_delivers_what_is_published_over_http() {
+    let sizes = ["--web", "--subscribers", "20", "--rounds", "4"];
+    all_counted(&case(&[&["fanout"], &sizes[..]].concat()), TURNS * 4, TURNS * 4 * 20);
+    all_counted(
+        &case(&[&["unicast", "--outstanding", "8"], &sizes[..]].concat()),
+        TURNS * 4 * 8,
+        TURNS * 4 * 8,
+    );
 }
 
 #[test]
@@ -108,21 +125,19 @@ fn commands_between_shards_are_counted() {
         case(&["fanout", "--subscribers", "64", "--outstanding", "1", "--rounds", "5", "--shards", "1", "2"]);
     let commands = |at: usize| case["contenders"][at]["shared_per_publish"]["commands"].as_f64().unwrap();
     // Each message goes to the other shard; there and back too, if that is its home shard.
-    assert!(commands(0) < commands(2) && commands(2) >= 1.0, "{case}");
-    assert!(case["contenders"][2]["shared_per_publish"]["cache_lines"].as_f64().unwrap() >= 8.0, "{case}");
+    assert!(commands(0) < commands(1) && commands(1) >= 1.0, "{case}");
+    assert!(case["contenders"][1]["shared_per_publish"]["cache_lines"].as_f64().unwrap() >= 8.0, "{case}");
 }
 
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
-fn connect_compares_with_baseline_or_with_a_node_without_monitoring() {
-    for (flags, other) in [
-        (&[][..], "baseline"),
-        (&["--outstanding", "1", "--reset"], "baseline"),
-        (&["--unmonitored"], "unmonitored"),
-    ] {
+fn connect_is_measured_alone_or_beside_a_node_without_monitoring() {
+    for (flags, other) in
+        [(&[][..], ""), (&["--outstanding", "1", "--reset"], ""), (&["--unmonitored"], "unmonitored")]
+    {
         let case = case(&[&["connect", "--rounds", "20"], flags].concat());
         assert_eq!(comparisons(&case), [("CPU per connection", "1 shard", other)]);
-        assert!(case["comparisons"][0]["to_value"].as_f64().unwrap() > 0.0, "{case}");
+        assert!(case["comparisons"][0]["of_value"].as_f64().unwrap() > 0.0, "{case}");
     }
 }
 
@@ -181,7 +196,7 @@ fn pingpong_measures_round_trips() {
         assert!(0 < p50 && p50 <= p99 && p99 <= p999, "{it}");
         assert_eq!(it["latency"]["count"], TURNS * 20);
     }
-    assert_eq!(comparisons(&case)[0], ("round trip, p50", "1 shard", "baseline"));
+    assert_eq!(comparisons(&case)[0], ("round trip, p50", "1 shard", ""));
 }
 
 #[test]
@@ -242,9 +257,7 @@ fn output_without_json_is_a_table() {
         bench(&["fanout", "--subscribers", "5", "--outstanding", "2", "--rounds", "3", "--pairs", "1"]);
     assert!(status.success());
     let text = String::from_utf8(stdout).unwrap();
-    for part in
-        ["fanout: 5 subscribers, 2 outstanding", "CPU per delivery", "interval", "1 shard: ", "baseline: "]
-    {
+    for part in ["fanout: 5 subscribers, 2 outstanding", "CPU per delivery", "interval", "1 shard: "] {
         assert!(text.contains(part), "{part:?} is not in {text}");
     }
 }

@@ -104,7 +104,7 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         .map_err(|error| format!("can't get random numbers: {}", std::io::Error::from(error)))?;
     let seed = u64::from_le_bytes(seed);
     let topic = match pattern {
-        Pattern::Unicast { .. } => format!("bench.{seed:x}.*"),
+        Pattern::Unicast { .. } | Pattern::Requests { .. } => format!("bench.{seed:x}.*"),
         Pattern::Fanout { .. } | Pattern::PingPong | Pattern::Idle => format!("bench.{seed:x}"),
     };
     let plan = Plan {

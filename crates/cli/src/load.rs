@@ -88,25 +88,39 @@ pub struct Plan {
     pub seed: u64,
 }
 
-/// A server other than a node that forwards bytes: the baseline of `crates/bench`, or another broker.
-#[derive(Clone, Copy, Debug)]
-pub struct Forwarder {
-    /// Appends what a publisher sends instead of a PUBLISH to the topic with that name.
-    pub encode: fn(&Message<'_>, &str, &mut Vec<u8>),
-    pub takes_acks: bool,
-    /// `None` if the server sends the same frames as a node.
-    pub dialect: Option<Dialect>,
-}
-
 /// The protocol of another broker: one request that subscribes, its answer, and then only messages.
 #[derive(Clone, Copy, Debug)]
 pub struct Dialect {
+    /// Appends what a publisher sends instead of a PUBLISH to the topic with that name.
+    pub encode: fn(&Message<'_>, &str, &mut Vec<u8>),
     /// Appends the request for a topic, which is empty for a publisher.
     pub request: fn(&str, &mut Vec<u8>),
     /// The length of the answer at the start of the bytes, if it is complete.
     pub answer: fn(&[u8]) -> Option<usize>,
     /// Where the body of the first message is, if it is complete. The message ends with its body.
     pub body: fn(&[u8]) -> Option<std::ops::Range<usize>>,
+}
+
+/// The layers between the frames of a subscriber and its socket, such as WebSocket and TLS.
+pub trait Tunnel {
+    /// Wraps bytes for the server.
+    fn send(&mut self, bytes: &[u8]);
+
+    /// Unwraps bytes of the server, and appends the result to `out`.
+    ///
+    /// # Errors
+    /// The server has refused a handshake, or has sent something invalid.
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), String>;
+
+    /// The wrapped bytes that the socket has not accepted yet.
+    fn unsent(&mut self) -> &mut Vec<u8>;
+}
+
+/// The path of a web application: a back end publishes with HTTP requests, and the subscribers connect through a tunnel.
+pub struct Web {
+    /// The token of all clients.
+    pub token: String,
+    pub open_tunnel: Box<dyn Fn() -> Box<dyn Tunnel>>,
 }
 
 /// Nanoseconds on a clock that all processes of this machine share.
@@ -164,11 +178,11 @@ pub struct LoadGenerator {
 }
 
 impl LoadGenerator {
-    /// Creates a generator without connecting any client. `forwarder` is given if the servers are not nodes.
+    /// Creates a generator without connecting any client. `dialect` is given if the servers are not nodes.
     ///
     /// # Errors
     /// The system has no epoll instance left.
-    pub fn new(plan: Plan, forwarder: Option<Forwarder>) -> Result<Self, String> {
+    pub fn new(plan: Plan, dialect: Option<Dialect>) -> Result<Self, String> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
             .map_err(|error| format!("can't create an epoll instance: {}", std::io::Error::from(error)))?;
         let context = Context {
@@ -180,7 +194,8 @@ impl LoadGenerator {
             latencies: Latencies::default(),
             traffic: Traffic::new(&plan),
             timers: Timers::new(plan.seed, plan.pattern == Pattern::Idle || plan.has_notices),
-            forwarder,
+            dialect,
+            web: None,
             mqtt_qos: None,
             has_notices: plan.has_notices,
             notices: Latencies::default(),
@@ -193,6 +208,11 @@ impl LoadGenerator {
     /// Lets the clients speak MQTT, at QoS 0 or 1. This has to be called before any of them connects.
     pub const fn use_mqtt(&mut self, qos: Qos) {
         self.context.mqtt_qos = Some(qos);
+    }
+
+    /// Lets the clients take the path of a web application. This has to be called before any of them connects.
+    pub fn use_web(&mut self, web: Web) {
+        self.context.web = Some(web);
     }
 
     /// Connects clients until this many are subscribed. `progress` is called with the number of clients that are ready.
@@ -265,7 +285,10 @@ impl LoadGenerator {
         let producer = ProducerId(u128::from(self.plan.seed) << 64 | (index as u128 + 1));
         let topic = self.plan.pattern.topic_of(index);
         let source = source(server, index % sources);
-        let client = Client::connect(index as u32, producer, server, source, topic)?;
+        let mut client = Client::connect(index as u32, producer, server, source, topic)?;
+        if let Some(web) = self.context.web.as_ref().filter(|_| topic.is_some()) {
+            client.use_tunnel((web.open_tunnel)());
+        }
         let edges =
             epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::RDHUP | epoll::EventFlags::ET;
         epoll::add(&self.epoll, client.socket(), epoll::EventData::new_u64(index as u64), edges)?;
@@ -358,10 +381,9 @@ impl LoadGenerator {
         Ok(std::mem::take(&mut self.context.notices))
     }
 
-    /// Whether all publishes are acknowledged. A forwarder acknowledges none.
+    /// Whether all publishes are acknowledged. Another broker acknowledges only those over HTTP.
     fn is_answered(&self) -> bool {
-        let publishers = &self.clients[..self.plan.pattern.publishers()];
-        self.context.forwarder.is_some() || publishers.iter().all(Client::is_answered)
+        self.clients[..self.plan.pattern.publishers()].iter().all(Client::is_answered)
     }
 
     /// Sends the publishes that are due. Returns true if the run is over.

@@ -3,12 +3,11 @@
 //! Clients do not answer PING. A server allows that for four minutes, and it is started anew for each pair.
 
 use super::{after, last_number};
-use multibeam::load::{Dialect, Forwarder, Message};
+use multibeam::load::{Dialect, Message};
 use std::io::Write;
 use std::ops::Range;
 
-pub(super) const FORWARDER: Forwarder =
-    Forwarder { encode, takes_acks: false, dialect: Some(Dialect { request, answer, body }) };
+pub(super) const DIALECT: Dialect = Dialect { encode, request, answer, body };
 
 fn request(topic: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(b"CONNECT {\"verbose\":false}\r\n");

@@ -1,12 +1,11 @@
 //! The clients' side of the Redis protocol, RESP2. Publishers turn the replies off.
 
 use super::{after, last_number};
-use multibeam::load::{Dialect, Forwarder, Message};
+use multibeam::load::{Dialect, Message};
 use std::io::Write;
 use std::ops::Range;
 
-pub(super) const FORWARDER: Forwarder =
-    Forwarder { encode, takes_acks: false, dialect: Some(Dialect { request, answer, body }) };
+pub(super) const DIALECT: Dialect = Dialect { encode, request, answer, body };
 
 fn request(topic: &str, out: &mut Vec<u8>) {
     let _ = match topic {

@@ -1,9 +1,9 @@
 //! The clients' side of the broker in `crates/bench/peer`, which speaks WebSocket.
 //!
 //! The path of the request is the topic to subscribe to. A publish is a binary message of the topic's length, the topic and
-//! the body.
+//! the body. The subscribers of nchan use this dialect too.
 
-use multibeam::load::{Dialect, Forwarder, Message};
+use multibeam::load::{Dialect, Message};
 use std::io::Write;
 use std::ops::Range;
 
@@ -14,8 +14,7 @@ const MASKED: u8 = 0x80;
 /// In place of a length: two more bytes have it.
 const LONG: u8 = 126;
 
-pub(super) const FORWARDER: Forwarder =
-    Forwarder { encode, takes_acks: false, dialect: Some(Dialect { request, answer, body }) };
+pub(super) const DIALECT: Dialect = Dialect { encode, request, answer, body };
 
 fn request(topic: &str, out: &mut Vec<u8>) {
     let _ = write!(

@@ -4,13 +4,14 @@
 //! processed as soon as it is read. Whatever breaks the protocol is an error, which ends the run; deliveries that are
 //! missing, repeated or damaged are counted.
 
+mod http;
 mod mqtt;
 
 use super::counts::{Latencies, Tally};
 use super::timers::Timers;
 use super::traffic::Traffic;
 use super::verifier::{Body, Chain, Fault};
-use super::{Dialect, Forwarder, Stopwatch, machine_ns};
+use super::{Dialect, Stopwatch, Tunnel, Web, machine_ns};
 use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{
@@ -50,18 +51,14 @@ pub(super) struct Context {
     pub(super) latencies: Latencies,
     pub(super) traffic: Traffic,
     pub(super) timers: Timers,
-    pub(super) forwarder: Option<Forwarder>,
+    /// Set if the server is another broker.
+    pub(super) dialect: Option<Dialect>,
+    pub(super) web: Option<Web>,
     /// Set if the clients speak MQTT.
     pub(super) mqtt_qos: Option<Qos>,
     pub(super) has_notices: bool,
     /// Latencies of the messages of `$notice.>`.
     pub(super) notices: Latencies,
-}
-
-impl Context {
-    fn dialect(&self) -> Option<Dialect> {
-        self.forwarder?.dialect
-    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +73,7 @@ enum Phase {
 
 pub(super) struct Client {
     socket: OwnedFd,
+    tunnel: Option<Box<dyn Tunnel>>,
     index: u32,
     producer: ProducerId,
     phase: Phase,
@@ -136,6 +134,7 @@ impl Client {
         }
         Ok(Self {
             socket: socket.into(),
+            tunnel: None,
             index,
             producer,
             phase: Phase::Connecting,
@@ -163,6 +162,10 @@ impl Client {
         })
     }
 
+    pub(super) fn use_tunnel(&mut self, tunnel: Box<dyn Tunnel>) {
+        self.tunnel = Some(tunnel);
+    }
+
     pub(super) fn socket(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
@@ -180,10 +183,13 @@ impl Client {
 
     /// Whether the server accepts another publish now.
     pub(super) fn has_capacity(&self, context: &Context) -> bool {
+        if self.publishes_over_http(context) {
+            return self.is_answered();
+        }
         let in_flight = self.answered.distance(self.sent).unsigned_abs();
         let each = u64::from(flow::credit(context.traffic.publish_bytes_max() as u32));
         let bytes = u64::from(in_flight) * each;
-        context.forwarder.is_some()
+        context.dialect.is_some()
             || (in_flight < self.requests_max && flow::fits_window(self.window_bytes.into(), bytes, each))
     }
 
@@ -201,14 +207,20 @@ impl Client {
 
     /// Sends HELLO and SUBSCRIBE in one segment.
     fn begin_handshake(&mut self, agent: &str, context: &mut Context) {
+        if self.publishes_over_http(context) {
+            self.phase = Phase::Open;
+            return;
+        }
         if let Some(qos) = context.mqtt_qos {
             return self.begin_mqtt(qos, context);
         }
-        if let Some(dialect) = context.dialect() {
+        if let Some(dialect) = context.dialect {
             let topic = self.topic.map(|topic| context.traffic.topic_name(topic));
             return (dialect.request)(&topic.unwrap_or_default(), &mut self.unsent);
         }
-        let token = crate::token::from_environment()
+        let token = context.web.as_ref().map(|web| web.token.clone());
+        let token = token
+            .or_else(crate::token::from_environment)
             .filter(|token| token.len() <= TOKEN_BYTES_MAX)
             .unwrap_or_default();
         let hello = Hello {
@@ -240,8 +252,11 @@ impl Client {
         if let Some(qos) = context.mqtt_qos {
             return self.put_mqtt_message(qos, &topic, message.body);
         }
-        if let Some(forwarder) = context.forwarder {
-            (forwarder.encode)(&message, &topic, &mut self.unsent);
+        if let Some(web) = &context.web {
+            return self.put_request(&web.token, &topic, message.body);
+        }
+        if let Some(dialect) = context.dialect {
+            (dialect.encode)(&message, &topic, &mut self.unsent);
             return self.acknowledged();
         }
         self.published += 1;
@@ -251,8 +266,7 @@ impl Client {
 
     /// Sends an acknowledgement if there is anything to acknowledge.
     pub(super) fn acknowledge(&mut self, context: &mut Context) -> Result<(), String> {
-        let takes_acks = context.forwarder.is_none_or(|forwarder| forwarder.takes_acks);
-        if self.acknowledged == self.received || !takes_acks {
+        if self.acknowledged == self.received || context.dialect.is_some() {
             return Ok(());
         }
         self.put(&Payload::Ack, context);
@@ -309,20 +323,25 @@ impl Client {
 
     /// Sends as much as the socket accepts; epoll reports when it accepts more.
     pub(super) fn flush(&mut self) -> Result<(), String> {
+        let unsent = match &mut self.tunnel {
+            Some(tunnel) => {
+                if !self.unsent.is_empty() {
+                    tunnel.send(&std::mem::take(&mut self.unsent));
+                }
+                tunnel.unsent()
+            }
+            None => &mut self.unsent,
+        };
         let mut sent = 0;
-        while sent < self.unsent.len() {
-            match rustix::net::send(&self.socket, &self.unsent[sent..], SendFlags::NOSIGNAL) {
+        while sent < unsent.len() {
+            match rustix::net::send(&self.socket, &unsent[sent..], SendFlags::NOSIGNAL) {
                 Ok(count) => sent += count,
                 Err(Errno::AGAIN) => break,
                 Err(Errno::INTR) => {}
                 Err(error) => return Err(format!("can't send: {}", io::Error::from(error))),
             }
         }
-        if sent == self.unsent.len() {
-            self.unsent.clear()
-        } else {
-            drop(self.unsent.drain(..sent))
-        }
+        unsent.drain(..sent);
         Ok(())
     }
 
@@ -338,7 +357,7 @@ impl Client {
                 Ok((_, 0)) => return Err("the server closed the connection".to_owned()),
                 Ok((_, count)) => {
                     context.read_ns = context.watch.now_ns();
-                    self.receive(&scratch[..count], context)?;
+                    self.receive_wrapped(&scratch[..count], context)?;
                     if count < scratch.len() && !ended {
                         return Ok(());
                     }
@@ -348,6 +367,15 @@ impl Client {
                 Err(error) => return Err(format!("can't receive: {}", io::Error::from(error))),
             }
         }
+    }
+
+    fn receive_wrapped(&mut self, bytes: &[u8], context: &mut Context) -> Result<(), String> {
+        let Some(tunnel) = &mut self.tunnel else { return self.receive(bytes, context) };
+        let mut unwrapped = Vec::new();
+        tunnel.receive(bytes, &mut unwrapped)?;
+        self.receive(&unwrapped, context)?;
+        // The tunnel may have answered a step of its handshake.
+        self.flush()
     }
 
     fn receive(&mut self, bytes: &[u8], context: &mut Context) -> Result<(), String> {
@@ -369,10 +397,13 @@ impl Client {
     /// Handles the complete frames and returns their total length.
     fn frames(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize, String> {
         self.heard_ms = context.now_ms;
+        if self.publishes_over_http(context) {
+            return self.responses(bytes);
+        }
         if context.mqtt_qos.is_some() {
             return self.mqtt_packets(bytes, context);
         }
-        if let Some(dialect) = context.dialect() {
+        if let Some(dialect) = context.dialect {
             return self.foreign_frames(dialect, bytes, context);
         }
         let mut used = 0;

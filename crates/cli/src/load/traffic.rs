@@ -25,6 +25,8 @@ pub enum Pattern {
     Fanout { subscribers: usize, outstanding: usize },
     /// Each subscriber has its own topic, and each message goes to a random one.
     Unicast { users: usize, outstanding: usize },
+    /// The same, but each message of a round has a publisher of its own, as HTTP requests need.
+    Requests { users: usize, outstanding: usize },
     /// One client subscribes to the topic that it publishes to.
     PingPong,
     /// Each client subscribes to its own topic, and there are no messages.
@@ -38,6 +40,7 @@ impl Pattern {
         match self {
             Self::Fanout { .. } | Self::PingPong => 1,
             Self::Unicast { users, outstanding } => outstanding.div_ceil(REQUESTS_IN_FLIGHT_MAX).min(users),
+            Self::Requests { users, outstanding } => outstanding.min(users),
             Self::Idle => 0,
         }
     }
@@ -52,7 +55,9 @@ impl Pattern {
     #[must_use]
     pub const fn outstanding(self) -> usize {
         match self {
-            Self::Fanout { outstanding, .. } | Self::Unicast { outstanding, .. } => outstanding,
+            Self::Fanout { outstanding, .. }
+            | Self::Unicast { outstanding, .. }
+            | Self::Requests { outstanding, .. } => outstanding,
             Self::PingPong => 1,
             Self::Idle => 0,
         }
@@ -62,7 +67,7 @@ impl Pattern {
     const fn copies(self) -> u64 {
         match self {
             Self::Fanout { subscribers, .. } => subscribers as u64,
-            Self::Unicast { .. } | Self::PingPong => 1,
+            Self::Unicast { .. } | Self::Requests { .. } | Self::PingPong => 1,
             Self::Idle => 0,
         }
     }
@@ -72,7 +77,7 @@ impl Pattern {
         match self {
             Self::PingPong => Some(0),
             Self::Fanout { .. } => (client > 0).then_some(0),
-            Self::Unicast { .. } | Self::Idle => {
+            Self::Unicast { .. } | Self::Requests { .. } | Self::Idle => {
                 client.checked_sub(self.publishers()).map(|topic| topic as u64)
             }
         }
@@ -217,7 +222,7 @@ impl Traffic {
     /// The next message: topic and number, with `body` filled.
     pub(super) fn next_message<'a>(&mut self, body: &'a mut Vec<u8>) -> Message<'a> {
         let topic = match self.pattern {
-            Pattern::Unicast { users, .. } => {
+            Pattern::Unicast { users, .. } | Pattern::Requests { users, .. } => {
                 let publishers = self.pattern.publishers() as u64;
                 let publisher = self.published % publishers;
                 publisher + publishers * self.random.below((users as u64 - publisher).div_ceil(publishers))
