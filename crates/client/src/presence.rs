@@ -108,8 +108,10 @@ impl Presence {
             self.values.extend((!values.is_empty()).then(|| (id.clone(), values)));
             self.changed.insert(id);
         }
-        // An empty message deletes the value.
-        if let Ok(value) = serde_json::from_slice::<Value>(&message.body) {
+        // An empty message deletes the value. The values for the summary name no member.
+        if let Ok(value) = serde_json::from_slice::<Value>(&message.body)
+            && (value["sub"].is_string() || value["client"].is_string())
+        {
             let [sub, client] = ["sub", "client"].map(|key| value[key].as_str().map(str::to_owned));
             let id = (sub.clone(), client.clone());
             let member = Member { sub, client, info: value["info"].clone() };

@@ -406,9 +406,9 @@ mutations! {
     InFlightForgotten "in-flight-forgotten",
     /// A PUBLISH at QoS 2 that is repeated on a new connection is stored again.
     RepeatedPublishStored "repeated-publish-stored",
-    /// A transient MQTT session stays open when another connection announces its client id.
-    AnnouncementIgnored "announcement-ignored",
-    /// A shard that has missed announcements does not check whether it still holds its client ids.
+    /// A transient MQTT session stays open when another connection has reserved its client id.
+    DisplacedHolderKept "displaced-holder-kept",
+    /// A shard does not reserve its MQTT client ids again for a new leader, or after it has missed evictions.
     RemindersOmitted "reminders-omitted",
     /// A publish of an MQTT client is stored although an earlier one has failed and will be repeated.
     MqttPublishOvertakes "mqtt-publish-overtakes",

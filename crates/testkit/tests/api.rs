@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 /// The admin thread of a node with one shard.
-const ADMIN: usize = 3;
+pub(crate) const ADMIN: usize = 3;
 
 fn node(config: ShardConfig) -> Node {
     Node::new(config, LoopLimits::default(), Caps::default())
@@ -65,7 +65,7 @@ fn message(topic: &str, body: &str) -> CallMessage {
     CallMessage { topic: topic.to_owned(), body: body.into(), ..CallMessage::default() }
 }
 
-fn request(key: &str, messages: Vec<CallMessage>) -> CallRequest {
+pub(crate) fn request(key: &str, messages: Vec<CallMessage>) -> CallRequest {
     CallRequest::Publish { key: (!key.is_empty()).then(|| key.into()), messages }
 }
 

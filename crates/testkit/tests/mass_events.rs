@@ -9,8 +9,8 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
-    Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query, Redirect, Replica, Routes,
-    RuntimeCommand, ShardCommand, ShardConfig, Stat,
+    Call, CallMessage, CallSender, Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query,
+    Redirect, Replica, Routes, RuntimeCommand, ShardCommand, ShardConfig, Stat,
 };
 use multibeam_testkit::raw_client::{self, RawClient};
 use multibeam_testkit::sockets::{Caps, SocketId};
@@ -296,23 +296,60 @@ fn revocation_is_spread_over_turns() {
     world.expect_all_closed();
 }
 
-#[test]
-fn revocation_costs_the_same_with_any_number_of_other_clients() {
+/// Checks that an event causes as many turns and as much work beside a large crowd as beside a small one.
+#[track_caller]
+fn assert_independent_of_the_crowd(event: impl Fn(&mut World)) {
     let [few, many] = [50, 1000].map(|size| {
         let mut world = World::new(size, 1_000_000);
+        event(&mut world);
+        let mut cost = (0, 0);
+        loop {
+            let next = world.turn();
+            cost = (cost.0 + 1, cost.1 + world.node.shard.shard().turn_work());
+            if next != Next::Again {
+                break (cost, 2 * size as i64 - world.node.stat(Stat::Subscriptions) as i64);
+            }
+        }
+    });
+    assert_eq!(few, many);
+}
+
+#[test]
+fn revocation_costs_the_same_with_any_number_of_other_clients() {
+    assert_independent_of_the_crowd(|world| {
         let mut routes = Routes::alone(Replica::default(), Generation(3));
         let revocation = Revocation::new("neighbour", START_S, START_S, Duration::from_secs(LIFETIME_S));
         Arc::make_mut(&mut routes.revoked).add(&revocation);
         world.node.send(ShardCommand::Routes(Arc::new(routes)));
-        let mut work = 0;
-        while world.node.stat(Stat::Subscriptions) > 2 * size as u64 {
-            assert!(work < 1_000_000, "the revoked client stays");
-            world.turn();
-            work += 1 + world.node.shard.shard().turn_work();
-        }
-        work
     });
-    assert_eq!(few, many);
+}
+
+#[test]
+fn login_costs_the_same_with_any_number_of_other_clients() {
+    assert_independent_of_the_crowd(|world| {
+        _ = join(&world.node, &sign(&claims("new")), &[NEWS, "chat.new"])
+    });
+}
+
+#[test]
+fn reload_that_changes_no_right_costs_the_same_with_any_number_of_clients() {
+    assert_independent_of_the_crowd(|world| world.node.reload(keys(true)));
+}
+
+#[test]
+fn purge_costs_the_same_with_any_number_of_other_topics() {
+    assert_independent_of_the_crowd(|world| {
+        let request = crate::api::request("", vec![CallMessage::purge("chat.7".to_owned())]);
+        let call = Call { sender: CallSender::Node, token: String::new(), request };
+        let mut admin = world.node.mailbox_of(crate::api::ADMIN);
+        admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
+        admin.flush();
+    });
+}
+
+#[test]
+fn scrape_of_the_metrics_costs_the_same_with_any_number_of_clients() {
+    assert_independent_of_the_crowd(|world| world.node.send(ShardCommand::Query(1, Arc::new(Query::Load))));
 }
 
 #[test]

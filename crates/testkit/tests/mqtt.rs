@@ -404,6 +404,19 @@ fn new_session_is_present_only_after_its_client_has_answered_the_connack() {
 }
 
 #[test]
+fn transient_session_stores_no_message_unless_it_takes_an_id_over() {
+    let node = &mut node();
+    let stored = |node: &mut Node| node.shard.shard().replicas().map(|(_, it)| it.applied().0).sum::<u64>();
+    let _first = Device::connect(node, clean("first"));
+    let before = stored(node);
+    Device::connect(node, clean("second")).0.vanish(node);
+    let _second = Device::connect(node, clean("second"));
+    assert_eq!(stored(node), before);
+    let _third = Device::connect(node, clean("second"));
+    assert_eq!(stored(node), before + 1);
+}
+
+#[test]
 fn transient_sessions_leave_no_topics_behind() {
     let node = &mut node();
     let _devices: Vec<_> =

@@ -1,7 +1,9 @@
 //! Rights to single topics on one shard: tokens of subscriptions, removals, and classes for back ends.
 
 use crate::support::{Node, Peer, publish, subscribe};
-use crate::tokens::{START_S, assert_holds_unless, claims, client, ended, node, revoke_for, sign};
+use crate::tokens::{
+    SECRET, START_S, access, assert_holds_unless, claims, client, ended, node, revoke_for, sign,
+};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{Class, ShardConfig, Stat};
@@ -184,11 +186,80 @@ fn presence_of_a_topic_without_a_list_is_refused() {
     let config = ShardConfig { presence: ["room.*".into()].into(), ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());
     let (mut peer, refused) = (node.client(), Some(ErrorCode::PresenceUnavailable));
-    for (filter, code) in
-        [("$presence.news.*", refused), ("$presence.room.7", refused), ("$presence.room.7.*", None)]
-    {
+    for (filter, code) in [
+        ("$presence.news.*", refused),
+        ("$presence.news.summary", refused),
+        ("$presence.room.*.summary", refused),
+        ("$presence.room.7", refused),
+        ("$presence.room.7.*", None),
+    ] {
         assert_eq!(refusal(&mut peer, &mut node, &subscribe(1, filter, Start::New)), code, "{filter}");
     }
+}
+
+fn node_with_presence() -> Node {
+    let config =
+        ShardConfig { presence: ["room.>".into()].into(), access: access(SECRET, START_S), ..shard_config() };
+    Node::new(config, LoopLimits::default(), Caps { backlog: 4096, descriptors: 4096, ..Caps::default() })
+}
+
+/// A user who subscribes to a topic, and who may also follow its presence.
+fn enter(node: &mut Node, subject: &str, topic: &str) -> Peer {
+    let rights = vec![topic.to_owned(), format!("$presence.{topic}")];
+    let mut peer = client(node, &Claims { subscribe: rights, ..claims(subject) });
+    assert_eq!(refusal(&mut peer, node, &subscribe(1, topic, Start::New)), None);
+    peer
+}
+
+/// The summaries that a client has got since the last call, each as its count and the length of its list.
+fn summaries(peer: &mut Peer, node: &Node) -> Vec<(u64, usize)> {
+    peer.raw.push(&node.sockets.borrow_mut().pull(peer.socket, usize::MAX));
+    let mut found = Vec::new();
+    while let Some(frame) = peer.raw.next_frame().unwrap() {
+        if let Payload::Delivery(delivery) = frame.payload {
+            let summary: serde_json::Value = serde_json::from_slice(delivery.body).unwrap();
+            found.push((summary["count"].as_u64().unwrap(), summary["users"].as_array().unwrap().len()));
+        }
+    }
+    found
+}
+
+const SUMMARY: &str = "$presence.room.7.summary";
+
+#[test]
+fn summary_counts_each_user_once_and_exists_only_while_it_has_a_reader() {
+    let node = &mut node_with_presence();
+    let mut peers = [("ann", "room.7"), ("ann", "room.7"), ("bob", "room.7"), ("cy", "room.7.side")]
+        .map(|(subject, topic)| enter(node, subject, topic));
+    node.advance(Duration::from_secs(3));
+    let values = node.stat(Stat::Values);
+    let refused = refusal(&mut peers[3], node, &subscribe(2, SUMMARY, Start::New));
+    assert_eq!(refused, Some(ErrorCode::Forbidden));
+
+    peers[0].send(node, &subscribe(2, SUMMARY, Start::New));
+    node.advance(Duration::from_secs(3));
+    assert_eq!(summaries(&mut peers[0], node), [(2, 2)]);
+    peers[0].send(node, &Payload::Unsubscribe(SubscriptionId(2)));
+    node.advance(Duration::from_secs(5));
+    assert_eq!(node.stat(Stat::Values), values);
+}
+
+#[test]
+fn reader_of_a_summary_gets_as_much_while_a_large_room_fills_as_in_a_small_one() {
+    let [few, many] = [100, 1000].map(|size| {
+        let node = &mut node_with_presence();
+        let mut reader = enter(node, "reader", "room.7");
+        reader.send(node, &subscribe(2, SUMMARY, Start::New));
+        for user in 1..size {
+            enter(node, &user.to_string(), "room.7");
+            node.advance(Duration::from_secs(2) / size);
+        }
+        node.advance(Duration::from_secs(2));
+        let received = summaries(&mut reader, node);
+        assert_eq!(received.last(), Some(&(size.into(), 20)));
+        received.len()
+    });
+    assert!(few == many && many <= 4, "{few} and {many} summaries");
 }
 
 #[test]

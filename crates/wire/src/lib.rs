@@ -55,6 +55,6 @@ pub use proxy_header::{PROXY_HEADER_BYTES_MAX, proxy_header};
 pub use rejection::{Fault, Incompatible, InvalidPayload, Malformed, Misbehaved, Rejection};
 pub use saved_cursor::{CursorError, PartitionId, SavedCursor, ShortCursor};
 pub use topic::{
-    FilterError, PRESENCE_PREFIX, TemplateError, TopicError, TopicFilter, TopicName, fill_template,
-    segment_chars, topic_segment,
+    FilterError, PRESENCE_PREFIX, PRESENCE_SUMMARY_SUFFIX, TemplateError, TopicError, TopicFilter, TopicName,
+    fill_template, segment_chars, topic_segment,
 };

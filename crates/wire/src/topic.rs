@@ -91,6 +91,9 @@ fn check_with(name: &str, is_bad: impl Fn(char) -> bool) -> Result<(), TopicErro
 /// The users who subscribe to a topic are the last values of this prefix, the topic, and one more segment.
 pub const PRESENCE_PREFIX: &str = "$presence.";
 
+/// With this last segment, the value has the number of those users and a few of them.
+pub const PRESENCE_SUMMARY_SUFFIX: &str = ".summary";
+
 /// Turns any text, such as an e-mail address, into one segment of a topic name. Different texts give different segments.
 ///
 /// Dots, wildcards, white space, control characters, `~` and a leading `$` are replaced by `~` and two uppercase hexadecimal digits

@@ -106,7 +106,7 @@ const DEVICES: Table = &[
     Mutation::OrphansKept,
     Mutation::InFlightForgotten,
     Mutation::RepeatedPublishStored,
-    Mutation::AnnouncementIgnored,
+    Mutation::DisplacedHolderKept,
 ];
 
 /// A mutation, and the plans on which it is searched.

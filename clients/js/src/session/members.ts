@@ -67,6 +67,8 @@ export class Members {
     const json = text();
     if (!json) return;
     const { sub, client, info = null } = JSON.parse(json);
+    // The values for the summary name no member.
+    if (!sub && !client) return;
     const id = JSON.stringify([sub, client]);
     this.#owners.set(topic, id);
     this.#values.set(id, (this.#values.get(id) ?? new Map()).set(topic, { sub, client, info }));

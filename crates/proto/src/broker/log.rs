@@ -443,7 +443,7 @@ impl Logs {
         Wake::now_if(
             !self.removed.is_empty()
                 || self.values.has_cleared()
-                || self.values.has_group_changes()
+                || self.values.has_changes()
                 || self.outdated.has_unpolled_resets(),
         )
         .min(Wake::at(self.next_expiry()))

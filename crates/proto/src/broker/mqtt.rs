@@ -133,11 +133,13 @@ impl MqttState {
         self.counters = Some(counters);
     }
 
-    /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes.
-    pub(crate) fn wake(&self, topics: &ServiceTopics, turn: &Turn) -> Wake {
+    /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes. `has_displaced` says whether
+    /// [`Broker::poll_displaced`] has a result.
+    pub(crate) fn wake(&self, has_displaced: bool, turn: &Turn) -> Wake {
         Wake::earliest([
             self.store.wake(turn),
-            self.client_ids.wake(topics),
+            self.client_ids.wake(turn),
+            Wake::now_if(has_displaced && self.client_ids.may_evict()),
             self.restarts.wake(),
             self.holds.wake(turn),
         ])
@@ -147,6 +149,7 @@ impl MqttState {
     pub(crate) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
         if before.epoch != after.epoch {
             self.store.handle_routes(before, after, now);
+            self.client_ids.handle_routes(before, after);
             self.holds.handle_routes(before, after, now);
         }
     }
@@ -313,8 +316,13 @@ impl Mqtt<'_> {
     /// Lets the sessions take the steps that are due, and passes their news to the connections.
     pub(crate) fn advance(&mut self) {
         let MqttState { store, client_ids, .. } = self.state;
+        while client_ids.may_evict()
+            && let Some(displaced) = self.broker.poll_displaced()
+        {
+            client_ids.evict(displaced);
+        }
         let mut context = self.broker.service_context();
-        store.advance(client_ids, &mut context);
+        store.advance(&mut context);
         client_ids.advance(context.topics, context.turn, |slot| context.users.key_of(slot));
         while let Some(charge) = self.state.store.poll_ended_charge() {
             self.broker.release_charge(charge);
@@ -364,7 +372,7 @@ impl Mqtt<'_> {
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
         self.leave_groups(id);
-        self.state.client_ids.release(id.slot, self.broker.turn());
+        self.state.client_ids.release(id.slot);
         // A client that is sent away through no fault of its own is expected back.
         let is_expected = code.is_some_and(|code| {
             matches!(code.class(), CloseClass::Node | CloseClass::Token) && code != CloseCode::TakenOver

@@ -5,7 +5,7 @@
 //! | `requests` | takes publishes from clients, shards and nodes, and returns their results |
 //! | `intake` | lets users take turns with their expensive publishes |
 //! | `commit` | appends them as leader, and takes what is committed |
-//! | `conditions` | refuses the node's own publishes if their topic has changed |
+//! | `conditions` | refuses the node's own publishes if their topic has changed, and handles reservations |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
 //! | `snapshot` | reads and applies snapshots for replicas that catch up |
 //! | `storage` | exchanges writes and reads with the store thread |
@@ -40,6 +40,7 @@ pub(crate) use requests::{LocalPublish, Reply, Target};
 pub(crate) use state::Origin;
 pub(crate) use storage::StoreNews;
 
+use crate::broker::base::reservations::Displaced;
 use crate::broker::base::routes::Proposal;
 use crate::broker::base::stats::{Stat, percent};
 use crate::broker::base::wake::Wake;
@@ -91,6 +92,8 @@ pub(crate) struct PartitionsState {
     catch_up: CatchUp,
     storage: storage::Storage,
     repairs: repair::Repairs,
+    /// The holders of reservations that have still to be told that they have lost them.
+    displaced: VecDeque<Displaced>,
     /// See [`PartitionsState::losing_replicas`].
     next_losing_count: Time,
 }
@@ -122,6 +125,7 @@ impl PartitionsState {
             catch_up: CatchUp::default(),
             storage: storage::Storage::default(),
             repairs: repair::Repairs::default(),
+            displaced: VecDeque::new(),
             next_losing_count: Time::default(),
         }
     }
@@ -290,6 +294,15 @@ impl PartitionsState {
     /// Topic logs that will get a message with the commits of this turn. The caller prefetches and removes them.
     pub(crate) const fn expected(&mut self) -> &mut Vec<LogSlot> {
         &mut self.expected
+    }
+
+    pub(crate) fn has_displaced(&self) -> bool {
+        !self.displaced.is_empty()
+    }
+
+    /// The next holder that has lost its reservation in a partition that this shard leads.
+    pub(crate) fn poll_displaced(&mut self) -> Option<Displaced> {
+        self.displaced.pop_front()
     }
 
     pub(crate) fn ids(&self) -> Vec<PartitionId> {

@@ -43,7 +43,7 @@ use connection_events::ConnectionEvents;
 use groups::{EndedGroups, Groups};
 use moved_values::MovedValues;
 use multibeam_wire::{Position, SubscriptionId};
-use presence::Presence;
+use presence::{Presence, Summaries};
 use probe::Probe;
 use records::Payer;
 use std::sync::Arc;
@@ -57,6 +57,7 @@ pub(crate) struct ServicesState {
     ended_groups: EndedGroups,
     census: Census,
     presence: Presence,
+    summaries: Summaries,
     connection_events: ConnectionEvents,
     moved_values: MovedValues,
     probe: Option<Probe>,
@@ -102,6 +103,7 @@ impl ServicesState {
             ended_groups: EndedGroups::new(&mut topics),
             census: Census::new(session_cursors),
             presence: Presence::default(),
+            summaries: Summaries::new(&mut topics),
             connection_events: ConnectionEvents::default(),
             moved_values: MovedValues::new(&mut topics),
             probe: None,
@@ -112,10 +114,6 @@ impl ServicesState {
 
     pub(crate) const fn topics_mut(&mut self) -> &mut ServiceTopics {
         &mut self.topics
-    }
-
-    pub(crate) const fn topics(&self) -> &ServiceTopics {
-        &self.topics
     }
 
     /// Memory of the connection events and the moved values that wait to be stored.
@@ -139,6 +137,7 @@ impl ServicesState {
             groups,
             ended_groups,
             presence,
+            summaries,
             connection_events,
             moved_values,
             probe,
@@ -153,6 +152,7 @@ impl ServicesState {
             topics.wake(),
             groups.wake(turn),
             ended_groups.wake(),
+            summaries.wake(),
             needing_capacity,
             moved_values.wake(),
             Wake::at(probe.as_ref().map(Probe::deadline)),
@@ -206,6 +206,7 @@ impl ServicesState {
     ) {
         self.topics.invariants(in_progress);
         self.presence.invariants();
+        self.summaries.invariants();
         self.connection_events.invariants();
         self.groups.invariants(clients);
         self.ended_groups.invariants();
@@ -311,9 +312,11 @@ impl Services<'_> {
         self.advance_probe();
         self.advance_groups(now);
         self.advance_census();
-        let ServicesState { topics, presence, connection_events, moved_values, ended_groups, .. } =
-            self.state;
+        let ServicesState {
+            topics, presence, summaries, connection_events, moved_values, ended_groups, ..
+        } = self.state;
         ended_groups.advance(&mut self.logs.values, topics, self.turn);
+        summaries.advance(&mut self.logs.values, topics, self.turn);
         moved_values.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics, self.turn);
@@ -321,7 +324,7 @@ impl Services<'_> {
         let work_max = self.turn.end_of_share();
         while topics.has_capacity()
             && presence.step(topics, self.turn, now)
-                | presence.clean(&self.logs.values, topics, self.turn, now)
+                | presence.clean(&self.logs.values, summaries, topics, self.turn, now)
                 | connection_events.step(topics, self.turn)
             && self.turn.work < work_max
         {}

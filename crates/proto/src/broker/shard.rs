@@ -397,7 +397,7 @@ impl Shard {
             subscriptions.wake(turn),
             services.wake(turn),
             services.wake_for_census(logs, subscriptions, turn),
-            mqtt.wake(services.topics(), turn),
+            mqtt.wake(partitions.has_displaced(), turn),
             internal.wake(clients, services, &turn.config),
             api.wake(),
             queries.wake(),

@@ -48,7 +48,7 @@ use crate::broker::log::{Logs, Page};
 use crate::broker::mail::Outbox;
 use crate::broker::partition::{Partitions, PartitionsState};
 use crate::broker::trace::Trace;
-use crate::broker::trace::history::{Event, Send};
+use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
 use crate::broker::trace::why::Ending;
 use crate::class::{LaneId, PartitionId};
@@ -57,6 +57,7 @@ use broadcasts::Broadcasts;
 use catch_up::CatchUps;
 use multibeam_wire::{CloseCode, Position, SubscriptionId};
 use order_waits::OrderWaits;
+use outgoing::SentToMember;
 use progress::ProgressQueue;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -96,7 +97,7 @@ pub(crate) struct SubscriptionsState {
     exhausted: VecDeque<SubscriberRef>,
     early_logs: early_logs::EarlyLogs,
     /// The deliveries to a member of a group that its socket has just accepted.
-    sent_to_member: Vec<Send>,
+    sent_to_member: Vec<SentToMember>,
     missed: missed::Missed,
 }
 
@@ -164,7 +165,7 @@ impl SubscriptionsState {
         self.missed.poll()
     }
 
-    pub(crate) fn take_sent_to_member(&mut self) -> Vec<Send> {
+    pub(crate) fn take_sent_to_member(&mut self) -> Vec<SentToMember> {
         std::mem::take(&mut self.sent_to_member)
     }
 

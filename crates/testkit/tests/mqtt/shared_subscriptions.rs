@@ -169,3 +169,28 @@ fn node_without_a_class_for_groups_stores_nothing_for_a_refused_member() {
     node.advance(Duration::from_secs(1));
     assert_eq!(node.stat(Stat::Values), 0);
 }
+
+#[test]
+fn message_saves_the_progress_of_its_lane_at_once_and_that_of_the_others_within_a_minute() {
+    let node = &mut node();
+    let _member = member(node, clean("worker"));
+    let (mut writer, _) = Device::connect(node, clean("writer"));
+    node.advance(Duration::from_secs(3));
+    let mut writes_during = |node: &mut Node, messages, seconds| {
+        let end = |node: &mut Node| {
+            let shard = node.shard.shard();
+            let own = shard.config().classes.internal_class().unwrap();
+            let replicas = shard.replicas().filter(|(partition, _)| partition.class == own);
+            replicas.map(|(_, replica)| replica.applied().0).sum::<u64>()
+        };
+        let before = end(node);
+        for _ in 0..messages {
+            writer.publish(node, message("open", "now", Qos::AtLeastOnce));
+            node.advance(Duration::from_secs(2));
+        }
+        node.advance(Duration::from_secs(seconds));
+        end(node) - before
+    };
+    assert_eq!(writes_during(node, 5, 0), 5);
+    assert_eq!(writes_during(node, 0, 60), 23);
+}

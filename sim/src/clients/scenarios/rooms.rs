@@ -3,7 +3,7 @@
 //!
 //! - A user gets no message that was published after its removal was confirmed, or after its last token has expired (P13).
 //! - A subscription has no duplicate and no silent gap, however often it is renewed or resumed.
-//! - In the end the users who stay get new messages, and presence lists exactly them, each with its `info`.
+//! - In the end the users who stay get new messages, and presence and its summary list exactly them, each with its `info`.
 //! - In the scenario, closing one of two tabs is no leave, and the connection events add up to the connections that are open.
 
 use super::{Stage, eventually};
@@ -33,7 +33,7 @@ pub(super) const ORACLE: &str = "rooms";
 const ROOM: &str = "room.1";
 const USERS: usize = 4;
 /// The connections that its clients may have at one node.
-pub(crate) const CONNECTIONS: usize = 4 * USERS;
+pub(crate) const CONNECTIONS: usize = 4 * USERS + 1;
 
 /// The first users stay in the end, and the others leave.
 const STAYING: usize = 2;
@@ -80,11 +80,19 @@ pub(super) struct Run {
     /// The list of each watcher, and the users for whom any of them has seen a leave.
     lists: Rc<RefCell<[BTreeMap<String, Value>; 2]>>,
     left: Rc<RefCell<BTreeSet<String>>>,
+    /// The last summary of the presence.
+    summary: Rc<RefCell<Value>>,
 }
 
 /// Runs until the faults are over, and the room has settled. The plan's recovery waits for that.
 pub(super) async fn run(stage: Rc<Stage>) -> Run {
-    let run = Run { stage, accounts: Arc::default(), lists: Rc::default(), left: Rc::default() };
+    let run = Run {
+        stage,
+        accounts: Arc::default(),
+        lists: Rc::default(),
+        left: Rc::default(),
+        summary: Rc::default(),
+    };
     for user in 0..USERS {
         spawn_local(run.clone().visit(user));
         spawn_local(run.clone().visit(user));
@@ -92,6 +100,7 @@ pub(super) async fn run(stage: Rc<Stage>) -> Run {
     for watcher in 0..2 {
         spawn_local(run.clone().watch(watcher));
     }
+    spawn_local(run.clone().follow_summary());
     spawn_local(run.clone().publish());
     run.moderate().await;
     let since_ms = wall_ms();
@@ -285,6 +294,19 @@ impl Run {
         }
     }
 
+    async fn follow_summary(self) {
+        let claims = || Claims { subscribe: vec![format!("$presence.{ROOM}")], ..claims_of(USERS + 2, 3600) };
+        let client = self.client(move || sign(&claims()));
+        while let Ok(mut summaries) = client.subscribe(&format!("$presence.{ROOM}.summary"), Start::Values) {
+            while let Some(event) = summaries.next().await {
+                if let Event::Message(message) = event {
+                    *self.summary.borrow_mut() = serde_json::from_slice(&message.body).unwrap_or_default();
+                }
+            }
+            self.stage.pause(500..=500).await;
+        }
+    }
+
     /// Locks one user out after the other, until the faults are over.
     async fn moderate(&self) {
         spawn_local(self.clone().remove_users());
@@ -336,6 +358,13 @@ impl Run {
         }
         let expected: BTreeMap<String, Value> =
             (0..STAYING).map(|user| (subject(user), json!(user))).collect();
+        let summary = self.summary.borrow();
+        let member =
+            |user: &Value| (user["sub"].as_str().unwrap_or_default().to_owned(), user["info"].clone());
+        let listed: BTreeMap<_, _> = summary["users"].as_array().into_iter().flatten().map(member).collect();
+        if summary["count"] != STAYING || listed != expected {
+            return Err(format!("the summary of the presence is {summary}"));
+        }
         let lists = self.lists.borrow();
         lists
             .iter()

@@ -175,6 +175,14 @@ impl Routes {
         if self.alone.is_some() { Some(self.own.node) } else { self.partitions.get(&id)?.leader }
     }
 
+    /// The `leader_epoch` of a partition, while it has a leader.
+    pub(crate) fn leader_epoch(&self, id: PartitionId) -> Option<u64> {
+        if self.alone.is_some() {
+            return Some(1);
+        }
+        self.partitions.get(&id).filter(|record| record.leader.is_some()).map(|record| record.leader_epoch)
+    }
+
     /// The record of a partition in a cluster.
     pub(crate) fn record(&self, id: PartitionId) -> Option<&PartitionInfo> {
         self.partitions.get(&id)

@@ -15,7 +15,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::{Action, Authorization, Manage, Policy, Revocations, Token, TokenError};
 use multibeam_wire::limits::{DETAIL_BYTES_MAX, TOPIC_BYTES_MAX};
-use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, SubscriptionId};
+use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, PRESENCE_SUMMARY_SUFFIX, SubscriptionId};
 use std::collections::VecDeque;
 
 /// Start of the topic of the console. The rest is a secret that the admin server tells.
@@ -347,7 +347,8 @@ impl Clients<'_> {
             return Ok(());
         }
         // The last segment stands for the users, and is no part of the right.
-        let text = text.strip_suffix(".*").filter(|_| text.starts_with(PRESENCE_PREFIX)).unwrap_or(text);
+        let of_topic = text.strip_suffix(".*").or_else(|| text.strip_suffix(PRESENCE_SUMMARY_SUFFIX));
+        let text = of_topic.filter(|_| text.starts_with(PRESENCE_PREFIX)).unwrap_or(text);
         check(self.turn, own, Action::Subscribe, text).or_else(|code| {
             let token = self.state.subscription_tokens.get(id.slot, subscription).ok_or(code)?;
             // Many tokens may expire at once, and removing them takes several turns.

@@ -2,6 +2,7 @@
 
 use super::Broker;
 use crate::broker::base::identity::UserId;
+use crate::broker::base::reservations::Displaced;
 use crate::broker::clients::ledger::KeptCharge;
 use crate::broker::services::ServiceContext;
 use crate::broker::services::groups::{MemberKind, Restart};
@@ -14,6 +15,11 @@ impl Broker<'_> {
     /// The means to publish and watch through the internal client, and to own records.
     pub(crate) fn service_context(&mut self) -> ServiceContext<'_> {
         self.0.context()
+    }
+
+    /// The next holder that has lost its reservation in a partition that this shard leads.
+    pub(crate) fn poll_displaced(&mut self) -> Option<Displaced> {
+        self.0.partitions.poll_displaced()
     }
 
     /// The user of a client, for its stored session. That outlasts any address, so all clients without a token count as one user.

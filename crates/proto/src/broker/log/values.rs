@@ -16,7 +16,7 @@ use crate::broker::base::identity::UserId;
 use crate::class::{ClassId, GROUP_KEY_PREFIX, PartitionId, is_internal, is_session_record};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{Offset, TopicFilter};
+use multibeam_wire::{Offset, PRESENCE_PREFIX, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -53,6 +53,8 @@ pub(crate) struct Values {
     bytes: [Shares<UserId>; 3],
     /// The topics of groups that have got or lost a value since the last turn.
     group_changes: Vec<(SmolStr, ValueChange)>,
+    /// The topics of presence whose values have changed since the last turn.
+    presence_changes: Vec<SmolStr>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -139,6 +141,7 @@ impl Default for Values {
             cleared: Vec::new(),
             bytes: std::array::from_fn(|_| Shares::ranking_from(SMALL_USER_BYTES_MIN)),
             group_changes: Vec::new(),
+            presence_changes: Vec::new(),
         }
     }
 }
@@ -215,7 +218,7 @@ impl Values {
             self.note_removal(partition, offset);
             return;
         };
-        if replaced.is_none() {
+        if replaced.is_none() || entry.topic.starts_with(PRESENCE_PREFIX) {
             self.note_change(&entry.topic, ValueChange::Created);
         }
         let shares = &mut self.bytes[Kind::of(&entry.topic) as usize];
@@ -246,6 +249,8 @@ impl Values {
     fn note_change(&mut self, topic: &str, change: ValueChange) {
         if topic.starts_with(GROUP_KEY_PREFIX) {
             self.group_changes.push((topic.into(), change));
+        } else if topic.starts_with(PRESENCE_PREFIX) {
+            self.presence_changes.push(topic.into());
         }
     }
 
@@ -254,8 +259,13 @@ impl Values {
         std::mem::take(&mut self.group_changes)
     }
 
-    pub(super) fn has_group_changes(&self) -> bool {
-        !self.group_changes.is_empty()
+    /// As [`Values::take_group_changes`], for the values of presence.
+    pub(crate) fn take_presence_changes(&mut self) -> Vec<SmolStr> {
+        std::mem::take(&mut self.presence_changes)
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        !self.group_changes.is_empty() || !self.presence_changes.is_empty()
     }
 
     fn remove(&mut self, partition: PartitionId, value: &Value) {

@@ -7,7 +7,7 @@ use super::ownership::Ownership;
 use super::replies::Content;
 use super::session::Session;
 use super::store::{Request, SessionKey, Will};
-use super::{Mqtt, MqttState, message};
+use super::{Mqtt, message};
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::{bound_producer, producer_of_mqtt_client};
 use crate::broker::base::will_mark::WillMark;
@@ -147,8 +147,8 @@ impl Mqtt<'_> {
         if !connect.client_id.is_empty() || connect.version == Version::V5 {
             setup.request = Some(request);
             setup.expected_news = 1;
-            let user = self.broker.payer(id).queue;
-            self.state.client_ids.claim(id, user, key, self.broker.turn());
+            let payer = self.broker.payer(id);
+            self.state.client_ids.claim(id, payer, key, self.broker.turn());
         }
         Ok(())
     }
@@ -162,9 +162,7 @@ impl Mqtt<'_> {
         let heap_bytes = name_bytes + request.will.as_ref().map_or(0, |will| will.bytes());
         let will_topic = request.will.as_ref().map(|will| will.message.topic.clone());
         let payer = self.broker.payer(id);
-        let MqttState { store, client_ids, .. } = self.state;
-        let claim = client_ids.has_capacity().then(|| store.claim(id, payer, request, self.broker.turn()));
-        let Some(claim) = claim.flatten() else {
+        let Some(claim) = self.state.store.claim(id, payer, request, self.broker.turn()) else {
             self.broker.close_and_report(
                 id,
                 CloseCode::Surge,

@@ -13,7 +13,6 @@ pub(crate) use listed::{list_session, session_cursors};
 pub use record::session_topic;
 pub(super) use record::{SessionKey, Will};
 
-use super::client_ids::ClientIds;
 use super::news::News;
 use crate::broker::base::budget::Budget;
 use crate::broker::base::routes::Routes;
@@ -156,13 +155,13 @@ impl SessionStore {
         self.records.handle_routes(before, after, now);
     }
 
-    /// Takes the steps that are due. Each record that is taken is announced through `client_ids`.
-    pub(super) fn advance(&mut self, client_ids: &mut ClientIds, context: &mut ServiceContext<'_>) {
+    /// Takes the steps that are due.
+    pub(super) fn advance(&mut self, context: &mut ServiceContext<'_>) {
         self.records.receive(context.topics, context.turn);
         self.end_will_delays(context.turn);
         self.records.advance(context);
         while let Some((id, news)) = self.records.poll_news() {
-            self.handle_news(id, news, client_ids, context.turn);
+            self.handle_news(id, news, context.turn);
         }
     }
 
@@ -198,7 +197,7 @@ impl SessionStore {
         });
     }
 
-    fn handle_news(&mut self, id: ClaimId, news: records::News, client_ids: &mut ClientIds, turn: &mut Turn) {
+    fn handle_news(&mut self, id: ClaimId, news: records::News, turn: &mut Turn) {
         if matches!(news, records::News::Opened(_)) {
             self.report_discarded(id);
         }
@@ -214,9 +213,7 @@ impl SessionStore {
             records::News::Lost => News::Lost,
             records::News::Refused(code) => News::Refused(code),
             records::News::Adopted => return self.delay_will(id),
-            records::News::Taken if session.is_adopted() => return,
-            records::News::Taken => return client_ids.announce_record(session.key, turn),
-            records::News::Cancelled => return,
+            records::News::Taken | records::News::Cancelled => return,
             records::News::Published => return turn.stats.add(Stat::MqttWills, 1),
             records::News::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
             records::News::Done => {

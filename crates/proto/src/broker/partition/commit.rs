@@ -10,6 +10,7 @@ use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, InTail, Progress, Publish};
 use super::{Origin, Partitions, Reply};
 use crate::broker::base::identity::is_idempotency_key;
+use crate::broker::base::reservations::Request;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
@@ -193,10 +194,15 @@ impl Partitions<'_> {
         if !entry.properties.headers.is_empty() {
             self.check_obsolete(partition, &entry)?;
         }
-        if entry.properties.is_last_value
-            && let Some(expected) = entry.expected_tag()
-        {
+        let expected_tag = entry.properties.is_last_value.then(|| entry.expected_tag()).flatten();
+        if let Some(expected) = expected_tag {
             let is_unchanged = self.check_condition(partition, &entry, expected, now)?;
+            if let Some(request) = Request::find(&entry.properties.headers) {
+                if self.is_ahead_of_routes(partition, &request) {
+                    return Ok(None);
+                }
+                self.apply_reservation(partition, &entry, &request)?;
+            }
             let replication = &self.state.known(partition).replication;
             // With a lease, no other node can have changed the value.
             if is_unchanged && self.turn.has_lease && replication.is_ready() {
@@ -212,6 +218,9 @@ impl Partitions<'_> {
         if let Err(code) = self.check_capacity(partition, &entry, is_disk_full) {
             self.state.known(partition).note_full(producer, number);
             return Err(code);
+        }
+        if expected_tag == Some(0) && !entry.body.is_empty() {
+            self.end_reservation(partition, &entry);
         }
         if mutations::on(Mutation::EvictedOnAppend)
             && let Some(slot) = self.logs.find_topic(&entry.topic)

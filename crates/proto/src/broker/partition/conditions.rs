@@ -3,13 +3,16 @@
 //! | publish | is refused with `VALUE_CHANGED` if |
 //! | --- | --- |
 //! | the write of a record | the value has another tag than expected |
+//! | the reservation of a topic | the topic has a value, or a later holder |
 //! | a moved last value | the topic has a value in its new partition, or that was deleted or purged there |
 //! | a delayed will | a later connection with the same will has published to its topic |
 //! | the deletion of the progress of a shared subscription | the group has a hold |
 
 use super::Partitions;
 use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
+use crate::broker::base::reservations::{Action, Displaced, Request, Reserved};
 use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
+use crate::broker::base::work;
 use crate::broker::log::values::Value;
 use crate::class::PartitionId;
 use crate::mutations::{self, Mutation};
@@ -20,6 +23,9 @@ use std::sync::Arc;
 /// A publish is compared with this many of the latest messages of its topic, which covers the default retention. The limit matters when a
 /// whole fleet shares one topic for its wills.
 const EXAMINED_MAX: usize = 1024;
+
+/// With this many displaced holders that wait to be told, the messages to them have failed for long, and no topic is reserved.
+const DISPLACED_MAX: usize = 16 * 1024;
 
 impl Partitions<'_> {
     /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the
@@ -51,6 +57,46 @@ impl Partitions<'_> {
             // That entry may still be lost, so the writer has to ask again.
             Some(_) => Err(ErrorCode::Offline),
             None => Err(ErrorCode::ValueChanged),
+        }
+    }
+
+    /// Whether the holder of a reservation knows of a later leadership than this node does. The request then has to wait for the routes,
+    /// because they will clear the reservations, and the holder would not repeat it.
+    pub(super) fn is_ahead_of_routes(&mut self, partition: PartitionId, request: &Request) -> bool {
+        Some(request.leader_epoch) > self.state.known(partition).replication.leader_epoch()
+    }
+
+    /// Reserves or releases a topic that has no value.
+    #[cold]
+    pub(super) fn apply_reservation(
+        &mut self,
+        partition: PartitionId,
+        entry: &Entry,
+        request: &Request,
+    ) -> Result<(), ErrorCode> {
+        self.turn.work += work::FRAME;
+        let has_capacity = self.state.displaced.len() < DISPLACED_MAX;
+        let reservations = &mut self.state.known(partition).reservations;
+        match request.action {
+            Action::Release => reservations.release(&entry.topic, request.holder),
+            Action::Reserve if !has_capacity => return Err(ErrorCode::Offline),
+            Action::Reserve => match reservations.reserve(&entry.topic, request.holder, self.turn.routes()) {
+                Reserved::Granted => {}
+                Reserved::TakenFrom(holder) => {
+                    self.state.displaced.push_back(Displaced { holder, by: entry.properties.user })
+                }
+                Reserved::Refused => return Err(ErrorCode::ValueChanged),
+            },
+        }
+        Ok(())
+    }
+
+    /// Displaces the holder of a topic that is about to get its first value. If that write is lost, its client connects again, so the
+    /// holder would have to go in any case.
+    #[cold]
+    pub(super) fn end_reservation(&mut self, partition: PartitionId, entry: &Entry) {
+        if let Some(holder) = self.state.known(partition).reservations.displace(&entry.topic) {
+            self.state.displaced.push_back(Displaced { holder, by: entry.properties.user });
         }
     }
 

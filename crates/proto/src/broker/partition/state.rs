@@ -19,6 +19,7 @@ use crate::broker::base::LogSlot;
 use crate::broker::base::budget::Budget;
 use crate::broker::base::identity::is_unordered;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::reservations::Reservations;
 use crate::broker::base::trim::TrimRun;
 use crate::broker::mail::command::Attempt;
 use crate::class::PartitionId;
@@ -148,6 +149,8 @@ pub(super) struct Partition {
     pub(super) times: TimeIndex,
     pub(super) trims: TrimSchedule,
     pub(super) last_trim_run: TrimRun,
+    /// They are empty unless this node leads.
+    pub(super) reservations: Reservations,
     /// The generation according to the cluster metadata, with the highest offset that another node has confirmed as its leader.
     confirmed: Position,
     /// Publishes without a result, in order of arrival.
@@ -185,6 +188,7 @@ impl Partition {
             times: TimeIndex::default(),
             trims: TrimSchedule::default(),
             last_trim_run: TrimRun::default(),
+            reservations: Reservations::default(),
             confirmed: Position::default(),
             publishes: VecDeque::new(),
             next_number: 0,
@@ -231,6 +235,7 @@ impl Partition {
     /// Restarts the unanswered publishes. Entries in the tail may have been appended by an earlier leader.
     pub(super) fn leader_changed(&mut self) {
         self.publish_again();
+        self.reservations = Reservations::default();
         self.numbers = TailNumbers::default();
         for (entry, offset) in self.replication.tail().zip(self.replication.applied().0 + 1..) {
             if !entry.is_only_trim() {

@@ -516,7 +516,7 @@ impl Services<'_> {
             if let Some(key) = groups.memberships.get(&(client, sub.id)).cloned()
                 && let Some(claim) = groups.known(&key).claims.get_mut(&self.logs[sub.log].lane_id())
             {
-                sends.iter().for_each(|send| claim.note_sent(send.number, send.to));
+                sends.iter().for_each(|send| claim.note_sent(send, now));
                 groups.schedule(&key, now + SAVE_EACH);
             }
         }

@@ -31,7 +31,7 @@ pub(crate) struct Rules {
 pub(super) enum Scanned<'a> {
     /// No scan is in progress.
     Nothing,
-    Kept,
+    Kept(&'a Value),
     Orphan(&'a Value),
 }
 
@@ -85,16 +85,18 @@ impl Orphans {
         let owner = (rules.owner_of)(value);
         let routes = turn.routes();
         self.has_found_owner |= owner.is_some();
-        let Some(former) = owner.filter(|owner| routes.has_ended(*owner)) else { return Scanned::Kept };
+        let Some(former) = owner.filter(|owner| routes.has_ended(*owner)) else {
+            return Scanned::Kept(value);
+        };
         let (until, is_found) = self.spared.entry(former).or_insert((now + rules.delay, true));
         *is_found = true;
         if now < *until {
             self.spared_until = Time::earliest(self.spared_until, Some(*until));
-            Scanned::Kept
+            Scanned::Kept(value)
         } else if routes.leader(partition) == Some(routes.own.node) {
             Scanned::Orphan(value)
         } else {
-            Scanned::Kept
+            Scanned::Kept(value)
         }
     }
 

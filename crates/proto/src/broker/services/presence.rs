@@ -1,13 +1,19 @@
 //! Presence: keeps one last value for each user who subscribes to a topic on this shard.
 //!
 //! ```text
-//!  $presence.TOPIC.NODE-JOINED-SHARD-USER    {"sub": "42", "info": {"name": "Ann"}}
+//!  $presence.TOPIC.USER-NODE-JOINED-SHARD-PAYER    {"sub": "42", "info": {"name": "Ann"}}
 //! ```
 //!
 //! So a client gets the exact list like any other state: it replays the values of `$presence.TOPIC.*`, follows their changes, and
 //! begins again after a gap. A user with connections on several shards has several values. The shard publishes all its values
 //! again when a partition has lost its messages, or when the node has joined the cluster anew. The leaders of the partitions delete the values of nodes
 //! that have left it.
+//!
+//! That list costs each of its readers as much as the topic has users. In large topics, clients read the [`summary`] instead.
+
+mod summary;
+
+pub(super) use summary::Summaries;
 
 use super::orphans::{Orphans, Rules, Scanned};
 use super::topics::{Kind, ServiceTopics};
@@ -48,12 +54,15 @@ const SUBSCRIPTION_BYTES: usize = 512;
 const TEXT_BYTES_MAX: usize = TOPIC_BYTES_MAX - PRESENCE_PREFIX.len() - 60;
 const TEXT_SEGMENTS_MAX: usize = 14;
 
+/// Stands in the place of a user for all subscribers to the summary of a topic on this shard. Its values come first in their topic.
+const SUMMARY_READERS: u64 = 0;
+
 /// A user in a topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Key {
     /// The user in whose share the value is stored.
     payer: UserId,
-    /// A hash of the subject, or the id of a client without a token.
+    /// A hash of the subject, the id of a client without a token, or [`SUMMARY_READERS`].
     user: u64,
     topic: SmolStr,
 }
@@ -77,6 +86,8 @@ pub(super) struct Presence {
     /// The subscriptions that count, each with the bytes that are charged for it.
     subscriptions: BTreeMap<(ClientSlot, SubscriptionId), (Key, usize)>,
     entries: BTreeMap<Key, Entry>,
+    /// For each entry of [`SUMMARY_READERS`], the first of them, who pays for it.
+    summary_payers: BTreeMap<SmolStr, UserId>,
     delayed: BTreeSet<(Time, Key)>,
     /// Entries whose delay is over, with their tickets.
     queue: FairQueue<(u64, Key)>,
@@ -100,9 +111,12 @@ impl Presence {
     }
 
     /// Looks at one value, and deletes it if its node has left the cluster. Returns false if no scan is in progress.
+    ///
+    /// The scan also finds the summaries that a former leader has left outdated.
     pub(super) fn clean(
         &mut self,
         values: &Values,
+        summaries: &mut Summaries,
         topics: &mut ServiceTopics,
         turn: &mut Turn,
         now: Time,
@@ -118,7 +132,8 @@ impl Presence {
             Scanned::Orphan(value) if !mutations::on(Mutation::GoneNodeKept) => {
                 topics.put(value.user(), &value.topic().into(), Vec::new(), Kind::LastValue(None));
             }
-            Scanned::Orphan(_) | Scanned::Kept => {}
+            Scanned::Orphan(_) => {}
+            Scanned::Kept(value) => summaries.handle_scanned(value.topic(), values, turn),
         }
         true
     }
@@ -138,10 +153,8 @@ impl Presence {
         if is_subscribed
             && connection.has_socket()
             && !log.filter
-            && has_presence(&turn.config.presence, &log.text)
+            && let Some((key, body)) = self.entry_for(&log.text, client, &turn.config.presence)
         {
-            let (user, body) = describe(client);
-            let key = Key { payer: client.user_id(), user, topic: log.text.clone() };
             turn.work += work::FRAME;
             charged = SUBSCRIPTION_BYTES + body.len();
             self.join(&key, body, turn.now);
@@ -152,6 +165,25 @@ impl Presence {
             bytes
         });
         (released, charged)
+    }
+
+    /// The key and the value for a subscription to a topic, if it counts. `filters` is the setting `presence`.
+    fn entry_for(&mut self, text: &SmolStr, client: &Client, filters: &[SmolStr]) -> Option<(Key, Box<str>)> {
+        if has_presence(filters, text) {
+            let (user, body) = describe(client);
+            let user = user.max(SUMMARY_READERS + 1);
+            return Some((Key { payer: client.user_id(), user, topic: text.clone() }, body));
+        }
+        let topic: SmolStr = summary::topic_in(text).filter(|topic| has_presence(filters, topic))?.into();
+        let payer = *self.summary_payers.entry(topic.clone()).or_insert_with(|| client.user_id());
+        Some((Key { payer, user: SUMMARY_READERS, topic }, "{}".into()))
+    }
+
+    fn remove(&mut self, key: &Key) {
+        self.entries.remove(key);
+        if key.user == SUMMARY_READERS {
+            self.summary_payers.remove(&key.topic);
+        }
     }
 
     fn join(&mut self, key: &Key, body: Box<str>, now: Time) {
@@ -178,7 +210,7 @@ impl Presence {
         entry.ticket = None;
         self.delay(key, is_published.then_some(now + LEAVE_DELAY));
         if !is_published && self.entries[key].subscriptions == 0 {
-            self.entries.remove(key);
+            self.remove(key);
         }
     }
 
@@ -258,7 +290,7 @@ impl Presence {
         let entry = self.entries.get_mut(&key).expect("only entries are queued");
         let body = if entry.subscriptions == 0 {
             self.delay(&key, None);
-            self.entries.remove(&key);
+            self.remove(&key);
             (!mutations::on(Mutation::LeaveOmitted)).then(Vec::new)
         } else {
             entry.is_published = true;
@@ -271,12 +303,11 @@ impl Presence {
         let node = turn.routes().own.node.0;
         let shard = turn.setup.id.0;
         // A client without a token may have two addresses for a moment, which other clients must not learn.
-        let user = digest(&[
-            &key.user.to_be_bytes(),
-            &key.payer.bits().to_be_bytes(),
-            &turn.setup.seed.to_be_bytes(),
-        ]) as u64;
-        let name = format_smolstr!("{PRESENCE_PREFIX}{}.{node:x}-{joined:x}-{shard:x}-{user:x}", key.topic);
+        let secret = turn.setup.seed.to_be_bytes();
+        let payer = digest(&[&key.user.to_be_bytes(), &key.payer.bits().to_be_bytes(), &secret]) as u32;
+        let Key { topic, user, .. } = &key;
+        let name =
+            format_smolstr!("{PRESENCE_PREFIX}{topic}.{user:016x}-{node:x}-{joined:x}-{shard:x}-{payer:x}");
         turn.work += work::FRAME;
         topics.put(key.payer, &name, body, Kind::LastValue(None));
         if !self.storing.iter().any(|(known, _)| *known == name) {
@@ -287,6 +318,8 @@ impl Presence {
     pub(super) fn invariants(&self) {
         let counted: usize = self.entries.values().map(|entry| entry.subscriptions as usize).sum();
         assert_eq!(counted, self.subscriptions.len(), "the subscriptions with presence are miscounted");
+        let readers = self.entries.keys().filter(|key| key.user == SUMMARY_READERS);
+        assert_eq!(readers.count(), self.summary_payers.len(), "the payer of a summary is left");
         assert!(self.delayed.iter().all(|(at, key)| self.entries[key].due_at == Some(*at)));
         let is_pending = |entry: &Entry| entry.due_at.is_some() || entry.ticket.is_some();
         assert!(
@@ -299,7 +332,7 @@ impl Presence {
 /// The membership in the name of a value.
 fn membership_in(name: &str) -> Option<Membership> {
     let source = name.rsplit('.').next().unwrap_or_default();
-    let mut numbers = source.split('-').map_while(|number| u64::from_str_radix(number, 16).ok());
+    let mut numbers = source.split('-').skip(1).map_while(|number| u64::from_str_radix(number, 16).ok());
     Some(Membership { node: NodeId(numbers.next()?), joined: numbers.next()? })
 }
 
@@ -313,6 +346,9 @@ fn has_presence(filters: &[SmolStr], topic: &str) -> bool {
 /// Whether a subscription is below `$presence`, and would never get a value. `filters` is the setting `presence`.
 pub(crate) fn is_without_presence(filters: &[SmolStr], text: &str) -> bool {
     let Some(rest) = text.strip_prefix(PRESENCE_PREFIX).filter(|rest| *rest != ">") else { return false };
+    if let Some(topic) = summary::topic_in(text) {
+        return TopicFilter::has_wildcard(topic) || !has_presence(filters, topic);
+    }
     // Any other form would get no messages, or those of more topics than its right names.
     rest.strip_suffix(".*")
         .is_none_or(|topic| !TopicFilter::has_wildcard(topic) && !has_presence(filters, topic))

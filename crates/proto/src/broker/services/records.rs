@@ -21,7 +21,7 @@ mod record;
 pub(crate) mod tests;
 
 pub(crate) use claim::{News, is_disk_fault};
-pub(crate) use evictions::eviction_of;
+pub(crate) use evictions::{Eviction, Evictions, Received, eviction_of};
 pub(crate) use holder::Holder;
 pub(crate) use record::{Content, Owner, Record, Tag, Write};
 
@@ -41,7 +41,6 @@ use crate::class::is_internal;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claim::{Claim, Event, Operation};
-use evictions::{Eviction, Evictions, Received};
 use multibeam_wire::SubscriptionId;
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -490,7 +489,7 @@ impl<H: Holder> Records<H> {
             Scanned::Orphan(value) if !mutations::on(Mutation::OrphansKept) => {
                 self.adopt(value, context.turn)
             }
-            Scanned::Orphan(_) | Scanned::Kept => {}
+            Scanned::Orphan(_) | Scanned::Kept(_) => {}
         }
         true
     }

@@ -54,8 +54,6 @@ pub(crate) enum WatchStart {
     Values,
     /// The oldest retained message.
     Oldest,
-    /// The next message.
-    New,
 }
 
 /// A message for [`ServiceTopics::send`].
@@ -361,7 +359,6 @@ impl ServiceTopics {
         let start = match watch.start {
             WatchStart::Values => Start::Replay(Replay::Values, Cursors::new(&[])),
             WatchStart::Oldest => Start::First,
-            WatchStart::New => Start::New,
         };
         Some((watch.text.clone(), start))
     }

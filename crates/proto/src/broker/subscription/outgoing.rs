@@ -10,6 +10,7 @@ use super::lookahead::{Batch, Lookahead, Reads};
 use super::merge::{Awaited, Bound};
 use super::missed::{self, Loss, Missed};
 use super::order_waits::OrderWaits;
+use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn};
 use crate::broker::clients::cursors::{Sub, SubState};
@@ -23,13 +24,22 @@ use crate::broker::partition::PartitionsState;
 use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
-use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{GapReason, GoAwayReason, Offset, Position, SubscriptionId};
 use std::collections::VecDeque;
 use std::time::Duration;
+
+/// A delivery to a member of a group, whose acknowledgement will move the progress of its lane.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SentToMember {
+    pub(crate) sub: SubIndex,
+    pub(crate) number: DeliveryNumber,
+    pub(crate) to: Position,
+    /// It is neither a message nor a gap, and only passes over the messages of other lanes.
+    pub(crate) is_progress: bool,
+}
 
 /// A member with this many unacknowledged deliveries is not told of the progress of its lanes. A PROGRESS uses no credit, so there would
 /// be no limit to them while the member works on one message.
@@ -46,7 +56,7 @@ pub(crate) struct Outgoing<'a> {
     now: Time,
     runs: &'a mut Runs,
     trace: &'a mut Trace,
-    sent_to_member: &'a mut Vec<Send>,
+    sent_to_member: &'a mut Vec<SentToMember>,
     missed: &'a mut Missed,
     catch_ups: &'a CatchUps,
     exhausted: &'a mut VecDeque<SubscriberRef>,
@@ -344,14 +354,17 @@ impl<'a> Outgoing<'a> {
 
     /// Counts one delivery as in flight, which moves a subscription to the position `to`.
     pub(crate) fn charge_one(&mut self, sub: SubIndex, to: Position, credit: u32) {
+        self.charge(sub, to, credit, false);
+    }
+
+    fn charge(&mut self, sub: SubIndex, to: Position, credit: u32, is_progress: bool) {
         self.client.window.add(self.runs, 1, credit, self.now);
         if self.client.is_in_group {
-            self.sent_to_member.push(Send {
+            self.sent_to_member.push(SentToMember {
                 sub,
                 number: self.client.window.sent(),
                 to,
-                partition: PartitionId::default(),
-                span: 0,
+                is_progress,
             });
         }
     }
@@ -400,7 +413,7 @@ impl<'a> Outgoing<'a> {
 
     /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
-        self.charge_one(sub, to, 0);
+        self.charge(sub, to, 0, true);
         let next = self.log(sub).index_after(to);
         let sub = &mut self.client.cursors[sub];
         sub.cursor = to;

@@ -19,7 +19,7 @@ use multibeam_wire::Position;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The progress of a lane is announced at most this often, because each time costs a frame and a write of the group's record.
+/// The progress of a lane is announced at most this often, because each time costs a frame.
 const ANNOUNCE_AFTER: Duration = Duration::from_millis(500);
 
 /// The pause after a request has found its ring full.

@@ -56,10 +56,6 @@ impl StoredSession {
         }
     }
 
-    pub(super) const fn is_adopted(&self) -> bool {
-        self.claim.is_none()
-    }
-
     /// The state of an earlier connection, and whether it is exact. `None` for a new session.
     pub(super) fn resumed(&self) -> Option<(Vec<u8>, bool)> {
         self.resumed.map(|is_exact| (self.record.state.clone(), is_exact))

@@ -5,7 +5,6 @@ use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
 use crate::broker::services::records::Content;
 use crate::broker::services::topics::Message;
 use crate::class::SESSION_SUFFIX;
-use multibeam_random::mix;
 use multibeam_token::{DeferredRight, digest};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
@@ -79,10 +78,6 @@ impl SessionKey {
     /// The topic whose last value is the record.
     pub(crate) fn topic(self) -> SmolStr {
         format_smolstr!("$.{:032x}{SESSION_SUFFIX}", u128::from_be_bytes(self.0))
-    }
-
-    pub(crate) const fn hash(self, secret: u64) -> u64 {
-        mix(u128::from_be_bytes(self.0) as u64 ^ secret)
     }
 }
 

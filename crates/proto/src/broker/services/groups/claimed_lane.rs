@@ -7,7 +7,8 @@ use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
 use crate::broker::services::records::{ClaimId, News, Records, Urgency, is_disk_fault};
-use crate::class::LaneId;
+use crate::broker::subscription::outgoing::SentToMember;
+use crate::class::{LaneId, Retention};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
@@ -30,6 +31,17 @@ const SENDS_MAX: usize = 4096;
 /// The progress is stored at least this often within its time to live.
 const RENEWALS: u32 = 16;
 
+/// Progress that has only passed over the messages of other lanes is stored after this time. One message would otherwise cause a write
+/// for each lane of its topic.
+const PASSED_DELAY_MAX: Duration = Duration::from_mins(1);
+
+/// That delay is also at most this part of the time for which the class keeps each message. If the node fails, the next owner would
+/// otherwise find the messages after the stored position evicted, and report a gap for them.
+const PASSED_DELAY_PART: u32 = 4;
+
+/// For this long, a new consumer may still be passing over old messages, which can be evicted at any time.
+const STARTING: Duration = Duration::from_secs(2);
+
 #[derive(Debug, Default)]
 pub(super) struct ClaimedLane {
     ownership: Ownership,
@@ -41,6 +53,10 @@ pub(super) struct ClaimedLane {
     progress: Option<Position>,
     /// The position that the claim has read, or was last asked to save.
     saving: Option<Position>,
+    /// The progress up to here is saved without a delay, because a member would otherwise get its deliveries again after a failure.
+    urgent_to: Option<Position>,
+    /// Since when the progress has been past `saving` and `urgent_to`.
+    passed_at: Option<Time>,
     /// The version of the last save, and that of the last one that is stored.
     version: u32,
     stored_version: u32,
@@ -68,6 +84,7 @@ enum Ownership {
 #[derive(Debug)]
 struct Consumer {
     member: Member,
+    began_at: Time,
     /// Positions that were sent, each with the delivery whose acknowledgement covers it.
     sends: VecDeque<(DeliveryNumber, Position)>,
     /// Set once the lane is revoked: the deadline for the member's remaining acknowledgements.
@@ -88,10 +105,13 @@ impl ClaimedLane {
         self.consumer.as_ref().and(self.progress)
     }
 
-    pub(super) fn note_sent(&mut self, number: DeliveryNumber, cursor: Position) {
+    pub(super) fn note_sent(&mut self, sent: &SentToMember, now: Time) {
         if let Some(consumer) = &mut self.consumer {
             consumer.sends.truncate(SENDS_MAX - 1);
-            consumer.sends.push_back((number, cursor));
+            consumer.sends.push_back((sent.number, sent.to));
+            if !sent.is_progress || now < consumer.began_at + STARTING {
+                self.urgent_to = self.urgent_to.max(Some(sent.to));
+            }
         }
     }
 
@@ -175,15 +195,37 @@ impl ClaimedLane {
         true
     }
 
-    /// Saves the progress if it has moved, has to be renewed, or has to be marked for a native member.
-    fn save_if_due(&mut self, has_native_member: bool, records: &mut Records<HeldProgress>, turn: &mut Turn) {
+    /// When the progress has to be saved, because it has moved or has to be renewed.
+    fn next_save(&mut self, lane: LaneId, turn: &Turn) -> Time {
+        // A change of the classes may have removed the partition.
+        let is_passing = self.consumer.is_some() && turn.config.classes.contains(lane.partition);
+        let moved_at = if self.progress <= self.saving {
+            self.renew_at
+        } else if self.urgent_to > self.saving || self.saving.is_none() || !is_passing {
+            turn.now
+        } else {
+            let Retention { burst, age, .. } = turn.config.classes.class(lane.partition.class).retain;
+            let delay = PASSED_DELAY_MAX.min(age.map_or(burst, |age| age.min(burst)) / PASSED_DELAY_PART);
+            *self.passed_at.get_or_insert(turn.now) + delay
+        };
+        moved_at.min(self.renew_at).max(self.paused_until)
+    }
+
+    /// Saves the progress if that is due, or if it has to be marked for a native member.
+    fn save_if_due(
+        &mut self,
+        lane: LaneId,
+        has_native_member: bool,
+        records: &mut Records<HeldProgress>,
+        turn: &mut Turn,
+    ) {
         let Ownership::Owned(id, _) = self.ownership else { return };
         let lacks_mark =
             has_native_member && records.holder(id).is_some_and(|held| !held.progress.has_native_member);
-        let is_due = self.progress > self.saving || self.renew_at <= turn.now || lacks_mark;
-        if is_due && self.paused_until <= turn.now {
+        if self.next_save(lane, turn) <= turn.now || (lacks_mark && self.paused_until <= turn.now) {
             turn.work += work::MATCH;
             self.saving = self.progress;
+            self.passed_at = None;
             self.version = self.version.wrapping_add(1);
             self.renew_at = turn.now + turn.config.group_expiry / RENEWALS;
             records.save(id, self.version, Urgency::Urgent, |held| {
@@ -246,13 +288,13 @@ impl Services<'_> {
             self.subscriptions().refuse(member.connection, member.subscription, member.request, code);
             return Some(Duration::ZERO);
         }
-        claim.save_if_due(group.has_native_member, &mut groups.records, self.turn);
+        claim.save_if_due(lane, group.has_native_member, &mut groups.records, self.turn);
         let is_owned = matches!(claim.ownership, Ownership::Owned(..));
         match (&mut claim.consumer, next) {
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
             (Some(consumer), _) if Some(consumer.member) == next && is_owned => {
-                let is_idle = consumer.sends.is_empty() && claim.progress <= claim.saving;
-                Some(if is_idle { claim.renew_at.max(claim.paused_until).since(now) } else { SAVE_EACH })
+                let is_idle = consumer.sends.is_empty();
+                Some(if is_idle { claim.next_save(lane, self.turn).since(now) } else { SAVE_EACH })
             }
             (Some(consumer), _) => {
                 consumer.revoked_until = Some(now + REVOKED_MAX);
@@ -324,7 +366,8 @@ impl Services<'_> {
         let group = self.state.groups.known(key);
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
-        claim.consumer = Some(Consumer { member, sends: VecDeque::new(), revoked_until: None });
+        claim.consumer =
+            Some(Consumer { member, began_at: self.turn.now, sends: VecDeque::new(), revoked_until: None });
         group.has_begun = true;
         let name = TopicLogName::of_lane(group.text.clone(), lane);
         let Member { connection, subscription, request } = member;

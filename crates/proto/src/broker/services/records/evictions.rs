@@ -4,7 +4,8 @@
 //!  $.NAME-NODE-SHARD.live.CLAIM     for a claim on that shard; NAME is that of the kind of record
 //! ```
 //!
-//! An eviction only speeds things up. Safety comes from the conditional writes.
+//! For a record, an eviction only speeds things up, and safety comes from the conditional writes. The holder of a
+//! [reservation](crate::broker::base::reservations) writes nothing, so it has to ask again after a gap in its evictions.
 
 use super::ClaimId;
 use super::record::Owner;
@@ -32,17 +33,17 @@ const RETRIES_MAX: usize = 16 * 1024;
 const TTL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Eviction {
-    pub(super) owner: Owner,
+pub(crate) struct Eviction {
+    pub(crate) owner: Owner,
     /// The user of the claim that sends it.
-    pub(super) user: UserId,
+    pub(crate) user: UserId,
     /// The record is taken already. Such an eviction is repeated until it is stored, because an idle former owner would otherwise never
     /// learn of its successor.
-    pub(super) is_replaced: bool,
+    pub(crate) is_replaced: bool,
 }
 
 /// What the watch on the evictions for this shard has found.
-pub(super) enum Received {
+pub(crate) enum Received {
     Evicted(ClaimId),
     /// An eviction may have been lost.
     Gap,
@@ -59,7 +60,7 @@ struct Inbox {
 }
 
 #[derive(Debug)]
-pub(super) struct Evictions {
+pub(crate) struct Evictions {
     name: &'static str,
     mailbox: Mailbox,
     queued: VecDeque<Eviction>,
@@ -75,7 +76,7 @@ pub(crate) fn eviction_of(name: &str, Owner { membership, shard, claim }: Owner)
 }
 
 impl Evictions {
-    pub(super) const fn new(name: &'static str, mailbox: Mailbox) -> Self {
+    pub(crate) const fn new(name: &'static str, mailbox: Mailbox) -> Self {
         Self {
             name,
             mailbox,
@@ -86,20 +87,31 @@ impl Evictions {
         }
     }
 
-    pub(super) fn push(&mut self, eviction: Eviction) {
+    pub(crate) fn push(&mut self, eviction: Eviction) {
         self.queued.push_back(eviction);
     }
 
     /// The number of messages without a result.
-    pub(super) fn sending(&self) -> usize {
+    pub(crate) fn sending(&self) -> usize {
         self.sending.len()
     }
 
-    pub(super) const fn has_inbox(&self) -> bool {
+    /// Whether a further eviction would be sent soon, and repeated if it fails.
+    pub(crate) fn has_capacity(&self) -> bool {
+        self.queued.len() + self.sending.len() < REPEATING_MAX
+            && self.retries.len() + REPEATING_MAX < RETRIES_MAX
+    }
+
+    /// Whether this shard will get each eviction that is sent from now on, or else a gap.
+    pub(crate) fn is_receiving(&self) -> bool {
+        self.inbox.as_ref().is_some_and(|inbox| inbox.is_current)
+    }
+
+    pub(crate) const fn has_inbox(&self) -> bool {
         self.inbox.is_some()
     }
 
-    pub(super) fn wake(&self) -> Wake {
+    pub(crate) fn wake(&self) -> Wake {
         Wake::now_if(!self.queued.is_empty()).min(Wake::at(self.next_retry()))
     }
 
@@ -108,7 +120,7 @@ impl Evictions {
     }
 
     /// Sends one eviction. Returns false if none is due.
-    pub(super) fn send_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
+    pub(crate) fn send_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
         if self.queued.is_empty() && self.next_retry().is_some_and(|at| at <= turn.now) {
             self.queued.extend(self.retries.pop_front().map(|(_, eviction)| eviction));
         }
@@ -127,14 +139,14 @@ impl Evictions {
         true
     }
 
-    pub(super) fn handle_sent(&mut self, send: SendId, is_stored: bool, now: Time) {
+    pub(crate) fn handle_sent(&mut self, send: SendId, is_stored: bool, now: Time) {
         let eviction = self.sending.remove(&send).expect("the send is an eviction");
         if !is_stored && eviction.is_replaced && self.retries.len() < RETRIES_MAX {
             self.retries.push_back((now + RETRY, eviction));
         }
     }
 
-    pub(super) fn handle_watched(&mut self, watched: &Watched) -> Option<Received> {
+    pub(crate) fn handle_watched(&mut self, watched: &Watched) -> Option<Received> {
         let inbox = self.inbox.as_mut().expect("the watch is that of the inbox");
         match watched {
             Watched::Message(body) => {
@@ -150,7 +162,7 @@ impl Evictions {
     }
 
     /// Watches the evictions for this shard while it has claims.
-    pub(super) fn update_inbox(&mut self, has_claims: bool, topics: &mut ServiceTopics, turn: &Turn) {
+    pub(crate) fn update_inbox(&mut self, has_claims: bool, topics: &mut ServiceTopics, turn: &Turn) {
         let node = turn.routes().own.node;
         if let Some(inbox) = self.inbox.take_if(|inbox| !has_claims || inbox.node != node) {
             topics.unwatch(inbox.watch);

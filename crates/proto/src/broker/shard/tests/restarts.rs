@@ -110,16 +110,12 @@ fn follower_that_has_not_restarted_repairs_a_block_of_its_leader_from_its_tail()
         let now = nodes.now;
         for (store_thread, command) in turn(nodes.shard(1), vec![from_peer(2, partition, message)], 1000, now)
         {
-            match command {
-                Command::Store(StoreCommand::ToStore(request))
-                    if matches!(*request, StoreRequest::Read(..)) =>
-                {
-                    is_read = true
-                }
-                Command::Store(_) => {
+            let Command::Store(StoreCommand::ToStore(request)) = command else { continue };
+            match *request {
+                StoreRequest::Read(..) => is_read = true,
+                StoreRequest::Write(_) => {
                     nodes.command(1, store_thread, ShardCommand::FromStore(Box::new(StoreReply::Written)))
                 }
-                _ => {}
             }
         }
     }
