@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The count of an optimised build for x86-64. Lower it when the path of a message has become shorter.
-const EXPECTED: u64 = 100_000;
+const EXPECTED: u64 = 9_980;
 
 /// Another compiler or C library changes the count by a little.
 const TOLERANCE_PERCENT: u64 = 3;
@@ -57,7 +57,7 @@ struct Report {
     expected: u64,
 }
 
-/// Fails if the count has risen.
+/// Fails if the count has risen, or has fallen so far that a later rise would go unnoticed.
 pub(crate) fn instructions(args: &InstructionsArgs) -> Result<(), String> {
     let temporary = std::env::temp_dir().join(format!("multibeam-bench-{}.callgrind", std::process::id()));
     let file = args.profile.as_ref().unwrap_or(&temporary);
@@ -78,6 +78,11 @@ pub(crate) fn instructions(args: &InstructionsArgs) -> Result<(), String> {
     print(&Report { instructions_per_message: count, expected: EXPECTED }, args.json, &text)?;
     if count * 100 > EXPECTED * (100 + TOLERANCE_PERCENT) {
         return Err("the path of a message has become longer; find out where with --profile".to_owned());
+    }
+    if count * 100 < EXPECTED * (100 - 2 * TOLERANCE_PERCENT) {
+        return Err(
+            "the path of a message has become shorter; lower `EXPECTED` in instructions.rs".to_owned()
+        );
     }
     Ok(())
 }

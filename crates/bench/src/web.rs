@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-const SECRET: &str = "the key of the benchmark is no secret";
+const SECRET: &str = "the-key-of-the-benchmark-is-no-secret";
 
 /// Where Debian installs the module.
 const NCHAN_MODULE: &str = "/usr/lib/nginx/modules/ngx_nchan_module.so";

@@ -470,6 +470,11 @@ impl Logs {
         });
     }
 
+    /// Whether any filter has a log on this shard.
+    pub(crate) fn has_filters(&self) -> bool {
+        !self.filters.is_empty()
+    }
+
     /// Appends the logs of all filters that match a topic to `found`, with all their lanes. Returns the work it took.
     pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u64 {
         self.filters.find(topic, partition, found).into()

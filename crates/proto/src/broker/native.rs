@@ -111,9 +111,9 @@ impl Native<'_> {
     #[inline]
     fn jittered_heartbeat(&mut self) -> Duration {
         let turn = self.broker.turn();
-        let interval = turn.config.heartbeat_interval;
-        let share = turn.random.below(256) as u32;
-        interval - interval / 4 * share / 256
+        let interval_us = turn.config.heartbeat_interval.as_micros() as u64;
+        let share = turn.random.below(256);
+        Duration::from_micros(interval_us - (interval_us / 4 * share).div_ceil(256))
     }
 }
 

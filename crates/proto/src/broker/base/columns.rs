@@ -55,16 +55,23 @@ impl crate::ids::ConnectionId {
 /// Values by slot.
 #[derive(Debug)]
 pub struct Column<T> {
-    chunks: Vec<Option<Chunk<T>>>,
+    chunks: Vec<Chunk<T>>,
     /// The values for clients without a socket, by the complement of their slots.
     extra: Vec<Option<T>>,
 }
 
+/// A chunk that is not in use is empty, and has no allocation. An `Option` would cost each lookup another check.
 #[derive(Debug)]
 struct Chunk<T> {
     /// It has the capacity for all slots, but ends at the highest one that was used. The pages after that take no memory.
     values: Vec<Option<T>>,
     taken: usize,
+}
+
+impl<T> Default for Chunk<T> {
+    fn default() -> Self {
+        Self { values: Vec::new(), taken: 0 }
+    }
 }
 
 impl<T> Default for Column<T> {
@@ -81,7 +88,7 @@ impl<T> Column<T> {
         let Some(chunk) = self.chunks.get(chunk) else {
             return self.extra.get(!slot as usize)?.as_ref();
         };
-        chunk.as_ref()?.values.get(index)?.as_ref()
+        chunk.values.get(index)?.as_ref()
     }
 
     #[must_use]
@@ -91,13 +98,13 @@ impl<T> Column<T> {
         let Some(chunk) = self.chunks.get_mut(chunk) else {
             return self.extra.get_mut(!slot as usize)?.as_mut();
         };
-        chunk.as_mut()?.values.get_mut(index)?.as_mut()
+        chunk.values.get_mut(index)?.as_mut()
     }
 
     #[inline]
     pub(crate) fn prefetch(&self, slot: u32) {
         let (chunk, index) = split(slot);
-        if let Some(Some(chunk)) = self.chunks.get(chunk)
+        if let Some(chunk) = self.chunks.get(chunk)
             && let Some(value) = chunk.values.get(index)
         {
             super::prefetch::prefetch(value);
@@ -121,11 +128,11 @@ impl<T> Column<T> {
         }
         let (chunk, index) = split(slot);
         if self.chunks.len() <= chunk {
-            self.chunks.resize_with(chunk + 1, || None);
+            self.chunks.resize_with(chunk + 1, Chunk::default);
         }
-        let chunk =
-            self.chunks[chunk].get_or_insert_with(|| Chunk { values: Vec::with_capacity(CHUNK), taken: 0 });
+        let chunk = &mut self.chunks[chunk];
         if chunk.values.len() <= index {
+            chunk.values.reserve_exact(CHUNK - chunk.values.len());
             chunk.values.resize_with(index + 1, || None);
         }
         assert!(chunk.values[index].is_none(), "slot {slot} is taken");
@@ -144,14 +151,12 @@ impl<T> Column<T> {
             return value;
         }
         let (at, index) = split(slot);
-        let chunk = self.chunks.get_mut(at)?.as_mut()?;
+        let chunk = self.chunks.get_mut(at)?;
         let value = chunk.values.get_mut(index)?.take()?;
         chunk.taken -= 1;
         if chunk.taken == 0 {
-            self.chunks[at] = None;
-            while matches!(self.chunks.last(), Some(None)) {
-                self.chunks.pop();
-            }
+            *chunk = Chunk::default();
+            while self.chunks.pop_if(|last| last.taken == 0).is_some() {}
         }
         Some(value)
     }
@@ -168,7 +173,6 @@ impl<T> Column<T> {
         self.chunks
             .iter()
             .enumerate()
-            .filter_map(|(at, chunk)| Some((at, chunk.as_ref()?)))
             .flat_map(|(at, chunk)| {
                 let values = chunk.values.iter().enumerate();
                 values.filter_map(move |(index, value)| Some(((at * CHUNK + index) as u32, value.as_ref()?)))

@@ -96,12 +96,13 @@ impl FilterIndex {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
     /// Appends the logs of all filters that match `topic` in its partition. Returns the number of nodes that it has visited.
     #[inline]
     pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
-        if self.nodes.is_empty() {
-            return 0;
-        }
         // A wildcard in the first segment does not match the topics that begin with `$`.
         self.child(partition.number(), "")
             .map_or(0, |root| self.find_below(root, topic, !topic.starts_with('$'), found))

@@ -67,6 +67,14 @@ impl Sealed {
         (segment, end - self.evicted - segment.len())
     }
 
+    /// As [`Frames::locate`]. Most logs have no sealed segment, and this search would keep that function from being inlined.
+    #[inline(never)]
+    fn locate(&self, at: usize) -> (&Segment, usize) {
+        let index = self.segments.partition_point(|(end, _)| *end <= self.evicted + at);
+        let (segment, before) = self.segment(index);
+        (segment, at - before)
+    }
+
     fn pop_front(&mut self) -> Option<IndexEntry> {
         let (_, first) = self.segments.front_mut()?;
         self.frame_bytes -= first.frame_len(0);
@@ -110,11 +118,7 @@ impl Frames {
         match &self.sealed {
             None => (&self.open, at),
             Some(sealed) if at >= sealed.len => (&self.open, at - sealed.len),
-            Some(sealed) => {
-                let index = sealed.segments.partition_point(|(end, _)| *end <= sealed.evicted + at);
-                let (segment, before) = sealed.segment(index);
-                (segment, at - before)
-            }
+            Some(sealed) => sealed.locate(at),
         }
     }
 
@@ -214,16 +218,15 @@ impl Frames {
 
     /// Adds a message that fits into a frame.
     pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u64) {
+        let frame_bytes_max = frame_bytes_max(delivery);
         if self.open.large_body().is_some() {
             self.replace_open(Segment::default());
-        } else if self.open.occupied_bytes() + frame_bytes_max(delivery) > SEGMENT_BYTES
-            && !self.open.is_empty()
-        {
+        } else if self.open.occupied_bytes() + frame_bytes_max > SEGMENT_BYTES && !self.open.is_empty() {
             // The next messages are probably like the last ones.
             self.replace_open(Segment::with_capacity(SEGMENT_BYTES, self.open.len() + self.open.len() / 16));
         }
         self.note_moved_value(delivery);
-        self.open.push(delivery, ingress, ttl_ms);
+        self.open.push(delivery, frame_bytes_max, ingress, ttl_ms);
     }
 
     /// Adds a large message. `head` is its delivery without the body.

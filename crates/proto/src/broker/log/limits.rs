@@ -34,13 +34,14 @@ impl Size {
     /// Whether a log is larger, after `added` further messages that do not have QoS 0. A single message is never too large.
     #[inline]
     fn is_exceeded(self, log: &TopicLog, added: usize) -> bool {
-        let len = log.len();
+        let Some(frames) = log.frames() else { return added > self.messages };
+        let len = frames.len();
         let is_spared = || {
             self.spares_reliable
                 && len - log.at_most_once() + added <= self.messages
                 && !log.is_first_at_most_once()
         };
-        (len + added > self.messages && !is_spared()) || (len > 1 && log.frame_bytes() > self.bytes)
+        (len + added > self.messages && !is_spared()) || (len > 1 && frames.frame_bytes() > self.bytes)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Retention: evicts messages by the limits of their topic and by age, and keeps the charge for each log up to date.
 
 use super::frames::ENTRY_BYTES;
+use super::idle::Kept;
 use super::limits::Limits;
 use super::memory::{Item, Owner, PoolKind, takes_over};
 use super::{Evictions, Logs};
@@ -33,35 +34,36 @@ impl Logs {
 
     #[inline]
     fn limits_of(&self, slot: LogSlot) -> Limits {
-        Limits::of(&self[slot], self.classes.class(self[slot].partition.class), self.cache_messages_max)
+        let log = &self[slot];
+        Limits::of(log, self.classes.class(log.partition.class), self.cache_messages_max)
     }
 
     /// Appends a message to a log, and evicts older ones beyond the limits of its class.
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
-        let publisher = if self[slot].filter {
-            Owner::NOBODY
-        } else {
-            Owner::of(arrival.entry.properties.user, self.secret)
-        };
-        if self[slot].owner == Owner::NOBODY && publisher != Owner::NOBODY {
+        let Arrival { position, prev, entry } = *arrival;
+        let log = &self[slot];
+        let is_original_topic = log.is_original_topic();
+        let publisher =
+            if log.filter { Owner::NOBODY } else { Owner::of(entry.properties.user, self.secret) };
+        if log.owner == Owner::NOBODY && publisher != Owner::NOBODY {
             self.set_owner(slot, publisher);
         }
-        if self[slot].is_original_topic() {
-            self.index_message(slot, arrival.position.offset, arrival.prev);
+        if is_original_topic {
+            self.index_message(slot, position.offset, prev);
         }
         self.change(slot, 1, |topic_log, limits| add(topic_log, limits, arrival));
-        let bytes = ENTRY_BYTES + FRAME_OVERHEAD + arrival.entry.content_bytes();
-        if self[slot].pool != PoolKind::Cache {
-            self.ages.add_stored(self[slot].partition.class, bytes, self.budgets.messages);
+        let bytes = ENTRY_BYTES + FRAME_OVERHEAD + entry.content_bytes();
+        let log = self.table.at_mut(slot).expect("the slot has a topic log");
+        if log.pool != PoolKind::Cache {
+            self.ages.add_stored(log.partition.class, bytes, self.budgets.messages);
         }
-        if publisher != self[slot].owner {
-            let random = mix(mix(self.secret ^ arrival.position.offset.0) ^ u64::from(slot));
-            if takes_over(bytes, self[slot].memory_used(), random) {
-                self.set_owner(slot, publisher);
-            }
+        let random = || mix(mix(self.secret ^ position.offset.0) ^ u64::from(slot));
+        let is_taken_over = publisher != log.owner && takes_over(bytes, log.memory_used(), random());
+        if (is_taken_over || publisher == log.owner) && publisher != Owner::NOBODY {
+            log.set_user(entry.properties.user);
         }
-        if publisher == self[slot].owner && publisher != Owner::NOBODY {
-            self[slot].set_user(arrival.entry.properties.user);
+        if is_taken_over {
+            self.set_owner(slot, publisher);
         }
     }
 
@@ -93,6 +95,7 @@ impl Logs {
             PoolKind::Old if !is_new => PoolKind::Old,
             PoolKind::Cache | PoolKind::Old | PoolKind::Young | PoolKind::Owed => PoolKind::Young,
         };
+        let is_idle = matches!(topic_log.kept, Kept::Idle(_));
         let needs_timer = topic_log.expires == 0 || (is_burst && !was_burst);
         let after = Self::messages_of(topic_log);
         self.pools.update(slot, before, after);
@@ -102,7 +105,9 @@ impl Logs {
         if after.bytes == 0 && after.owner != Owner::NOBODY {
             self.set_owner(slot, Owner::NOBODY);
         }
-        self.update_idle(slot);
+        if is_idle {
+            self.update_idle(slot);
+        }
         if needs_timer && let Some(at) = limits.next_change(&self[slot], is_burst) {
             self.schedule_expiry(slot, at);
         }
@@ -192,13 +197,14 @@ fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) -> usiz
 #[inline]
 fn evict_displaced(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time) -> usize {
     let mut evicted = 0;
-    while limits.is_first_displaced(topic_log, added, now) {
-        let has_evicted =
-            if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() };
-        if !has_evicted {
-            break;
-        }
+    while limits.is_first_displaced(topic_log, added, now) && evict_first(topic_log, limits, now) {
         evicted += 1;
     }
     evicted
+}
+
+/// Returns false if the log is empty. It is not inlined, so that the check before it stays cheap.
+#[inline(never)]
+fn evict_first(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> bool {
+    if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() }
 }

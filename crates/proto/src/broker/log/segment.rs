@@ -102,8 +102,9 @@ impl Segment {
 
     /// A segment with one large message. `head` is its delivery without the body.
     pub(super) fn of_large(head: &Delivery<'_>, body: SharedBody, ingress: Ingress, ttl_ms: u64) -> Self {
-        let mut segment = Self { large: Some(body), ..Self::with_capacity(frame_bytes_max(head), 1) };
-        segment.push(head, ingress, ttl_ms);
+        let frame_bytes_max = frame_bytes_max(head);
+        let mut segment = Self { large: Some(body), ..Self::with_capacity(frame_bytes_max, 1) };
+        segment.push(head, frame_bytes_max, ingress, ttl_ms);
         segment
     }
 
@@ -231,10 +232,15 @@ impl Segment {
         }
     }
 
-    /// Adds a message.
-    pub(super) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u64) {
+    /// Adds a message, whose frame takes at most [`frame_bytes_max`].
+    pub(super) fn push(
+        &mut self,
+        delivery: &Delivery<'_>,
+        frame_bytes_max: usize,
+        ingress: Ingress,
+        ttl_ms: u64,
+    ) {
         let Position { offset, .. } = delivery.position;
-        let frame_bytes_max = frame_bytes_max(delivery);
         let dead = self.byte_index(self.start);
         let live = self.bytes.len() - dead;
         if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {

@@ -403,11 +403,6 @@ impl TopicLog {
         evicted
     }
 
-    /// The total length of the stored frames.
-    pub(super) fn frame_bytes(&self) -> usize {
-        self.frames().map_or(0, Frames::frame_bytes)
-    }
-
     /// The oldest message.
     pub(super) fn first(&self) -> Option<&IndexEntry> {
         self.frames()?.first()
@@ -643,29 +638,32 @@ impl TopicLog {
     pub(crate) fn next_step(&self, cursor: Position, index: u64, now: Time) -> Option<NextStep> {
         let entry = |at| self.frames()?.entry(at);
         let mut at = self.relative_index(index);
+        let mut next = entry(at);
         // A copy that is being filled from its home shard can receive messages that are before the cursor.
-        while entry(at).is_some_and(|passed| self.position(passed.offset) <= cursor) {
+        while next.is_some_and(|passed| self.position(passed.offset) <= cursor) {
             at += 1;
+            next = entry(at);
         }
         // The common case returns before the first entry is read, which saves a cache miss.
-        if at >= self.len() && cursor >= self.last() {
+        if next.is_none() && cursor >= self.last() {
             return None;
         }
-        let to = entry(at).map_or_else(|| self.first_prev(), |next| self.position(next.prev));
+        let to = next.map_or_else(|| self.first_prev(), |next| self.position(next.prev));
         let gap = (cursor < to).then(|| (to, self.gap_reason(cursor, to)));
         let mut expired = None;
-        while let Some(dead) = entry(at)
+        while let Some(dead) = next
             && dead.expired(now)
             && !mutations::on(Mutation::ExpiredDelivered)
             && expired.is_none_or(|before| before == self.position(dead.prev))
         {
             expired = Some(self.position(dead.offset));
             at += 1;
+            next = entry(at);
         }
         let follows = |next: &&IndexEntry| {
             expired.is_none_or(|after| self.position(next.prev) == after && !next.expired(now))
         };
-        let message = entry(at).filter(follows).map(|_| self.first_index + at as u64);
+        let message = next.filter(follows).map(|_| self.first_index + at as u64);
         let step = NextStep { gap, expired, message };
         if gap.is_none() && expired.is_none() && message.is_none() { None } else { Some(step) }
     }

@@ -59,7 +59,9 @@ impl Subscriptions<'_> {
         if self.partitions().append_to_log(slot, offset, prev, entry) {
             self.notify(slot, entry);
             self.begin_sample(slot, entry, self.turn.now);
-            self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
+            if self.logs.has_filters() {
+                self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
+            }
             self.logs.evict_if_unneeded(slot, entry);
             self.logs.evict_idle();
             self.logs.keep_within_budget();
