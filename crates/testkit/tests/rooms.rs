@@ -197,16 +197,21 @@ fn presence_of_a_topic_without_a_list_is_refused() {
     }
 }
 
+/// Each user may have 4 KiB of values.
 fn node_with_presence() -> Node {
-    let config =
-        ShardConfig { presence: ["room.>".into()].into(), access: access(SECRET, START_S), ..shard_config() };
+    let config = ShardConfig {
+        presence: ["room.>".into()].into(),
+        access: access(SECRET, START_S),
+        values_bytes_per_user_max: 4096,
+        ..shard_config()
+    };
     Node::new(config, LoopLimits::default(), Caps { backlog: 4096, descriptors: 4096, ..Caps::default() })
 }
 
 /// A user who subscribes to a topic, and who may also follow its presence.
 fn enter(node: &mut Node, subject: &str, topic: &str) -> Peer {
     let rights = vec![topic.to_owned(), format!("$presence.{topic}")];
-    let mut peer = client(node, &Claims { subscribe: rights, ..claims(subject) });
+    let mut peer = client(node, &Claims { subscribe: rights, exp: START_S + 3600, ..claims(subject) });
     assert_eq!(refusal(&mut peer, node, &subscribe(1, topic, Start::New)), None);
     peer
 }
@@ -242,6 +247,23 @@ fn summary_counts_each_user_once_and_exists_only_while_it_has_a_reader() {
     peers[0].send(node, &Payload::Unsubscribe(SubscriptionId(2)));
     node.advance(Duration::from_secs(5));
     assert_eq!(node.stat(Stat::Values), values);
+}
+
+#[test]
+fn user_without_space_for_values_keeps_the_summary_from_nobody() {
+    let node = &mut node_with_presence();
+    let mut first = enter(node, "mallory", "room.7");
+    first.send(node, &subscribe(2, SUMMARY, Start::New));
+    node.advance(Duration::from_secs(2));
+    // The values for these rooms use up the quota of the first reader.
+    let _rooms: Vec<Peer> = (100..140).map(|room| enter(node, "mallory", &format!("room.{room}"))).collect();
+    node.advance(Duration::from_secs(2));
+
+    let mut second = enter(node, "ann", "room.7");
+    second.send(node, &subscribe(2, SUMMARY, Start::New));
+    let _others: Vec<Peer> = (0..18).map(|user| enter(node, &format!("user-{user}"), "room.7")).collect();
+    node.advance(Duration::from_secs(3));
+    assert_eq!(summaries(&mut second, node).last(), Some(&(20, 20)));
 }
 
 #[test]

@@ -118,8 +118,8 @@ error_codes! {
     /// The subscription token was revoked, or the user was removed from this topic after the token was issued. A new
     /// token is needed.
     TokenRevoked = 30 "TOKEN_REVOKED",
-    /// Presence is not enabled for this topic, or the filter is not of the form '$presence.TOPIC.*'. Add the topic to
-    /// the node's setting presence.
+    /// Presence is not enabled for this topic, or the subscription is neither to '$presence.TOPIC.*' nor to
+    /// '$presence.TOPIC.summary'. Add the topic to the node's setting presence.
     PresenceUnavailable = 31 "PRESENCE_UNAVAILABLE",
     /// A disk that this partition needs is almost full, or this user has filled most of it. Free some space or
     /// enlarge the volume.

@@ -1,7 +1,6 @@
 //! The memory and CPU time that this process uses.
 
 use crate::linux::heap;
-use crate::linux::os::is_shard;
 use multibeam_proto::monitoring::ThreadTime;
 use rustix::time::{ClockId, clock_gettime};
 use std::fs;
@@ -10,6 +9,9 @@ use std::time::Duration;
 
 /// The unit of the times in `/proc/PID/stat`, which is the same on every Linux that Rust runs on.
 const TICK: Duration = Duration::from_millis(10);
+
+/// How the names of the threads begin that run as long as the node.
+const LASTING_THREADS: [&str; 7] = ["admin", "api-", "links", "read-", "shard-", "store", "write-"];
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
@@ -41,8 +43,7 @@ fn read_thread(task: &Path) -> Option<ThreadTime> {
     let stat = fs::read_to_string(task.join("stat")).ok()?;
     let (id, rest) = stat.split_once(" (")?;
     let (name, fields) = rest.rsplit_once(") ")?;
-    let is_lasting =
-        is_shard(name) || name.starts_with("api-") || matches!(name, "admin" | "links" | "store");
+    let is_lasting = LASTING_THREADS.iter().any(|prefix| name.starts_with(prefix));
     let name = if id.parse() == Ok(std::process::id()) { "control" } else { is_lasting.then_some(name)? };
     // The times in user space and in the kernel are the 12th and the 13th field after the name.
     let ticks: Option<u64> = fields.split(' ').skip(11).take(2).map(|ticks| ticks.parse::<u64>().ok()).sum();

@@ -77,7 +77,7 @@ impl DataDir {
             }
             // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This process must not build on them.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
-            let jobs = start_threads("writer", 1, 0)?;
+            let jobs = start_threads([format!("write-{name}")], 0)?;
             let lock = Arc::clone(&self.lock);
             Ok(DiskFile { file, path: path.clone(), jobs, reads: OnceLock::new(), _lock: lock })
         };
@@ -127,12 +127,13 @@ const READERS: usize = 4;
 const READER_NICENESS: i32 = 10;
 
 /// Starts threads that wait for the disk. They end after the last job once the sender is dropped.
-fn start_threads(name: &str, count: usize, niceness: i32) -> io::Result<SyncSender<DiskJob>> {
+fn start_threads(names: impl IntoIterator<Item = String>, niceness: i32) -> io::Result<SyncSender<DiskJob>> {
     let (jobs, receiver) = sync_channel::<DiskJob>(DISK_JOBS_MAX);
     let receiver = Arc::new(Mutex::new(receiver));
-    for receiver in std::iter::repeat_n(receiver, count) {
+    for name in names {
+        let receiver = Arc::clone(&receiver);
         let next = move || receiver.lock().ok()?.recv().ok();
-        std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+        std::thread::Builder::new().name(name).spawn(move || {
             let _ = rustix::process::nice(niceness);
             std::iter::from_fn(next).for_each(|job| job());
         })?;
@@ -191,7 +192,8 @@ impl Disk for DiskFile {
     }
 
     fn run_read(&self, job: DiskJob) {
-        let readers = self.reads.get_or_init(|| start_threads("reader", READERS, READER_NICENESS).ok());
+        let names = (0..READERS).map(|index| format!("read-{index}"));
+        let readers = self.reads.get_or_init(|| start_threads(names, READER_NICENESS).ok());
         let _ = readers.as_ref().unwrap_or(&self.jobs).send(job);
     }
 

@@ -46,7 +46,7 @@ pub(crate) enum Action {
 pub(crate) struct Request {
     pub(crate) action: Action,
     pub(crate) holder: Holder,
-    /// The leadership that the holder knows of. It will not repeat the request for this one or an earlier one.
+    /// The leadership that the holder knows of. The holder repeats its request only for a later leader epoch.
     pub(crate) leader_epoch: u64,
 }
 

@@ -193,7 +193,7 @@ impl Values {
     /// delete values, and replace them without growing.
     pub(crate) fn is_within_quota(&self, partition: PartitionId, entry: &Entry, quota: usize) -> bool {
         let user = entry.properties.user;
-        let held: usize = self.bytes.iter().map(|shares| shares.of(user)).sum();
+        let held = self.held_by(user);
         // Replacing the value of another user counts in full, or two users together could exceed any quota. Groups are
         // the exception, because each member must be able to save the progress.
         let is_own = |value: &&Value| value.user() == user || is_internal(&entry.topic);
@@ -201,6 +201,11 @@ impl Values {
         let growth = Value::memory_for(entry).saturating_sub(replaced.map_or(0, Value::memory_bytes));
         let is_of_node = user == UserId::default();
         entry.body.is_empty() || growth == 0 || is_of_node || held + growth <= quota
+    }
+
+    /// The bytes that are charged to a user for its values on this shard.
+    pub(crate) fn held_by(&self, user: UserId) -> usize {
+        self.bytes.iter().map(|shares| shares.of(user)).sum()
     }
 
     pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Value> {
@@ -218,8 +223,10 @@ impl Values {
             self.note_removal(partition, offset);
             return;
         };
-        if replaced.is_none() || entry.topic.starts_with(PRESENCE_PREFIX) {
+        if replaced.is_none() {
             self.note_change(&entry.topic, ValueChange::Created);
+        } else if entry.topic.starts_with(PRESENCE_PREFIX) {
+            self.presence_changes.push(entry.topic.clone());
         }
         let shares = &mut self.bytes[Kind::of(&entry.topic) as usize];
         shares.adjust(value.user(), 0, charge_for(shares, value.user(), value.memory_bytes()));

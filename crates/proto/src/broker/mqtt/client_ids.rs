@@ -52,8 +52,8 @@ struct Transient {
     holder_id: u64,
     generation: u32,
     step: Step,
-    /// It is in the queue for repeated requests.
-    is_queued: bool,
+    /// It waits to remind the leader of its reservation.
+    has_queued_reminder: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,8 +76,8 @@ pub(super) struct ClientIds {
     /// The requests that have no result yet. Any other send is an eviction.
     sent: BTreeMap<SendId, Request>,
     reminders: Reminders,
-    /// The sessions that have to repeat their request, until their users are looked up.
-    doubted: Vec<ConnectionId>,
+    /// The sessions that have to send a reminder, until their users are looked up.
+    new_reminders: Vec<ConnectionId>,
     evictions: Evictions,
     news: VecDeque<(ConnectionId, News)>,
 }
@@ -94,7 +94,7 @@ impl ClientIds {
             requests: Requests::default(),
             sent: BTreeMap::new(),
             reminders: Reminders::default(),
-            doubted: Vec::new(),
+            new_reminders: Vec::new(),
             evictions: Evictions::new("ids", mailbox),
             news: VecDeque::new(),
         }
@@ -111,8 +111,13 @@ impl ClientIds {
         let by_clock = turn.wall_ms(turn.now) << RANDOM_BITS | turn.random.below(1 << RANDOM_BITS);
         let holder_id = by_clock.max(self.last_holder_id + 1);
         self.last_holder_id = holder_id;
-        let session =
-            Transient { key, holder_id, generation: id.generation, step: Step::Queued, is_queued: false };
+        let session = Transient {
+            key,
+            holder_id,
+            generation: id.generation,
+            step: Step::Queued,
+            has_queued_reminder: false,
+        };
         self.sessions.put(id.slot, session);
         self.holders.insert(mix(holder_id), id.slot, |slot| mix(self.sessions[*slot].holder_id));
         self.requests.add_first(payer, id, |id| is_open(&self.sessions, *id));
@@ -149,7 +154,7 @@ impl ClientIds {
 
     pub(super) fn wake(&self, turn: &Turn) -> Wake {
         let is_due = !self.news.is_empty()
-            || !self.doubted.is_empty()
+            || !self.new_reminders.is_empty()
             || self.has_sessions() != self.evictions.has_inbox()
             || self.reminders.is_due();
         let requests = if self.may_send(turn) { self.requests.wake() } else { Wake::Idle };
@@ -165,9 +170,9 @@ impl ClientIds {
     ) {
         self.receive(topics, turn);
         self.evictions.update_inbox(self.has_sessions(), topics, turn);
-        for id in std::mem::take(&mut self.doubted) {
+        for id in std::mem::take(&mut self.new_reminders) {
             if is_open(&self.sessions, id) {
-                self.requests.add_repeated(user_of(id.slot), id, |id| is_open(&self.sessions, *id));
+                self.requests.add_reminder(user_of(id.slot), id, |id| is_open(&self.sessions, *id));
             }
         }
         let work_max = turn.end_of_share();
@@ -219,7 +224,7 @@ impl ClientIds {
         self.requests.handle_done(request);
         let has_failed = result.is_err_and(|code| code != ErrorCode::ValueChanged);
         let id = match request {
-            Request::First(id, _) | Request::Repeated(id) => id,
+            Request::First(id, _) | Request::Reminder(id) => id,
             Request::Release(key, holder_id) => {
                 if has_failed {
                     self.requests.add_release(key, holder_id);
@@ -240,7 +245,7 @@ impl ClientIds {
             // If the request has no answer, the claim of the record finds out, with its own retries.
             (Err(_), false) => self.end(id.slot, News::NeedsRecord),
             (Err(_), true) if has_failed => {
-                self.doubt(id.slot);
+                self.queue_reminder(id.slot);
                 self.requests.pause(request, turn.now);
             }
             (Err(_), true) => self.end(id.slot, News::TakenOver),
@@ -280,7 +285,7 @@ impl ClientIds {
     fn prepare(&mut self, request: Request) -> Option<(Action, SessionKey, u64, UserId)> {
         let (id, user) = match request {
             Request::First(id, user) => (id, user),
-            Request::Repeated(id) => (id, UserId::default()),
+            Request::Reminder(id) => (id, UserId::default()),
             Request::Release(key, holder_id) => {
                 return Some((Action::Release, key, holder_id, UserId::default()));
             }
@@ -289,7 +294,7 @@ impl ClientIds {
         if session.step == Step::Queued {
             session.step = Step::Reserving;
         } else {
-            session.is_queued = false;
+            session.has_queued_reminder = false;
         }
         Some((Action::Reserve, session.key, session.holder_id, user))
     }
@@ -300,16 +305,16 @@ impl ClientIds {
         if let Some(session) = self.sessions.at(slot).filter(|session| session.step != Step::Queued) {
             turn.work += work::SUBSCRIPTION;
             if scope.includes(turn.config.classes.partition_of(&session.key.topic())) {
-                self.doubt(slot);
+                self.queue_reminder(slot);
             }
         }
         true
     }
 
-    /// Lets a session reserve its id again.
-    fn doubt(&mut self, slot: ClientSlot) {
-        if !std::mem::replace(&mut self.sessions[slot].is_queued, true) {
-            self.doubted.push(self.connection(slot));
+    /// Lets a session remind the leader of its reservation.
+    fn queue_reminder(&mut self, slot: ClientSlot) {
+        if !std::mem::replace(&mut self.sessions[slot].has_queued_reminder, true) {
+            self.new_reminders.push(self.connection(slot));
         }
     }
 

@@ -54,7 +54,8 @@ const SUBSCRIPTION_BYTES: usize = 512;
 const TEXT_BYTES_MAX: usize = TOPIC_BYTES_MAX - PRESENCE_PREFIX.len() - 60;
 const TEXT_SEGMENTS_MAX: usize = 14;
 
-/// Stands in the place of a user for all subscribers to the summary of a topic on this shard. Its values come first in their topic.
+/// Stands in the place of the user in the values of those who subscribe to the summary of a topic. Each of them pays for a value of its
+/// own, so that a user whose share is full keeps the summary from nobody else.
 const SUMMARY_READERS: u64 = 0;
 
 /// A user in a topic.
@@ -86,8 +87,6 @@ pub(super) struct Presence {
     /// The subscriptions that count, each with the bytes that are charged for it.
     subscriptions: BTreeMap<(ClientSlot, SubscriptionId), (Key, usize)>,
     entries: BTreeMap<Key, Entry>,
-    /// For each entry of [`SUMMARY_READERS`], the first of them, who pays for it.
-    summary_payers: BTreeMap<SmolStr, UserId>,
     delayed: BTreeSet<(Time, Key)>,
     /// Entries whose delay is over, with their tickets.
     queue: FairQueue<(u64, Key)>,
@@ -153,7 +152,7 @@ impl Presence {
         if is_subscribed
             && connection.has_socket()
             && !log.filter
-            && let Some((key, body)) = self.entry_for(&log.text, client, &turn.config.presence)
+            && let Some((key, body)) = Self::entry_for(&log.text, client, &turn.config.presence)
         {
             turn.work += work::FRAME;
             charged = SUBSCRIPTION_BYTES + body.len();
@@ -168,22 +167,14 @@ impl Presence {
     }
 
     /// The key and the value for a subscription to a topic, if it counts. `filters` is the setting `presence`.
-    fn entry_for(&mut self, text: &SmolStr, client: &Client, filters: &[SmolStr]) -> Option<(Key, Box<str>)> {
+    fn entry_for(text: &SmolStr, client: &Client, filters: &[SmolStr]) -> Option<(Key, Box<str>)> {
         if has_presence(filters, text) {
             let (user, body) = describe(client);
             let user = user.max(SUMMARY_READERS + 1);
             return Some((Key { payer: client.user_id(), user, topic: text.clone() }, body));
         }
         let topic: SmolStr = summary::topic_in(text).filter(|topic| has_presence(filters, topic))?.into();
-        let payer = *self.summary_payers.entry(topic.clone()).or_insert_with(|| client.user_id());
-        Some((Key { payer, user: SUMMARY_READERS, topic }, "{}".into()))
-    }
-
-    fn remove(&mut self, key: &Key) {
-        self.entries.remove(key);
-        if key.user == SUMMARY_READERS {
-            self.summary_payers.remove(&key.topic);
-        }
+        Some((Key { payer: client.user_id(), user: SUMMARY_READERS, topic }, "{}".into()))
     }
 
     fn join(&mut self, key: &Key, body: Box<str>, now: Time) {
@@ -210,7 +201,7 @@ impl Presence {
         entry.ticket = None;
         self.delay(key, is_published.then_some(now + LEAVE_DELAY));
         if !is_published && self.entries[key].subscriptions == 0 {
-            self.remove(key);
+            self.entries.remove(key);
         }
     }
 
@@ -290,7 +281,7 @@ impl Presence {
         let entry = self.entries.get_mut(&key).expect("only entries are queued");
         let body = if entry.subscriptions == 0 {
             self.delay(&key, None);
-            self.remove(&key);
+            self.entries.remove(&key);
             (!mutations::on(Mutation::LeaveOmitted)).then(Vec::new)
         } else {
             entry.is_published = true;
@@ -318,8 +309,6 @@ impl Presence {
     pub(super) fn invariants(&self) {
         let counted: usize = self.entries.values().map(|entry| entry.subscriptions as usize).sum();
         assert_eq!(counted, self.subscriptions.len(), "the subscriptions with presence are miscounted");
-        let readers = self.entries.keys().filter(|key| key.user == SUMMARY_READERS);
-        assert_eq!(readers.count(), self.summary_payers.len(), "the payer of a summary is left");
         assert!(self.delayed.iter().all(|(at, key)| self.entries[key].due_at == Some(*at)));
         let is_pending = |entry: &Entry| entry.due_at.is_some() || entry.ticket.is_some();
         assert!(

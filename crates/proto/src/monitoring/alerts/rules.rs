@@ -200,8 +200,8 @@ pub const RULES: &[Rule] = &[
         condition: |now, _| now.has_saturated_thread,
         pending_for: minutes(5),
         summary: "A thread uses more than 80 % of a core, so it will soon limit its node.",
-        remedy: "If other cores are idle, spread its work with more `shards`, or with more connections of the \
-                 back end for a thread `api-N`. Otherwise add nodes.",
+        remedy: "If one shard is busy, give the busiest class a key. For a thread `api-N`, let the back end open \
+                 more connections. Otherwise add nodes.",
     },
     Rule {
         name: "MultibeamMessageMemoryFull",

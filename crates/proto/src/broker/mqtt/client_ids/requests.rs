@@ -1,7 +1,7 @@
 //! [`Requests`]: decides which transient session reserves or releases its client id next.
 //!
-//! Users are served round-robin. Clients wait for their first request, so repeated requests and releases have queues and limits of their
-//! own. An unavailable partition then holds up no new connections in other partitions.
+//! Users are served round-robin. Clients wait for their first request, so reminders and releases have queues and limits of their
+//! own. A partition that is offline refuses requests at once. So it can delay those for other partitions only until its failure is noticed.
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
@@ -19,13 +19,13 @@ const RUNNING_MAX: [usize; 3] = [48, 16, 48];
 /// Releases outlive their connections. With this many of them queued, new sessions have to wait.
 const RELEASES_MAX: usize = 64 * 1024;
 
-/// The pause of repeated requests, or of releases, after one of them has failed.
+/// The pause of reminders, or of releases, after one of them has failed.
 const RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request {
     First(ConnectionId, UserId),
-    Repeated(ConnectionId),
+    Reminder(ConnectionId),
     /// For the holder with this id.
     Release(SessionKey, u64),
 }
@@ -34,7 +34,7 @@ pub(super) enum Request {
 pub(super) struct Requests {
     /// The connections in both queues may have gone.
     first: FairQueue<(ConnectionId, UserId)>,
-    repeated: FairQueue<ConnectionId>,
+    reminders: FairQueue<ConnectionId>,
     releases: VecDeque<(SessionKey, u64)>,
     paused_until: [Time; 3],
     running: [usize; 3],
@@ -45,7 +45,7 @@ impl Request {
     const fn kind(self) -> usize {
         match self {
             Self::First(..) => 0,
-            Self::Repeated(_) => 1,
+            Self::Reminder(_) => 1,
             Self::Release(..) => 2,
         }
     }
@@ -63,14 +63,14 @@ impl Requests {
         self.first.tidy(|(id, _)| is_open(id));
     }
 
-    pub(super) fn add_repeated(
+    pub(super) fn add_reminder(
         &mut self,
         user: UserKey,
         id: ConnectionId,
         is_open: impl Fn(&ConnectionId) -> bool,
     ) {
-        self.repeated.push(user, id);
-        self.repeated.tidy(is_open);
+        self.reminders.push(user, id);
+        self.reminders.tidy(is_open);
     }
 
     pub(super) fn add_release(&mut self, key: SessionKey, holder_id: u64) {
@@ -90,7 +90,7 @@ impl Requests {
     fn wakes(&self) -> [Wake; 3] {
         let has_request = [
             !self.first.is_empty() && self.releases.len() < RELEASES_MAX,
-            !self.repeated.is_empty(),
+            !self.reminders.is_empty(),
             !self.releases.is_empty(),
         ];
         std::array::from_fn(|kind| {
@@ -101,7 +101,7 @@ impl Requests {
 
     /// The caller has to pass the request to [`Requests::handle_done`] later.
     pub(super) fn begin_next(&mut self, now: Time) -> Option<Request> {
-        let [is_first_due, is_repeated_due, is_release_due] = self.wakes().map(|wake| wake.is_due(now));
+        let [is_first_due, is_reminder_due, is_release_due] = self.wakes().map(|wake| wake.is_due(now));
         // A client that connects again at once would otherwise displace its own former holder, which costs an eviction.
         let request = if is_release_due {
             let (key, holder_id) = self.releases.pop_front()?;
@@ -111,10 +111,10 @@ impl Requests {
             let (_, (id, user)) = self.first.pop_and_postpone()?;
             self.first.release_memory();
             Request::First(id, user)
-        } else if is_repeated_due {
-            let (_, id) = self.repeated.pop_and_postpone()?;
-            self.repeated.release_memory();
-            Request::Repeated(id)
+        } else if is_reminder_due {
+            let (_, id) = self.reminders.pop_and_postpone()?;
+            self.reminders.release_memory();
+            Request::Reminder(id)
         } else {
             return None;
         };

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! All values of a topic are in one partition, whose leader counts them. Their names begin with the user, so the values of one user are
-//! neighbours. A summary exists only while it has readers, for which their shards keep a value too. The more users a topic has, the longer
+//! neighbours. A summary exists only while it has readers, each of whom has a value too. The more users a topic has, the longer
 //! is the pause after each count, so its cost per second does not grow with them.
 
 use super::SUMMARY_READERS;
@@ -26,7 +26,7 @@ use std::time::Duration;
 const LISTED_MAX: usize = 20;
 
 /// The pause after a count is this long for each value, and at least [`PAUSE_MIN`].
-const PAUSE_PER_VALUE: Duration = Duration::from_micros(100);
+const PAUSE_PER_VALUE: Duration = Duration::from_micros(50);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Values that are examined in one step.
@@ -60,8 +60,11 @@ struct Count {
     users: u64,
     last_user: u64,
     listed: Vec<String>,
-    /// The user who pays for the summary. `None` while no reader has been found.
-    payer: Option<UserId>,
+    /// The reader who will pay for the summary, and the bytes of its values. It is the one with the fewest, so that the summary is refused
+    /// only if no reader has space for it. `None` while no reader has been found.
+    payer: Option<(usize, UserId)>,
+    /// Whether the user who has paid for the present summary still reads it.
+    is_paid_by_reader: bool,
 }
 
 /// The topic that a summary with this name is about.
@@ -169,14 +172,18 @@ impl Summaries {
         let prefix = format!("{PRESENCE_PREFIX}{}.", count.topic);
         let after = count.after.clone();
         let rest = values.with_prefix(&prefix, partition, &after).take_while(|(of, _)| *of == partition);
-        let examined = rest.take(STEP_VALUES).map(|(_, value)| count.add(value)).count();
+        let present = values.get(partition, &name_of(&count.topic));
+        let present_payer = present.map(Value::user);
+        let examined =
+            rest.take(STEP_VALUES).map(|(_, value)| count.add(value, present_payer, values)).count();
         turn.work += work::MATCH * examined as u64;
         if examined == STEP_VALUES {
             self.count = Some(count);
             return;
         }
         let message = count.to_message();
-        if values.get(partition, &message.topic).map_or(&[][..], Value::body) != message.body {
+        let has_changed = present.map_or(&[][..], Value::body) != message.body;
+        if has_changed || (present.is_some() && !count.is_paid_by_reader) {
             turn.work += work::FRAME + work::of_bytes(message.body.len());
             self.sending.insert(topics.send(self.mailbox, message), count.topic.clone());
         }
@@ -195,13 +202,15 @@ impl Summaries {
 }
 
 impl Count {
-    fn add(&mut self, value: &Value) {
+    fn add(&mut self, value: &Value, present_payer: Option<UserId>, values: &Values) {
         self.after = value.topic().into();
         self.values += 1;
         // The prefix also matches the values of longer topics.
         let Some((_, user)) = parse(value.topic()).filter(|(topic, _)| *topic == self.topic) else { return };
         if user == SUMMARY_READERS {
-            self.payer.get_or_insert(value.user());
+            let reader = (values.held_by(value.user()), value.user());
+            self.payer = Some(self.payer.map_or(reader, |payer| payer.min(reader)));
+            self.is_paid_by_reader |= present_payer == Some(value.user());
         } else if std::mem::replace(&mut self.last_user, user) != user {
             self.users += 1;
             if self.listed.len() < LISTED_MAX {
@@ -213,7 +222,7 @@ impl Count {
     /// Without readers, the message deletes the summary.
     fn to_message(&self) -> Message {
         let text = |_| format!(r#"{{"count":{},"users":[{}]}}"#, self.users, self.listed.join(","));
-        let user = self.payer.unwrap_or_default();
+        let (_, user) = self.payer.unwrap_or_default();
         Message {
             topic: name_of(&self.topic),
             properties: Properties { is_last_value: true, user, ..Properties::default() },

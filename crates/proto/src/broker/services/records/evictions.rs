@@ -24,8 +24,11 @@ use std::time::Duration;
 /// The pause before an eviction is repeated.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Evictions are repeated only while fewer than this many are in progress, so that an unavailable partition does not occupy all operations.
-const REPEATING_MAX: usize = 32;
+/// No holder of a reservation is evicted while this many evictions are in progress.
+const SENDING_MAX: usize = 64;
+
+/// Evictions are repeated only while fewer than this many are in progress, so that an unavailable partition leaves space for new ones.
+const REPEATING_MAX: usize = SENDING_MAX / 2;
 
 /// Evictions that wait to be repeated. Further ones are sent only once.
 const RETRIES_MAX: usize = 16 * 1024;
@@ -54,6 +57,8 @@ pub(crate) enum Received {
 struct Inbox {
     node: NodeId,
     watch: SubscriptionId,
+    /// It has been current at some time.
+    has_begun: bool,
     is_current: bool,
     /// A gap is reported once the watch is current again.
     has_gap: bool,
@@ -98,13 +103,12 @@ impl Evictions {
 
     /// Whether a further eviction would be sent soon, and repeated if it fails.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.queued.len() + self.sending.len() < REPEATING_MAX
-            && self.retries.len() + REPEATING_MAX < RETRIES_MAX
+        self.queued.len() + self.sending.len() < SENDING_MAX && self.retries.len() + SENDING_MAX < RETRIES_MAX
     }
 
     /// Whether this shard will get each eviction that is sent from now on, or else a gap.
     pub(crate) fn is_receiving(&self) -> bool {
-        self.inbox.as_ref().is_some_and(|inbox| inbox.is_current)
+        self.inbox.as_ref().is_some_and(|inbox| inbox.has_begun)
     }
 
     pub(crate) const fn has_inbox(&self) -> bool {
@@ -153,10 +157,17 @@ impl Evictions {
                 let claim = u64::from_be_bytes(body.as_slice().try_into().ok()?);
                 return Some(Received::Evicted(ClaimId(claim)));
             }
-            Watched::Current => inbox.is_current = true,
+            Watched::Current => {
+                inbox.has_begun = true;
+                inbox.is_current = true;
+            }
             // Before that, only evictions for earlier claims are skipped.
-            Watched::Skipped => inbox.has_gap |= inbox.is_current,
-            Watched::Lost | Watched::Interrupted => inbox.has_gap = true,
+            Watched::Skipped => inbox.has_gap |= inbox.has_begun,
+            Watched::Lost => inbox.has_gap = true,
+            Watched::Interrupted => {
+                inbox.has_gap = true;
+                inbox.is_current = false;
+            }
         }
         (inbox.is_current && std::mem::take(&mut inbox.has_gap)).then_some(Received::Gap)
     }
@@ -170,7 +181,7 @@ impl Evictions {
         if has_claims && self.inbox.is_none() {
             let filter = format_smolstr!("$.{}-{:x}-{}.live.*", self.name, node.0, turn.setup.id.0);
             let watch = topics.watch(self.mailbox, filter, WatchStart::Oldest);
-            self.inbox = Some(Inbox { node, watch, is_current: false, has_gap: false });
+            self.inbox = Some(Inbox { node, watch, has_begun: false, is_current: false, has_gap: false });
         }
     }
 }
