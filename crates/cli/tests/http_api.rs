@@ -520,6 +520,24 @@ fn open_connection_is_refused_once_its_token_is_revoked_or_its_key_is_removed() 
 }
 
 #[test]
+fn connection_stays_open_after_a_publish_is_refused_before_its_body_arrives() {
+    let (key, auth) = secret("api-late-body");
+    let node = NodeProcess::start(Command::new(PROGRAM), &auth);
+    let monitor = token(&key, &["42", "--manage", "monitor"]);
+    let mut connection = BufReader::new(TcpStream::connect(node.admin().to_string()).unwrap());
+    for path in ["/v1/publish/a", "/v1/publish"] {
+        let head = format!("POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\n");
+        connection.get_mut().write_all(head.as_bytes()).unwrap();
+        std::thread::sleep(Duration::from_millis(200));
+        connection.get_mut().write_all(b"x").unwrap();
+        let mut lines = (&mut connection).lines().map(Result::unwrap);
+        assert_eq!(lines.next().unwrap(), "HTTP/1.1 401 Unauthorized");
+        assert!(lines.any(|line| line.starts_with('{')));
+        assert_eq!(status_on(&mut connection, &monitor), "HTTP/1.1 200 OK");
+    }
+}
+
+#[test]
 fn command_is_refused_if_its_token_is_revoked_before_its_body_arrives() {
     let (key, auth) = secret("api-held-body");
     let node = NodeProcess::start(Command::new(PROGRAM), &auth);

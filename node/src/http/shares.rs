@@ -18,7 +18,7 @@ use super::problem::Problem;
 use axum::http::StatusCode;
 use multibeam_proto::{Budget, Usage, User};
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -44,8 +44,7 @@ struct State {
     /// The sums for users with a token, and for those without, see [`group`].
     totals: [Total; 2],
     accounts: BTreeMap<User, Account>,
-    /// The user of each connection.
-    users: BTreeMap<u64, User>,
+    connections: BTreeMap<u64, Connection>,
     /// Numbers the connections and their changes, so that smaller numbers are older.
     clock: u64,
 }
@@ -58,13 +57,14 @@ struct Total {
 
 #[derive(Debug)]
 struct Account {
-    connections: BTreeMap<u64, Connection>,
+    connections: BTreeSet<u64>,
     bytes: usize,
     costly: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
 struct Connection {
+    user: User,
     task: Option<AbortHandle>,
     /// The node has a whole request and works on it. Otherwise it waits for the client to send or to read.
     is_served: bool,
@@ -97,21 +97,28 @@ const fn group(user: &User) -> usize {
 impl HttpShares {
     pub(super) fn new(connections_max: usize, bytes_max: usize) -> Self {
         let accounts = BTreeMap::new();
-        let users = BTreeMap::new();
+        let connections = BTreeMap::new();
         let totals = Default::default();
-        Self(Arc::new(Mutex::new(State { connections_max, bytes_max, totals, accounts, users, clock: 0 })))
+        Self(Arc::new(Mutex::new(State {
+            connections_max,
+            bytes_max,
+            totals,
+            accounts,
+            connections,
+            clock: 0,
+        })))
     }
 
     /// Adds a connection. Also returns whether another one was closed for it.
     pub(super) fn open(&self, user: User) -> (Slot, bool) {
         let mut state = lock(&self.0);
-        let is_full = state.users.len() >= state.connections_max;
+        let is_full = state.connections.len() >= state.connections_max;
         if let Some(id) = is_full.then(|| state.least_needed()).flatten() {
             state.close(id);
         }
         state.clock += 1;
         let id = state.clock;
-        state.add(id, user, Connection { task: None, is_served: false, since: id, bytes: 0 });
+        state.add(id, Connection { user, task: None, is_served: false, since: id, bytes: 0 });
         (Slot { shares: self.clone(), id }, is_full)
     }
 }
@@ -119,35 +126,40 @@ impl HttpShares {
 impl State {
     fn account(&mut self, user: &User) -> &mut Account {
         self.accounts.entry(user.clone()).or_insert_with(|| Account {
-            connections: BTreeMap::new(),
+            connections: BTreeSet::new(),
             bytes: 0,
             costly: Arc::new(Semaphore::new(COSTLY_MAX)),
         })
     }
 
-    fn remove_if_unused(&mut self, user: &User) {
-        if self.accounts.get(user).is_some_and(|account| account.connections.is_empty() && account.bytes == 0)
-        {
+    /// Changes the account of a user, which exists only while it has connections or bytes.
+    fn change_account(&mut self, user: &User, change: impl FnOnce(&mut Account)) {
+        // Each request comes here several times, so the name is copied only for a new account.
+        let account = match self.accounts.get_mut(user) {
+            Some(account) => account,
+            None => self.account(user),
+        };
+        change(account);
+        if account.connections.is_empty() && account.bytes == 0 {
             self.accounts.remove(user);
         }
     }
 
-    fn connection(&mut self, id: u64) -> Option<&mut Connection> {
-        self.accounts.get_mut(self.users.get(&id)?)?.connections.get_mut(&id)
-    }
-
-    fn add(&mut self, id: u64, user: User, connection: Connection) {
-        self.totals[group(&user)].connections += 1;
-        self.account(&user).connections.insert(id, connection);
-        self.users.insert(id, user);
+    fn add(&mut self, id: u64, connection: Connection) {
+        self.totals[group(&connection.user)].connections += 1;
+        self.account(&connection.user).connections.insert(id);
+        self.connections.insert(id, connection);
     }
 
     fn remove(&mut self, id: u64) -> Option<Connection> {
-        let user = self.users.remove(&id)?;
-        self.totals[group(&user)].connections -= 1;
-        let connection = self.account(&user).connections.remove(&id);
-        self.remove_if_unused(&user);
-        connection
+        let connection = self.connections.remove(&id)?;
+        self.totals[group(&connection.user)].connections -= 1;
+        self.change_account(&connection.user, |account| _ = account.connections.remove(&id));
+        Some(connection)
+    }
+
+    fn connections_of<'a>(&'a self, account: &'a Account) -> impl Iterator<Item = (u64, &'a Connection)> {
+        account.connections.iter().map(|id| (*id, &self.connections[id]))
     }
 
     fn close(&mut self, id: u64) {
@@ -161,12 +173,12 @@ impl State {
     fn least_needed(&self) -> Option<u64> {
         let are_many_anonymous = self.totals[1].connections > self.connections_max / 4;
         let (_, account) = self.accounts.iter().max_by_key(|(user, account)| {
-            let oldest = account.connections.first_key_value().map(|(id, _)| *id);
+            let oldest = account.connections.first().copied();
             let is_first = are_many_anonymous && group(user) == 1;
             (oldest.is_some(), is_first, account.connections.len(), Reverse(oldest))
         })?;
-        let least = account.connections.iter().min_by_key(|(_, it)| (it.is_served, it.since));
-        least.map(|(id, _)| *id)
+        let least = self.connections_of(account).min_by_key(|(_, it)| (it.is_served, it.since));
+        least.map(|(id, _)| id)
     }
 
     /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user has to give them up.
@@ -182,11 +194,11 @@ impl State {
         let Some((_, largest)) = of_group.max_by_key(|(_, account)| account.bytes) else { return false };
         let usage = Usage { largest: largest.bytes, ..usage };
         let mut owed = if budget.favours(usage) && budget.is_short(usage.total) { bytes } else { 0 };
-        let slow = largest.connections.iter().filter(|(_, it)| !it.is_served && it.bytes > 0);
+        let slow = self.connections_of(largest).filter(|(_, it)| !it.is_served && it.bytes > 0);
         let closed = slow.map_while(|(id, it)| {
             let is_needed = owed > 0;
             owed = owed.saturating_sub(it.bytes);
-            is_needed.then_some(*id)
+            is_needed.then_some(id)
         });
         for id in closed.collect::<Vec<_>>() {
             self.close(id);
@@ -197,11 +209,10 @@ impl State {
     fn book(&mut self, id: u64, user: &User, released: usize, charged: usize) {
         let change = |bytes: &mut usize| *bytes = *bytes + charged - released;
         change(&mut self.totals[group(user)].bytes);
-        change(&mut self.account(user).bytes);
-        if let Some(connection) = self.connection(id) {
+        self.change_account(user, |account| change(&mut account.bytes));
+        if let Some(connection) = self.connections.get_mut(&id) {
             change(&mut connection.bytes);
         }
-        self.remove_if_unused(user);
     }
 }
 
@@ -213,7 +224,7 @@ impl Slot {
 
     /// Sets the task that is aborted when the connection has to give way. That may have happened while it moved to another thread.
     pub(super) fn set_task(&self, task: AbortHandle) {
-        match lock(&self.shares.0).connection(self.id) {
+        match lock(&self.shares.0).connections.get_mut(&self.id) {
             Some(connection) => connection.task = Some(task),
             None => task.abort(),
         }
@@ -222,10 +233,10 @@ impl Slot {
     /// Gives the connection to the user of its latest request.
     pub(super) fn assign(&self, user: &User) {
         let mut state = lock(&self.shares.0);
-        if state.users.get(&self.id) != Some(user)
+        if state.connections.get(&self.id).is_some_and(|connection| connection.user != *user)
             && let Some(connection) = state.remove(self.id)
         {
-            state.add(self.id, user.clone(), connection);
+            state.add(self.id, Connection { user: user.clone(), ..connection });
         }
     }
 
@@ -234,7 +245,7 @@ impl Slot {
         let mut state = lock(&self.shares.0);
         state.clock += 1;
         let since = state.clock;
-        if let Some(connection) = state.connection(self.id) {
+        if let Some(connection) = state.connections.get_mut(&self.id) {
             connection.is_served = is_served;
             connection.since = since;
         }
@@ -322,7 +333,7 @@ mod tests {
     }
 
     fn is_open(slot: &Slot) -> bool {
-        lock(&slot.shares.0).users.contains_key(&slot.id)
+        lock(&slot.shares.0).connections.contains_key(&slot.id)
     }
 
     #[test]
@@ -341,7 +352,7 @@ mod tests {
             flood();
             let (health_check, is_full) = shares.open(address(1));
             flood();
-            assert!(is_full && is_open(&health_check) && lock(&shares.0).users.len() == 16);
+            assert!(is_full && is_open(&health_check) && lock(&shares.0).connections.len() == 16);
         }
     }
 

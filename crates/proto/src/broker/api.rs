@@ -64,6 +64,8 @@ struct Session {
     token: String,
     /// The sequence number of its last message without an idempotency key.
     last_number: u64,
+    /// Whether its last publish had no idempotency key, so that the producer for the next such one is set. That costs two digests.
+    has_own_producer: bool,
     call: Option<OpenCall>,
     /// The end of its call, or of its wait for the next one.
     deadline: Time,
@@ -171,6 +173,7 @@ impl Api<'_> {
             user,
             token,
             last_number: 0,
+            has_own_producer: false,
             call: None,
             deadline: now,
             timer: now,
@@ -327,12 +330,15 @@ impl Session {
         match &call.request {
             CallRequest::Publish { key: Some(key), messages } => {
                 broker.use_key(id, key);
+                self.has_own_producer = false;
                 let order = Some(PublishOrder::new(&broker.turn().config.classes));
                 Progress::Publishing(Publishing::new(broker, id, messages, &mut 0, order, now))
             }
             CallRequest::Publish { key: None, messages } => {
-                let producer = own_producer(broker, id);
-                broker.use_producer(id, producer);
+                if !std::mem::replace(&mut self.has_own_producer, true) {
+                    let producer = own_producer(broker, id);
+                    broker.use_producer(id, producer);
+                }
                 Progress::Publishing(Publishing::new(broker, id, messages, &mut self.last_number, None, now))
             }
             CallRequest::History(_) => Progress::Reading(Reading::default()),

@@ -6,10 +6,11 @@ use super::super::shares::Charge;
 use super::super::{Admin, receive_in_time};
 use super::messages::{self, Checked, Options};
 use super::{closed, query, respond_json};
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query, State};
-use axum::http::{HeaderMap, StatusCode};
+use axum::extract::{FromRequestParts, Path, Query, State};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
 use axum::response::Response;
 use hyper::body::Body as _;
 use multibeam_proto::CallMessage;
@@ -42,18 +43,36 @@ struct Results {
     results: Vec<PublishResult>,
 }
 
+/// The header `Idempotency-Key`, if the request has it.
+pub(super) struct IdempotencyKey(Option<Vec<u8>>);
+
+impl FromRequestParts<Admin> for IdempotencyKey {
+    type Rejection = Problem;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Admin) -> Result<Self, Problem> {
+        match parts.headers.get("idempotency-key") {
+            Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => Err(Problem::malformed(format!(
+                "the Idempotency-Key header must be 1 to {KEY_BYTES_MAX} bytes long"
+            ))),
+            key => Ok(Self(key.map(|key| key.as_bytes().to_vec()))),
+        }
+    }
+}
+
 pub(super) async fn one(
     State(admin): State<Admin>,
-    caller: Caller,
+    caller: Result<Caller, Problem>,
     topic: Result<Path<String>, PathRejection>,
     options: Result<Query<Vec<(String, String)>>, QueryRejection>,
-    headers: HeaderMap,
+    key: Result<IdempotencyKey, Problem>,
     body: Body,
 ) -> Result<Response, Problem> {
-    let Path(topic) =
-        topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()))?;
-    let options = Options::from_query(query(options)?)?;
-    let key = key(&headers)?;
+    let topic = topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()));
+    let head = caller.and_then(|caller| Ok((caller, topic?, Options::from_query(query(options)?)?, key?)));
+    let (caller, Path(topic), options, IdempotencyKey(key)) = match head {
+        Ok(head) => head,
+        Err(problem) => return Err(discard(&admin, body, problem).await),
+    };
     let read = read(&admin, &caller, body, admin.message_bytes_max, Some(&topic)).await;
     let (body, charge) = read.map_err(unsent(key.is_some()))?;
     let (mut outcomes, charge) =
@@ -64,11 +83,14 @@ pub(super) async fn one(
 
 pub(super) async fn many(
     State(admin): State<Admin>,
-    caller: Caller,
-    headers: HeaderMap,
+    caller: Result<Caller, Problem>,
+    key: Result<IdempotencyKey, Problem>,
     body: Body,
 ) -> Result<Response, Problem> {
-    let key = key(&headers)?;
+    let (caller, IdempotencyKey(key)) = match caller.and_then(|caller| Ok((caller, key?))) {
+        Ok(head) => head,
+        Err(problem) => return Err(discard(&admin, body, problem).await),
+    };
     let (body, charge) =
         read(&admin, &caller, body, batch_bytes_max(&admin), None).await.map_err(unsent(key.is_some()))?;
     let messages = if body.len() <= SMALL_BATCH_BYTES {
@@ -107,22 +129,33 @@ fn too_large(admin: &Admin, caller: &Caller, topic: Option<&str>, bytes: usize, 
     admin.log_refusal(caller.address, Problem::refused(ErrorCode::BodyTooLong, error))
 }
 
-fn key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
-    match headers.get("idempotency-key") {
-        Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => Err(Problem::malformed(format!(
-            "the Idempotency-Key header must be 1 to {KEY_BYTES_MAX} bytes long"
-        ))),
-        key => Ok(key.map(|key| key.as_bytes().to_vec())),
-    }
-}
-
 /// Adds the outcome to the problem of a request that has not reached a partition. With an idempotency key, an earlier attempt may have.
 fn unsent(has_key: bool) -> impl FnOnce(Problem) -> Problem {
     move |problem| problem.with_outcome(!has_key)
 }
 
-/// Reads a body, if the caller may publish at all and has the bytes for it. Otherwise the body is discarded, because closing a
-/// connection with unread input could destroy the answer.
+/// Reads the body of a refused request without keeping it, and returns the problem. hyper closes a connection with unread input, which
+/// could destroy the answer, and would fail the caller's next request.
+async fn discard(admin: &Admin, mut body: Body, problem: Problem) -> Problem {
+    let receive = async {
+        let mut received = 0;
+        while received <= 2 * batch_bytes_max(admin)
+            && let Ok(Some(data)) = next_data(&mut body).await
+        {
+            received += data.len();
+        }
+    };
+    let _ = receive_in_time(receive).await;
+    problem
+}
+
+/// The next piece of a body, or `None` at its end.
+async fn next_data(body: &mut Body) -> Result<Option<Bytes>, Problem> {
+    let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await;
+    Ok(frame.transpose().map_err(Problem::malformed)?.map(|frame| frame.into_data().unwrap_or_default()))
+}
+
+/// Reads a body, if the caller may publish at all and has the bytes for it.
 async fn read(
     admin: &Admin,
     caller: &Caller,
@@ -133,35 +166,30 @@ async fn read(
     let too_long = |bytes| too_large(admin, caller, topic, bytes, bytes_max);
     let announced = body.size_hint().exact().map(|bytes| bytes.try_into().unwrap_or(usize::MAX));
     let announced = announced.unwrap_or(CHUNKED_BYTES.min(bytes_max));
-    let mut kept = if !caller.policy.may_publish_anything(caller.authorization()) {
-        Err(caller.forbidden(admin, "publish", "any topic"))
-    } else if announced > bytes_max {
-        Err(too_long(announced))
-    } else {
-        // The messages of a batch are copied out of it.
-        caller.charge(2 * announced).map(|charge| (Vec::with_capacity(announced), charge))
-    };
     let receive = async {
-        let mut received = 0;
-        while let Some(frame) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {
-            let data = frame.map_err(Problem::malformed)?.into_data().unwrap_or_default();
-            received += data.len();
-            match &mut kept {
-                Ok(_) if received > bytes_max => kept = Err(too_long(received)),
-                Ok((bytes, charge)) => {
-                    if let Err(problem) = append(bytes, &data, bytes_max, charge) {
-                        kept = Err(problem);
-                    }
-                }
-                Err(problem) if received > 2 * batch_bytes_max(admin) => return Err(problem.clone()),
-                Err(_) => {}
-            }
+        if !caller.policy.may_publish_anything(caller.authorization()) {
+            return Err(caller.forbidden(admin, "publish", "any topic"));
         }
-        Ok(())
+        if announced > bytes_max {
+            return Err(too_long(announced));
+        }
+        // The messages of a batch are copied out of it.
+        let mut charge = caller.charge(2 * announced)?;
+        let mut bytes = Vec::with_capacity(announced);
+        while let Some(data) = next_data(&mut body).await? {
+            if bytes.len() + data.len() > bytes_max {
+                return Err(too_long(bytes.len() + data.len()));
+            }
+            append(&mut bytes, &data, bytes_max, &mut charge)?;
+        }
+        Ok((bytes, charge))
     };
-    let received = receive_in_time(receive).await.flatten();
+    let received = match receive_in_time(receive).await {
+        Ok(Err(problem)) => Err(discard(admin, body, problem).await),
+        received => received.flatten(),
+    };
     caller.slot.set_served(true);
-    kept.and_then(|kept| received.map(|()| kept))
+    received
 }
 
 /// Appends to a body, and charges for its growth.
