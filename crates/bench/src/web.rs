@@ -5,16 +5,25 @@
 use crate::protocol::ServerKind;
 use multibeam::load::{Tunnel, Web};
 use multibeam_token::{Claims, Manage, SigningKey};
-use multibeam_transport::client::{self, PEM};
+use multibeam_transport::client;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use serde::{Deserialize, Serialize};
+use std::fs::OpenOptions;
+use std::io::Write;
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 const SECRET: &str = "the-key-of-the-benchmark-is-no-secret";
+
+/// A certificate for the name `node` and its key. That is one for ECDSA, because OpenSSL can't read the Ed25519 keys that ring writes.
+static PEM: LazyLock<[String; 2]> = LazyLock::new(|| {
+    let created = rcgen::generate_simple_self_signed(["node".to_owned()]).expect("ring supports ECDSA");
+    [created.cert.pem(), created.signing_key.serialize_pem()]
+});
 
 /// Where Debian installs the module.
 const NCHAN_MODULE: &str = "/usr/lib/nginx/modules/ngx_nchan_module.so";
@@ -47,7 +56,10 @@ impl Credentials {
 /// Writes the certificate, its key, and the key for tokens.
 fn write_keys(folder: &Path) -> Result<(), String> {
     for (name, text) in [("certificate.pem", &*PEM[0]), ("key.pem", &*PEM[1]), ("secret.key", SECRET)] {
-        std::fs::write(folder.join(name), text).map_err(|error| format!("can't write {name}: {error}"))?;
+        let file =
+            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(folder.join(name));
+        file.and_then(|mut file| file.write_all(text.as_bytes()))
+            .map_err(|error| format!("can't write {name}: {error}"))?;
     }
     Ok(())
 }
