@@ -99,8 +99,8 @@ error_codes! {
     /// The headers are invalid. A message may have up to 32 headers. Their names must be unique, have 1 to 64 printable
     /// ASCII characters, and not begin with '$'.
     HeadersInvalid = 23 "HEADERS_INVALID",
-    /// The node has no memory left for this user's last values. Delete some, raise values_bytes_max, or give the class
-    /// more partitions.
+    /// The node has no memory left for this user's last values or MQTT sessions. Delete some, raise
+    /// values_bytes_max, or give the class more partitions.
     ValuesFull = 24 "VALUES_FULL",
     /// The node's memory for clients (users_bytes_max) is nearly full, so the users that use most are refused. Close
     /// some subscriptions or connections.

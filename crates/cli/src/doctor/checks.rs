@@ -51,7 +51,10 @@ pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize)
     let fits = |fact| Some(Verdict::ok(fact));
     let owed_mib = owed_bytes >> 20;
     let others = [
-        ("MQTT sessions", fits(format!("about {sessions} can be stored (values_bytes_max)"))),
+        (
+            "MQTT sessions",
+            fits(format!("about {sessions} with a will and a subscription can be stored (values_bytes_max)")),
+        ),
         (
             "last values",
             fits(format!("about {values} short ones fit into a class without a key (values_bytes_max)")),
@@ -59,7 +62,7 @@ pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize)
         (
             "unread messages",
             fits(format!(
-                "{owed_mib} MiB in {owed_topics} topics of one partition are safe from eviction (limits.messages_bytes_max, limits.topics_bytes_max)"
+                "up to {owed_mib} MiB, in up to {owed_topics} topics, are kept for sessions and groups in a class without a key (limits.messages_bytes_max, limits.topics_bytes_max)"
             )),
         ),
         (
