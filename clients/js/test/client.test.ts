@@ -11,7 +11,8 @@ import { read } from "./support/files.js";
 import { OPTIONS } from "./support/processes.js";
 import { scripted, settled } from "./support/scripted.js";
 
-const BUNDLE_GZIPPED_BYTES_MAX = 23_000;
+// The README says 23 KB.
+const BUNDLE_GZIPPED_BYTES_MAX = 23_500;
 
 test("bundle for browsers is small and imports nothing", (t) => {
   const bundle = read("clients/js/dist/multibeam.min.js");

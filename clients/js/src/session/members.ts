@@ -63,11 +63,8 @@ export class Members {
       if (values.size === 0) this.#values.delete(owner);
       this.#changed.add(owner);
     }
-    // An empty message deletes the value.
-    const json = text();
-    if (!json) return;
-    const { sub, client, info = null } = JSON.parse(json);
-    // The values for the summary name no member.
+    // An empty message deletes the value, and the values for the summary name no member.
+    const { sub, client, info = null } = JSON.parse(text() || "{}");
     if (!sub && !client) return;
     const id = JSON.stringify([sub, client]);
     this.#owners.set(topic, id);

@@ -103,7 +103,11 @@ function showNodes() {
     ["Partitions led", (node) => number(node.leader_of), "number optional"],
     ["Memory", (node) => bytes(node.memory_bytes), "number optional"],
     ["CPU", (node) => percent(node.cpu_percent), "number optional"],
-    ["Busiest thread", ({ busiest_thread: it }) => (it ? `${it.name}: ${percent(it.percent)}` : ""), "number optional"],
+    [
+      "Busiest thread",
+      ({ busiest_thread: it }) => (it ? `${it.name}: ${percent(it.percent)}` : ""),
+      "number optional",
+    ],
     ...(nodes.some((node) => node.disk) ? DISK_COLUMNS : []),
     ...(nodes.some(({ disk }) => disk?.damaged_blocks || disk?.repaired_blocks) ? [DAMAGE_COLUMN] : []),
   ]);
