@@ -56,12 +56,13 @@ use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post};
 use caller::Restricted;
+use hyper::body::Incoming;
 use multibeam_proto::{Class, NodeId, PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
 use problem::Problem;
 use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
-use server::Peer;
+use server::{Endpoints, Peer};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -280,14 +281,33 @@ pub async fn serve<L: HttpListener>(
     server::serve(listeners, api_threads, handler(admin), stop).await
 }
 
-fn handler(admin: Admin) -> server::Handler {
+fn handler(admin: Admin) -> server::Handler<AllEndpoints> {
     let settings = admin.settings.register();
     let limits = server::Limits {
         connections: settings.load().config.http_connections_max,
         bytes: crate::config::capacity::api_bytes(&settings.load().config),
         ..server::LIMITS
     };
-    server::Handler { router: router(admin), settings, limits }
+    let endpoints = AllEndpoints { router: router(Arc::clone(&admin)), admin };
+    server::Handler { endpoints, settings, limits }
+}
+
+struct AllEndpoints {
+    admin: Admin,
+    router: Router,
+}
+
+/// The checks that apply to every publish are plain calls, because a middleware costs each request several allocations.
+impl Endpoints for AllEndpoints {
+    async fn respond(&self, peer: Peer, request: hyper::Request<Incoming>) -> Response {
+        if let Some(refusal) = refusal(&peer, &request) {
+            return refusal;
+        }
+        if request.uri().path().starts_with("/v1/") {
+            return api::respond(&self.admin, &self.router, peer, request).await;
+        }
+        self.router.respond(peer, request).await
+    }
 }
 
 fn router(admin: Admin) -> Router {
@@ -359,7 +379,7 @@ async fn not_found(uri: axum::http::Uri) -> Response {
     Problem::new(StatusCode::NOT_FOUND, error).into_response()
 }
 
-/// Refuses a request that no handler may see. This is not a middleware, because each of those costs every request several allocations.
+/// Refuses a request that no handler may see.
 fn refusal<B>(peer: &Peer, request: &axum::http::Request<B>) -> Option<Response> {
     let path = request.uri().path();
     let is_public = path.starts_with("/v1/") || ["/healthz", "/readyz", "/multibeam.min.js"].contains(&path);

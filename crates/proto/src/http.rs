@@ -9,6 +9,7 @@ use multibeam_wire::{
     self as wire, CloseClass, CloseCode, ErrorCode, Generation, Metadata, Outcome, Position,
 };
 use serde::Serialize;
+use smol_str::{SmolStr, ToSmolStr};
 use std::fmt::{self, Write};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -48,17 +49,17 @@ pub struct Message<'a> {
 /// Where a message was stored.
 #[derive(Clone, Debug, Serialize)]
 pub struct Receipt {
-    topic: String,
-    partition: String,
-    position: String,
+    topic: SmolStr,
+    partition: SmolStr,
+    position: SmolStr,
     replicas: u32,
 }
 
 impl Receipt {
     #[must_use]
-    pub fn new(topic: String, partition: PartitionId, position: Position, replicas: u32) -> Self {
-        let partition = wire::PartitionId(partition.number()).to_string();
-        Self { topic, partition, position: position.to_string(), replicas }
+    pub fn new(topic: impl Into<SmolStr>, partition: PartitionId, position: Position, replicas: u32) -> Self {
+        let partition = wire::PartitionId(partition.number()).to_smolstr();
+        Self { topic: topic.into(), partition, position: position.to_smolstr(), replicas }
     }
 }
 

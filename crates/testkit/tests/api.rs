@@ -42,7 +42,7 @@ fn send(node: &mut Node, from: Caller<'_>, request: CallRequest) {
     };
     let (token, subject) = (claims.map(sign).unwrap_or_default(), claims.map(|it| it.sub.as_str().into()));
     let sender = CallSender::Caller { subject, address: IpAddr::from([192, 0, 2, host]).into() };
-    let call = Call { sender, token, request };
+    let call = Call { sender, token: token.into(), request };
     let mut admin = node.mailbox_of(ADMIN);
     admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
     admin.flush();
@@ -273,7 +273,7 @@ fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
     assert_eq!(refused, [Err(ErrorCode::TopicReserved), Err(ErrorCode::HeadersInvalid)]);
 
     let connections = node.stat(Stat::Connections);
-    let call = Call { sender: CallSender::Node, token: String::new(), request: request("", messages()) };
+    let call = Call { sender: CallSender::Node, token: "".into(), request: request("", messages()) };
     let mut admin = node.mailbox_of(ADMIN);
     admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
     admin.flush();

@@ -340,7 +340,7 @@ fn reload_that_changes_no_right_costs_the_same_with_any_number_of_clients() {
 fn purge_costs_the_same_with_any_number_of_other_topics() {
     assert_independent_of_the_crowd(|world| {
         let request = crate::api::request("", vec![CallMessage::purge("chat.7".to_owned())]);
-        let call = Call { sender: CallSender::Node, token: String::new(), request };
+        let call = Call { sender: CallSender::Node, token: "".into(), request };
         let mut admin = world.node.mailbox_of(crate::api::ADMIN);
         admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
         admin.flush();

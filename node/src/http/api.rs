@@ -20,29 +20,33 @@ pub(super) use calls::NotConfirmed;
 
 use super::caller::{Caller, Restricted};
 use super::problem::Problem;
-use super::server::{LIMITS, Peer};
+use super::server::{Endpoints, LIMITS, Peer};
 use super::shares::{Charge, WAIT_MAX};
 use super::{Admin, BODY_TIMEOUT, JSON};
-use axum::body::Bytes;
+use axum::Router;
+use axum::body::{Body, Bytes};
+use axum::extract::Query;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, Request, State};
 use axum::handler::Handler;
-use axum::http::{HeaderValue, Method, StatusCode, header};
-use axum::middleware::{self, Next};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode, header};
+use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Extension, Router};
+use hyper::body::Incoming;
 use multibeam_proto::CallResult;
 use multibeam_token::Manage;
 use multibeam_wire::CloseCode;
 use serde::Serialize;
-use std::sync::Arc;
 
 const _: () = assert!(
     BODY_TIMEOUT.as_millis() + WAIT_MAX.as_millis() + calls::RESULT_MAX.as_millis()
         < LIMITS.answer.as_millis()
 );
 
+/// A buffer of this size is not worth shrinking.
+const SMALL_RESPONSE_BYTES: usize = 256;
+
+/// All routes but that of [`publish::one`].
 pub(super) fn routes(admin: &Admin) -> Router<Admin> {
     let document = || async { ([(header::CONTENT_TYPE, JSON)], include_str!("api/openapi.json")) };
     let audited =
@@ -50,44 +54,56 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
     Router::new()
         .route("/v1/openapi.json", get(document))
         .route("/v1/publish", post(publish::many))
-        .route("/v1/publish/{topic}", post(publish::one))
         .route("/v1/history", get(history::history))
         .route("/v1/cursor", get(history::current_cursor))
         .route("/v1/purge", post(purge::purge.layer(audited(Manage::Backend))))
         .route("/v1/presence", get(presence::presence))
         .route("/v1/disconnect", post(revoke::disconnect.layer(audited(Manage::Revoke))))
         .route("/v1/unsubscribe", post(revoke::unsubscribe.layer(audited(Manage::Revoke))))
-        .route_layer(middleware::from_fn_with_state(Arc::clone(admin), check_origin))
 }
 
-/// Allows requests from the origins that may open a WebSocket (CORS), and refuses all others.
-async fn check_origin(
-    State(admin): State<Admin>,
-    Extension(peer): Extension<Peer>,
-    request: Request,
-    next: Next,
-) -> Result<Response, Problem> {
-    let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
-        return Ok(next.run(request).await);
-    };
-    if !peer.current.transports.origins.allow(origin.as_bytes()) {
-        let detail = multibeam_transport::websocket::Origins::refusal(origin.as_bytes());
-        return Err(admin.log_refusal(peer.address, Problem::closed(CloseCode::OriginRefused, detail)));
+/// Answers a request under `/v1`. Requests from the origins that may open a WebSocket are allowed (CORS), and those from other origins
+/// are refused.
+pub(super) async fn respond(
+    admin: &Admin,
+    router: &Router,
+    peer: Peer,
+    request: Request<Incoming>,
+) -> Response {
+    let origin = request.headers().get(header::ORIGIN).cloned();
+    let mut asked_headers = None;
+    if let Some(origin) = &origin {
+        if !peer.current.transports.origins.allow(origin.as_bytes()) {
+            let detail = multibeam_transport::websocket::Origins::refusal(origin.as_bytes());
+            let problem = Problem::closed(CloseCode::OriginRefused, detail);
+            return admin.log_refusal(peer.address, problem).into_response();
+        }
+        asked_headers = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
     }
-    let is_preflight = request.method() == Method::OPTIONS;
-    // Tracing libraries add headers of their own, so the page may send whichever it asks for.
-    let asked = request.headers().get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned();
-    let mut response =
-        if is_preflight { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
+    let mut response = if origin.is_some() && request.method() == Method::OPTIONS {
+        StatusCode::NO_CONTENT.into_response()
+    } else if publish::encoded_topic(request.uri()).is_some() {
+        // This is by far the most frequent request, and the router and its extractors would add a sixth to its cost.
+        publish::one(admin, &peer, request).await.into_response()
+    } else {
+        router.respond(peer, request).await
+    };
+    if let Some(origin) = origin {
+        allow_origin(response.headers_mut(), origin, asked_headers);
+    }
+    response
+}
+
+/// Adds the headers of CORS. Tracing libraries add headers of their own to requests, so a page may send whichever it asks for.
+fn allow_origin(headers: &mut HeaderMap, origin: HeaderValue, asked_headers: Option<HeaderValue>) {
     let fixed = [
         (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
         (header::ACCESS_CONTROL_MAX_AGE, "3600"),
         (header::VARY, "origin"),
     ];
-    response.headers_mut().extend(fixed.map(|(name, value)| (name, HeaderValue::from_static(value))));
-    response.headers_mut().extend(asked.map(|asked| (header::ACCESS_CONTROL_ALLOW_HEADERS, asked)));
-    response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-    Ok(response)
+    headers.extend(fixed.map(|(name, value)| (name, HeaderValue::from_static(value))));
+    headers.extend(asked_headers.map(|asked| (header::ACCESS_CONTROL_ALLOW_HEADERS, asked)));
+    headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
 }
 
 pub(super) fn query<T>(query: Result<Query<T>, QueryRejection>) -> Result<T, Problem> {
@@ -112,17 +128,21 @@ impl AsRef<[u8]> for Charged {
 
 /// # Errors
 /// The response is larger than the charge, and the user has its share.
-fn respond(status: StatusCode, json: Vec<u8>, mut charge: Charge) -> Result<Response, Problem> {
+fn respond_charged(status: StatusCode, json: Vec<u8>, mut charge: Charge) -> Result<Response, Problem> {
     charge.resize_for_response(json.capacity())?;
-    let body = Bytes::from_owner(Charged { json, _charge: charge });
-    Ok((status, [(header::CONTENT_TYPE, JSON)], body).into_response())
+    let mut response = Response::new(Body::from(Bytes::from_owner(Charged { json, _charge: charge })));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+    Ok(response)
 }
 
 fn respond_json(status: StatusCode, body: &impl Serialize, charge: Charge) -> Result<Response, Problem> {
     let mut json = serde_json::to_vec(body).expect("all bodies consist of numbers, strings and lists");
     json.push(b'\n');
-    json.shrink_to_fit();
-    respond(status, json, charge)
+    if json.capacity() > SMALL_RESPONSE_BYTES {
+        json.shrink_to_fit();
+    }
+    respond_charged(status, json, charge)
 }
 
 /// The problem of a call whose client was closed.

@@ -55,17 +55,7 @@ impl FromRequestParts<Admin> for Caller {
     async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, Problem> {
         let peer = parts.extensions.get::<Peer>();
         let peer = peer.ok_or_else(|| Problem::unavailable("the request has no connection"))?;
-        let token = authenticate(parts, admin, peer)
-            .await
-            .map_err(|problem| admin.log_refusal(peer.address, problem))?;
-        let subject = token.as_ref().map(|token| token.authorization.subject.clone());
-        let user = subject.map_or(User::Address(peer.address.into()), User::Subject);
-        peer.slot.assign(&user);
-        let policy = Arc::clone(peer.current.policy());
-        let slot = peer.slot.clone();
-        let is_limited = peer.current.config.shard.has_publish_rate()
-            || token.as_ref().is_some_and(|token| token.authorization.limits != Limits::default());
-        Ok(Self { address: peer.address, token, is_limited, policy, user, slot })
+        Self::new(parts, admin, peer).await
     }
 }
 
@@ -136,6 +126,22 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
 }
 
 impl Caller {
+    /// # Errors
+    /// The request has no valid token and needs one, or it has to use TLS.
+    pub(super) async fn new(parts: &Parts, admin: &Admin, peer: &Peer) -> Result<Self, Problem> {
+        let token = authenticate(parts, admin, peer)
+            .await
+            .map_err(|problem| admin.log_refusal(peer.address, problem))?;
+        let subject = token.as_ref().map(|token| token.authorization.subject.clone());
+        let user = subject.map_or(User::Address(peer.address.into()), User::Subject);
+        peer.slot.assign(&user);
+        let policy = Arc::clone(peer.current.policy());
+        let slot = peer.slot.clone();
+        let is_limited = peer.current.config.shard.has_publish_rate()
+            || token.as_ref().is_some_and(|token| token.authorization.limits != Limits::default());
+        Ok(Self { address: peer.address, token, is_limited, policy, user, slot })
+    }
+
     pub(super) fn authorization(&self) -> Option<&Authorization> {
         self.token.as_ref().map(|token| &token.authorization)
     }

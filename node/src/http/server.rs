@@ -19,6 +19,7 @@ use crate::config::capacity::API_BYTES;
 use crate::config::{Current, CurrentReader};
 use crate::platform::HttpListener;
 use axum::Router;
+use axum::response::Response;
 use hyper::Request;
 use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
@@ -29,6 +30,7 @@ use multibeam_proto::User;
 use multibeam_transport::forwarded_for;
 use rustls::ServerConfig;
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::net::IpAddr;
@@ -82,7 +84,7 @@ const MOVING_MAX: usize = 64;
 /// The limit of connections is logged again only after it was not reached for this long.
 const LIMIT_QUIET: Duration = Duration::from_secs(10);
 
-/// Extension of each request: where it comes from, and the settings that apply to it.
+/// Where a request comes from, and the settings that apply to it.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     /// The address of the client, which a trusted proxy may have named.
@@ -131,9 +133,23 @@ pub struct ApiThreads<L: HttpListener> {
 /// The other end of one such queue.
 pub(super) struct ApiThread<L: HttpListener>(mpsc::Receiver<(L::Io, Accepted)>);
 
+/// Turns requests into responses.
+pub(super) trait Endpoints: 'static {
+    async fn respond(&self, peer: Peer, request: Request<Incoming>) -> Response;
+}
+
+/// The handlers of a router find the [`Peer`] among the extensions of the request.
+impl Endpoints for Router {
+    async fn respond(&self, peer: Peer, mut request: Request<Incoming>) -> Response {
+        request.extensions_mut().insert(peer);
+        let Ok(response) = TowerToHyperService::new(self.clone()).call(request).await;
+        response
+    }
+}
+
 /// What one thread needs to answer requests.
-pub(super) struct Handler {
-    pub(super) router: Router,
+pub(super) struct Handler<E> {
+    pub(super) endpoints: E,
     pub(super) settings: CurrentReader,
     pub(super) limits: Limits,
 }
@@ -160,7 +176,7 @@ impl Drop for Accepted {
 pub(super) async fn serve<L: HttpListener>(
     listeners: Listeners<L>,
     api_threads: ApiThreads<L>,
-    handler: Handler,
+    handler: Handler<impl Endpoints>,
     mut stop: oneshot::Receiver<()>,
 ) -> io::Result<()> {
     let mut admin = listeners.admin.adopt()?;
@@ -220,7 +236,12 @@ impl<L: HttpListener> ApiThreads<L> {
     }
 
     /// Waits for the first bytes of a connection, and then serves it here or passes it to an API thread.
-    async fn dispatch(self: Rc<Self>, mut io: L::Io, mut accepted: Accepted, handler: Rc<Handler>) {
+    async fn dispatch(
+        self: Rc<Self>,
+        mut io: L::Io,
+        mut accepted: Accepted,
+        handler: Rc<Handler<impl Endpoints>>,
+    ) {
         let mut first = [0; PEEKED_BYTES];
         let peeked = tokio::select! {
             biased;
@@ -245,7 +266,7 @@ impl<L: HttpListener> ApiThreads<L> {
 
 impl<L: HttpListener> ApiThread<L> {
     /// Serves the connections that it gets, until the [`ApiThreads`] are dropped. Needs a `LocalSet`.
-    pub(super) async fn serve(mut self, handler: Handler) {
+    pub(super) async fn serve(mut self, handler: Handler<impl Endpoints>) {
         let handler = Rc::new(handler);
         while let Some((io, accepted)) = self.0.recv().await {
             let Ok(io) = L::adopt_stream(io) else { continue };
@@ -255,7 +276,7 @@ impl<L: HttpListener> ApiThread<L> {
     }
 }
 
-impl Handler {
+impl<E: Endpoints> Handler<E> {
     /// Completes the TLS handshake if the client has begun one, and serves the connection.
     async fn open(self: Rc<Self>, io: impl AsyncRead + AsyncWrite + Unpin + 'static, accepted: Accepted) {
         accepted.slot.set_served(false);
@@ -275,32 +296,19 @@ impl Handler {
         let Accepted { address, is_api_only, .. } = accepted;
         let has_tls = accepted.tls.is_some();
         let slot = accepted.slot.clone();
-        let router = TowerToHyperService::new(self.router.clone());
-        let activity = Rc::new(Cell::new(Activity::Waiting(accepted.at)));
-        let answering = Rc::clone(&activity);
-        let answer = service_fn(move |mut request: Request<Incoming>| {
-            answering.set(Activity::Answering(Instant::now()));
+        let activity = Cell::new(Activity::Waiting(accepted.at));
+        let answer = service_fn(|request: Request<Incoming>| {
+            activity.set(Activity::Answering(Instant::now()));
             slot.set_served(request.body().is_end_stream());
             let current = Arc::clone(&self.settings.load());
             let is_local = address.is_loopback();
             let address = client_address(&request, address, &current);
             let peer = Peer { address, is_local, has_tls, is_api_only, slot: slot.clone(), current };
-            let refusal = super::refusal(&peer, &request);
-            request.extensions_mut().insert(peer);
-            let routed = match refusal {
-                None => Ok(router.call(request)),
-                Some(refusal) => Err(refusal),
-            };
-            let activity = Rc::clone(&answering);
-            let slot = slot.clone();
-            async move {
-                let response = match routed {
-                    Ok(response) => response.await,
-                    Err(refusal) => Ok(refusal),
-                };
+            async {
+                let response = self.endpoints.respond(peer, request).await;
                 activity.set(Activity::Waiting(Instant::now()));
                 slot.set_served(false);
-                response
+                Ok::<_, Infallible>(response)
             }
         });
         // With vectored writes, hyper keeps the body of a response and so its charge, instead of a copy.
@@ -406,7 +414,7 @@ mod tests {
             let settings = Current::cell(config, Default::default()).1;
             let handler = |name: &'static str| {
                 let router = router.clone().route("/thread", get(name)).route("/v1/thread", get(name));
-                Handler { router, settings: settings.register(), limits }
+                Handler { endpoints: router, settings: settings.register(), limits }
             };
             let mut threads = ApiThreads::default();
             for name in ["api-0", "api-1"] {

@@ -3,7 +3,8 @@
 //! A back end sends the same token with each request, and a signature costs more than all the rest of a publish. Only what can change is
 //! checked again: the expiry and the revocations. A new policy, which may lack a key, empties the table.
 
-use multibeam_token::{Authorization, Policy, Revocations, Token, TokenError};
+use multibeam_token::{Authorization, Policy, Revocations, Token, TokenError, digest};
+use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ const ENTRY_BYTES: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct VerifiedToken {
-    pub(super) text: String,
+    pub(super) text: SmolStr,
     pub(super) authorization: Authorization,
 }
 
@@ -26,6 +27,8 @@ pub(crate) struct VerifiedTokens {
     /// The key is a digest of the token, so that the time of a lookup says nothing about the tokens of other callers.
     tokens: BTreeMap<u128, Arc<VerifiedToken>>,
     bytes: usize,
+    /// The token of the last request. It is found without a digest.
+    latest: Option<Arc<VerifiedToken>>,
 }
 
 impl VerifiedTokens {
@@ -40,11 +43,10 @@ impl VerifiedTokens {
         if self.policy.as_ref().is_none_or(|own| !Arc::ptr_eq(own, policy)) {
             *self = Self { policy: Some(Arc::clone(policy)), ..Self::default() };
         }
-        let digest = multibeam_token::digest(&[text.as_bytes()]);
-        if let Some(token) = self.tokens.get(&digest) {
+        if let Some(token) = self.find(text) {
             token.authorization.check_expiry(wall_ms)?;
             policy.check_revocation(&token.authorization, revoked)?;
-            return Ok(Arc::clone(token));
+            return Ok(token);
         }
         let authorization = policy.verify(&Token::parse(text)?, revoked, wall_ms)?;
         let bytes = ENTRY_BYTES + text.len() + authorization.bytes();
@@ -53,10 +55,24 @@ impl VerifiedTokens {
             self.bytes = 0;
         }
         self.bytes += bytes;
-        let token = Arc::new(VerifiedToken { text: text.to_owned(), authorization });
-        self.tokens.insert(digest, Arc::clone(&token));
+        let token = Arc::new(VerifiedToken { text: text.into(), authorization });
+        self.tokens.insert(digest(&[text.as_bytes()]), Arc::clone(&token));
         Ok(token)
     }
+
+    fn find(&mut self, text: &str) -> Option<Arc<VerifiedToken>> {
+        if self.latest.as_ref().is_none_or(|latest| !are_equal_in_constant_time(&latest.text, text)) {
+            self.latest = self.tokens.get(&digest(&[text.as_bytes()])).cloned();
+        }
+        self.latest.clone()
+    }
+}
+
+/// The time does not depend on where two texts of the same length differ, so a caller can't guess another one's token byte by byte.
+fn are_equal_in_constant_time(left: &str, right: &str) -> bool {
+    let difference = left.bytes().zip(right.bytes()).fold(0, |bits, (left, right)| bits | (left ^ right));
+    // Without the hint, the compiler would be free to stop at the first difference.
+    left.len() == right.len() && std::hint::black_box(difference) == 0
 }
 
 #[cfg(test)]
@@ -81,6 +97,7 @@ mod tests {
         let first = verify("a", 1000).unwrap();
         assert!(Arc::ptr_eq(&first, &verify("a", 1059).unwrap()));
         assert!(matches!(verify("a", 1061), Err(TokenError::Expired { .. })));
+        assert_eq!(verify("b", 1000).unwrap().authorization.subject, "b");
         (0..BYTES_MAX / ENTRY_BYTES).for_each(|other| drop(verify(&other.to_string(), 1000).unwrap()));
         assert!(!Arc::ptr_eq(&first, &verify("a", 1000).unwrap()));
     }

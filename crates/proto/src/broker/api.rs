@@ -32,6 +32,7 @@ use history::Reading;
 use multibeam_random::mix;
 use multibeam_wire::{CloseCode, ProducerId, SystemStart};
 use publish::Publishing;
+use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -61,7 +62,7 @@ struct Session {
     /// The user whose share it uses. It does not change when the client is admitted.
     user: UserKey,
     /// The token that the client has.
-    token: String,
+    token: SmolStr,
     /// The sequence number of its last message without an idempotency key.
     last_number: u64,
     /// Whether its last publish had no idempotency key, so that the producer for the next such one is set. That costs two digests.
@@ -166,7 +167,7 @@ impl Api<'_> {
 
     fn open(&mut self, caller: CallSender, now: Time) -> ConnectionId {
         let address = caller.address();
-        let token = String::new();
+        let token = SmolStr::default();
         let user = self.broker.key_of_user(&caller.user());
         let session = Session {
             caller,
@@ -297,7 +298,7 @@ impl Session {
     }
 
     /// Gives the client the token of its call, and closes it if that is not valid any more.
-    fn authenticate(&mut self, broker: &mut Broker<'_>, id: ConnectionId, token: &str, now: Time) {
+    fn authenticate(&mut self, broker: &mut Broker<'_>, id: ConnectionId, token: &SmolStr, now: Time) {
         let client = broker.client(id);
         match (client.phase(), client.stalled()) {
             (Phase::Connecting, _) if self.caller == CallSender::Node => broker.connect_node(id),
@@ -313,7 +314,7 @@ impl Session {
                 };
                 let _ = broker.connect(id, &credentials, SystemStart::None, now);
             }
-            (Phase::Open, _) if self.token != token => broker.renew(id, token, now),
+            (Phase::Open, _) if self.token != *token => broker.renew(id, token, now),
             (Phase::Open, _) => {
                 // The check of all clients after a revocation only covers those with a socket.
                 if broker.check_expiry(id, now).is_ok() {
@@ -323,7 +324,7 @@ impl Session {
             }
             (Phase::Connecting | Phase::Ending | Phase::Closing(_), _) => return,
         }
-        token.clone_into(&mut self.token);
+        self.token = token.clone();
     }
 
     fn begin(&mut self, broker: &mut Broker<'_>, id: ConnectionId, call: &Call, now: Time) -> Progress {

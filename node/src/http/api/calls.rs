@@ -16,11 +16,14 @@ use multibeam_proto::{
     ShardCommand, Stored,
 };
 use multibeam_wire::{ErrorCode, Outcome};
+use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep};
 
 /// Time for the result of a call, which only a shard that has stalled or stopped exceeds.
 pub(super) const RESULT_MAX: Duration = CALL_MAX.saturating_add(Duration::from_millis(500));
@@ -46,7 +49,9 @@ struct Queued {
 #[derive(Debug)]
 struct Pending {
     charge: Option<Charge>,
-    reply: oneshot::Sender<(CallResult, Option<Charge>)>,
+    /// It is dropped at the `deadline`, which tells the caller that no result will come.
+    reply: Option<oneshot::Sender<(CallResult, Option<Charge>)>>,
+    deadline: Instant,
 }
 
 /// The state of the task.
@@ -141,7 +146,7 @@ impl Calls {
             return vec![Err(NotConfirmed::NotStored(CLOSED.to_owned())); count];
         }
         let request = CallRequest::Publish { key: None, messages };
-        let call = Call { sender: CallSender::Node, token: String::new(), request };
+        let call = Call { sender: CallSender::Node, token: SmolStr::default(), request };
         let error = match self.run(self.shard_for(&call.sender.user()), call, charge).await {
             Some((CallResult::Published(results), _)) => {
                 return results.into_iter().map(|result| result.map_err(NotConfirmed::from)).collect();
@@ -167,25 +172,26 @@ impl Calls {
         charge: Option<Charge>,
     ) -> Option<(CallResult, Option<Charge>)> {
         let (reply, result) = oneshot::channel();
-        let _ = self.queue.send(Queued { shard, call: Box::new(call), pending: Pending { charge, reply } });
-        tokio::time::timeout(RESULT_MAX, result).await.ok()?.ok()
+        let pending = Pending { charge, reply: Some(reply), deadline: Instant::now() + RESULT_MAX };
+        let _ = self.queue.send(Queued { shard, call: Box::new(call), pending });
+        result.await.ok()
     }
 }
 
 impl CallTask {
     /// Runs until every [`Calls`] is dropped.
     pub async fn serve(mut self, mut mailbox: impl RuntimeMailbox) {
+        // All calls share one timer. A timer for each would cost a system call, with which tokio wakes its own thread.
+        let mut timer = pin!(sleep(RESULT_MAX));
         loop {
             mailbox.disarm();
             while let Some((_, AdminCommand::CallResult(number, result))) = mailbox.receive() {
-                if let Some(Pending { charge, reply }) = self.pending.remove(&number) {
+                if let Some(Pending { charge, reply: Some(reply), .. }) = self.pending.remove(&number) {
                     let _ = reply.send((*result, charge));
                 }
             }
             mailbox.drained();
-            while let Ok(queued) = self.queue.try_recv() {
-                self.unsent[queued.shard].push_back(queued);
-            }
+            self.take_queued();
             (0..self.unsent.len()).for_each(|shard| self.send(shard, &mut mailbox));
             mailbox.flush();
             mailbox.arm();
@@ -194,6 +200,10 @@ impl CallTask {
             }
             tokio::select! {
                 biased;
+                () = &mut timer => {
+                    self.take_queued();
+                    timer.as_mut().reset(self.expire(Instant::now()));
+                }
                 () = mailbox.rung() => {}
                 queued = self.queue.recv() => match queued {
                     Some(queued) => self.unsent[queued.shard].push_back(queued),
@@ -201,6 +211,26 @@ impl CallTask {
                 },
             }
         }
+    }
+
+    fn take_queued(&mut self) {
+        while let Ok(queued) = self.queue.try_recv() {
+            self.unsent[queued.shard].push_back(queued);
+        }
+    }
+
+    /// Ends the wait for the results that are overdue. Returns the next deadline that any call has or can get.
+    fn expire(&mut self, now: Instant) -> Instant {
+        let unsent = self.unsent.iter_mut().flatten().map(|queued| &mut queued.pending);
+        let mut next = now + RESULT_MAX;
+        for pending in self.pending.values_mut().chain(unsent) {
+            if pending.deadline <= now {
+                pending.reply = None;
+            } else {
+                next = next.min(pending.deadline);
+            }
+        }
+        next
     }
 
     /// Sends calls while the ring has free slots. After that, the shard wakes this task when it has one again.
@@ -212,11 +242,41 @@ impl CallTask {
                 }
                 return;
             }
-            let next = self.unsent[shard].pop_front().filter(|queued| !queued.pending.reply.is_closed());
+            let is_awaited =
+                |queued: &Queued| queued.pending.reply.as_ref().is_some_and(|it| !it.is_closed());
+            let next = self.unsent[shard].pop_front().filter(is_awaited);
             if let Some(Queued { call, pending, .. }) = next {
                 self.sent += 1;
                 self.pending.insert(self.sent, pending);
                 mailbox.send_to_shard(shard, ShardCommand::Call(self.sent, call));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::linux::epoll::Doorbell;
+    use crate::linux::os::Mailboxes;
+
+    #[tokio::test(start_paused = true)]
+    async fn call_to_a_stalled_shard_ends_at_its_own_deadline() {
+        // The ring has one slot, so the second call is never sent.
+        let Mailboxes { admin, shards: _stalled, .. } = Mailboxes::new(vec![Doorbell::new().unwrap()], 1, 1);
+        let (calls, task) = Calls::new(1);
+        let call_after = async |seconds| {
+            sleep(Duration::from_secs(seconds)).await;
+            let began_at = Instant::now();
+            let results = calls.publish_as_node(vec![CallMessage::default()], None).await;
+            assert!(matches!(results[..], [Err(NotConfirmed::Unknown(_))]), "{results:?}");
+            began_at.elapsed()
+        };
+        tokio::select! {
+            () = task.serve(admin) => unreachable!("the handle exists"),
+            () = sleep(10 * RESULT_MAX) => panic!("a call has not ended"),
+            waited = async { tokio::join!(call_after(1), call_after(3)) } => {
+                assert_eq!(waited, (RESULT_MAX, RESULT_MAX));
             }
         }
     }

@@ -4,7 +4,7 @@ use super::super::Admin;
 use super::super::caller::Caller;
 use super::super::problem::Problem;
 use super::super::shares::Charge;
-use super::{closed, query, respond};
+use super::{closed, query, respond_charged};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -79,7 +79,7 @@ async fn read(
     match admin.calls.call(caller, CallRequest::History(request), charge).await? {
         (CallResult::Page(page), mut charge) => {
             charge.resize_for_response(page.bytes_max())?;
-            respond(StatusCode::OK, page.finish(), charge)
+            respond_charged(StatusCode::OK, page.finish(), charge)
         }
         (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(admin, "subscribe", &topic)),
         (CallResult::Refused(code), _) => Err(Problem::refused(code, code.sentence())),

@@ -11,6 +11,8 @@ use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{ErrorCode, Headers, TopicName, fill_template};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use smallvec::{SmallVec, smallvec};
+use smol_str::SmolStr;
 use std::fmt;
 use std::marker::PhantomData;
 use std::num::NonZeroU64;
@@ -21,7 +23,7 @@ const ITEMS_MAX: usize = DEDUP_WINDOW;
 /// One message of a request.
 pub(super) struct Checked {
     /// The topics that the answer names. Invalid ones are cut to the length of the longest valid one.
-    pub(super) topics: Vec<String>,
+    pub(super) topics: SmallVec<[SmolStr; 1]>,
     pub(super) message: Result<CallMessage, Problem>,
 }
 
@@ -92,11 +94,11 @@ pub(super) fn batch(body: &[u8]) -> Result<Vec<Checked>, Problem> {
 }
 
 impl Options {
-    pub(super) fn from_query(parameters: Vec<(String, String)>) -> Result<Self, Problem> {
+    pub(super) fn from_query(query: &str) -> Result<Self, Problem> {
         let mut options = Self::default();
-        for (name, value) in parameters {
+        for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let expected = |what: &str| Problem::malformed(format!("the parameter {name} must be {what}"));
-            match name.as_str() {
+            match &*name {
                 "ttl_ms" => {
                     options.ttl_ms =
                         Some(value.parse().map_err(|_| expected("a number of milliseconds of at least 1"))?)
@@ -120,9 +122,9 @@ impl Options {
 
     pub(super) fn check(self, topic: String, keys: Option<Vec<String>>, body: Vec<u8>) -> Checked {
         let topics = match keys.as_deref() {
-            None | Some([]) => vec![cut(&topic).to_owned()],
+            None | Some([]) => smallvec![cut(&topic).into()],
             Some(keys) => {
-                keys.iter().map(|key| cut(&cut(&topic).replacen('*', cut(key), 1)).to_owned()).collect()
+                keys.iter().map(|key| cut(&cut(&topic).replacen('*', cut(key), 1)).into()).collect()
             }
         };
         let message = self.message(topic, keys, body).map_err(|problem| problem.with_outcome(true));
@@ -284,7 +286,8 @@ mod tests {
             let message = json!({"topic": "user.*.msg", "text": "", "keys": [42, "a"], "headers": headers, "last_value": null});
             let Checked { topics, message } =
                 batch(json!({ "messages": [message] }).to_string().as_bytes()).unwrap().remove(0);
-            assert!(message.is_ok() && topics == ["user.42.msg", "user.a.msg"]);
+            assert!(message.is_ok());
+            assert_eq!(topics[..], ["user.42.msg", "user.a.msg"]);
         }
     }
 

@@ -2,22 +2,24 @@
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;
+use super::super::server::Peer;
 use super::super::shares::Charge;
 use super::super::{Admin, receive_in_time};
 use super::messages::{self, Checked, Options};
-use super::{closed, query, respond_json};
+use super::{closed, respond_json};
 use axum::body::{Body, Bytes};
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{FromRequestParts, Path, Query, State};
-use axum::http::StatusCode;
-use axum::http::request::Parts;
-use axum::response::Response;
-use hyper::body::Body as _;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use hyper::body::Incoming;
 use multibeam_proto::CallMessage;
 use multibeam_proto::http::{PublishResult, Receipt};
 use multibeam_proto::{CallRequest, CallResult, PublishRefusal, Stored};
 use multibeam_wire::{self as wire, ErrorCode};
+use percent_encoding::percent_decode_str;
 use serde::Serialize;
+use smol_str::SmolStr;
+use std::fmt::Display;
 use std::future::poll_fn;
 use std::pin::Pin;
 
@@ -30,64 +32,81 @@ const CHUNKED_BYTES: usize = 64 * 1024;
 /// A larger batch takes so long to parse that other requests have to get a turn after it.
 const SMALL_BATCH_BYTES: usize = 16 * 1024;
 
+static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
 const KEY_BYTES_MAX: usize = multibeam_wire::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 
 /// The charge for the outcome of one topic, and for its part of the answer, without the topic itself.
 const OUTCOME_BYTES: usize = 768;
 
+/// The body of a request, as hyper or axum passes it.
+trait RequestBody: hyper::body::Body<Data = Bytes, Error: Display> + Unpin {}
+
+impl RequestBody for Incoming {}
+impl RequestBody for Body {}
+
 /// A topic, and what became of the message for it.
-type Outcome = (String, Result<Receipt, Problem>);
+type Outcome = (SmolStr, Result<Receipt, Problem>);
 
 #[derive(Serialize)]
 struct Results {
     results: Vec<PublishResult>,
 }
 
-/// The header `Idempotency-Key`, if the request has it.
-pub(super) struct IdempotencyKey(Option<Vec<u8>>);
-
-impl FromRequestParts<Admin> for IdempotencyKey {
-    type Rejection = Problem;
-
-    async fn from_request_parts(parts: &mut Parts, _: &Admin) -> Result<Self, Problem> {
-        match parts.headers.get("idempotency-key") {
-            Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => Err(Problem::malformed(format!(
-                "the Idempotency-Key header must be 1 to {KEY_BYTES_MAX} bytes long"
-            ))),
-            key => Ok(Self(key.map(|key| key.as_bytes().to_vec()))),
-        }
-    }
+/// The topic in the path of `/v1/publish/{topic}`, which is still percent-encoded. `None` for any other path.
+pub(super) fn encoded_topic(uri: &Uri) -> Option<&str> {
+    uri.path().strip_prefix("/v1/publish/").filter(|topic| !topic.is_empty() && !topic.contains('/'))
 }
 
-pub(super) async fn one(
-    State(admin): State<Admin>,
-    caller: Result<Caller, Problem>,
-    topic: Result<Path<String>, PathRejection>,
-    options: Result<Query<Vec<(String, String)>>, QueryRejection>,
-    key: Result<IdempotencyKey, Problem>,
-    body: Body,
-) -> Result<Response, Problem> {
-    let topic = topic.map_err(|rejection| Problem::refused(ErrorCode::TopicInvalid, rejection.body_text()));
-    let head = caller.and_then(|caller| Ok((caller, topic?, Options::from_query(query(options)?)?, key?)));
-    let (caller, Path(topic), options, IdempotencyKey(key)) = match head {
+/// Answers a request whose path has an [`encoded_topic`].
+pub(super) async fn one(admin: &Admin, peer: &Peer, request: Request<Incoming>) -> Result<Response, Problem> {
+    let (parts, body) = request.into_parts();
+    if parts.method != Method::POST {
+        return Ok((StatusCode::METHOD_NOT_ALLOWED, [(header::ALLOW, "POST")]).into_response());
+    }
+    let head = Caller::new(&parts, admin, peer).await.and_then(|caller| {
+        let topic = decode_topic(&parts.uri)?;
+        let options = Options::from_query(parts.uri.query().unwrap_or_default())?;
+        Ok((caller, topic, options, idempotency_key(&parts.headers)?))
+    });
+    // The headers refer to the input buffer of the connection, which hyper can only use again once they are gone.
+    drop(parts);
+    let (caller, topic, options, key) = match head {
         Ok(head) => head,
-        Err(problem) => return Err(discard(&admin, body, problem).await),
+        Err(problem) => return Err(discard(admin, body, problem).await),
     };
-    let read = read(&admin, &caller, body, admin.message_bytes_max, Some(&topic)).await;
+    let read = read(admin, &caller, body, admin.message_bytes_max, Some(&topic)).await;
     let (body, charge) = read.map_err(unsent(key.is_some()))?;
     let (mut outcomes, charge) =
-        store(&admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
+        store(admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
     let (_, outcome) = outcomes.pop().expect("one message has one outcome");
     respond_json(StatusCode::OK, &outcome?, charge)
+}
+
+fn decode_topic(uri: &Uri) -> Result<String, Problem> {
+    let topic = percent_decode_str(encoded_topic(uri).unwrap_or_default()).decode_utf8();
+    let invalid = |_| Problem::refused(ErrorCode::TopicInvalid, "the topic in the URL is not valid UTF-8");
+    topic.map(String::from).map_err(invalid)
+}
+
+fn idempotency_key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
+    match headers.get(&IDEMPOTENCY_KEY) {
+        Some(key) if !(1..=KEY_BYTES_MAX).contains(&key.len()) => Err(Problem::malformed(format!(
+            "the Idempotency-Key header must be 1 to {KEY_BYTES_MAX} bytes long"
+        ))),
+        key => Ok(key.map(|key| key.as_bytes().to_vec())),
+    }
 }
 
 pub(super) async fn many(
     State(admin): State<Admin>,
     caller: Result<Caller, Problem>,
-    key: Result<IdempotencyKey, Problem>,
+    headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    let (caller, IdempotencyKey(key)) = match caller.and_then(|caller| Ok((caller, key?))) {
+    let key = idempotency_key(&headers);
+    drop(headers);
+    let (caller, key) = match caller.and_then(|caller| Ok((caller, key?))) {
         Ok(head) => head,
         Err(problem) => return Err(discard(&admin, body, problem).await),
     };
@@ -104,7 +123,7 @@ pub(super) async fn many(
     let is_stored = outcomes.iter().all(|(_, outcome)| outcome.is_ok());
     let result = |(topic, outcome): Outcome| match outcome {
         Ok(receipt) => PublishResult::Stored(receipt),
-        Err(problem) => PublishResult::Failed { topic, error: problem.body },
+        Err(problem) => PublishResult::Failed { topic: topic.into(), error: problem.body },
     };
     let results = outcomes.into_iter().map(result).collect();
     respond_json(
@@ -136,7 +155,7 @@ fn unsent(has_key: bool) -> impl FnOnce(Problem) -> Problem {
 
 /// Reads the body of a refused request without keeping it, and returns the problem. hyper closes a connection with unread input, which
 /// could destroy the answer, and would fail the caller's next request.
-async fn discard(admin: &Admin, mut body: Body, problem: Problem) -> Problem {
+async fn discard(admin: &Admin, mut body: impl RequestBody, problem: Problem) -> Problem {
     let receive = async {
         let mut received = 0;
         while received <= 2 * batch_bytes_max(admin)
@@ -150,7 +169,7 @@ async fn discard(admin: &Admin, mut body: Body, problem: Problem) -> Problem {
 }
 
 /// The next piece of a body, or `None` at its end.
-async fn next_data(body: &mut Body) -> Result<Option<Bytes>, Problem> {
+async fn next_data(body: &mut impl RequestBody) -> Result<Option<Bytes>, Problem> {
     let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await;
     Ok(frame.transpose().map_err(Problem::malformed)?.map(|frame| frame.into_data().unwrap_or_default()))
 }
@@ -159,7 +178,7 @@ async fn next_data(body: &mut Body) -> Result<Option<Bytes>, Problem> {
 async fn read(
     admin: &Admin,
     caller: &Caller,
-    mut body: Body,
+    mut body: impl RequestBody,
     bytes_max: usize,
     topic: Option<&str>,
 ) -> Result<(Vec<u8>, Charge), Problem> {
@@ -217,8 +236,8 @@ async fn store(
         checked.iter().flat_map(|it| &it.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
     let has_key = key.is_some();
     charge.add(answer_bytes).map_err(unsent(has_key))?;
-    let mut messages = Vec::new();
-    let mut topics = Vec::new();
+    let mut messages = Vec::with_capacity(checked.len());
+    let mut topics = Vec::with_capacity(checked.len());
     for (index, Checked { topics: own, message }) in checked.into_iter().enumerate() {
         let invalid_before = index - messages.len();
         let bytes_max = admin.message_bytes_max;
@@ -247,7 +266,7 @@ async fn store(
         return Err(unsent(has_key)(Problem::refused(code, code.sentence())));
     }
     let mut is_logged = false;
-    let outcome = |(topic, problem): (String, Option<Problem>)| {
+    let outcome = |(topic, problem): (SmolStr, Option<Problem>)| {
         let result = problem.map_or_else(|| Ok(results.next().expect("each topic has a result")), Err);
         match result {
             Ok(Ok(Stored { partition, position, replicas })) => {

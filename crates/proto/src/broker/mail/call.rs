@@ -19,7 +19,7 @@ pub const HISTORY_BYTES_MAX: usize = 1 << 20;
 pub struct Call {
     pub sender: CallSender,
     /// Empty for an anonymous caller, and for the node.
-    pub token: String,
+    pub token: SmolStr,
     pub request: CallRequest,
 }
 
