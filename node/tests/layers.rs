@@ -85,6 +85,7 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
         "smol_str",
         "thiserror",
         "time",
+        "tracing",
         "triomphe",
     ];
     assert_eq!(direct("multibeam-proto"), proto.map(str::to_owned).into());
