@@ -113,7 +113,7 @@ doc:
 
 # Rewrite the generated parts of the documents and the code that they include; needs Node.js and Python
 docs $UPDATE_DOCUMENTS="1":
-    cargo test -p multibeam --test all documents::parts
+    cargo test -p multibeam --test all -- documents::parts documents::alerts
     cargo test --profile sim -p multibeam-sim --test all excuses::
     cd clients/js && npm ci && npm run reference
     python3 clients/python/reference.py

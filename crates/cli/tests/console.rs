@@ -3,7 +3,6 @@
 use crate::command_line::{PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;
 use crate::wire_client::hello_and_subscribe;
-use multibeam_proto::monitoring::RULES;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -28,25 +27,6 @@ fn subscribe(node: &NodeProcess, producer: u8, topic: &str) -> TcpStream {
     let mut socket = TcpStream::connect(node.clients()).unwrap();
     socket.write_all(&hello_and_subscribe(u16::MAX, producer.into(), topic).concat()).unwrap();
     socket
-}
-
-#[test]
-fn alert_rules_are_those_for_prometheus() {
-    let file = include_str!("../../../deploy/monitoring/alerts.yml");
-    let describe = |rule: &str| {
-        let field = |name| Some(rule.split_once(name)?.1.split(['}', '\n']).next()?.to_owned());
-        let seconds = field("for: ").map_or(0, |time| match time.split_at(time.len() - 1) {
-            (minutes, "m") => 60 * minutes.parse::<u64>().unwrap(),
-            (seconds, _) => seconds.parse().unwrap(),
-        });
-        (field("").unwrap(), field("severity: ").unwrap(), seconds)
-    };
-    let mut expected: Vec<_> = file.split("- alert: ").skip(1).map(describe).collect();
-    expected.retain(|(name, ..)| name != "MultibeamNodeDown");
-    let built_in = RULES
-        .iter()
-        .map(|rule| (rule.name.to_owned(), rule.severity.label().to_owned(), rule.pending_for.as_secs()));
-    assert_eq!(built_in.collect::<Vec<_>>(), expected);
 }
 
 #[test]

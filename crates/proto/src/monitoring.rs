@@ -15,7 +15,7 @@ mod busy_threads;
 mod series;
 mod watchdog;
 
-pub use alerts::{ActiveAlert, Alert, RULES, Rule, Scope, Severity};
+pub use alerts::{ActiveAlert, Alert, PrometheusRule, RULES, Rule, Scope, Severity};
 pub use busy_classes::ShardLoad;
 pub use busy_threads::{ThreadLoad, ThreadTime};
 pub use series::{Budgets, Counters, DiskGauges, Latencies, Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};

@@ -55,6 +55,16 @@ pub struct Rule {
     /// What an operator should do. Commands and settings are in backticks.
     pub remedy: &'static str,
     condition: fn(&Gauges, Recent<'_>) -> bool,
+    pub prometheus: PrometheusRule,
+}
+
+/// The parts of a rule that Prometheus needs in its own language.
+#[derive(Debug)]
+pub struct PrometheusRule {
+    /// The condition in PromQL.
+    pub expression: &'static str,
+    /// What has happened, as a template that may name labels and the value.
+    pub summary: &'static str,
 }
 
 /// The range functions of Prometheus, over the series of this node.
