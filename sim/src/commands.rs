@@ -95,6 +95,9 @@ enum Command {
     },
     /// Inject each known bug and check that seeds catch it
     Mutations {
+        /// Only print each bug with its name and with what it tests
+        #[arg(long, exclusive = true)]
+        list: bool,
         /// Range of seeds to try, end excluded
         #[arg(long, value_parser = seeds, default_value = "0..2000")]
         seeds: Range<u64>,
@@ -167,7 +170,13 @@ pub fn main() -> ExitCode {
             cases::run_cases(&filter.unwrap_or_default(), jobs(wanted))
         }
         Command::Meta { seeds } => meta::meta(seeds),
-        Command::Mutations { seeds, only, catches, first, minutes, jobs: wanted } => {
+        Command::Mutations { list: true, .. } => {
+            for mutation in Mutation::ALL {
+                println!("{:<28} {}", mutation.name(), mutation.description());
+            }
+            Ok(true)
+        }
+        Command::Mutations { seeds, only, catches, first, minutes, jobs: wanted, list: false } => {
             mutations::check_mutations(&seeds, only, catches, first, minutes, jobs(wanted))
         }
         Command::Shrink { seed, plan, mutation, log_level, svg } => {

@@ -1,20 +1,10 @@
-//! Each mutation is documented, and some check injects it.
+//! Some check injects each mutation.
 
 use multibeam_proto::mutations::Mutation;
 use std::fs;
 use std::path::Path;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-
-#[test]
-fn mutation_table_is_complete() {
-    let document = fs::read_to_string(format!("{ROOT}/docs/internals/mutations.md")).unwrap();
-    let section = document.split("\n## Mutations\n").nth(1).and_then(|rest| rest.split("\n## ").next());
-    let lines = section.expect("a section of mutations").lines();
-    let listed: Vec<&str> = lines.filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
-    let all: Vec<&str> = Mutation::ALL.iter().map(|mutation| mutation.name()).collect();
-    assert_eq!(listed, all);
-}
 
 /// Appends the code of the simulator and of all tests below `path`, which is relative to the root.
 fn read_checks(path: &Path, code: &mut String) {
