@@ -17,6 +17,7 @@ mod keys;
 mod layers;
 mod limits;
 mod listeners;
+mod log_filter;
 mod loop_limits;
 mod pem;
 mod reload;
@@ -39,6 +40,7 @@ pub use layers::{Origin, Overrides, unknown_variables};
 pub use limits::{Limit, LimitsFile};
 pub(crate) use listeners::LISTENERS_MAX;
 pub use listeners::Listener;
+pub use log_filter::{LogControl, LogFilter, LogFilterError};
 pub use loop_limits::LoopLimits;
 pub use multibeam_transport::{Network, NetworkError};
 pub(crate) use pem::{Pem, read_pem};
@@ -57,6 +59,7 @@ use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub const LISTEN_DEFAULT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7400);
@@ -126,6 +129,8 @@ pub struct NodeConfig {
     pub sources: BTreeMap<String, Origin>,
     /// `None` if the settings can't be read again.
     pub reload: Option<Reload>,
+    /// `None` if the filter of the log can't be changed, because another program has embedded the node.
+    pub log: Option<Arc<dyn LogControl>>,
 }
 
 /// Settings of connection tracking and stack sampling.
@@ -298,6 +303,7 @@ impl NodeConfig {
             cluster: ClusterSettings::default(),
             sources: BTreeMap::new(),
             reload: None,
+            log: None,
         }
     }
 }

@@ -15,12 +15,12 @@ pub use sweep::in_parallel;
 use crate::plan::{FaultEvent, Plan, PlanKind};
 use crate::run::{Options, Outcome, run_plan};
 use clap::{Parser, Subcommand};
+use multibeam_node::config::LogFilter;
 use multibeam_testkit::core::mutations::Mutation;
 use std::io::{ErrorKind, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use tracing::Level;
 
 /// Runs Multibeam nodes and their clients in a deterministic simulation.
 #[derive(Debug, Parser)]
@@ -54,9 +54,9 @@ enum Command {
         /// Print the result as JSON in place of the log
         #[arg(long)]
         json: bool,
-        /// Log events of nodes up to this level: error, warn, info, debug or trace
-        #[arg(long, value_name = "LEVEL", default_value = "info")]
-        log_level: Level,
+        /// Log events of nodes up to this level, such as debug, or info,replication=debug for one module
+        #[arg(long, value_name = "LEVELS", default_value = "info")]
+        log_level: LogFilter,
         /// Draw the time-line of the run into this file
         #[arg(long, value_name = "FILE", conflicts_with = "print_plan")]
         svg: Option<PathBuf>,
@@ -128,9 +128,9 @@ enum Command {
         /// Inject this bug
         #[arg(long, value_parser = mutation)]
         mutation: Option<Mutation>,
-        /// Log events of nodes up to this level: error, warn, info, debug or trace
-        #[arg(long, value_name = "LEVEL", default_value = "info")]
-        log_level: Level,
+        /// Log events of nodes up to this level, such as debug, or info,replication=debug for one module
+        #[arg(long, value_name = "LEVELS", default_value = "info")]
+        log_level: LogFilter,
         /// Draw the time-line of the reduced run into this file
         #[arg(long, value_name = "FILE")]
         svg: Option<PathBuf>,
@@ -159,8 +159,8 @@ pub fn main() -> ExitCode {
         Command::Rehearse(args) => rehearse::rehearse(&args),
         Command::Run { plan, seed, print_plan: true, .. } => load(seed, plan).and_then(|plan| print(&plan)),
         Command::Run { seed, plan, trace, mutation, json, log_level, svg, .. } => {
-            let log_level = (!trace && !json).then_some(log_level);
-            let options = Options { mutation, keep_trace: trace, keep_timeline: svg.is_some(), log_level };
+            let log = (!trace && !json).then_some(&log_level);
+            let options = Options { mutation, keep_trace: trace, keep_timeline: svg.is_some(), log };
             load(seed, plan).and_then(|plan| run(&plan, options, json, svg.as_deref()))
         }
         Command::Sweep { seeds, minutes, jobs: wanted, mutation, json } => {
@@ -180,7 +180,7 @@ pub fn main() -> ExitCode {
             mutations::check_mutations(&seeds, only, catches, first, minutes, jobs(wanted))
         }
         Command::Shrink { seed, plan, mutation, log_level, svg } => {
-            load(seed, plan).and_then(|plan| shrink::shrink(plan, mutation, log_level, svg.as_deref()))
+            load(seed, plan).and_then(|plan| shrink::shrink(plan, mutation, &log_level, svg.as_deref()))
         }
     };
     match result {

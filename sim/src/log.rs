@@ -9,6 +9,8 @@
 //! It is installed for the thread of a run, and only if the log is wanted: a sweep has no subscriber, so its events
 //! cost one comparison each. It draws no random numbers and has no part in the trace.
 
+use multibeam_node::config::LogFilter;
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -28,10 +30,13 @@ pub(crate) fn event(at_ms: u64, text: &str) {
     tracing::info!(at_ms, "{text}");
 }
 
+/// The beginnings of the targets that are logged, each with its level, and the longest first.
+type Targets = Vec<(String, LevelFilter)>;
+
 /// The subscriber. Clones share their lines.
 #[derive(Clone, Debug)]
 pub struct RunLog {
-    level: Level,
+    filter: Targets,
     state: Arc<Mutex<State>>,
 }
 
@@ -54,14 +59,17 @@ struct Line {
 }
 
 impl RunLog {
-    /// A log of the nodes' events up to `level`. Faults and client events are always in it.
+    /// A log of the nodes' events that pass `filter`. Faults and client events are always in it.
     #[must_use]
-    pub fn new(level: Level) -> Self {
+    pub fn new(filter: &LogFilter) -> Self {
         // While only one subscriber exists, `tracing` asks the current thread whether a call site is of interest, and caches
         // the answer for all threads. A run without a log would then disable events of a run beside it.
         static SECOND_SUBSCRIBER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
         LazyLock::force(&SECOND_SUBSCRIBER);
-        Self { level, state: Arc::default() }
+        let mut filter: Targets =
+            filter.targets().into_iter().map(|(target, level)| (target.to_owned(), level)).collect();
+        filter.sort_by_key(|(target, _)| Reverse(target.len()));
+        Self { filter, state: Arc::default() }
     }
 
     /// The lines so far, in the order of simulated time.
@@ -118,13 +126,16 @@ impl Subscriber for RunLog {
             // Turmoil enters this span while the tasks of a host run.
             return metadata.name() == "node" && metadata.target().starts_with("turmoil");
         }
-        let level =
-            if metadata.target().starts_with(SIMULATOR) { self.level.max(Level::INFO) } else { self.level };
-        metadata.target().starts_with("multibeam") && *metadata.level() <= level
+        let (target, level) = (metadata.target(), *metadata.level());
+        if target.starts_with(SIMULATOR) && level <= Level::INFO {
+            return true;
+        }
+        let closest = self.filter.iter().find(|(beginning, _)| target.starts_with(beginning));
+        closest.is_some_and(|(_, level_max)| level <= *level_max)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::from_level(self.level.max(Level::INFO)))
+        self.filter.iter().map(|(_, level)| *level).chain([LevelFilter::INFO]).max()
     }
 
     /// Hosts run one at a time, so one id is enough.
@@ -197,13 +208,14 @@ mod tests {
 
     #[test]
     fn line_has_time_node_level_message_and_fields() {
-        let log = RunLog::new(Level::INFO);
+        let log = RunLog::new(&"mqtt=debug".parse().unwrap());
         tracing::subscriber::with_default(log.clone(), || {
             event(2_500, "fault: Stop");
             tracing::info!(target: "multibeam_node", at_ms = 1_234_u64, node = %"10.0.0.2", epoch = 17, "lease lost");
             tracing::debug!(target: "multibeam_node", "not at this level");
             tracing::info!(target: "openraft", "not ours");
+            tracing::debug!(target: "multibeam_proto::broker::mqtt::store", at_ms = 3_000_u64, node = %"b", "saved");
         });
-        assert_eq!(log.lines(), ["  1.234 s  10.0.0.2  INFO lease lost epoch=17", "  2.500 s  fault: Stop"]);
+        assert_eq!(log.lines(), ["  1.234 s  10.0.0.2  INFO lease lost epoch=17", "  2.500 s  fault: Stop", "  3.000 s  b DEBUG saved"]);
     }
 }

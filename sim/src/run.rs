@@ -27,6 +27,7 @@ use crate::monitors::{ClusterMonitor, Monitors, retention};
 use crate::oracles::{self, r13_generations};
 use crate::plan::{CLIENT_HOSTS, GOOD_HOSTS, HOSTILE_HOST, Plan};
 use crate::platform::World;
+use multibeam_node::config::LogFilter;
 use multibeam_testkit::core::mutations::{self, Mutation};
 use rehearsed_event::RehearsedEvent;
 
@@ -36,7 +37,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 use timeline::Recorder;
-use tracing::Level;
 use turmoil::Sim;
 
 /// A run fails long before this if it makes no progress.
@@ -49,15 +49,15 @@ const HITS_MIN: u64 = 1;
 pub(crate) const TESTS_TOO_LITTLE: &str = "plan";
 
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
+pub struct Options<'a> {
     /// Bug to inject.
     pub mutation: Option<Mutation>,
     /// Keep the lines of the trace.
     pub keep_trace: bool,
     /// Record the time-line of a cluster, from which it can be drawn.
     pub keep_timeline: bool,
-    /// Keep the log, with events of the nodes up to this level.
-    pub log_level: Option<Level>,
+    /// Keep the log, with those events of the nodes that pass this filter.
+    pub log: Option<&'a LogFilter>,
 }
 
 thread_local! {
@@ -71,12 +71,15 @@ pub fn run_plan(plan: &Plan, options: Options) -> Outcome {
     keep_panics();
     let seed = plan.seed;
     let plan = plan.clone();
+    let Options { mutation, keep_trace, keep_timeline, log } = options;
+    let log = log.cloned();
+    let options = Options { mutation, keep_trace, keep_timeline, log: None };
     let thread = std::thread::Builder::new().name(format!("seed {seed}")).spawn(move || {
         entropy::seed(seed);
         mutations::activate(options.mutation);
         PANIC.with(|panic| *panic.borrow_mut() = Some(None));
-        let Some(level) = options.log_level else { return run(plan, options) };
-        let log = RunLog::new(level);
+        let Some(filter) = log else { return run(plan, options) };
+        let log = RunLog::new(&filter);
         let outcome = tracing::subscriber::with_default(log.clone(), || run(plan, options));
         Outcome { log: log.lines(), ..outcome }
     });

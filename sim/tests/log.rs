@@ -2,7 +2,7 @@
 
 use multibeam_sim::plan::{ClientFault, ClusterPlan, FaultEvent, NodeFault};
 use multibeam_sim::run::{Options, run_plan};
-use tracing::Level;
+use multibeam_node::config::LogFilter;
 
 #[test]
 fn log_shows_lost_lease_after_fault_and_does_not_change_run() {
@@ -12,7 +12,7 @@ fn log_shows_lost_lease_after_fault_and_does_not_change_run() {
         (10_000, FaultEvent::Client(ClientFault::Cut { client: 0 })),
     ];
     let plain = run_plan(&plan, Options::default());
-    let logged = run_plan(&plan, Options { log_level: Some(Level::INFO), ..Options::default() });
+    let logged = run_plan(&plan, Options { log: Some(&LogFilter::default()), ..Options::default() });
     assert!(plain.log.is_empty() && plain.failures.is_empty(), "{}", plain.line());
     assert_eq!(plain.hash, logged.hash);
     let log = logged.log.join("\n");

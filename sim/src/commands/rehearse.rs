@@ -7,7 +7,7 @@ use clap::ValueEnum;
 use multibeam_node::config::class_settings;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use tracing::Level;
+use multibeam_node::config::LogFilter;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct RehearseArgs {
@@ -114,9 +114,10 @@ impl RehearseArgs {
     }
 
     fn run_all(&self, rehearsal: &Rehearsal, events: &[Event]) -> Vec<EventRun> {
+        let filter = LogFilter::default();
         let options = Options {
             keep_timeline: self.report.is_some(),
-            log_level: self.log.then_some(Level::INFO),
+            log: self.log.then_some(&filter),
             ..Options::default()
         };
         let jobs = self.jobs.unwrap_or(super::jobs(None).min(JOBS_DEFAULT_MAX)).clamp(1, events.len());

@@ -3,15 +3,15 @@
 use super::{picture, print};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
+use multibeam_node::config::LogFilter;
 use multibeam_testkit::core::mutations::Mutation;
 use std::path::Path;
-use tracing::Level;
 
 /// Prints the smallest plan that violates the same guarantee, and draws its run.
 pub(super) fn shrink(
     mut plan: Plan,
     mutation: Option<Mutation>,
-    log_level: Level,
+    log: &LogFilter,
     svg: Option<&Path>,
 ) -> Result<bool, String> {
     let options = Options { mutation, ..Options::default() };
@@ -29,7 +29,7 @@ pub(super) fn shrink(
             break;
         }
     }
-    let options = Options { keep_timeline: svg.is_some(), log_level: Some(log_level), ..options };
+    let options = Options { keep_timeline: svg.is_some(), log: Some(log), ..options };
     let outcome = run_plan(&plan, options);
     for line in outcome.log.iter().chain(outcome.failures.iter().map(|failure| &failure.detail)) {
         eprintln!("{line}");

@@ -5,7 +5,7 @@ use crate::plan::ClusterPlan;
 use crate::plan::{FaultEvent, NodeFault, Plan};
 use crate::run::{Options, run_plan};
 use multibeam_testkit::core::mutations::Mutation;
-use tracing::Level;
+use multibeam_node::config::LogFilter;
 
 pub(super) const CASES: &[Case] = cases![
     links_are_opened_again_while_the_name_server_is_dead,
@@ -29,7 +29,7 @@ fn plan(faults: impl IntoIterator<Item = (u64, NodeFault)>) -> Plan {
 
 /// The log from the last fault until the faults end.
 fn log_during_faults(plan: &Plan, mutation: Option<Mutation>) -> String {
-    let outcome = run_plan(plan, Options { log_level: Some(Level::INFO), mutation, ..Options::default() });
+    let outcome = run_plan(plan, Options { log: Some(&LogFilter::default()), mutation, ..Options::default() });
     assert!(outcome.failures.is_empty() || mutation.is_some(), "{}", outcome.line());
     let log = outcome.log.join("\n");
     let (during, _) = log.split_once("healed").expect("a line for the end of the faults");
@@ -94,7 +94,7 @@ fn voter_with_stalled_disk_keeps_its_lease() {
             (7_000, NodeFault::Classes { node: other, split: false }),
         ]);
         plan.heal_at_ms = 9_000;
-        let outcome = run_plan(&plan, Options { log_level: Some(Level::INFO), ..Options::default() });
+        let outcome = run_plan(&plan, Options { log: Some(&LogFilter::default()), ..Options::default() });
         assert!(outcome.failures.is_empty(), "{}", outcome.line());
         let log = outcome.log.join("\n");
         let (_, stalled) = log.split_once("fault: DiskStalls").expect("a line for the fault");

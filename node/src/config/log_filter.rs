@@ -1,0 +1,179 @@
+//! [`LogFilter`]: which lines a node logs, as a level for all of it and other levels for some of its modules.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use tracing::Level;
+use tracing::level_filters::LevelFilter;
+
+/// The beginning of the targets of this project's crates. Libraries are silent unless they are named, because the library for the
+/// consensus alone logs an error for each attempt to reach a stopped peer.
+const OWN_TARGET: &str = "multibeam";
+
+/// The modules that an operator can name, each with the beginnings of its targets.
+const MODULES: &[(&str, &[&str])] = &[
+    (
+        "clients",
+        &[
+            "multibeam_proto::broker::api",
+            "multibeam_proto::broker::clients",
+            "multibeam_proto::broker::interface",
+            "multibeam_proto::broker::native",
+            "multibeam_proto::broker::sse",
+            "multibeam_node::shard",
+        ],
+    ),
+    ("delivery", &["multibeam_proto::broker::subscription", "multibeam_proto::broker::feed"]),
+    ("retention", &["multibeam_proto::broker::log"]),
+    (
+        "replication",
+        &[
+            "multibeam_proto::broker::mail",
+            "multibeam_proto::broker::partition",
+            "multibeam_proto::broker::shard",
+        ],
+    ),
+    ("store", &["multibeam_proto::broker::store", "multibeam_store", "multibeam_node::storage"]),
+    ("mqtt", &["multibeam_proto::broker::mqtt"]),
+    ("services", &["multibeam_proto::broker::services", "multibeam_proto::broker::internal"]),
+    ("cluster", &["multibeam_proto::cluster", "multibeam_node::control"]),
+    ("links", &["multibeam_node::peer"]),
+    ("raft", &["openraft"]),
+];
+
+/// Levels for the lines of the log. Its text is a list such as `warn,replication=debug`, in which later entries replace earlier ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogFilter {
+    /// The level of all modules that have none of their own. The default is `info`.
+    level: Option<LevelFilter>,
+    /// The keys are names from [`MODULES`], or paths of Rust modules.
+    modules: BTreeMap<String, LevelFilter>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LogFilterError {
+    #[error("{0:?} is not a level; use off, error, warn, info, debug or trace")]
+    UnknownLevel(String),
+    #[error("there is no module {0:?}; use one of {names}, or a Rust path such as multibeam_node::http", names = module_names())]
+    UnknownModule(String),
+}
+
+/// Changes the filter of a running process.
+pub trait LogControl: fmt::Debug + Send + Sync {
+    /// The filter that is in force.
+    fn filter(&self) -> LogFilter;
+
+    /// Applies `change` on top of the filter that the process has started with, in place of any earlier change.
+    fn change(&self, change: &LogFilter);
+}
+
+fn module_names() -> String {
+    MODULES.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ")
+}
+
+fn targets_of(module: &str) -> Option<&'static [&'static str]> {
+    MODULES.iter().find(|(name, _)| *name == module).map(|(_, targets)| *targets)
+}
+
+impl LogFilter {
+    /// Parses the variable `RUST_LOG`. Other programs read it too, so it may name any crate.
+    ///
+    /// # Errors
+    /// A level is unknown.
+    pub fn from_rust_log(text: &str) -> Result<Self, LogFilterError> {
+        let parse_level = |level: &str| match level.parse() {
+            // `tracing` takes an empty text for `error`, which would hide a mistake.
+            Ok(parsed) if !level.is_empty() => Ok(parsed),
+            _ => Err(LogFilterError::UnknownLevel(level.to_owned())),
+        };
+        let mut filter = Self::default();
+        for entry in text.split(',').map(str::trim) {
+            match entry.split_once('=') {
+                Some((module, level)) => _ = filter.modules.insert(module.to_owned(), parse_level(level)?),
+                None => filter.level = Some(parse_level(entry)?),
+            }
+        }
+        Ok(filter)
+    }
+
+    /// This filter, with the levels of `change` in place of its own for the same modules.
+    #[must_use]
+    pub fn with(&self, change: &Self) -> Self {
+        let mut modules = self.modules.clone();
+        modules.extend(change.modules.clone());
+        Self { level: change.level.or(self.level), modules }
+    }
+
+    /// The beginnings of the targets that are logged, each with its level. Of those that match a line, the longest one applies.
+    #[must_use]
+    pub fn targets(&self) -> Vec<(&str, LevelFilter)> {
+        let mut targets = vec![(OWN_TARGET, self.level.unwrap_or(LevelFilter::INFO))];
+        for (module, &level) in &self.modules {
+            match targets_of(module) {
+                Some(named) => targets.extend(named.iter().map(|&target| (target, level))),
+                None => targets.push((module, level)),
+            }
+        }
+        targets
+    }
+}
+
+impl From<Level> for LogFilter {
+    fn from(level: Level) -> Self {
+        Self { level: Some(level.into()), modules: BTreeMap::new() }
+    }
+}
+
+impl FromStr for LogFilter {
+    type Err = LogFilterError;
+
+    /// Refuses unknown names of modules, because a misspelt one would silently log nothing.
+    fn from_str(text: &str) -> Result<Self, LogFilterError> {
+        let filter = Self::from_rust_log(text)?;
+        let is_valid = |module: &str| targets_of(module).is_some() || module.starts_with(OWN_TARGET);
+        match filter.modules.keys().find(|module| !is_valid(module)) {
+            Some(module) => Err(LogFilterError::UnknownModule(module.clone())),
+            None => Ok(filter),
+        }
+    }
+}
+
+impl fmt::Display for LogFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.level.unwrap_or(LevelFilter::INFO))?;
+        self.modules.iter().try_for_each(|(module, level)| write!(f, ",{module}={level}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(text: &str) -> LogFilter {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn change_replaces_only_the_levels_that_it_names() {
+        let start = parse("warn,mqtt=info,links=debug");
+        assert_eq!(start.with(&parse("mqtt=debug")).to_string(), "warn,links=debug,mqtt=debug");
+        assert_eq!(start.with(&parse("error")).to_string(), "error,links=debug,mqtt=info");
+    }
+
+    #[test]
+    fn module_stands_for_its_targets() {
+        let expected =
+            [("multibeam", LevelFilter::INFO), ("multibeam_proto::broker::mqtt", LevelFilter::DEBUG)];
+        assert_eq!(parse("mqtt=debug").targets(), expected);
+        assert_eq!(parse("multibeam_proto::broker::mqtt=debug").targets(), expected);
+    }
+
+    #[test]
+    fn unknown_modules_and_levels_are_refused() {
+        let error = |text: &str| text.parse::<LogFilter>().unwrap_err();
+        assert_eq!(error("mqqt=debug"), LogFilterError::UnknownModule("mqqt".to_owned()));
+        assert_eq!(error("mqtt=loud"), LogFilterError::UnknownLevel("loud".to_owned()));
+        assert_eq!(error("mqtt="), LogFilterError::UnknownLevel(String::new()));
+        assert!(LogFilter::from_rust_log("hyper=debug").is_ok());
+    }
+}
