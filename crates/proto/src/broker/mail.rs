@@ -38,11 +38,13 @@ const SPARE_REQUESTS_MAX: usize = 256;
 #[derive(Debug)]
 #[allow(clippy::vec_box, reason = "commands contain boxes, which are reused")]
 pub(crate) struct Outbox {
+    /// Each with the thread that it goes to, until the event loop moves it into that ring.
     commands: VecDeque<(ShardId, Command)>,
     runtime_thread: ShardId,
     link_thread: ShardId,
     store_thread: ShardId,
     quotas: RingQuotas,
+    /// The nodes that this one has a link to, each at most once.
     peers: Vec<Peer>,
     spare_buffers: Vec<Box<PeerMessages>>,
     spare_requests: Vec<Box<PublishRequest>>,
@@ -99,6 +101,7 @@ impl Outbox {
         &mut self.quotas
     }
 
+    /// The pool in which the memory of entries is reused.
     pub(crate) const fn entries(&mut self) -> &mut EntryPool {
         &mut self.entries
     }
@@ -106,9 +109,11 @@ impl Outbox {
     /// A request with arbitrary content, whose memory is reused if possible.
     pub(crate) fn spare_request(&mut self) -> Box<PublishRequest> {
         let request = self.spare_requests.pop().unwrap_or_default();
-        if let [.., second, next] = &self.spare_requests[..] {
+        // Another thread has usually used a spare request last, so it is not in this core's cache. The address
+        // of its body is in the request, so the request is prefetched two calls ahead, and its body one.
+        if let [.., after_next, next] = &self.spare_requests[..] {
             prefetch_bytes(next.body.as_ptr(), next.body.len());
-            prefetch(&**second);
+            prefetch(&**after_next);
         }
         request
     }
@@ -121,6 +126,8 @@ impl Outbox {
         }
     }
 
+    /// Asks for another turn at once if work waits although its ring has a free slot. No other event would
+    /// resume that work.
     pub(crate) fn wake(&self) -> Wake {
         Wake::now_if(self.quotas.wants_turn())
     }
@@ -133,10 +140,10 @@ impl Outbox {
 
     pub(crate) fn invariants(&self) {
         self.quotas.invariants();
-        for (at, peer) in self.peers.iter().enumerate() {
+        for (index, peer) in self.peers.iter().enumerate() {
             let node = peer.replica().node;
             assert!(
-                self.peers[..at].iter().all(|other| other.replica().node != node),
+                self.peers[..index].iter().all(|other| other.replica().node != node),
                 "two links to {node:?}"
             );
         }

@@ -14,7 +14,7 @@ pub const CALL_MAX: Duration = Duration::from_secs(8);
 /// A page of history takes no further message once its messages have this many bytes of JSON.
 pub const HISTORY_BYTES_MAX: usize = 1 << 20;
 
-/// A request, and who has sent it.
+/// A request and its sender.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Call {
     pub sender: CallSender,
@@ -23,7 +23,7 @@ pub struct Call {
     pub request: CallRequest,
 }
 
-/// Who makes a call. The shard finds an idle client by it, and then checks the token itself.
+/// The sender of a call. The shard finds an idle client by it, and then checks the token itself.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum CallSender {
     /// A caller of the HTTP API, with the subject of its token.

@@ -1,5 +1,8 @@
 //! Commands: messages between the threads of a node.
 //!
+//! Commands travel in *rings*, which are queues of fixed size between two threads. The *home shard* of a
+//! partition is the one shard of a node that has its replica.
+//!
 //! Each kind of thread has an enum of the commands that it receives. Only shards send to the other kinds of thread.
 //!
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
@@ -295,10 +298,7 @@ impl Command {
 impl ShardCommand {
     fn cache_lines(&self) -> usize {
         if let Self::Publish(request) | Self::Published(request) | Self::PublishedLate(request) = self {
-            let results = if request.results.spilled() { size_of_val(&request.results[..]) } else { 0 };
-            let topic = if request.topic.is_heap_allocated() { request.topic.len() } else { 0 };
-            let [topic, body] = if request.results.is_empty() { [topic, request.body.len()] } else { [0; 2] };
-            cache_lines(&[size_of::<PublishRequest>(), topic, body, results])
+            request.cache_lines()
         } else if let Self::Append { entry, .. } = self {
             cache_lines(&[size_of::<Entry>(), entry.body.len()])
         } else {
@@ -460,6 +460,17 @@ pub struct PublishRequest {
 }
 
 impl PublishRequest {
+    /// As [`Command::cache_lines`]. A short topic and a single result are stored within the request.
+    fn cache_lines(&self) -> usize {
+        let result_bytes = if self.results.spilled() { size_of_val(&self.results[..]) } else { 0 };
+        // A request with results is on its way back, and the publisher's shard does not read its message.
+        if !self.results.is_empty() {
+            return cache_lines(&[size_of::<Self>(), result_bytes]);
+        }
+        let topic_bytes = if self.topic.is_heap_allocated() { self.topic.len() } else { 0 };
+        cache_lines(&[size_of::<Self>(), topic_bytes, self.body.len(), result_bytes])
+    }
+
     /// About the memory that the home shard takes for each of its messages.
     pub(crate) fn entry_bytes(&self) -> usize {
         size_of::<Entry>() + self.topic.len() + self.properties.borrowed().bytes() + self.body.len()

@@ -22,6 +22,7 @@ pub struct GroupList {
     pub ends: BTreeMap<PartitionId, Position>,
     /// Whether groups were left out because of the limit of its size.
     pub is_truncated: bool,
+    /// The size of the list, see [`ENTRIES_MAX`].
     entries: usize,
 }
 
@@ -76,12 +77,16 @@ pub(crate) struct LaneLag {
 
 /// The number of offsets of a partition after one position, up to another.
 pub(crate) fn offsets_between(from: Position, to: Position) -> u64 {
+    if from >= to {
+        return 0;
+    }
+    // A position from an earlier generation says nothing about the present one, so all of its offsets count.
     let passed = if from.generation == to.generation { from.offset.0 } else { 0 };
-    if from < to { to.offset.0 - passed } else { 0 }
+    to.offset.0 - passed
 }
 
 impl GroupList {
-    /// The row of a group, to which this many entries will be added. `None` if the list is full.
+    /// The row of a group, to which this many entries will be added. A new row is created. If the list is full, it is marked as truncated, and `None` is returned.
     pub(crate) fn row(&mut self, key: GroupName, added: usize) -> Option<&mut GroupRow> {
         self.is_truncated |= self.entries >= ENTRIES_MAX;
         if self.is_truncated {
@@ -110,9 +115,10 @@ impl GroupList {
     /// The lag of a group of this list over all its lanes.
     #[must_use]
     pub fn lag(&self, group: &GroupRow) -> Lag {
+        // For a lane that no member reads, only its stored progress and the end of its partition are known.
         let unread = group.progress.iter().filter(|(lane, _)| !group.lags.contains_key(lane));
-        let unread = unread.filter_map(|(lane, at)| {
-            let offsets_before = offsets_between(*at, *self.ends.get(&lane.partition)?);
+        let unread = unread.filter_map(|(lane, progress)| {
+            let offsets_before = offsets_between(*progress, *self.ends.get(&lane.partition)?);
             Some((*lane, LaneLag { in_log: 0, offsets_before }))
         });
         let mut counted: u64 = 0;

@@ -17,6 +17,7 @@ impl PageJson {
         self.bodies.push((self.json.len(), body));
     }
 
+    /// Adds other JSON at the end, with its missing fields.
     pub(crate) fn append(&mut self, other: Self) {
         let start = self.json.len();
         self.json.extend_from_slice(&other.json);
@@ -26,6 +27,7 @@ impl PageJson {
     /// An upper bound for the length of [`PageJson::finish`].
     #[must_use]
     pub fn bytes_max(&self) -> usize {
+        // The name of the field and its punctuation. No body is more than doubled, see `encoding_of`.
         const FIELD_BYTES: usize = 16;
         self.json.len() + self.bodies.iter().map(|(_, body)| FIELD_BYTES + 2 * body.len()).sum::<usize>()
     }
@@ -42,6 +44,7 @@ impl PageJson {
             out.extend_from_slice(&self.json[copied..*at]);
             copied = *at;
             let encoding = encoding_of(body);
+            // This also writes the opening quote of the value.
             encoding.write_name(&mut out);
             encoding.write(body, &mut out);
             out.push(b'"');
@@ -54,11 +57,11 @@ impl PageJson {
 
 /// A control character takes up to six bytes in a string. Base64 is used if the text could be more than twice as long as the body.
 fn encoding_of(body: &[u8]) -> BodyEncoding {
-    let added = |byte: &u8| match byte {
+    let escape_bytes = |byte: &u8| match byte {
         b'"' | b'\\' => 1,
         ..b' ' => 5,
         _ => 0,
     };
-    let is_text = str::from_utf8(body).is_ok() && body.iter().map(added).sum::<usize>() <= body.len();
+    let is_text = str::from_utf8(body).is_ok() && body.iter().map(escape_bytes).sum::<usize>() <= body.len();
     if is_text { BodyEncoding::Text } else { BodyEncoding::Base64 }
 }

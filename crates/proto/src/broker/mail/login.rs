@@ -36,10 +36,12 @@ pub enum LoginResult {
 impl Login {
     /// The user name, cut to the length of a subject. `None` if the client has presented only a cookie.
     pub(crate) fn name(&self) -> Option<SmolStr> {
+        // A password without a user name counts as a login with the empty name.
         let name = self.username.as_deref().or(self.password.as_ref().map(|_| ""))?;
         Some(name[..name.floor_char_boundary(SUBJECT_BYTES_MAX)].into())
     }
 
+    /// The memory that it takes, including its texts.
     pub(crate) fn bytes(&self) -> usize {
         let texts = [&self.client_id, &self.username, &self.cookie].into_iter().flatten().map(String::len);
         size_of::<Self>() + texts.sum::<usize>() + self.password.as_ref().map_or(0, Vec::len)

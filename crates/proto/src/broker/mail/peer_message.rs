@@ -18,18 +18,19 @@ use crate::time::Time;
 use multibeam_wire::{ErrorCode, Offset, Position};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
+use tracing::debug;
 
+/// A message about one partition. `E` is the type of its entries, which borrow from the buffer while the
+/// message is decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "a message is handled as soon as it is decoded")]
 pub(crate) enum PeerMessage<E = Arc<Entry>> {
+    /// A message of replication.
     Replica(ReplicaMessage<E>),
     /// To the leader's node: a publish from one of the sender's clients. Publishes are forwarded in order.
     Publish(ForwardedPublish<E>),
     /// The result of a publish.
-    Published {
-        number: u64,
-        result: ForwardResult,
-    },
+    Published { number: u64, result: ForwardResult },
     /// To a node with a replica: the topic logs that the sender starts or stops following.
     Follow(Vec<FollowChange>),
     /// The sender follows no topic log of the partition any more.
@@ -37,10 +38,7 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// Answer to [`PeerMessage::UnfollowAll`]: no more messages will be sent for those topic logs.
     Unfollowed,
     /// The state of a topic log, or an error code. The messages after the requested position are sent next.
-    Followed {
-        topic_log: TopicLogId,
-        result: Result<TopicLogState, u16>,
-    },
+    Followed { topic_log: TopicLogId, result: Result<TopicLogState, u16> },
     /// The next message of topic logs that the receiver follows.
     Delivered {
         position: Position,
@@ -52,19 +50,11 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     },
     /// A followed topic log was removed because its topic may have moved to another partition. The receiver has to follow it
     /// again.
-    Ended {
-        topic_log: TopicLogId,
-    },
+    Ended { topic_log: TopicLogId },
     /// As [`crate::broker::ShardCommand::Lost`].
-    Lost {
-        topic_log: TopicLogId,
-        to: Position,
-    },
+    Lost { topic_log: TopicLogId, to: Position },
     /// As [`crate::broker::ShardCommand::Progress`].
-    Progress {
-        topic_log: TopicLogId,
-        to: Position,
-    },
+    Progress { topic_log: TopicLogId, to: Position },
     /// As [`crate::broker::ShardCommand::ReadPage`], to the upstream node.
     ReadPage(u64, Box<PageRequest>),
     /// As [`crate::broker::ShardCommand::Page`].
@@ -77,12 +67,14 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     RequestProgress(TopicLogName),
 }
 
+/// A topic log that a node without a replica starts or stops following.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FollowChange {
     /// Topic log of the sender.
     pub(crate) topic_log: TopicLogId,
     /// Topic name or filter.
     pub(crate) text: String,
+    /// Whether `text` is a filter.
     pub(crate) filter: bool,
     pub(crate) lane: Lane,
     /// The sender has all messages up to this position. `None` if it stops following the log.
@@ -99,6 +91,7 @@ pub(crate) struct ForwardedPublish<E = Arc<Entry>> {
     pub(crate) entry: E,
 }
 
+/// The answer to a [`ForwardedPublish`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ForwardResult {
     /// The position of the message, and the number of in-sync replicas.
@@ -118,12 +111,14 @@ impl ForwardResult {
     pub(crate) const OFFLINE: Self = Self::Refused { code: ErrorCode::Offline as u16, is_not_stored: true };
 }
 
+/// What follows the prefix of a message. `now` is the time of the sender.
 #[derive(Serialize)]
 struct Outgoing<'a> {
     now: Time,
     message: &'a PeerMessage,
 }
 
+/// [`Outgoing`], as the receiver reads it.
 #[derive(Deserialize)]
 struct Incoming<'a> {
     now: Time,
@@ -135,7 +130,9 @@ impl PeerMessage {
     /// Appends the message with its prefix.
     pub(crate) fn encode(&self, partition: PartitionId, now: Time, out: &mut Vec<u8>) {
         let start = out.len();
+        // The length is known only after encoding, so the prefix is filled in last.
         out.extend_from_slice(&[0; PEER_PREFIX_BYTES]);
+        // postcard takes the buffer by value, and returns it with the message appended.
         let encoded = postcard::to_extend(&Outgoing { now, message: self }, std::mem::take(out));
         *out = encoded.expect("postcard fails only for sequences of unknown length");
         let length = (out.len() - start - PEER_PREFIX_BYTES) as u32;
@@ -143,27 +140,31 @@ impl PeerMessage {
         out[start + 4..start + PEER_PREFIX_BYTES].copy_from_slice(&partition.number().to_be_bytes());
     }
 
-    /// Decodes a message without its prefix, and converts its times to this node's clock.
+    /// Decodes a message without its prefix, and converts its times to this node's clock. Its entries are
+    /// copied into memory from `pool`. Returns `None` for a malformed message, which no correct peer sends.
     pub(crate) fn decode(bytes: &[u8], now: Time, pool: &mut EntryPool) -> Option<Self> {
-        let Incoming { now: theirs, message } = postcard::from_bytes(bytes).ok()?;
-        let mut entry = |received: ReceivedEntry<'_>| {
+        let Incoming { now: sender_now, message } = postcard::from_bytes(bytes)
+            .inspect_err(|error| debug!(bytes = bytes.len(), %error, "cannot decode a message of a peer"))
+            .ok()?;
+        let mut to_entry = |received: ReceivedEntry<'_>| {
             let ReceivedEntry { producer, number, topic, ingress, time_ms, properties, body, trim } =
                 received;
             pool.fill(|entry| {
                 entry.producer = producer;
                 entry.number = number;
                 entry.properties.set(properties);
-                entry.ingress = ingress.converted(theirs, now);
+                entry.ingress = ingress.converted(sender_now, now);
                 entry.time_ms = time_ms;
                 entry.topic = topic.into();
                 entry.body.set(body);
                 entry.trim = trim;
             })
         };
+        // Even the variants without entries are rebuilt, because the type of the message changes.
         Some(match message {
-            PeerMessage::Replica(message) => Self::Replica(message.with_entries(entry)),
+            PeerMessage::Replica(message) => Self::Replica(message.with_entries(to_entry)),
             PeerMessage::Publish(ForwardedPublish { number, attempt, entry: received }) => {
-                Self::Publish(ForwardedPublish { number, attempt, entry: entry(received) })
+                Self::Publish(ForwardedPublish { number, attempt, entry: to_entry(received) })
             }
             PeerMessage::Published { number, result } => Self::Published { number, result },
             PeerMessage::Follow(changes) => Self::Follow(changes),
@@ -171,7 +172,7 @@ impl PeerMessage {
             PeerMessage::Unfollowed => Self::Unfollowed,
             PeerMessage::Followed { topic_log, result } => Self::Followed { topic_log, result },
             PeerMessage::Delivered { position, to, entry: received, watermark } => {
-                Self::Delivered { position, to, entry: entry(received), watermark }
+                Self::Delivered { position, to, entry: to_entry(received), watermark }
             }
             PeerMessage::Ended { topic_log } => Self::Ended { topic_log },
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
@@ -180,16 +181,17 @@ impl PeerMessage {
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
             PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {
-                Self::Repair(damage, chunk.map(|chunk| Box::new(chunk.with_entries(entry))))
+                Self::Repair(damage, chunk.map(|chunk| Box::new(chunk.with_entries(to_entry))))
             }
             PeerMessage::Page(number, page) => {
-                Self::Page(number, page.map(|page| Box::new(page.with_entries(entry))))
+                Self::Page(number, page.map(|page| Box::new(page.with_entries(to_entry))))
             }
         })
     }
 }
 
 /// Splits off the first message. Returns its partition number, its bytes without the prefix, and the remaining bytes.
+/// Returns `None` if the bytes do not begin with a complete message.
 pub(crate) fn split_first(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (partition, rest) = rest.split_first_chunk::<4>()?;
@@ -230,10 +232,8 @@ mod tests {
         };
         let at_age = old.entry.ingress.at_age(std::time::Duration::from_micros(200));
         assert_eq!(at_age, Time(130), "the message is older than the clock of its receiver");
-        assert!(
-            split_first(&bytes[..20]).is_none()
-                && PeerMessage::decode(&message[..9], Time(0), &mut pool).is_none()
-        );
+        assert_eq!(split_first(&bytes[..20]), None);
+        assert_eq!(PeerMessage::decode(&message[..9], Time(0), &mut pool), None);
     }
 
     #[test]

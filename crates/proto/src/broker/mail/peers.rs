@@ -4,13 +4,14 @@ use super::Outbox;
 use super::command::{LinksCommand, PeerMessages};
 use super::peer_message::{ForwardResult, PeerMessage};
 use crate::class::PartitionId;
-use crate::ids::{Replica, ShardId};
+use crate::ids::{Replica, ShardId, hex};
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
+use tracing::debug;
 
 /// Buffers on their way to one node: one is written while the next one is filled.
-const UNANSWERED_MAX: usize = 2;
+const BUFFERS_IN_FLIGHT_MAX: usize = 2;
 
 /// A buffer gets no further message beyond this length.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
@@ -22,9 +23,10 @@ const SPARES_MAX: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Peer {
     replica: Replica,
+    /// The number of the link, which tells it from earlier ones to the same node.
     link: u64,
     /// Buffers that the link thread has not returned.
-    unanswered: usize,
+    buffers_in_flight: usize,
     bytes_sent: u64,
     /// Partitions that may have messages for the node. They are served round-robin.
     partitions: BTreeSet<PartitionId>,
@@ -44,7 +46,7 @@ impl Peer {
     }
 
     pub(crate) const fn has_free_buffer(&self) -> bool {
-        self.unanswered < UNANSWERED_MAX
+        self.buffers_in_flight < BUFFERS_IN_FLIGHT_MAX
     }
 
     pub(crate) fn has_messages(&self) -> bool {
@@ -68,11 +70,13 @@ impl Peer {
         }
     }
 
-    /// The next partition that may have messages for the node.
+    /// The next partition that may have messages for the node. Each call moves on to the one after it, so
+    /// that a busy partition cannot keep the others waiting.
     pub(crate) fn next_partition(&mut self) -> Option<PartitionId> {
         let after = (Bound::Excluded(self.last_served), Bound::Unbounded);
-        self.last_served = *self.partitions.range(after).next().or_else(|| self.partitions.first())?;
-        Some(self.last_served)
+        let next = *self.partitions.range(after).next().or_else(|| self.partitions.first())?;
+        self.last_served = next;
+        Some(next)
     }
 
     fn is_link_of(&self, messages: &PeerMessages) -> bool {
@@ -90,12 +94,14 @@ impl Outbox {
     }
 
     /// Replaces the link to a node by another one, or by none. All `partitions` may have messages for a new link.
+    ///
+    /// The answers that wait for the earlier link are dropped, like those that are lost on it.
     pub(crate) fn set_link(&mut self, replica: Replica, link: Option<u64>, partitions: &[PartitionId]) {
         self.peers.retain(|peer| peer.replica.node != replica.node);
         self.peers.extend(link.map(|link| Peer {
             replica,
             link,
-            unanswered: 0,
+            buffers_in_flight: 0,
             bytes_sent: 0,
             partitions: partitions.iter().copied().collect(),
             last_served: PartitionId::default(),
@@ -119,12 +125,14 @@ impl Outbox {
 
     /// Queues an answer for a node. It is dropped if there is no link.
     pub(crate) fn answer(&mut self, node: NodeId, partition: PartitionId, answer: PeerMessage) {
-        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.replica.node == node) {
-            peer.answers.push_back((partition, answer));
+        match self.peers.iter_mut().find(|peer| peer.replica.node == node) {
+            Some(peer) => peer.answers.push_back((partition, answer)),
+            None => debug!(%partition, peer = %hex(node), "dropping an answer for a peer without a link"),
         }
     }
 
     /// Returns the result of a publish to the node that has forwarded it, unless that link has ended.
+    /// In that case, the node forwards the publish again on its next link.
     pub(crate) fn return_result(
         &mut self,
         node: NodeId,
@@ -133,27 +141,29 @@ impl Outbox {
         number: u64,
         result: ForwardResult,
     ) {
-        if let Some(peer) = self.peers.iter_mut().find(|peer| (peer.replica.node, peer.link) == (node, link))
-        {
-            peer.answers.push_back((partition, PeerMessage::Published { number, result }));
+        match self.peers.iter_mut().find(|peer| peer.replica.node == node && peer.link == link) {
+            Some(peer) => peer.answers.push_back((partition, PeerMessage::Published { number, result })),
+            None => debug!(%partition, peer = %hex(node), link, number, "dropping a result of an ended link"),
         }
     }
 
     /// An empty buffer for the peer at this index, if it may have another one and the link thread can take it.
-    pub(crate) fn begin_buffer(&mut self, at: usize, link_thread: ShardId) -> Option<Box<PeerMessages>> {
-        let peer = &self.peers[at];
-        (peer.has_free_buffer() && self.quotas.take_request(link_thread)).then(|| {
-            let mut messages = self.spare_buffers.pop().unwrap_or_default();
-            messages.peer = peer.replica;
-            messages.link = peer.link;
-            messages
-        })
+    /// This reserves slots in the ring, so the caller must pass the buffer to [`Outbox::send_buffer`].
+    pub(crate) fn begin_buffer(&mut self, index: usize, link_thread: ShardId) -> Option<Box<PeerMessages>> {
+        let peer = &self.peers[index];
+        if !peer.has_free_buffer() || !self.quotas.take_request(link_thread) {
+            return None;
+        }
+        let mut messages = self.spare_buffers.pop().unwrap_or_default();
+        messages.peer = peer.replica;
+        messages.link = peer.link;
+        Some(messages)
     }
 
-    /// Sends a buffer of [`Outbox::begin_buffer`]. Returns false if it has stayed empty.
+    /// Sends a buffer of [`Outbox::begin_buffer`]. If it has stayed empty, this only releases the buffer and its slots, and returns false.
     pub(crate) fn send_buffer(
         &mut self,
-        at: usize,
+        index: usize,
         link_thread: ShardId,
         messages: Box<PeerMessages>,
     ) -> bool {
@@ -162,16 +172,17 @@ impl Outbox {
             self.spare_buffers.push(messages);
             return false;
         }
-        self.peers[at].unanswered += 1;
-        self.peers[at].bytes_sent += messages.bytes.len() as u64;
+        self.peers[index].buffers_in_flight += 1;
+        self.peers[index].bytes_sent += messages.bytes.len() as u64;
         self.send_to_links(LinksCommand::SendToPeer(messages));
         true
     }
 
-    /// The link thread has written a buffer.
+    /// Takes back a buffer that the link thread has written or discarded, and keeps it for reuse.
     pub(crate) fn handle_sent(&mut self, mut messages: Box<PeerMessages>) {
+        // A buffer of an earlier link does not count against the present one.
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.is_link_of(&messages)) {
-            peer.unanswered -= 1;
+            peer.buffers_in_flight -= 1;
         }
         messages.bytes.clear();
         if self.spare_buffers.len() < SPARES_MAX {
@@ -196,6 +207,7 @@ pub(crate) struct PeerInput {
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     buffers: Vec<PeerInput>,
+    /// Whether the last turn ran out of work before it had handled all messages that it could.
     is_cut: bool,
 }
 
@@ -204,13 +216,14 @@ impl Inbox {
         self.buffers.push(input);
     }
 
-    /// Takes all buffers, in order. Those that cannot be finished have to be pushed again.
+    /// Takes all buffers, in order, and resets [`Inbox::is_cut`]. Those that cannot be finished have to be pushed again.
     pub(crate) fn take(&mut self) -> Vec<PeerInput> {
         self.is_cut = false;
         std::mem::take(&mut self.buffers)
     }
 
-    /// Whether an earlier buffer of the same link waits.
+    /// Whether an earlier buffer of the same link waits. These messages must then wait too, because replication
+    /// relies on their order.
     pub(crate) fn has_earlier(&self, messages: &PeerMessages) -> bool {
         self.buffers
             .iter()

@@ -17,6 +17,7 @@ use smol_str::SmolStr;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use tracing::debug;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Query {
@@ -153,6 +154,7 @@ impl QueryResult {
     /// Merges the result of `query` from another shard or node into this one.
     pub fn merge(&mut self, other: Self, query: &Query) {
         match (self, other, query) {
+            // The worst result of any shard counts.
             (Self::Probe(own), Self::Probe(other), _) => *own = other.max(*own),
             (Self::Why(own), Self::Why(other), Query::Why { last, .. }) => own.merge(other, *last),
             (
@@ -170,6 +172,7 @@ impl QueryResult {
             (Self::Topics(own), Self::Topics(other), _) => own.merge(other, TopicOrder::default()),
             (Self::Subscriptions(own), Self::Subscriptions(other), _) => {
                 own.extend(other);
+                // The additional row shows that there are further connections.
                 own.truncate(SESSIONS_MAX + 1);
             }
             (Self::StoredSessions(own), Self::StoredSessions(other), _) => own.merge(other),
@@ -196,17 +199,10 @@ impl QueryResult {
             }
             (Self::Users(own), Self::Users(other), _) => {
                 own.extend(other);
-                own.sort_by(|a, b| a.user.cmp(&b.user));
-                own.dedup_by(|row, sum| {
-                    if row.user == sum.user {
-                        sum.bytes += row.bytes;
-                        sum.connections += row.connections;
-                        sum.work_us += row.work_us;
-                    }
-                    row.user == sum.user
-                });
+                UserRow::sum_by_user(own);
             }
-            _ => {}
+            // The result may come from another node, so a mismatch is no reason to panic.
+            _ => debug!("ignoring a result that does not match its query"),
         }
     }
 }
@@ -222,14 +218,31 @@ pub struct UserRow {
 }
 
 impl UserRow {
+    /// Sorts the rows by user, and replaces those of each user by their sum.
+    fn sum_by_user(rows: &mut Vec<Self>) {
+        rows.sort_by(|a, b| a.user.cmp(&b.user));
+        rows.dedup_by(|row, sum| {
+            let is_same_user = row.user == sum.user;
+            if is_same_user {
+                sum.bytes += row.bytes;
+                sum.connections += row.connections;
+                sum.work_us += row.work_us;
+            }
+            is_same_user
+        });
+    }
+
     /// Keeps the rows that are among the `listed` largest in bytes, in connections or in work.
     pub fn keep_largest(rows: &mut Vec<Self>, listed: usize) {
         let amounts: [fn(&Self) -> u64; 3] = [|row| row.bytes, |row| row.connections, |row| row.work_us];
         let mut is_kept = vec![false; rows.len()];
+        // Indexes are sorted instead of the rows, so that the rows keep their order.
         let mut order = Vec::from_iter(0..rows.len());
         for amount in amounts {
-            order.sort_by_key(|at| Reverse(amount(&rows[*at])));
-            order.iter().take(listed).filter(|at| amount(&rows[**at]) > 0).for_each(|at| is_kept[*at] = true);
+            order.sort_by_key(|index| Reverse(amount(&rows[*index])));
+            for &index in order.iter().take(listed) {
+                is_kept[index] |= amount(&rows[index]) > 0;
+            }
         }
         let mut is_kept = is_kept.into_iter();
         rows.retain(|_| is_kept.next() == Some(true));
@@ -300,6 +313,11 @@ impl Subscriber {
     #[must_use]
     pub fn to_json(&self) -> Value {
         let info = self.info.as_ref().and_then(|info| serde_json::from_str::<Value>(info).ok());
-        json!({ "id": format!("{:016x}", self.id), "client": self.client.to_string(), "sub": self.subject, "info": info })
+        json!({
+            "id": format!("{:016x}", self.id),
+            "client": self.client.to_string(),
+            "sub": self.subject,
+            "info": info,
+        })
     }
 }

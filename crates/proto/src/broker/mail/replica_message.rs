@@ -2,6 +2,9 @@
 //!
 //! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of an old link is never
 //! read after one of the next link.
+//!
+//! The *tail* of a log is its entries after the commit offset. A *snapshot* is the committed state, which a
+//! replica copies if it lacks entries that have left the leader's tail.
 
 use crate::broker::base::ancestors::Ancestors;
 use crate::broker::base::entry::{Entry, Ingress, PropertiesRef};
@@ -145,6 +148,7 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub trims: Option<Box<Trims>>,
 }
 
+/// A message between the leader of a partition and another replica. `E` is the type of its entries.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[allow(clippy::large_enum_variant, reason = "a message is encoded or handled at once, and is not queued")]
 pub enum ReplicaMessage<E = Arc<Entry>> {
@@ -161,7 +165,8 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Snapshot { generation: Generation, leader_epoch: u64, chunk: SnapshotChunk<E> },
     /// Leader → replica: all entries after `commit`. They replace what the replica has there.
     Open { generation: Generation, leader_epoch: u64, commit: Offset, entries: Vec<E> },
-    /// Leader → replica: the next entries, and the new commit offset.
+    /// Leader → replica: the next entries, and the new commit offset. It has neither an epoch nor offsets, so
+    /// it counts only after an `Open` on the same link.
     Entries { commit: Offset, entries: Vec<E> },
     /// Replica → leader: it has all entries up to `last`. With a `fault`, it may not be able to store the next one.
     /// Its shard sets `free_key_bytes` if it is short of memory for idempotency keys.
@@ -217,8 +222,9 @@ impl SnapshotChunk {
 
     /// The memory of the whole chunk. The lists of topics can be much larger than the messages.
     pub(crate) fn bytes(&self) -> usize {
-        let emptied_bytes: usize = self.emptied.iter().map(|it| size_of_val(it) + it.0.len()).sum();
-        let start_bytes: usize = self.starts.iter().map(|it| size_of_val(it) + it.topic.len()).sum();
+        let emptied_name_bytes: usize = self.emptied.iter().map(|(topic, _)| topic.len()).sum();
+        let emptied_bytes = size_of_val(self.emptied.as_slice()) + emptied_name_bytes;
+        let start_bytes: usize = self.starts.iter().map(|start| size_of_val(start) + start.topic.len()).sum();
         let kept_bytes = self.kept_values.as_deref().map_or(0, size_of_val);
         self.entry_bytes() + emptied_bytes + start_bytes + size_of_val(self.numbers.as_slice()) + kept_bytes
     }
@@ -247,7 +253,11 @@ impl<E> SnapshotChunk<E> {
         } = self;
         let retained = retained
             .into_iter()
-            .map(|known| Retained { offset: known.offset, prev: known.prev, entry: entry(known.entry) })
+            .map(|message| Retained {
+                offset: message.offset,
+                prev: message.prev,
+                entry: entry(message.entry),
+            })
             .collect();
         let values = values.into_iter().map(|(offset, value)| (offset, entry(value))).collect();
         SnapshotChunk {
@@ -273,19 +283,19 @@ impl<E> SnapshotChunk<E> {
     /// Whether its messages are in order and within its range. The store relies on that, and the chunk comes from another node.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
-        let last = self
-            .retained
-            .iter()
-            .try_fold(self.from, |last, it| (last < it.offset && it.prev < it.offset).then_some(it.offset));
+        let is_in_range = |offset: Offset| self.from < offset && offset <= self.to;
         self.from < self.to
-            && last.is_some_and(|last| last <= self.to)
+            && self.retained.is_sorted_by(|earlier, later| earlier.offset < later.offset)
+            && self
+                .retained
+                .iter()
+                .all(|message| is_in_range(message.offset) && message.prev < message.offset)
             && self.values.is_sorted_by(|(earlier, _), (later, _)| earlier < later)
             && self.emptied.iter().all(|(_, to)| *to <= self.to)
             && self.starts.is_sorted_by_key(|start| start.listed_at)
-            && self.starts.iter().all(|start| {
-                self.from < start.listed_at
-                    && start.listed_at <= self.to
-                    && start.losses.to <= start.listed_at
-            })
+            && self
+                .starts
+                .iter()
+                .all(|start| is_in_range(start.listed_at) && start.losses.to <= start.listed_at)
     }
 }

@@ -10,20 +10,22 @@ use crate::ids::ShardId;
 /// Quotas for all other threads.
 #[derive(Debug)]
 pub(crate) struct RingQuotas {
-    to: Vec<Quota>,
+    /// Indexed by the id of the receiving thread.
+    by_thread: Vec<Quota>,
+    /// The number of reply slots, which limits the unanswered requests to each thread.
     replies_max: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Quota {
     /// Free slots in the ring.
-    commands: usize,
+    free_slots: usize,
     /// Requests that have not been answered yet.
     pending_replies: usize,
     /// Requests that have been answered.
     replies: u64,
     /// Whether work waits for a free slot in the ring. Waiting for a reply slot needs no flag, as each reply resumes such work.
-    wanted: bool,
+    is_slot_wanted: bool,
     /// Whether the waiting work includes a request.
     request_waits: bool,
     /// Slots that the requests of subscriptions leave to clients in this turn.
@@ -35,75 +37,83 @@ struct Quota {
 impl RingQuotas {
     pub(crate) fn new(threads: usize, replies_max: usize) -> Self {
         assert!(replies_max > 0, "each pair of threads needs at least one reply slot");
-        Self { to: vec![Quota::default(); threads], replies_max }
+        Self { by_thread: vec![Quota::default(); threads], replies_max }
     }
 
-    /// Sets the number of free slots in the ring to `to`. Returns whether waiting work should be retried.
-    pub(crate) fn set(&mut self, to: ShardId, commands: usize) -> bool {
-        let quota = &mut self.to[usize::from(to.0)];
-        quota.commands = commands;
+    /// Sets the number of free slots in the ring to `to`. Returns true if work has waited for a slot and there is one
+    /// now. The caller then has to retry that work, because the wait is forgotten.
+    pub(crate) fn set(&mut self, to: ShardId, free_slots: usize) -> bool {
+        let quota = &mut self.by_thread[usize::from(to.0)];
+        quota.free_slots = free_slots;
         quota.kept_for_clients = 0;
-        let tried = quota.wanted && quota.commands > 0;
-        quota.wanted &= !tried;
-        tried
+        let is_retry_due = quota.is_slot_wanted && free_slots > 0;
+        if is_retry_due {
+            quota.is_slot_wanted = false;
+        }
+        is_retry_due
     }
 
     /// Keeps half of the free slots for clients, until the next call of [`RingQuotas::set`].
     pub(crate) fn keep_for_clients(&mut self, to: ShardId) {
         let usable = self.requests(to);
-        let quota = &mut self.to[usize::from(to.0)];
-        quota.clients_get_odd_slot ^= usable > 0;
-        let half = (quota.commands + usize::from(quota.clients_get_odd_slot)) / 2;
+        let quota = &mut self.by_thread[usize::from(to.0)];
+        // A turn in which clients can send nothing must not use up their chance of the odd slot.
+        if usable > 0 {
+            quota.clients_get_odd_slot = !quota.clients_get_odd_slot;
+        }
+        let half = (quota.free_slots + usize::from(quota.clients_get_odd_slot)) / 2;
         quota.kept_for_clients = half.min(usable);
     }
 
     /// Whether the ring to `to` has free slots, but only those that are kept for clients.
     pub(crate) fn is_kept_for_clients(&self, to: ShardId) -> bool {
-        let quota = &self.to[usize::from(to.0)];
-        (1..=quota.kept_for_clients).contains(&quota.commands)
+        let quota = &self.by_thread[usize::from(to.0)];
+        (1..=quota.kept_for_clients).contains(&quota.free_slots)
     }
 
     /// Number of requests that can be sent to `to` now.
     pub(crate) fn requests(&self, to: ShardId) -> usize {
-        let quota = &self.to[usize::from(to.0)];
-        quota.commands.min(self.replies_max - quota.pending_replies)
+        let quota = &self.by_thread[usize::from(to.0)];
+        quota.free_slots.min(self.replies_max - quota.pending_replies)
     }
 
     /// Sets whether sessions wait to send a request to `to`.
     pub(crate) fn requests_wait(&mut self, to: ShardId, wait: bool) {
         let replies_max = self.replies_max;
-        let quota = &mut self.to[usize::from(to.0)];
+        let quota = &mut self.by_thread[usize::from(to.0)];
         quota.request_waits = wait;
         // If a reply slot is missing, the next reply resumes the work.
-        quota.wanted |= wait && quota.pending_replies < replies_max;
+        quota.is_slot_wanted |= wait && quota.pending_replies < replies_max;
     }
 
-    /// Reserves a slot for a command that has no reply. Returns false if the caller has to wait.
+    /// Reserves a slot for a command that has no reply. Returns false if the caller has to wait, and
+    /// [`RingQuotas::set`] then says when to retry.
     pub(crate) fn take(&mut self, to: ShardId) -> bool {
         let replies_max = self.replies_max;
-        let quota = &mut self.to[usize::from(to.0)];
-        let kept = quota.request_waits && quota.pending_replies < replies_max;
-        if quota.commands <= usize::from(kept) {
-            quota.wanted = true;
+        let quota = &mut self.by_thread[usize::from(to.0)];
+        // The last slot is left to a waiting request, unless that could not use it for lack of a reply slot.
+        let is_last_slot_kept = quota.request_waits && quota.pending_replies < replies_max;
+        if quota.free_slots <= usize::from(is_last_slot_kept) {
+            quota.is_slot_wanted = true;
             return false;
         }
-        quota.commands -= 1;
+        quota.free_slots -= 1;
         true
     }
 
     /// Records that commands for `to` are left for the next turn.
     pub(crate) fn postpone(&mut self, to: ShardId) {
-        self.to[usize::from(to.0)].wanted = true;
+        self.by_thread[usize::from(to.0)].is_slot_wanted = true;
     }
 
     /// As [`RingQuotas::take`], but may also use the slot that is kept for a waiting request.
     pub(crate) fn take_first(&mut self, to: ShardId) -> bool {
-        let quota = &mut self.to[usize::from(to.0)];
-        if quota.commands == 0 {
-            quota.wanted = true;
+        let quota = &mut self.by_thread[usize::from(to.0)];
+        if quota.free_slots == 0 {
+            quota.is_slot_wanted = true;
             return false;
         }
-        quota.commands -= 1;
+        quota.free_slots -= 1;
         true
     }
 
@@ -113,22 +123,25 @@ impl RingQuotas {
             self.requests_wait(to, true);
             return false;
         }
-        let quota = &mut self.to[usize::from(to.0)];
-        quota.commands -= 1;
+        let quota = &mut self.by_thread[usize::from(to.0)];
+        quota.free_slots -= 1;
         quota.pending_replies += 1;
         true
     }
 
     /// Releases the reservation of a request that was not sent.
     pub(crate) fn release_request(&mut self, to: ShardId) {
-        let quota = &mut self.to[usize::from(to.0)];
-        quota.commands += 1;
+        let quota = &mut self.by_thread[usize::from(to.0)];
+        quota.free_slots += 1;
         quota.pending_replies -= 1;
     }
 
     /// Frees a reply slot when a reply from `from` arrives.
+    ///
+    /// # Panics
+    /// If that thread has no request to answer.
     pub(crate) fn replied(&mut self, from: ShardId) {
-        let quota = &mut self.to[usize::from(from.0)];
+        let quota = &mut self.by_thread[usize::from(from.0)];
         assert!(quota.pending_replies > 0, "unexpected reply from {from:?}");
         quota.pending_replies -= 1;
         quota.replies += 1;
@@ -136,34 +149,34 @@ impl RingQuotas {
 
     pub(super) fn invariants(&self) {
         assert!(
-            self.to.iter().all(|quota| quota.pending_replies <= self.replies_max),
+            self.by_thread.iter().all(|quota| quota.pending_replies <= self.replies_max),
             "a request has no reply slot"
         );
     }
 
     /// The number of replies that have come from a thread since the start.
     pub(crate) fn replies(&self, from: ShardId) -> u64 {
-        self.to[usize::from(from.0)].replies
+        self.by_thread[usize::from(from.0)].replies
     }
 
     pub(crate) fn are_reply_slots_full(&self, to: ShardId) -> bool {
-        self.to[usize::from(to.0)].pending_replies == self.replies_max
+        self.by_thread[usize::from(to.0)].pending_replies == self.replies_max
     }
 
     /// Whether a free slot in the ring to `to`, or a reply from there, will resume the requests that wait.
     pub(crate) fn will_resume(&self, to: ShardId) -> bool {
-        let quota = &self.to[usize::from(to.0)];
-        quota.wanted || quota.pending_replies > 0
+        let quota = &self.by_thread[usize::from(to.0)];
+        quota.is_slot_wanted || quota.pending_replies > 0
     }
 
     /// Whether work waits for a free slot in the ring to `to`.
     pub(crate) fn wants_ring(&self, to: ShardId) -> bool {
-        let quota = &self.to[usize::from(to.0)];
-        quota.wanted && quota.commands == 0
+        let quota = &self.by_thread[usize::from(to.0)];
+        quota.is_slot_wanted && quota.free_slots == 0
     }
 
     /// Whether work waits although its ring has a free slot, because it was postponed or that slot was kept for a request.
     pub(super) fn wants_turn(&self) -> bool {
-        self.to.iter().any(|quota| quota.wanted && quota.commands > 0)
+        self.by_thread.iter().any(|quota| quota.is_slot_wanted && quota.free_slots > 0)
     }
 }

@@ -16,6 +16,9 @@ const SESSIONS_LISTED_MAX: usize = 100;
 /// The most subscriptions and cursors in a list. One session has fewer.
 const ENTRIES_MAX: usize = 4096;
 
+/// The time to live of the message that closes the connection of a deleted session.
+const EVICTION_TTL_MS: u64 = 60_000;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SessionList {
     /// The first ones in the order of their names.
@@ -66,7 +69,8 @@ pub struct StoredCursor {
 }
 
 impl SessionList {
-    /// Whether a session of this name could still be listed.
+    /// Whether a session of this name could still be listed. No row may follow one that was left out, because
+    /// the next page begins after the last row.
     pub(crate) fn has_room_for(&self, name: &str) -> bool {
         self.left_out.as_deref().is_none_or(|left_out| name < left_out)
     }
@@ -74,19 +78,23 @@ impl SessionList {
     /// Adds a session that has been counted, and leaves out the last ones if the list gets too large.
     pub(crate) fn insert(&mut self, row: StoredSessionRow) {
         if self.has_room_for(&row.name) {
-            let at = self.rows.partition_point(|known| (&known.name, &known.id) < (&row.name, &row.id));
-            self.rows.insert(at, row);
+            let index = self.rows.partition_point(|other| (&other.name, &other.id) < (&row.name, &row.id));
+            self.rows.insert(index, row);
         }
-        while self.rows.len() > SESSIONS_LISTED_MAX
-            || (self.rows.len() > 1
-                && self.rows.iter().map(StoredSessionRow::entries).sum::<usize>() > ENTRIES_MAX)
-        {
+        while self.is_too_large() {
             self.left_out = self.rows.pop().map(|row| row.name);
         }
     }
 
+    /// A single row is never too large, so that each page has at least one.
+    fn is_too_large(&self) -> bool {
+        let entries = || self.rows.iter().map(StoredSessionRow::entries).sum::<usize>();
+        self.rows.len() > SESSIONS_LISTED_MAX || (self.rows.len() > 1 && entries() > ENTRIES_MAX)
+    }
+
     pub(super) fn merge(&mut self, other: Self) {
         self.count += other.count;
+        // The merged list is complete only up to the first name that either list has left out.
         if let Some(name) = other.left_out.filter(|name| self.has_room_for(name)) {
             self.rows.retain(|row| row.name < name);
             self.left_out = Some(name);
@@ -96,6 +104,7 @@ impl SessionList {
 }
 
 impl StoredSessionRow {
+    /// What the row counts against [`ENTRIES_MAX`].
     fn entries(&self) -> usize {
         self.subscriptions.iter().map(|subscription| 1 + subscription.cursors.len()).sum::<usize>()
             + NAMED_ENTRIES * self.holds.len()
@@ -106,7 +115,7 @@ impl StoredSessionRow {
         let eviction = self.eviction.clone().map(|(topic, body)| CallMessage {
             topic: topic.into(),
             body,
-            ttl_ms: Some(60_000),
+            ttl_ms: Some(EVICTION_TTL_MS),
             ..CallMessage::default()
         });
         let records = std::iter::once(self.topic.clone()).chain(self.holds.clone());

@@ -50,11 +50,13 @@ impl TopicList {
     pub fn keep_largest(&mut self, order: TopicOrder) {
         self.rows.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         self.rows.dedup_by(|row, kept| {
-            if row.name == kept.name {
+            let is_same_topic = row.name == kept.name;
+            if is_same_topic {
                 kept.add(row);
             }
-            row.name == kept.name
+            is_same_topic
         });
+        // The sort is stable, so topics of the same size stay in the order of their names.
         self.rows.sort_by_key(|row| match order {
             TopicOrder::Subscribers => Reverse((row.subscribers, row.bytes)),
             TopicOrder::Memory => Reverse((row.bytes, row.subscribers)),

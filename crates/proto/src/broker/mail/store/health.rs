@@ -26,6 +26,16 @@ pub enum WriteFault {
     Stalled,
 }
 
+impl WriteFault {
+    /// Whether the store cannot take a write now.
+    pub(crate) const fn prevents_writes(self) -> bool {
+        match self {
+            Self::Recovering => false,
+            Self::Full | Self::Stalled => true,
+        }
+    }
+}
+
 /// What placement knows of the disk of a member, from the best state to the worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DiskState {
@@ -58,6 +68,7 @@ pub struct WriteHealth {
     fault: Option<WriteFault>,
     /// When the fault will change unless the store does.
     changes_at: Option<Time>,
+    /// When [`WriteFault::Recovering`] ends, which may be in the past.
     recovered_at: Time,
     /// A write has waited for [`HANGING_AFTER`], and the store has not recovered since.
     is_hanging: bool,
@@ -66,7 +77,8 @@ pub struct WriteHealth {
 impl WriteHealth {
     /// Returns the present fault. `waiting_since` is when the oldest unfinished write began to wait for a flush or for its sync.
     pub fn update(&mut self, space: Space, waiting_since: Option<Time>, now: Time) -> Option<WriteFault> {
-        if self.fault > Some(WriteFault::Recovering) {
+        // The earlier fault may have lasted until now, so the time of recovery counts from this call.
+        if self.fault.is_some_and(WriteFault::prevents_writes) {
             self.recovered_at = now + RECOVERED_AFTER;
         }
         let stalls_at = waiting_since.map(|since| since + STALLED_AFTER);
@@ -79,7 +91,10 @@ impl WriteHealth {
         };
         let recovers_at = (self.fault == Some(WriteFault::Recovering)).then_some(self.recovered_at);
         let hangs_at = waiting_since.map(|since| since + HANGING_AFTER);
-        self.is_hanging = self.fault.is_some() && (self.is_hanging || hangs_at.is_some_and(|at| at <= now));
+        let hangs_now = hangs_at.is_some_and(|at| at <= now);
+        // A disk counts as hanging until it has recovered, so that one finished write does not bring its
+        // replicas back.
+        self.is_hanging = self.fault.is_some() && (self.is_hanging || hangs_now);
         self.changes_at =
             [stalls_at, hangs_at, recovers_at].into_iter().flatten().filter(|at| *at > now).min();
         self.fault

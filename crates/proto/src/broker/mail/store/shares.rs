@@ -21,8 +21,10 @@ pub(crate) struct UserCells([u8; ROWS]);
 pub struct CellKey(pub u64);
 
 impl CellKey {
+    /// The cells of a user. Each byte of a keyed hash chooses the column in one row.
     pub(crate) fn cells(self, user: UserId) -> UserCells {
-        let bytes = mix(mix(user.bits() ^ self.0).wrapping_add(self.0)).to_le_bytes();
+        let Self(secret) = self;
+        let bytes = mix(mix(user.bits() ^ secret).wrapping_add(secret)).to_le_bytes();
         UserCells(std::array::from_fn(|row| bytes[row] % COLUMNS as u8))
     }
 }
@@ -32,16 +34,19 @@ impl CellKey {
 pub struct UserAmounts([[u64; COLUMNS]; ROWS]);
 
 impl UserAmounts {
-    fn cells(&mut self, user: UserCells) -> impl Iterator<Item = &mut u64> {
-        self.0.iter_mut().zip(user.0).map(|(row, column)| &mut row[usize::from(column)])
+    fn cells(&mut self, UserCells(columns): UserCells) -> impl Iterator<Item = &mut u64> {
+        let Self(rows) = self;
+        rows.iter_mut().zip(columns).map(|(row, column)| &mut row[usize::from(column)])
     }
 
     fn sum<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
-        let mut sum = Self::default();
-        for part in parts {
-            sum.0.as_flattened_mut().iter_mut().zip(part.0.as_flattened()).for_each(|(sum, own)| *sum += own);
+        let mut totals = [[0; COLUMNS]; ROWS];
+        for Self(rows) in parts {
+            for (total, amount) in totals.as_flattened_mut().iter_mut().zip(rows.as_flattened()) {
+                *total += amount;
+            }
         }
-        sum
+        Self(totals)
     }
 
     pub(crate) fn add(&mut self, user: UserCells, amount: u64) {
@@ -55,7 +60,10 @@ impl UserAmounts {
 
 /// The users that may not add to a budget, because they have used up their share of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub struct RefusedUsers([u32; ROWS]);
+pub struct RefusedUsers {
+    /// For each row, one bit for each column whose amount is beyond the share of a user.
+    full_columns: [u32; ROWS],
+}
 
 impl RefusedUsers {
     /// Applies the rule of [`Budget::lasting`]. `parts` has the amounts of each replica, and `used` is at least their sum.
@@ -63,24 +71,32 @@ impl RefusedUsers {
         let budget = Budget::lasting((used + free) as usize);
         let usage = |own: u64| Usage { own: own as usize, total: used as usize, ..Usage::default() };
         let is_refused = |own: u64| !budget.admits(usage(own).with(1));
+        // If even a user who had everything may add more, the sketches need not be summed.
         if !is_refused(used) {
             return Self::default();
         }
-        let sum = UserAmounts::sum(parts);
-        let mask = |row: [u64; COLUMNS]| {
-            row.iter().rev().fold(0, |mask, own| mask << 1 | u32::from(is_refused(*own)))
-        };
-        Self(sum.0.map(mask))
+        let UserAmounts(rows) = UserAmounts::sum(parts);
+        let full_columns = rows.map(|row| {
+            let mut mask = 0;
+            for (column, amount) in row.into_iter().enumerate() {
+                mask |= u32::from(is_refused(amount)) << column;
+            }
+            mask
+        });
+        Self { full_columns }
     }
 
+    /// Whether no user is refused. That needs a full cell in each row, so one row without any is enough.
     #[must_use]
     pub fn is_empty(self) -> bool {
-        self.0.contains(&0)
+        self.full_columns.contains(&0)
     }
 
+    /// Whether all cells of a user are full. A single one may be full because of other users.
     #[must_use]
     pub fn contains(self, key: CellKey, user: UserId) -> bool {
-        self.0.iter().zip(key.cells(user).0).all(|(mask, column)| mask >> column & 1 == 1)
+        let UserCells(columns) = key.cells(user);
+        self.full_columns.iter().zip(columns).all(|(mask, column)| mask & (1 << column) != 0)
     }
 }
 
@@ -99,11 +115,10 @@ mod tests {
         small().for_each(|user| amounts.add(KEY.cells(user), 100));
         let refused = |free| RefusedUsers::new([&amounts].into_iter(), 900_000, free);
         assert!(refused(120_000).is_empty());
-        assert!(
-            refused(100_000).contains(KEY, large)
-                && !small().any(|user| refused(100_000).contains(KEY, user))
-        );
-        assert!(small().all(|user| refused(0).contains(KEY, user)));
+        assert!(refused(100_000).contains(KEY, large));
+        let small_refused = |free| small().filter(|user| refused(free).contains(KEY, *user)).count();
+        assert_eq!(small_refused(100_000), 0);
+        assert_eq!(small_refused(0), 1000);
     }
 
     #[test]
