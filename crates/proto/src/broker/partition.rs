@@ -142,6 +142,7 @@ impl PartitionsState {
     #[cold]
     fn create(&mut self, id: PartitionId, turn: &Turn, now: Time) {
         let mut partition = Partition::new(turn.routes().own);
+        partition.replication.set_partition(id);
         self.links.iter().for_each(|peer| partition.replication.connected(*peer));
         self.table.insert(id, partition);
         // The caller opens a partition that the store has with `update`, which it follows with the first commit.

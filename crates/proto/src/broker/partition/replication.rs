@@ -1,7 +1,8 @@
 //! Replication of one partition: the state machine of a replica, which may be the leader.
 //!
-//! It owns the *tail*, the entries that are not committed yet, and decides when to commit them. The committed state (topic logs
-//! and deduplication) belongs to the home shard, which applies what [`Replication::poll_commit`] returns.
+//! It owns the *tail*, the entries that are not committed yet, and decides when to commit them. The committed
+//! state (topic logs and deduplication) belongs to the home shard, which applies what
+//! [`Replication::poll_commit`] returns.
 //!
 //! ```text
 //!           leader                                          other replicas
@@ -11,15 +12,32 @@
 //!  poll_commit: topic logs                                   ▼ poll_commit: topic logs
 //! ```
 //!
+//! The *record* of the partition in the cluster metadata names the leader and the in-sync replicas. The
+//! *leader epoch* identifies one period of leadership. The *generation* identifies the history of the
+//! partition, and grows when that history is lost.
+//!
+//! | module | what it does |
+//! | --- | --- |
+//! | `following` | handles the messages of a leader |
+//! | `answers` | keeps the answers to those until they are sent |
+//! | `leading` | appends, commits and handles answers, if this replica leads |
+//! | `leader` | the state that only a leader has |
+//! | `on_disk`, `durability` | writes, restarts and deletes a replica on disk |
+//! | `relabel` | continues a log in a new generation |
+//!
 //! # Contract
 //!
-//! The home shard reports what happens (`update`, `connected`, `disconnected`, `handle`, `append`) and then drains
-//! [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there is space for
-//! its messages. The rules, and the history that breaks each one if it is missing, are in `docs/internals/replication.md`.
+//! The home shard reports what happens (`update`, `connected`, `disconnected`, `handle`, `append`) and then
+//! drains [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there
+//! is space for its messages. The rules, and the history that breaks each one if it is missing, are in
+//! `docs/internals/replication.md`.
 
+mod answers;
 mod durability;
+mod following;
 mod hand_over;
 mod leader;
+mod leading;
 mod on_disk;
 mod pace;
 mod proof;
@@ -30,56 +48,66 @@ pub use crate::broker::base::ancestors::Ancestors;
 pub use crate::broker::base::entry::Entry;
 pub use crate::broker::base::routes::{PartitionInfo, Proposal};
 pub use crate::broker::mail::replica_message::{EntryId, ReplicaMessage, Retained, SnapshotChunk};
-pub use leader::{
-    HAND_OVER_AFTER, PROPOSAL_RETRY, PublishStop, REPLICA_STALL_MAX, TAIL_BYTES_MAX, Writability,
-};
+pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, REPLICA_STALL_MAX, TAIL_BYTES_MAX, Writability};
+pub use leading::PublishStop;
 pub use pace::{PROBATION_MAX, STEP as PROBE_STEP, SlowReplicas};
 
-use crate::broker::mail::store::{Change, WriteFault};
-use crate::ids::Replica;
+use crate::broker::mail::store::Change;
+use crate::class::PartitionId;
+use crate::ids::{Replica, hex};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use durability::{Durability, Leave};
-use leader::{Leader, TailRange};
+use answers::Answers;
+use durability::Durability;
+use leader::{Ack, Leader, LeaderLog};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset, Position};
+use on_disk::LogEnd;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use tracing::debug;
 
 /// A change of the committed state, for the home shard to apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Committed {
     /// A new generation begins: discard all messages, sequence numbers and log start offsets.
     Reset(Generation),
-    /// The replica continues with the state that its node's store has: a generation, and all of its snapshot but the messages.
+    /// The replica continues with the state that its node's store has: a generation, and all of its snapshot
+    /// but the messages.
     Restored(Generation, SnapshotChunk),
     /// A new generation begins that keeps the messages up to this position (D19).
     Relabelled(Position),
+    /// Committed state that this replica has missed.
     Snapshot(SnapshotChunk),
+    /// The next entry of the log.
     Entry(Offset, Arc<Entry>),
 }
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub struct Replication {
+    /// Only for the debug log.
+    partition: PartitionId,
     own: Replica,
     generation: Generation,
     /// Highest `leader_epoch` accepted from any leader. It is kept when a new generation begins.
     accepted_epoch: u64,
-    /// Everything up to here is committed and applied.
+    /// Everything up to here is committed, and has left the tail.
     applied: Offset,
-    /// The leader's commit offset, limited to the end of this replica's tail.
+    /// The leader's commit offset, limited to the end of this replica's tail. It is ahead of `applied` until
+    /// [`Replication::poll_commit`] has returned the entries between them.
     commit: Offset,
     /// Entries after `applied`.
     tail: VecDeque<Arc<Entry>>,
     tail_bytes: usize,
-    /// Changes to apply before further entries.
+    /// Resets, relabels and snapshot chunks, which the home shard has to apply before further entries.
     changes: VecDeque<Committed>,
     /// The leader that may send ENTRIES, because its OPEN was applied on the current link.
     source: Option<NodeId>,
-    /// The latest answer to each node, until it is sent.
-    answers: Vec<(NodeId, ReplicaMessage)>,
+    answers: Answers,
+    /// The processes that this node has a link to.
     connected: Vec<Replica>,
+    /// Set while this replica leads.
     leader: Option<Leader>,
     /// Set for a replica on disk.
     disk: Option<Box<Durability>>,
@@ -90,6 +118,7 @@ impl Replication {
     #[must_use]
     pub fn new(own: Replica) -> Self {
         Self {
+            partition: PartitionId::default(),
             own,
             generation: Generation(0),
             accepted_epoch: 0,
@@ -99,11 +128,16 @@ impl Replication {
             tail_bytes: 0,
             changes: VecDeque::new(),
             source: None,
-            answers: Vec::new(),
+            answers: Answers::default(),
             connected: Vec::new(),
             leader: None,
             disk: None,
         }
+    }
+
+    /// Sets the partition that the debug log names. No decision depends on it.
+    pub(crate) const fn set_partition(&mut self, partition: PartitionId) {
+        self.partition = partition;
     }
 
     #[must_use]
@@ -125,6 +159,7 @@ impl Replication {
     /// Everything up to here was returned by [`Replication::poll_commit`]: topic logs have no later message.
     #[must_use]
     pub fn polled(&self) -> Offset {
+        // `applied` moves as soon as a change is queued, so it is too high until that change is polled.
         match self.changes.front() {
             Some(Committed::Reset(_) | Committed::Restored(..) | Committed::Relabelled(_)) => Offset(0),
             Some(Committed::Snapshot(chunk)) => chunk.from,
@@ -137,7 +172,8 @@ impl Replication {
         !self.changes.is_empty()
     }
 
-    /// Whether this replica leads or gets the entries of a leader, and all snapshot chunks before those have been polled.
+    /// Whether this replica leads or gets the entries of a leader, and all snapshot chunks before those have
+    /// been polled.
     pub(crate) fn has_caught_up(&self) -> bool {
         (self.leader.is_some() || self.source.is_some()) && !self.has_unpolled_changes()
     }
@@ -147,76 +183,119 @@ impl Replication {
         self.tail.iter()
     }
 
+    /// The size of the entries that are not committed yet.
+    pub(crate) const fn tail_bytes(&self) -> usize {
+        self.tail_bytes
+    }
+
     /// Offset of the last entry.
     #[must_use]
     pub fn end(&self) -> Offset {
         Offset(self.applied.0 + self.tail.len() as u64)
     }
 
-    /// Applies new cluster metadata.
+    /// Applies the present record of the partition. This replica may begin or cease to lead.
     pub fn update(&mut self, info: PartitionInfo, now: Time) {
-        let in_sync = info.in_sync.contains(&self.own);
-        let leads = info.leader == Some(self.own.node)
-            && in_sync
-            && info.generation >= self.generation
-            && (info.leader_epoch >= self.accepted_epoch || mutations::on(Mutation::LeadsBelowAccepted));
-        if let Some(disk) = &mut self.disk {
-            let leave = |leader| Leave {
-                leader,
-                leader_epoch: info.leader_epoch,
-                partition_epoch: info.partition_epoch,
-                ask_at: now,
-            };
-            disk.leave = info.leader.filter(|_| info.is_elsewhere).map(leave);
-        }
-        self.check_close(info.predecessor);
-        if !leads {
-            self.leader = None;
+        self.update_leave(&info, now);
+        self.trust_orderly_close(info.predecessor);
+        // The record names a node as leader, but only the process in the in-sync set has the log.
+        let is_named = info.leader == Some(self.own.node) && info.in_sync.contains(&self.own);
+        if !is_named {
+            self.stop_leading("the record does not name this replica");
             return;
         }
-        if self.leader.as_ref().is_none_or(|leader| leader.epoch() != info.leader_epoch) {
-            let is_chunk = |change: &Committed| matches!(change, Committed::Snapshot(_));
-            debug_assert!(
-                self.is_on_disk() || !self.changes.iter().any(is_chunk),
-                "a replica that misses state can't lead"
+        // The messages of a later leader can arrive before its record. If this replica led meanwhile, it
+        // would erase the entries of that leader (R6).
+        if info.generation < self.generation || info.leader_epoch < self.accepted_epoch {
+            debug!(
+                partition = %self.partition,
+                leader_epoch = info.leader_epoch,
+                accepted_epoch = self.accepted_epoch,
+                "ignoring an outdated record that names this replica as leader"
             );
-            self.accepted_epoch = info.leader_epoch;
-            self.source = None;
-            // An acknowledgement that is sent after `now` would let the former leader commit for too long, see `HandOver`.
-            self.answers.clear();
-            if let Some(kept) = info.ancestors.parent().filter(|_| info.keeps_log) {
-                self.relabel_as_leader(info.generation, kept);
-            }
-            self.begin(info.generation);
-            if mutations::on(Mutation::InheritedTailCommitted) {
-                self.commit = self.end();
-            }
-            self.leader = Some(Leader::new(self.own, self.is_on_disk(), self.is_proven(), now));
+            self.stop_leading("the record is outdated");
+            return;
+        }
+        if self.leader_epoch() != Some(info.leader_epoch) {
+            self.become_leader(&info, now);
         }
         let end = self.end();
         let fault = self.write_fault();
-        if let Some(leader) = &mut self.leader {
-            leader.fault = fault;
-            leader.update(info, &self.connected, end, now);
-        }
-        self.check_proof();
+        let leader = self.leader.as_mut().expect("this replica has led before, or has just become leader");
+        leader.set_own_fault(fault);
+        leader.update(info, &self.connected, end, now);
+        self.open_own_tail_if_proven();
     }
 
-    /// Discards everything if `generation` is a new one.
-    fn begin(&mut self, generation: Generation) {
-        if generation <= self.generation {
-            return;
+    /// Begins a leader epoch. The tail stays uncommitted: an earlier leader may have sent it to this replica
+    /// only, so the others have to acknowledge it again (R5).
+    fn become_leader(&mut self, info: &PartitionInfo, now: Time) {
+        let is_chunk = |change: &Committed| matches!(change, Committed::Snapshot(_));
+        debug_assert!(
+            self.is_on_disk() || !self.changes.iter().any(is_chunk),
+            "a replica that misses state can't lead"
+        );
+        self.accepted_epoch = info.leader_epoch;
+        self.source = None;
+        // An acknowledgement that is sent after `now` would let the former leader commit for too long, see
+        // `HandOver`.
+        self.answers.clear();
+        if info.keeps_log
+            && let Some(kept) = info.ancestors.parent()
+        {
+            self.relabel_as_leader(info.generation, kept);
         }
-        self.generation = generation;
-        if !mutations::on(Mutation::OldGenerationKept) {
-            self.discard();
+        self.discard_if_new_generation(info.generation);
+        if mutations::on(Mutation::InheritedTailCommitted) {
+            self.commit = self.end();
+        }
+        debug!(
+            partition = %self.partition,
+            generation = self.generation.0,
+            leader_epoch = info.leader_epoch,
+            commit = self.commit.0,
+            end = self.end().0,
+            is_proven = self.is_proven(),
+            "became leader"
+        );
+        self.leader = Some(Leader::new(self.partition, self.own, self.is_on_disk(), self.is_proven(), now));
+    }
+
+    /// Drops the state of a leader, if this replica leads. Its tail stays until another leader replaces it.
+    fn stop_leading(&mut self, reason: &'static str) {
+        if let Some(leader_epoch) = self.leader_epoch() {
+            debug!(
+                partition = %self.partition,
+                leader_epoch,
+                commit = self.commit.0,
+                end = self.end().0,
+                reason,
+                "stopped leading"
+            );
+            self.leader = None;
         }
     }
 
-    /// Discards all messages.
-    fn discard(&mut self) {
+    /// Begins `generation` with an empty log, unless this replica has reached it already. A new generation
+    /// uses the same offsets for other messages, so the two logs must not be mixed.
+    fn discard_if_new_generation(&mut self, generation: Generation) {
+        if generation > self.generation {
+            self.generation = generation;
+            self.discard_log("a new generation begins");
+        }
+    }
+
+    /// Discards all messages, and lets the store and the home shard do the same.
+    fn discard_log(&mut self, reason: &'static str) {
         let generation = self.generation;
-        self.record(|| Change::Reset(generation));
+        debug!(
+            partition = %self.partition,
+            generation = generation.0,
+            discarded_to = self.end().0,
+            reason,
+            "beginning with an empty log"
+        );
+        self.queue_for_store(Change::Reset(generation));
         self.applied = Offset(0);
         self.commit = Offset(0);
         self.tail.clear();
@@ -230,274 +309,102 @@ impl Replication {
         self.disconnected(peer.node);
         self.connected.push(peer);
         if let Some(leader) = &mut self.leader {
-            leader.connected(peer);
+            leader.handle_connected(peer);
         }
     }
 
-    /// The link to a node has ended. Its unread messages must not be handled any more.
+    /// Handles the end of the link to a node. The caller must not pass on its unread messages any more.
     pub fn disconnected(&mut self, node: NodeId) {
         self.connected.retain(|peer| peer.node != node);
-        self.answers.retain(|(to, _)| *to != node);
+        self.answers.discard_for(node);
+        // ENTRIES have no offsets, and some may be lost with the link. The leader has to begin with an OPEN.
         if self.source == Some(node) {
+            debug!(partition = %self.partition, leader = %hex(node), "lost the link to the leader");
             self.source = None;
         }
         if let Some(leader) = &mut self.leader {
-            leader.disconnected(node);
+            leader.handle_disconnected(node);
         }
     }
 
-    /// Handles a message that arrived on the present link to `from`.
+    fn is_connected(&self, node: NodeId) -> bool {
+        self.connected.iter().any(|peer| peer.node == node)
+    }
+
+    /// Handles a message that arrived on the present link to `from`. The caller has to drain
+    /// [`Replication::poll_commit`] before each message, because a snapshot chunk builds on those commits.
     pub fn handle(&mut self, from: Replica, message: ReplicaMessage, now: Time) {
         match message {
+            ReplicaMessage::Ask { generation, leader_epoch, .. }
+            | ReplicaMessage::Snapshot { generation, leader_epoch, .. }
+            | ReplicaMessage::Open { generation, leader_epoch, .. }
+                if self.is_leader_outdated(generation, leader_epoch) =>
+            {
+                self.refuse_leader(from.node, generation, leader_epoch);
+            }
             ReplicaMessage::Ask { generation, leader_epoch, ancestors } => {
-                if self.accepts(from.node, generation, leader_epoch) {
-                    self.relabel_as_follower(generation, leader_epoch, &ancestors);
-                    // A leader that has just started needs the answer even if this disk is full.
-                    if let Some(disk) = &mut self.disk {
-                        disk.has_refused = false;
-                    }
-                    self.answer_have(from.node, generation);
-                }
+                self.handle_ask(from.node, generation, leader_epoch, &ancestors);
             }
             ReplicaMessage::Snapshot { generation, leader_epoch, chunk } => {
-                if self.accepts(from.node, generation, leader_epoch) {
-                    // Further entries from an earlier leader must not be appended to this snapshot.
-                    self.accepted_epoch = leader_epoch;
-                    self.leader = None;
-                    self.source = None;
-                    self.discard_if_rebuilt();
-                    self.begin(generation);
-                    let is_applied = self.apply_chunk(chunk);
-                    self.answer_chunk(from.node, is_applied);
-                }
+                self.handle_snapshot(from.node, generation, leader_epoch, chunk);
             }
             ReplicaMessage::Open { generation, leader_epoch, commit, entries } => {
-                if self.accepts(from.node, generation, leader_epoch) {
-                    self.open(from.node, generation, leader_epoch, commit, entries);
-                }
+                self.handle_open(from.node, generation, leader_epoch, commit, entries);
             }
-            ReplicaMessage::Entries { commit, entries } => self.extend(from.node, commit, entries),
-            ReplicaMessage::Leave { partition_epoch } => self.handle_leave(from, partition_epoch),
-            ReplicaMessage::Drop { leader_epoch } => self.handle_drop(leader_epoch),
+            ReplicaMessage::Entries { commit, entries } => self.handle_entries(from.node, commit, entries),
+            ReplicaMessage::Drop { leader_epoch } => self.handle_drop(from.node, leader_epoch),
             ReplicaMessage::Have { generation, commit, tail_epoch, end } => {
-                let commit = if generation == self.generation { commit } else { Offset(0) };
-                let is_ahead = end > Offset(0) && (generation, tail_epoch, end) > self.log_end();
-                if let Some(leader) = &mut self.leader {
-                    leader.has(from, commit, self.applied, now);
-                    leader.handle_have_on_disk(from, is_ahead);
-                }
-                self.check_proof();
+                self.handle_have(from, commit, LogEnd { generation, tail_epoch, end }, now);
             }
-            ReplicaMessage::Copied { to, fault } => {
-                let readable = self.readable().offset;
-                if let Some(leader) = &mut self.leader {
-                    leader.copied(from, to, fault, readable, self.applied, now);
-                }
-            }
+            ReplicaMessage::Copied { to, fault } => self.handle_copied(from, to, fault, now),
             ReplicaMessage::Ack { leader_epoch, last, fault, .. } => {
-                let tail = TailRange { applied: self.applied, end: self.end() };
-                if let Some(leader) = &mut self.leader {
-                    leader.acked(from, leader_epoch, last, fault, tail, now);
-                }
+                self.handle_ack(from, Ack { leader_epoch, last, fault }, now);
             }
-            ReplicaMessage::Refused { accepted_epoch } => {
-                if accepted_epoch > self.accepted_epoch {
-                    self.accepted_epoch = accepted_epoch;
-                    self.leader = None;
-                }
-            }
+            ReplicaMessage::Refused { accepted_epoch } => self.handle_refused(from.node, accepted_epoch),
+            ReplicaMessage::Leave { partition_epoch } => self.handle_leave(from.node, partition_epoch),
         }
         self.invariants();
     }
 
-    /// R6: rejects a leader that is older than one accepted before.
-    fn accepts(&mut self, from: NodeId, generation: Generation, leader_epoch: u64) -> bool {
-        let is_old = leader_epoch < self.accepted_epoch && !mutations::on(Mutation::LowerEpochAccepted);
-        if is_old || generation < self.generation {
-            let accepted_epoch = self.accepted_epoch;
-            self.answer(from, ReplicaMessage::Refused { accepted_epoch });
-            return false;
-        }
-        true
-    }
-
-    fn answer(&mut self, to: NodeId, answer: ReplicaMessage) {
-        self.answers.retain(|(node, _)| *node != to);
-        self.answers.push((to, answer));
-    }
-
-    fn answer_have(&mut self, to: NodeId, generation: Generation) {
-        let is_same = generation == self.generation;
-        let (commit, (_, tail_epoch, end)) =
-            if is_same { (self.applied, self.log_end()) } else { Default::default() };
-        self.answer(to, ReplicaMessage::Have { generation, commit, tail_epoch, end });
-    }
-
-    /// Applies a snapshot chunk. The tail after it is kept, because the record may already list this replica as in sync. Returns
-    /// false if the replica still lacks some of the chunk.
-    fn apply_chunk(&mut self, mut chunk: SnapshotChunk) -> bool {
-        debug_assert!(self.applied == self.commit, "committed entries have to be applied first");
-        if chunk.to <= self.applied {
-            return true;
-        }
-        // A chunk that begins later follows a refused one, or was read before this replica was deleted.
-        let is_unusable = self.is_on_disk() && (chunk.from > self.applied || !chunk.is_ordered());
-        if is_unusable || self.refuses_up_to(chunk.to, &[]) {
-            self.trim_early(&chunk);
-            return false;
-        }
-        chunk.from = chunk.from.max(self.applied);
-        chunk.retained.retain(|retained| retained.offset > self.applied);
-        chunk.starts.retain(|start| start.listed_at > self.applied);
-        chunk.values.retain(|(offset, _)| *offset > self.applied);
-        chunk.numbers.retain(|stored| stored.offset > self.applied);
-        self.store_chunk(chunk);
-        true
-    }
-
-    /// Adds a chunk that begins at the commit offset.
-    fn store_chunk(&mut self, chunk: SnapshotChunk) {
-        if let Some(disk) = &mut self.disk {
-            disk.record_commit(self.applied);
-            disk.record(Change::Snapshot(Box::new(chunk.clone())));
-        }
-        while self.applied < chunk.to && self.pop_tail().is_some() {
-            self.applied.0 += 1;
-        }
-        self.applied = chunk.to;
-        self.commit = chunk.to;
-        self.changes.push_back(Committed::Snapshot(chunk));
-    }
-
-    /// R4: replaces everything after the commit offset by the leader's tail.
-    fn open(
-        &mut self,
-        from: NodeId,
-        generation: Generation,
-        leader_epoch: u64,
-        commit: Offset,
-        entries: Vec<Arc<Entry>>,
-    ) {
-        self.accepted_epoch = leader_epoch;
-        self.leader = None;
-        self.discard_if_rebuilt();
-        self.begin(generation);
-        // After a start, the stored tail may be one that a later leader had replaced before the disk went back (D10). An OPEN that
-        // follows a refused chunk needs no such care, because it begins after the end of this log.
-        let trusted_to = if self.is_proven() || mutations::on(Mutation::UnprovenTailTrusted) {
-            self.end()
-        } else {
-            self.commit
-        };
-        if commit > trusted_to
-            || self.refuses_up_to(Offset(commit.0.saturating_add(entries.len() as u64)), &entries)
-        {
-            // The leader believed this replica to be in sync, or able to take entries.
-            self.source = None;
-            self.answer_have(from, generation);
-            return;
-        }
-        let kept = commit.max(self.commit);
-        let is_longer = self.end().0 >= commit.0 + entries.len() as u64;
-        if !(is_longer && mutations::on(Mutation::TailKeptByLength)) {
-            while self.end() > kept {
-                let last = self.tail.pop_back();
-                self.tail_bytes -= last.map_or(0, |entry| entry.bytes());
-            }
-            let known = usize::try_from(kept.0 - commit.0).unwrap_or(usize::MAX);
-            for entry in entries.into_iter().skip(known) {
-                self.push_tail(entry);
-            }
-        }
-        self.commit = kept;
-        self.source = Some(from);
-        if let Some(disk) = &mut self.disk {
-            let entries = self.tail.iter().skip((kept.0 - self.applied.0) as usize).cloned().collect();
-            disk.record(Change::Open { epoch: leader_epoch, after: kept, entries });
-            disk.copies_from = None;
-        }
-        self.answer_ack(from);
-    }
-
-    /// Appends the next entries of the leader.
-    fn extend(&mut self, from: NodeId, commit: Offset, entries: Vec<Arc<Entry>>) {
-        if self.source != Some(from) {
-            if mutations::on(Mutation::CommitBeforeOpen) {
-                self.commit = self.commit.max(commit.min(self.end()));
-            }
-            return;
-        }
-
-        if self.refuses_up_to(Offset(self.end().0 + entries.len() as u64), &entries) {
-            // The leader starts again from the commit offset once the disk has caught up.
-            self.source = None;
-            return self.answer_have(from, self.generation);
-        }
-        let before = self.durable();
-        for entry in entries {
-            self.add_entry(entry);
-        }
-        let commit = if mutations::on(Mutation::TailDelivered) { self.end() } else { commit };
-        self.commit = self.commit.max(commit.min(self.end()));
-        if self.durable() != before {
-            self.answer_ack(from);
-        }
-    }
-
-    fn answer_ack(&mut self, to: NodeId) {
-        let fault = self.write_fault();
-        // A stalled replica says so at once, so that a new leader need not wait for its sync.
-        match self.durable().or((fault == Some(WriteFault::Stalled)).then_some(Offset(0))) {
-            Some(last) => self.answer(
-                to,
-                ReplicaMessage::Ack { leader_epoch: self.accepted_epoch, last, fault, free_key_bytes: None },
-            ),
-            // The OPEN has made any earlier answer obsolete.
-            None => self.answers.retain(|(node, _)| *node != to),
-        }
-    }
-
-    /// Adds a new entry to the tail.
+    /// Adds a new entry to the tail, and queues it for the store.
     fn add_entry(&mut self, entry: Arc<Entry>) {
         if let Some(disk) = &mut self.disk {
-            disk.append(&entry);
+            disk.queue_entry(&entry);
         }
         self.push_tail(entry);
     }
 
+    /// Adds an entry to the tail in memory only.
     fn push_tail(&mut self, entry: Arc<Entry>) {
         self.tail_bytes += entry.bytes();
         self.tail.push_back(entry);
     }
 
+    /// Removes the first entry of the tail, and moves `applied` past it.
     fn pop_tail(&mut self) -> Option<Arc<Entry>> {
         let entry = self.tail.pop_front()?;
         self.tail_bytes -= entry.bytes();
+        self.applied.0 += 1;
         Some(entry)
     }
 
-    /// Returns the next change to apply to the committed state. A leader commits only with a lease, and the caller must read
-    /// `has_lease` and `now` after handling all messages.
+    /// Returns the next change to apply to the committed state.
+    ///
+    /// A leader decides here what is committed. The caller must read `has_lease` and `now` after handling all
+    /// messages, so that the lease was still valid when the acknowledgements had arrived.
     pub fn poll_commit(&mut self, has_lease: bool, now: Time) -> Option<Committed> {
         if let Some(change) = self.changes.pop_front() {
             return Some(change);
         }
-        if self.applied == self.commit
-            && let Some(end) = self.durable()
-            && let Some(leader) = &mut self.leader
-            && (has_lease || mutations::on(Mutation::CommitWithoutLease))
-            && !leader.awaits_join()
-        {
-            self.commit = self.commit.max(leader.commit_offset(end, now).unwrap_or_default());
-            if self.applied == self.commit {
-                leader.settle_acks(self.applied);
-            }
+        // Without a lease, the cluster may have given up on this leader and begun a new generation (R7).
+        // Entries that were committed earlier need no lease.
+        if self.applied == self.commit && has_lease {
+            self.advance_commit_as_leader(now);
         }
         if self.applied >= self.commit {
             return None;
         }
-        let entry = self.pop_tail()?;
-        self.applied.0 += 1;
+        let entry = self.pop_tail().expect("the commit offset is within the tail");
         if let Some(disk) = &mut self.disk {
             disk.last_committed = Some(EntryId::new(self.applied, &entry));
         }
@@ -507,38 +414,43 @@ impl Replication {
     /// Whether this replica may have messages for `node`.
     #[must_use]
     pub fn concerns(&self, node: NodeId) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.concerns(node))
-            || self.answers.iter().any(|(to, _)| *to == node)
+        self.leader.as_ref().is_some_and(|leader| leader.has_follower_on(node)) || self.answers.has_any(node)
     }
 
-    /// If the next message to a node is a snapshot chunk, returns the offset after which the chunk has to start.
+    /// If the next message to a node is a snapshot chunk, returns the offset after which the chunk has to
+    /// start. The caller can then prepare the chunk for [`Replication::poll_message`].
     #[must_use]
     pub fn snapshot_needed(&self, to: NodeId) -> Option<Offset> {
-        let is_answered = self.answers.iter().any(|(node, answer)| *node == to && !self.delays(answer));
-        self.leader
-            .as_ref()
-            .filter(|_| !is_answered && !self.is_relabel_unsynced())?
-            .snapshot_needed(to, self.applied)
+        let leader = self.leader.as_ref()?;
+        // In these cases, `poll_message` does not get as far as the messages of the leader.
+        if self.answers.has_sendable(to, self.may_send_have()) || self.is_relabel_unsynced() {
+            return None;
+        }
+        leader.snapshot_needed(to, self.applied)
     }
 
-    /// Returns the next message to a node. `make_chunk` builds the snapshot chunk that starts after an offset.
+    /// Returns the next message to a node, which counts as sent. `make_chunk` builds the snapshot chunk that
+    /// starts after an offset.
     pub fn poll_message(
         &mut self,
         to: NodeId,
         make_chunk: impl FnOnce(Offset) -> SnapshotChunk,
     ) -> Option<ReplicaMessage> {
-        if let Some(at) = self.answers.iter().position(|(node, answer)| *node == to && !self.delays(answer)) {
-            return Some(self.answers.swap_remove(at).1);
+        if let Some(answer) = self.answers.take_sendable(to, self.may_send_have()) {
+            return Some(answer);
         }
+        // Once another replica has joined, the record no longer allows the relabel. After a crash, this
+        // replica could then not repeat it, and would discard its log (D19).
         if self.is_relabel_unsynced() {
             return None;
         }
-        let leader = self.leader.as_mut()?;
-        leader.poll_message(to, self.generation, self.applied, &self.tail, make_chunk)
+        let log = LeaderLog { generation: self.generation, applied: self.applied, tail: &self.tail };
+        self.leader.as_mut()?.poll_message(to, log, make_chunk)
     }
 
     fn invariants(&self) {
-        debug_assert!(self.commit >= self.applied && self.commit <= self.end());
+        debug_assert!(self.applied <= self.commit, "{:?} is applied, but not committed", self.applied);
+        debug_assert!(self.commit <= self.end(), "{:?} is committed, but not in the log", self.commit);
         debug_assert_eq!(self.tail_bytes, self.tail.iter().map(|entry| entry.bytes()).sum::<usize>());
     }
 }

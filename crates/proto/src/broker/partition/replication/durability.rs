@@ -1,10 +1,12 @@
 //! [`Durability`]: what a replica on disk has given to the store, and how much of that is synced.
+//!
+//! Changes are queued here until the shard begins its next write, and only one write is in flight at a time.
 
 use super::TAIL_BYTES_MAX;
+use super::following::LogRefusal;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::store::{Change, WriteFault};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{Generation, Offset, Position};
@@ -47,10 +49,11 @@ pub(super) struct Durability {
     pub(super) fault: Option<WriteFault>,
     /// Whether it has refused the last entries of its leader.
     pub(super) has_refused: bool,
+    /// Set while the record of the partition has no use for this replica.
     pub(super) leave: Option<Leave>,
 }
 
-/// A record that has no use for this replica.
+/// What a replica needs to ask the leader whether it may delete its log, from a record that has no use for it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leave {
     pub(super) leader: NodeId,
@@ -65,6 +68,7 @@ pub(super) struct Leave {
 struct Writing {
     /// The end of the log in that write, unless the tail has been replaced since.
     end: Option<Offset>,
+    /// The commit offset in that write.
     commit: Position,
     bytes: usize,
 }
@@ -75,18 +79,17 @@ impl Durability {
         Self { commit: commit.offset, readable: commit, last_committed, tail_epoch, ..Self::default() }
     }
 
-    /// Queues a change for the next write.
-    pub(super) fn record(&mut self, change: Change) {
+    /// Queues a change for the next write, and updates what the store will have after it.
+    pub(super) fn queue(&mut self, change: Change) {
         self.changes_bytes += change.bytes();
         match &change {
             Change::Append(_) | Change::Trim(_) => {}
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
+                // The log is now that of a leader which has all committed messages.
                 self.is_proven = true;
                 self.is_rebuilt = false;
-                if !mutations::on(Mutation::EarlierSyncCounts) {
-                    self.invalidate();
-                }
+                self.forget_synced_tail();
             }
             Change::Snapshot(chunk) => {
                 // Even an empty chunk has to be synced before the replica is idle.
@@ -103,34 +106,37 @@ impl Durability {
                 self.tail_epoch = 0;
                 self.last_committed = None;
                 self.readable = Position::default();
+                // The write in flight belongs to the discarded log, and must not make that readable again.
                 if let Some(writing) = &mut self.writing {
                     writing.commit = Position::default();
                 }
-                self.invalidate();
+                self.forget_synced_tail();
             }
         }
 
         self.changes.push(change);
     }
 
-    /// As [`Durability::record`] for one more entry. Consecutive entries share a change.
-    pub(super) fn append(&mut self, entry: &Arc<Entry>) {
+    /// As [`Durability::queue`] for one more entry. Consecutive entries share a change.
+    pub(super) fn queue_entry(&mut self, entry: &Arc<Entry>) {
         if let Some(Change::Append(entries)) = self.changes.last_mut() {
             self.changes_bytes += entry.bytes();
             entries.push(Arc::clone(entry));
         } else {
-            self.record(Change::Append(vec![Arc::clone(entry)]));
+            self.queue(Change::Append(vec![Arc::clone(entry)]));
         }
     }
 
     /// Queues a commit offset, unless the store has it.
-    pub(super) fn record_commit(&mut self, applied: Offset) {
+    pub(super) fn queue_commit(&mut self, applied: Offset) {
         if self.lacks_commit(applied) {
-            self.record(Change::Commit(applied));
+            self.queue(Change::Commit(applied));
         }
     }
 
-    fn invalidate(&mut self) {
+    /// The tail has been replaced. Earlier syncs, including the one in flight, have stored other messages at
+    /// the same offsets, so they must not be acknowledged (D3).
+    fn forget_synced_tail(&mut self) {
         self.durable = None;
         if let Some(writing) = &mut self.writing {
             writing.end = None;
@@ -141,6 +147,7 @@ impl Durability {
         !self.changes.is_empty()
     }
 
+    /// Whether the store would have a lower commit offset than `applied` after all queued changes.
     pub(super) fn lacks_commit(&self, applied: Offset) -> bool {
         self.commit < applied
     }
@@ -149,52 +156,46 @@ impl Durability {
     pub(super) fn begin_write(&mut self, generation: Generation, end: Offset) -> Vec<Change> {
         let bytes = std::mem::take(&mut self.changes_bytes);
         let commit = Position { generation, offset: self.commit };
-        if mutations::on(Mutation::OpenInTwoWrites)
-            && let Some(at) = self
-                .changes
-                .iter()
-                .position(|change| matches!(change, Change::Open { entries, .. } if !entries.is_empty()))
-        {
-            return self.split_open(at);
-        }
         self.writing = Some(Writing { end: Some(end), commit, bytes });
         std::mem::take(&mut self.changes)
     }
 
-    /// The bug [`Mutation::OpenInTwoWrites`]: leaves the entries of the OPEN at this index for the next write.
-    fn split_open(&mut self, at: usize) -> Vec<Change> {
-        let mut first: Vec<Change> = self.changes.drain(..=at).collect();
-        if let Some(Change::Open { entries, .. }) = first.last_mut() {
-            self.changes.insert(0, Change::Append(std::mem::take(entries)));
+    /// Records that the write in flight is synced, if there is one. That may raise `durable` and `readable`.
+    pub(super) fn end_write(&mut self) {
+        let Some(writing) = self.writing.take() else { return };
+        self.readable = writing.commit;
+        if let Some(end) = writing.end {
+            self.durable = Some(end);
         }
-        self.writing = Some(Writing { end: None, commit: self.readable, bytes: 0 });
-        first
     }
 
-    /// The write is synced. Returns whether more of the log is durable now.
-    pub(super) fn end_write(&mut self) -> bool {
-        let Some(Writing { end, commit, .. }) = self.writing.take() else { return false };
-        self.readable = commit;
-        let before = self.durable;
-        self.durable = end.or(before);
-        self.durable != before
-    }
-
+    /// The size of the changes that are queued or being written.
     pub(super) fn unsynced_bytes(&self) -> usize {
         self.changes_bytes + self.writing.as_ref().map_or(0, |writing| writing.bytes)
     }
 
-    /// Whether it can't take further entries now. It then asks the leader for them again once it [is idle](Durability::is_idle).
-    /// A full disk takes entries with a trim, because only that can free its space.
-    pub(super) fn refuses_entries(&mut self, has_trim: bool) -> bool {
-        // Each replica may take one message, so that none has to wait for the others.
+    /// Decides whether the disk can take these entries of a leader now, or a chunk if there are none, and
+    /// remembers a refusal. The replica then asks for them again once it [is idle](Durability::is_idle).
+    pub(super) fn admit(&mut self, entries: &[Arc<Entry>]) -> Result<(), LogRefusal> {
+        // While memory is short, each replica may still take one message, so that none has to wait for the
+        // others.
         let bytes_max = if self.is_memory_short { 0 } else { UNSYNCED_BYTES_MAX };
-        self.has_refused = (self.is_disk_full && !has_trim) || self.unsynced_bytes() > bytes_max;
-        self.has_refused
+        // A full disk takes entries with a trim, which removes old messages, because only that can free it.
+        let result = if self.is_disk_full && !entries.iter().any(|entry| entry.is_only_trim()) {
+            Err(LogRefusal::DiskFull)
+        } else if self.unsynced_bytes() > bytes_max {
+            Err(LogRefusal::DiskBusy)
+        } else {
+            Ok(())
+        };
+        self.has_refused = result.is_err();
+        result
     }
 
-    /// Whether it may tell the leader how far its log goes, and so ask for more.
+    /// Whether it may tell the leader how far its log goes, and so ask for more. Earlier, the leader would
+    /// keep sending what this replica refuses again.
     pub(super) fn is_idle(&self) -> bool {
-        !(self.is_disk_full && self.has_refused) && self.unsynced_bytes() == 0
+        let would_refuse_again = self.is_disk_full && self.has_refused;
+        !would_refuse_again && self.unsynced_bytes() == 0
     }
 }

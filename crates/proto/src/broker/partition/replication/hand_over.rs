@@ -13,31 +13,44 @@ use std::time::Duration;
 /// Time after such an entry was appended in which the leader may commit.
 const COMMITS_WITHIN: Duration = Duration::from_millis(1200);
 
-// The rates of two clocks differ by up to 10 %.
+// The time must end before the successor can drop this leader, although the rates of clocks differ by up to 10 %.
 const _: () = assert!(COMMITS_WITHIN.as_millis() * 12 / 10 <= REPLICA_STALL_MAX.as_millis());
+
+/// When the leader appended the entry at an offset.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Appended {
+    pub(super) offset: Offset,
+    pub(super) at: Time,
+}
 
 /// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct HandOver {
-    until: Time,
+    may_commit_until: Time,
     /// When entries were appended, from the last one before the proposal on, until all replicas have acknowledged them.
-    appended: VecDeque<(Offset, Time)>,
+    unacked: VecDeque<Appended>,
 }
 
 impl HandOver {
-    pub(super) fn new(last_appended: Option<(Offset, Time)>) -> Self {
-        Self { until: Time(0), appended: last_appended.into_iter().collect() }
+    /// The leader may commit nothing until [`HandOver::handle_acked`] has covered an entry.
+    pub(super) fn new(last_appended: Option<Appended>) -> Self {
+        Self { may_commit_until: Time(0), unacked: last_appended.into_iter().collect() }
     }
 
-    pub(super) fn handle_appended(&mut self, offset: Offset, now: Time) {
-        self.appended.push_back((offset, now));
+    pub(super) fn handle_appended(&mut self, appended: Appended) {
+        self.unacked.push_back(appended);
     }
 
-    /// Whether the leader may commit now, given that all required replicas have acknowledged everything up to `acked`.
-    pub(super) fn may_commit(&mut self, acked: Offset, now: Time) -> bool {
-        while let Some((_, at)) = self.appended.pop_front_if(|(offset, _)| *offset <= acked) {
-            self.until = self.until.max(at + COMMITS_WITHIN);
+    /// Extends the time for commits, because all required replicas have everything up to `acked`.
+    pub(super) fn handle_acked(&mut self, acked: Offset) {
+        while let Some(appended) = self.unacked.pop_front_if(|appended| appended.offset <= acked) {
+            // The time counts from the append, when the successor was certainly still a follower. Its
+            // acknowledgement may have been on the way for any time.
+            self.may_commit_until = self.may_commit_until.max(appended.at + COMMITS_WITHIN);
         }
-        now < self.until
+    }
+
+    pub(super) fn may_commit(&self, now: Time) -> bool {
+        now < self.may_commit_until
     }
 }

@@ -1,27 +1,44 @@
 //! The part of [`Replication`] that only a replica on disk has: its writes, its restart, and its deletion.
 //!
+//! While a node is down, its disk may go back to an earlier state, such as a snapshot of the volume. After a
+//! start, a replica is therefore *unproven* until it has applied the OPEN of a leader, has compared its log
+//! with others as leader, or turns out to have been closed in order.
+//!
 //! The rules D1 to D22 are in `docs/internals/storage.md`.
 
 use super::durability::{Durability, Leave};
+use super::following::LogRefusal;
 use super::{
-    Committed, Entry, EntryId, PROPOSAL_RETRY, PublishStop, ReplicaMessage, Replication, SnapshotChunk,
+    Committed, Entry, EntryId, PROPOSAL_RETRY, PartitionInfo, PublishStop, ReplicaMessage, Replication,
+    SnapshotChunk,
 };
 use crate::broker::base::entry::Clock;
 use crate::broker::base::trim::Trim;
 use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus, WriteFault};
-use crate::ids::Replica;
+use crate::ids::hex;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{Generation, Offset, Position};
-use std::collections::VecDeque;
 use std::sync::Arc;
+use tracing::debug;
 
-/// How far the log of a replica goes. Of two replicas, the one with the greater value has all that the other may have acknowledged (D9).
-pub(super) type LogEnd = (Generation, u64, Offset);
+/// How far the log of a replica goes. Of two replicas, the one with the greater value has all that the other
+/// may have acknowledged (D9).
+///
+/// The fields are compared in their order. The length comes last, because a long tail of an old leader must
+/// not win against a shorter one that has replaced it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LogEnd {
+    pub(super) generation: Generation,
+    /// The epoch of the leader that the tail has come from. It is 0 in memory.
+    pub(super) tail_epoch: u64,
+    pub(super) end: Offset,
+}
 
 impl Replication {
-    /// Makes an empty replica one on disk. It continues with what the store had when the node started, if anything.
+    /// Makes an empty replica one on disk. It continues with what the store had when the node started, if
+    /// anything.
     ///
     /// # Panics
     /// If the replica is not empty.
@@ -41,20 +58,25 @@ impl Replication {
         self.generation = generation;
         self.applied = commit.offset;
         self.commit = commit.offset;
+        // Ages are measured by the monotonic clock, which has not survived the restart.
         for (_, value) in &mut committed.values {
             Arc::make_mut(value).ingress = clock.ingress(value.time_ms);
         }
+        // The tail is kept, because the commit offset is stored late and some of its entries may have been
+        // acknowledged. It stays uncommitted, because others may exist only here (D5).
         for mut entry in tail {
             Arc::make_mut(&mut entry).ingress = clock.ingress(entry.time_ms);
             self.push_tail(entry);
         }
-        if mutations::on(Mutation::StoredTailCut) {
-            self.tail = VecDeque::new();
-            self.tail_bytes = 0;
-            self.record(|| Change::Open { epoch: tail_epoch, after: commit.offset, entries: Vec::new() });
-        } else if mutations::on(Mutation::StoredTailCommitted) {
-            self.commit = self.end();
-        }
+        debug!(
+            partition = %self.partition,
+            generation = generation.0,
+            tail_epoch,
+            commit = self.commit.0,
+            end = self.end().0,
+            is_rebuilt,
+            "restored a replica from the store"
+        );
         self.changes.push_back(Committed::Restored(generation, committed));
     }
 
@@ -69,30 +91,42 @@ impl Replication {
         self.disk.as_ref().is_none_or(|disk| disk.is_proven)
     }
 
-    /// D18: the replica is proven if the process that has closed it was this node's last member before this one.
-    pub(super) fn check_close(&mut self, predecessor: Option<Incarnation>) {
-        let after = self.end();
-        let Some(disk) = self.disk.as_mut().filter(|_| predecessor.is_some()) else { return };
-        let is_last =
-            |closed_by| Some(closed_by) == predecessor || mutations::on(Mutation::EarlierCloseTrusted);
-        if disk.closed_by.take().is_some_and(is_last)
-            && !disk.is_proven
-            && !mutations::on(Mutation::CloseForgotten)
-        {
+    /// Makes the replica proven if the process that has closed it in order was the `predecessor`, this node's
+    /// last member before this one. No process has acknowledged anything since, so the log is complete (D18).
+    pub(super) fn trust_orderly_close(&mut self, predecessor: Option<Incarnation>) {
+        let end = self.end();
+        let Some(disk) = &mut self.disk else { return };
+        // The metadata names the predecessor only once this process has joined, so `closed_by` is kept.
+        let Some(predecessor) = predecessor else { return };
+        let Some(closed_by) = disk.closed_by.take() else { return };
+        if closed_by != predecessor {
+            // A later process has run, so the disk may have gone back to the time before it.
+            debug!(
+                partition = %self.partition,
+                closed_by = closed_by.0,
+                predecessor = predecessor.0,
+                "not trusting a replica that an earlier process has closed"
+            );
+        } else if !disk.is_proven {
+            debug!(partition = %self.partition, end = end.0, "trusting a replica that was closed in order");
             // This leaves the log as it is, and tells the store that it is proven.
-            disk.record(Change::Open { epoch: disk.tail_epoch, after, entries: Vec::new() });
+            disk.queue(Change::Open { epoch: disk.tail_epoch, after: end, entries: Vec::new() });
         }
     }
 
-    /// A replica that a salvage has rebuilt copies everything again once a leader sends it messages. An ASK is not enough, because it may
-    /// come from a leader that is still unproven.
+    /// Discards a log that a salvage has rebuilt from a damaged file, because it may lack heads and last
+    /// values. The replica copies everything again once a leader sends it messages. An ASK is not enough,
+    /// because it may come from a leader that is still unproven.
     pub(super) fn discard_if_rebuilt(&mut self) {
-        if self.disk.as_mut().is_some_and(|disk| std::mem::take(&mut disk.is_rebuilt)) {
-            self.discard();
+        if let Some(disk) = &mut self.disk
+            && disk.is_rebuilt
+        {
+            disk.is_rebuilt = false;
+            self.discard_log("a salvage has rebuilt the replica");
         }
     }
 
-    /// No other replica may join the in-sync set before the new generation is synced, because the record then no longer allows a relabel.
+    /// Whether the log has moved to a new generation, and the store has not synced that yet.
     pub(super) fn is_relabel_unsynced(&self) -> bool {
         self.disk.as_ref().is_some_and(|disk| disk.readable.generation < disk.relabelled_to)
     }
@@ -103,49 +137,59 @@ impl Replication {
         self.disk.as_ref()?.last_committed
     }
 
-    /// Commits the tail up to an entry that another replica of this generation has committed, if the tail has that entry. Returns whether
-    /// it has. That is safe for an unproven replica too (D10).
+    /// Commits the tail up to an entry that another replica of this generation has committed, if the tail has
+    /// that entry. Returns whether it has.
+    ///
+    /// That is safe for an unproven replica too (D10), because two logs with the same entry agree up to it.
     pub fn commit_up_to(&mut self, committed: EntryId) -> bool {
         let offset = committed.offset();
-        let index = offset.0.checked_sub(self.applied.0 + 1).and_then(|index| usize::try_from(index).ok());
-        let entry = index.and_then(|index| self.tail.get(index));
-        let has_entry = entry.is_some_and(|entry| EntryId::new(offset, entry) == committed);
+        let has_entry = self.tail_entry(offset).is_some_and(|entry| EntryId::new(offset, entry) == committed);
         if has_entry {
+            debug!(partition = %self.partition, commit = offset.0, "taking the commit of another replica");
             self.commit = self.commit.max(offset);
         }
         has_entry
     }
 
-    /// The offset up to which this replica counts for a commit (D1, D2). It is `None` while the tail of its leader is not synced.
+    /// The entry at an offset, if that is within the tail.
+    fn tail_entry(&self, offset: Offset) -> Option<&Arc<Entry>> {
+        let index = offset.0.checked_sub(self.applied.0 + 1)?;
+        self.tail.get(usize::try_from(index).ok()?)
+    }
+
+    /// The offset up to which this replica counts for a commit. On disk that is only what is synced, because
+    /// a power loss takes the rest (D1, D2). It is `None` while the tail of its leader is not synced.
     #[must_use]
     pub fn durable(&self) -> Option<Offset> {
-        let is_ignored = mutations::on(if self.leader.is_some() {
-            Mutation::LeaderUnsynced
-        } else {
-            Mutation::AckBeforeSync
-        });
-        self.disk.as_ref().filter(|_| !is_ignored).map_or(Some(self.end()), |disk| disk.durable)
+        if mutations::on(Mutation::AckBeforeSync) && self.leader.is_none() {
+            return Some(self.end());
+        }
+        match &self.disk {
+            Some(disk) => disk.durable,
+            None => Some(self.end()),
+        }
     }
 
     pub(super) fn log_end(&self) -> LogEnd {
         let tail_epoch = self.disk.as_ref().map_or(0, |disk| disk.tail_epoch);
-        (self.generation, if mutations::on(Mutation::AheadByLength) { 0 } else { tail_epoch }, self.end())
+        LogEnd { generation: self.generation, tail_epoch, end: self.end() }
     }
 
     /// Queues a change for the store, if this replica is on disk.
-    pub(super) fn record(&mut self, change: impl FnOnce() -> Change) {
+    pub(super) fn queue_for_store(&mut self, change: Change) {
         if let Some(disk) = &mut self.disk {
-            disk.record(change());
+            disk.queue(change);
         }
     }
 
-    /// A leader that has its proof begins to lead: its tail is that of its epoch from now on.
-    pub(super) fn check_proof(&mut self) {
-        let Some(leader) = &mut self.leader else { return };
-        if leader.take_proof() {
+    /// Lets a new leader begin as soon as it knows that its log is complete. It stores an OPEN without
+    /// entries, so that its tail has the same epoch as those of its followers when logs are compared (D9).
+    pub(super) fn open_own_tail_if_proven(&mut self) {
+        if let Some(leader) = &mut self.leader
+            && leader.begin_if_proven()
+        {
             let epoch = leader.epoch();
-            let after = self.end();
-            self.record(|| Change::Open { epoch, after, entries: Vec::new() });
+            self.queue_for_store(Change::Open { epoch, after: self.end(), entries: Vec::new() });
         }
     }
 
@@ -164,76 +208,86 @@ impl Replication {
         self.disk.as_ref().map(|disk| disk.readable).unwrap_or_default()
     }
 
-    /// Takes the changes for the next write. [`Replication::end_write`] has to follow before the next call.
+    /// Takes the changes for the next write, including the commit offset. [`Replication::end_write`] has to
+    /// follow before the next call.
     pub fn begin_write(&mut self) -> Vec<Change> {
         let end = self.end();
         let Some(disk) = &mut self.disk else { return Vec::new() };
-        disk.record_commit(self.applied);
+        disk.queue_commit(self.applied);
         disk.begin_write(self.generation, end)
     }
 
-    /// The last write is synced.
+    /// Handles the sync of the last write, and queues the ACK or COPIED that has waited for it.
     pub fn end_write(&mut self) {
-        if self.disk.as_mut().is_some_and(|disk| disk.end_write()) {
-            self.acknowledge_again();
+        let Some(disk) = &mut self.disk else { return };
+        let durable_before = disk.durable;
+        disk.end_write();
+        if disk.durable != durable_before {
+            self.report_durable();
         }
         self.report_copied();
     }
 
-    /// Whether a node waits for a HAVE, which no other answer may replace.
-    fn owes_have(&self, to: NodeId) -> bool {
-        self.answers.iter().any(|(node, answer)| *node == to && matches!(answer, ReplicaMessage::Have { .. }))
-    }
-
-    fn acknowledge_again(&mut self) {
-        if let Some(source) = self.source.filter(|source| !self.owes_have(*source)) {
-            self.answer_ack(source);
+    /// Queues an ACK with the present durable offset and fault, if this replica gets the entries of a leader.
+    fn report_durable(&mut self) {
+        if let Some(leader) = self.source
+            && !self.answers.owes_have(leader)
+        {
+            self.answer_ack(leader);
         }
     }
 
-    /// A leader waits for HAVE after each chunk for a replica in memory. It goes on sending to one on disk, until a HAVE tells it where to resume.
-    pub(super) fn answer_chunk(&mut self, to: NodeId, is_applied: bool) {
-        let Some(disk) = &mut self.disk else { return self.answer_have(to, self.generation) };
-        disk.copies_from = is_applied.then_some(to);
-        if !is_applied {
-            self.answer_have(to, self.generation);
-        } else if !disk.has_changes() {
-            // It had the chunk already, so no write may follow.
+    /// Answers a snapshot chunk. `has_chunk` is false if the replica has refused it.
+    pub(super) fn answer_chunk(&mut self, leader: NodeId, has_chunk: bool) {
+        let Some(disk) = &mut self.disk else {
+            // The leader waits for a HAVE after each chunk for a replica in memory.
+            self.answer_have(leader, self.generation);
+            return;
+        };
+        if !has_chunk {
+            // The leader goes on sending to a replica on disk, until a HAVE tells it where to resume.
+            disk.copies_from = None;
+            self.answer_have(leader, self.generation);
+            return;
+        }
+        disk.copies_from = Some(leader);
+        // COPIED normally follows the next write. If the replica had the chunk already, there may be none.
+        if !disk.has_changes() {
             self.report_copied();
         }
     }
 
+    /// Queues a COPIED with what is synced, if a leader is sending a snapshot to this replica.
     fn report_copied(&mut self) {
         let Some(disk) = &self.disk else { return };
-        let is_waiting = |leader: &NodeId| {
-            self.connected.iter().any(|peer| peer.node == *leader) && !self.owes_have(*leader)
-        };
-        if let Some(leader) = disk.copies_from.filter(is_waiting)
-            && disk.readable.generation == self.generation
-            && self.leader.is_none()
-        {
-            self.answer(leader, ReplicaMessage::Copied { to: disk.readable.offset, fault: disk.fault });
+        let Some(leader) = disk.copies_from else { return };
+        // `copies_from` outlives the link, and stays set if this replica becomes the leader.
+        let is_awaited = self.is_connected(leader) && self.leader.is_none();
+        // Until a new generation is synced, the readable offset is that of another log.
+        let is_current = disk.readable.generation == self.generation;
+        if is_awaited && is_current && !self.answers.owes_have(leader) {
+            let copied = ReplicaMessage::Copied { to: disk.readable.offset, fault: disk.fault };
+            self.answers.replace(leader, copied);
         }
     }
 
-    /// While the disk is full, this replica takes no entries of other nodes. While the store has a fault, this replica gives up leading,
-    /// and tells its leader.
+    /// Applies the status of this node's store. While the disk is full, this replica takes no entries of
+    /// other nodes. While the store has a fault, this replica gives up leading, or tells its leader.
     pub fn set_store_status(&mut self, status: &StoreStatus) {
         let Some(disk) = &mut self.disk else { return };
         disk.is_disk_full = status.space == Space::Full;
-        // The status changes at least once a minute. A full replica then asks its leader again, and so learns of new trims.
+        // The status changes at least once a minute. A full replica then asks its leader again, and so learns
+        // of new trims.
         disk.has_refused = false;
         if let Some(leader) = &mut self.leader {
-            leader.fault = status.fault;
+            leader.set_own_fault(status.fault);
         }
-        if std::mem::replace(&mut disk.fault, status.fault) != status.fault {
-            self.acknowledge_again();
+        if disk.fault != status.fault {
+            debug!(partition = %self.partition, fault = ?status.fault, "write fault of the store changed");
+            disk.fault = status.fault;
+            // The leader of an idle partition would otherwise learn of it only with the next publish.
+            self.report_durable();
         }
-    }
-
-    /// The size of the entries that are not committed yet.
-    pub(crate) const fn tail_bytes(&self) -> usize {
-        self.tail_bytes
     }
 
     /// The size of the entries and chunks that wait for the disk.
@@ -241,7 +295,8 @@ impl Replication {
         self.disk.as_ref().map_or(0, |disk| disk.unsynced_bytes())
     }
 
-    /// While memory is short, this replica takes entries of other nodes only when it has synced all earlier ones.
+    /// While memory is short, this replica takes entries of other nodes only when it has synced all earlier
+    /// ones.
     pub(crate) fn set_memory_short(&mut self, is_short: bool) {
         if let Some(disk) = &mut self.disk {
             disk.is_memory_short = is_short;
@@ -252,91 +307,127 @@ impl Replication {
         self.disk.as_ref()?.fault
     }
 
-    /// Whether the log would grow if it went on to `end`, and the disk can't take that now. `entries` are those that would be added.
-    pub(super) fn refuses_up_to(&mut self, end: Offset, entries: &[Arc<Entry>]) -> bool {
-        let has_trim =
-            |disk: &Durability| disk.is_disk_full && entries.iter().any(|entry| entry.is_only_trim());
-        end > self.end() && self.disk.as_mut().is_some_and(|disk| disk.refuses_entries(has_trim(disk)))
-    }
-
-    /// Applies the trim of a chunk that the disk is too full to take. Otherwise the replica would never have space to catch up.
-    pub(super) fn trim_early(&mut self, chunk: &SnapshotChunk) {
-        if let Some(disk) = self.disk.as_mut().filter(|disk| disk.is_disk_full)
-            && let Some(trims) = &chunk.trims
-        {
-            disk.record(Change::Trim(Box::new(trims.present)));
+    /// Checks that the disk can take a log that goes on to `end`, and remembers a refusal. `entries` are
+    /// those that would be added. A message that does not make the log longer is always taken.
+    pub(super) fn admit_growth(&mut self, end: Offset, entries: &[Arc<Entry>]) -> Result<(), LogRefusal> {
+        let grows = end > self.end();
+        match &mut self.disk {
+            Some(disk) if grows => disk.admit(entries),
+            Some(_) | None => Ok(()),
         }
     }
 
-    /// As leader: appends an entry that has only a trim. `time_ms` is that of the last entry, so that no clock can move the log's time.
+    /// Whether a HAVE may be sent now. On disk it waits until the replica can take what it asks for.
+    pub(super) fn may_send_have(&self) -> bool {
+        self.disk.as_ref().is_none_or(|disk| disk.is_idle())
+    }
+
+    /// Applies the trim of a chunk that the disk is too full to take. A *trim* says which old messages are no
+    /// longer retained. Without it, the replica would never have space to catch up.
+    pub(super) fn trim_early(&mut self, chunk: &SnapshotChunk) {
+        if let Some(disk) = &mut self.disk
+            && disk.is_disk_full
+            && let Some(trims) = &chunk.trims
+        {
+            debug!(partition = %self.partition, "applying the trim of a refused chunk");
+            disk.queue(Change::Trim(Box::new(trims.present)));
+        }
+    }
+
+    /// As leader: appends an entry that has only a trim. `time_ms` is that of the last entry, so that no
+    /// clock can move the log's time.
     ///
     /// # Errors
     /// If this replica cannot take it now.
     pub fn append_trim(&mut self, trim: Trim, time_ms: u64, now: Time) -> Result<Offset, PublishStop> {
-        // The epoch tells the trims of two leaders apart, see `EntryId`.
-        let number = self.leader_epoch().filter(|_| !self.is_handing_over()).ok_or(PublishStop::NotLeader)?;
+        let leader_epoch = self.leader_epoch().ok_or(PublishStop::NotLeader)?;
+        if self.is_handing_over() {
+            return Err(PublishStop::NotLeader);
+        }
         // A trim may exceed the limit of the tail, so no second one follows while commits are stuck.
-        let is_same = |last: &Trim| last.limits == trim.limits;
-        if self
-            .tail
-            .back()
-            .is_some_and(|last| last.is_only_trim() && last.trim.as_deref().is_some_and(is_same))
-        {
+        let uncommitted_trim =
+            self.tail.back().filter(|last| last.is_only_trim()).and_then(|last| last.trim.as_deref());
+        if uncommitted_trim.is_some_and(|last| last.limits == trim.limits) {
             return Err(PublishStop::TailFull);
         }
-        self.append(Arc::new(Entry { number, time_ms, trim: Some(Box::new(trim)), ..Entry::default() }), now)
+        // The entry has neither a producer nor a time of its own. The epoch as its sequence number tells the
+        // trims of two leaders apart, see `EntryId`.
+        let entry = Entry { number: leader_epoch, time_ms, trim: Some(Box::new(trim)), ..Entry::default() };
+        self.append(Arc::new(entry), now)
     }
 
-    /// Whether an answer has to wait until the disk has caught up.
-    pub(super) fn delays(&self, answer: &ReplicaMessage) -> bool {
-        matches!(answer, ReplicaMessage::Have { .. })
-            && self.disk.as_ref().is_some_and(|disk| !disk.is_idle())
-    }
-
-    /// When [`Replication::ask_to_leave`] has to be called.
-    pub(super) fn next_leave(&self) -> Option<Time> {
-        Some(self.disk.as_ref()?.leave.filter(|_| self.end() > Offset(0))?.ask_at)
-    }
-
-    /// Asks the leader whether this replica may be deleted, if the record has no use for it (D11).
-    pub(super) fn ask_to_leave(&mut self, now: Time) {
-        let is_due = self.next_leave().is_some_and(|at| at <= now);
-        let Some(leave) = self.disk.as_mut().and_then(|disk| disk.leave.as_mut()).filter(|_| is_due) else {
-            return;
+    /// Notes whether the record has no use for this replica. If so, it asks the leader at once whether it may
+    /// be deleted.
+    pub(super) fn update_leave(&mut self, record: &PartitionInfo, now: Time) {
+        let Some(disk) = &mut self.disk else { return };
+        disk.leave = match record.leader {
+            Some(leader) if record.is_elsewhere => Some(Leave {
+                leader,
+                leader_epoch: record.leader_epoch,
+                partition_epoch: record.partition_epoch,
+                ask_at: now,
+            }),
+            Some(_) | None => None,
         };
+    }
+
+    /// When [`Replication::ask_to_leave`] has to be called; `None` if there is nothing to delete.
+    pub(super) fn next_leave(&self) -> Option<Time> {
+        let leave = self.disk.as_ref()?.leave?;
+        (self.end() > Offset(0)).then_some(leave.ask_at)
+    }
+
+    /// Sends LEAVE if that is due. The replica must not delete its log on the word of its own record, because
+    /// the leader may be adding it to the in-sync set at this moment (D11).
+    pub(super) fn ask_to_leave(&mut self, now: Time) {
+        if self.next_leave().is_none_or(|at| now < at) {
+            return;
+        }
+        let leave = self.disk.as_mut().and_then(|disk| disk.leave.as_mut()).expect("a LEAVE is due");
+        // A leader that does not agree gives no answer, so the replica keeps asking.
         leave.ask_at = now + PROPOSAL_RETRY;
         let Leave { leader, leader_epoch, partition_epoch, .. } = *leave;
+        // From now on, the delayed DROP of an earlier leader does not count.
         self.accepted_epoch = self.accepted_epoch.max(leader_epoch);
-        // It must not replace an answer that the leader waits for, but it goes before one that waits for the disk.
-        let is_asked = self
-            .answers
-            .iter()
-            .any(|(node, answer)| *node == leader && matches!(answer, ReplicaMessage::Leave { .. }));
-        if !is_asked && self.connected.iter().any(|peer| peer.node == leader) {
-            self.answers.push((leader, ReplicaMessage::Leave { partition_epoch }));
-        }
-        if mutations::on(Mutation::DeletedWithoutDrop) {
-            self.handle_drop(leader_epoch);
+        if self.is_connected(leader) {
+            debug!(partition = %self.partition, leader = %hex(leader), partition_epoch, "asking to leave");
+            self.answers.add_leave(leader, partition_epoch);
         }
     }
 
-    /// As leader: lets a replica go that no commit counts on, and that no proposal can add.
-    pub(super) fn handle_leave(&mut self, from: Replica, partition_epoch: u64) {
-        if let Some(leader) =
-            self.leader.as_ref().filter(|leader| leader.may_drop(from.node, partition_epoch))
-        {
-            self.answer(from.node, ReplicaMessage::Drop { leader_epoch: leader.epoch() });
+    /// Handles LEAVE: as leader, lets a replica go that no commit counts on, and that no proposal can add.
+    pub(super) fn handle_leave(&mut self, from: NodeId, partition_epoch: u64) {
+        let partition = self.partition;
+        let replica = hex(from);
+        match &self.leader {
+            Some(leader) if leader.may_drop(from, partition_epoch) => {
+                debug!(%partition, %replica, partition_epoch, "letting a replica delete its log");
+                self.answers.replace(from, ReplicaMessage::Drop { leader_epoch: leader.epoch() });
+            }
+            Some(_) => debug!(%partition, %replica, partition_epoch, "ignoring LEAVE: it may be needed"),
+            None => debug!(%partition, %replica, partition_epoch, "ignoring LEAVE: not the leader"),
         }
     }
 
-    pub(super) fn handle_drop(&mut self, leader_epoch: u64) {
-        if self.disk.as_ref().is_some_and(|disk| disk.leave.is_some()) && leader_epoch >= self.accepted_epoch
-        {
-            self.accepted_epoch = leader_epoch;
-            self.source = None;
-            self.answers.retain(|(_, answer)| !matches!(answer, ReplicaMessage::Ack { .. }));
-            self.discard();
+    /// Handles DROP: deletes the log, unless the record or the leader has changed since the replica asked.
+    pub(super) fn handle_drop(&mut self, from: NodeId, leader_epoch: u64) {
+        let wants_to_leave = self.disk.as_ref().is_some_and(|disk| disk.leave.is_some());
+        if !wants_to_leave || leader_epoch < self.accepted_epoch {
+            debug!(
+                partition = %self.partition,
+                leader = %hex(from),
+                leader_epoch,
+                accepted_epoch = self.accepted_epoch,
+                wants_to_leave,
+                "ignoring a stale DROP"
+            );
+            return;
         }
+        self.accepted_epoch = leader_epoch;
+        self.source = None;
+        // An ACK that is still queued would claim entries that are about to be deleted.
+        self.answers.discard_acks();
+        self.discard_log("the leader has let the replica go");
     }
 }
 
@@ -344,6 +435,8 @@ impl Replication {
 mod tests {
     use super::*;
     use crate::broker::base::trim::Trims;
+    use crate::ids::Replica;
+    use std::collections::VecDeque;
 
     const LEADER: Replica = Replica { node: NodeId(1), incarnation: Incarnation(1) };
     const NOW: Time = Time(1_000_000);

@@ -1,7 +1,7 @@
 //! Pace of replicas: times their acknowledgements, and finds the replicas that keep delaying commits.
 //!
 //! ```text
-//!  Probe (a leader has one for each replica) ─► Sample ─► SlowReplicas (one for each shard) ─► all its leaders
+//!  Probe (one for each follower) ─► Sample ─► SlowReplicas (one for each shard) ─► all its leaders
 //! ```
 //!
 //! Slowness affects a whole node, and a single partition may have too few messages to detect it, so the leaders of a shard share
@@ -68,29 +68,47 @@ impl Probe {
         Self { offset, began: now, checked_at: now, waited: Duration::ZERO, others: None }
     }
 
-    pub(super) fn check(&mut self, now: Time) {
-        let elapsed = now.since(std::mem::replace(&mut self.checked_at, now));
-        self.waited += elapsed.min(STEP);
+    /// Adds the time since the last call to the wait.
+    pub(super) fn count_wait(&mut self, now: Time) {
+        // A longer interval means that the leader was paused, which is not the fault of the replica.
+        self.waited += now.since(self.checked_at).min(STEP);
+        self.checked_at = now;
     }
 
-    /// When [`Probe::check`] is due.
-    pub(super) fn next_check(&self) -> Option<Time> {
+    /// When [`Probe::count_wait`] is due. All probes use multiples of [`STEP`], so that they share a wake-up.
+    fn next_check(&self) -> Option<Time> {
         (self.waited < WAIT_MAX).then(|| self.checked_at.next_multiple(STEP))
     }
 
     /// Records that enough other replicas have the entry, so the commit now waits only for this one.
-    pub(super) fn others_have_it(&mut self) {
+    pub(super) fn note_others_have_entry(&mut self) {
         self.others.get_or_insert(self.waited);
     }
 
-    /// With `has_others`, the sample is late only if other replicas had the entry first.
-    pub(super) fn end(self, is_answered: bool, has_others: bool, is_on_disk: bool) -> Sample {
+    pub(super) fn end(self, Ending { is_answered, has_others, is_on_disk }: Ending) -> Sample {
         // A sync may take longer than any round trip, so a replica on disk can only be judged against other replicas.
         let is_relative = has_others || is_on_disk;
-        let others = self.others.unwrap_or(if is_relative { self.waited } else { Duration::ZERO });
+        let others = match self.others {
+            Some(others) => others,
+            // No other replica was quicker, so this sample is never late.
+            None if is_relative => self.waited,
+            // Only the replica's own normal time counts.
+            None => Duration::ZERO,
+        };
         let spread = if is_on_disk { SPREAD_ON_DISK } else { SPREAD_IN_MEMORY };
         Sample { began: self.began, took: self.waited, allowed_by_others: others * spread, is_answered }
     }
+}
+
+/// The circumstances in which a probe ends.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ending {
+    /// False if the link has ended before the acknowledgement.
+    pub(super) is_answered: bool,
+    /// Whether there are enough replicas for a comparison. The sample is then late only if those had the
+    /// entry first.
+    pub(super) has_others: bool,
+    pub(super) is_on_disk: bool,
 }
 
 /// A probe that has ended.
@@ -105,8 +123,43 @@ pub(super) struct Sample {
 }
 
 impl Sample {
+    /// Whether it took longer than both the replica's `normal` time and the other replicas explain.
     fn is_late(&self, normal: Duration) -> bool {
-        self.took > (normal * 2).min(NORMAL_MAX).max(self.allowed_by_others) + MARGIN
+        let allowed_by_history = (normal * 2).min(NORMAL_MAX);
+        self.took > allowed_by_history.max(self.allowed_by_others) + MARGIN
+    }
+}
+
+/// What one leader knows of the pace of one replica.
+#[derive(Debug, Default)]
+pub(super) struct Timing {
+    pub(super) probe: Option<Probe>,
+    /// The result of the last probe, until it is passed to [`SlowReplicas`].
+    pub(super) sample: Option<Sample>,
+    /// Until when [`SlowReplicas`] considers the replica slow.
+    slow_until: Option<Time>,
+}
+
+impl Timing {
+    /// The verdict as of the last [`Timing::exchange`].
+    pub(super) const fn is_slow(&self) -> bool {
+        self.slow_until.is_some()
+    }
+
+    /// Updates the probe, passes the sample to `slow`, and reads back the verdict.
+    pub(super) fn exchange(&mut self, replica: Replica, slow: &mut SlowReplicas, now: Time) {
+        if let Some(probe) = &mut self.probe {
+            probe.count_wait(now);
+        }
+        if let Some(sample) = self.sample.take() {
+            slow.record(replica, &sample, now);
+        }
+        self.slow_until = slow.until(replica, now);
+    }
+
+    /// When [`Timing::exchange`] has to be called again.
+    pub(super) fn next_exchange(&self) -> Option<Time> {
+        Time::earliest(self.probe.and_then(|probe| probe.next_check()), self.slow_until)
     }
 }
 
@@ -140,38 +193,43 @@ impl Pace {
         }
     }
 
-    /// Returns whether the probation began or was extended.
-    fn record(&mut self, sample: &Sample, now: Time) -> bool {
+    /// Adds a sample. If that begins or extends the probation, in which the replica counts as slow, returns
+    /// its new end.
+    fn record(&mut self, sample: &Sample, now: Time) -> Option<Time> {
         self.sampled_at = now;
         if !sample.is_late(self.normal) {
+            // A probe that ended with its link does not show how long the answer would have taken.
             if sample.is_answered {
                 self.normal = ((self.normal * 7 + sample.took) / 8).min(NORMAL_MAX);
                 self.has_recovered = true;
             }
-            return false;
+            return None;
         }
         let since_last = self.delayed_at.map_or(Duration::MAX, |at| sample.began.since(at));
+        // One pause of the replica delays the probes of many partitions, and must count only once.
         if since_last < DELAYS_APART_MIN {
-            return false;
+            return None;
         }
         if !self.has_recovered && sample.is_answered && !sample.is_late(NORMAL_MAX) {
             // Every answer takes this long now, as when the route to the node has changed.
             self.normal = sample.took.min(NORMAL_MAX);
-            return false;
+            return None;
         }
         self.delays = if since_last <= DELAYS_APART_MAX { self.delays.saturating_add(1) } else { 1 };
         self.delayed_at = Some(now);
         self.has_recovered = false;
         if self.delays < DELAYS_MIN {
-            return false;
+            return None;
         }
         self.probation = match self.slow_until {
+            // The replica is still slow, so its probation only starts again.
             Some(until) if now < until => self.probation,
+            // It has relapsed. A longer probation keeps it from joining and leaving the in-sync set all the time.
             Some(until) if now.since(until) < REMEMBERED_FOR => (self.probation * 2).min(PROBATION_MAX),
             Some(_) | None => PROBATION_MIN,
         };
         self.slow_until = Some(now + self.probation);
-        true
+        self.slow_until
     }
 }
 
@@ -184,22 +242,24 @@ pub struct SlowReplicas {
 }
 
 impl SlowReplicas {
-    pub(super) fn record(&mut self, replica: Replica, sample: &Sample, now: Time) {
+    fn record(&mut self, replica: Replica, sample: &Sample, now: Time) {
         if let Some(pace) = self.paces.get_mut(&replica) {
-            if pace.record(sample, now) {
-                self.news.extend(pace.slow_until.map(|until| (replica, until)));
+            if let Some(slow_until) = pace.record(sample, now) {
+                self.news.insert(replica, slow_until);
             }
         } else if sample.is_answered {
-            self.paces.retain(|known, pace| {
-                known.node != replica.node && now.since(pace.sampled_at) < REMEMBERED_FOR
+            // The map grows only here, so this is where earlier incarnations and idle replicas are evicted.
+            self.paces.retain(|other, pace| {
+                other.node != replica.node && now.since(pace.sampled_at) < REMEMBERED_FOR
             });
-            self.news.retain(|known, _| self.paces.contains_key(known));
+            self.news.retain(|other, _| self.paces.contains_key(other));
+            // The first answer is all that is known of the replica's normal time.
             self.paces.insert(replica, Pace::new(sample.took, now));
         }
     }
 
     /// If the replica is slow, returns the end of its probation.
-    pub(super) fn until(&self, replica: Replica, now: Time) -> Option<Time> {
+    fn until(&self, replica: Replica, now: Time) -> Option<Time> {
         self.paces.get(&replica)?.slow_until.filter(|until| now < *until)
     }
 
@@ -222,7 +282,7 @@ mod tests {
     fn is_late_after(syncs: u32) -> bool {
         let sync = Duration::from_millis(300);
         let probe = Probe { waited: sync * syncs, others: Some(sync), ..Probe::new(Offset(1), Time(0)) };
-        probe.end(true, true, true).is_late(NORMAL_MAX)
+        probe.end(Ending { is_answered: true, has_others: true, is_on_disk: true }).is_late(NORMAL_MAX)
     }
 
     #[test]

@@ -1,21 +1,29 @@
-//! The part of [`Replication`] that lets a log continue in a new generation, instead of being discarded (D19, D21).
+//! The part of [`Replication`] that lets a log continue in a new generation, instead of being discarded (D19,
+//! D21).
+//!
+//! When a partition has lost its in-sync replicas, the controller begins a new generation with the best copy
+//! that is left. To *relabel* a log is to keep its messages and offsets under that new generation.
 
 use super::{Ancestors, Committed, Replication, SnapshotChunk};
 use crate::broker::mail::store::Change;
-use crate::mutations::{self, Mutation};
+use crate::ids::hex;
+use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset, Position};
+use tracing::debug;
 
 impl Replication {
-    /// Begins a generation with the log of this replica, which the record says is committed up to `kept`. The rest of the tail stays
-    /// uncommitted.
+    /// Begins a generation with the log of this replica, which the record says is committed up to `kept`. The
+    /// rest of the tail stays uncommitted.
     pub(super) fn relabel_as_leader(&mut self, generation: Generation, kept: Position) {
-        if generation <= self.generation || mutations::on(Mutation::BestCopyDiscarded) {
+        // This replica has led the generation before, and has relabelled its log then.
+        if generation <= self.generation {
             return;
         }
         if self.generation == kept.generation {
-            self.relabel(generation);
+            self.relabel_unless_empty(generation);
         }
-        self.begin(generation);
+        // This discards the log only if it was not relabelled, because it is not the one that was chosen.
+        self.discard_if_new_generation(generation);
         if self.end() >= kept.offset {
             self.commit = self.commit.max(kept.offset);
         } else {
@@ -23,44 +31,72 @@ impl Replication {
         }
     }
 
-    /// Treats the messages up to an offset as lost, because this log has become shorter since the controller asked for it. Cursors and other
-    /// replicas rely on the record, so these offsets must not be used for new messages.
+    /// Treats the messages up to an offset as lost, because this log has become shorter since the controller
+    /// asked for it. Cursors and other replicas rely on the record, so these offsets must not be used for new
+    /// messages.
     fn skip_to(&mut self, to: Offset) {
-        let is_incomplete = self.is_on_disk();
+        debug!(
+            partition = %self.partition,
+            from = self.applied.0,
+            to = to.0,
+            "skipping offsets that the log has lost"
+        );
         self.store_chunk(SnapshotChunk {
             from: self.applied,
             to,
             evicted_to: to,
-            is_incomplete,
+            is_incomplete: self.is_on_disk(),
             has_evicted_producers: true,
             ..SnapshotChunk::default()
         });
     }
 
-    /// Follows the leader of a later generation with the present log, if that generation has all that is committed here. The leader replaces
-    /// the tail, as it does for any replica that is not in sync.
+    /// Follows the leader of a later generation with the present log, if that generation has all that is
+    /// committed here. The leader replaces the tail, as it does for any replica that is not in sync.
     pub(super) fn relabel_as_follower(
         &mut self,
+        leader: NodeId,
         generation: Generation,
         leader_epoch: u64,
         ancestors: &Ancestors,
     ) {
         let common = ancestors.common_offset(self.generation);
-        let agrees = self.commit <= common || mutations::on(Mutation::DivergedLogKept);
-        if common > Offset(0) && agrees && !mutations::on(Mutation::CommonLogDiscarded) {
-            self.accepted_epoch = leader_epoch;
-            self.leader = None;
-            self.source = None;
-            self.relabel(generation);
+        // This is the usual case: the replica is in the leader's generation already, or in an unrelated one.
+        if common == Offset(0) {
+            return;
         }
+        // After `common`, the new generation has other messages, and committed ones cannot be replaced.
+        if self.commit > common {
+            debug!(
+                partition = %self.partition,
+                leader = %hex(leader),
+                commit = self.commit.0,
+                common = common.0,
+                "not relabelling a log that has diverged from the new generation"
+            );
+            return;
+        }
+        self.accept_leader(leader, leader_epoch);
+        self.relabel_unless_empty(generation);
     }
 
-    fn relabel(&mut self, generation: Generation) {
-        if self.end() > Offset(0) {
-            self.generation = generation;
-            self.record(|| Change::Relabel(generation));
-            self.changes.push_back(Committed::Relabelled(Position { generation, offset: self.applied }));
+    /// Moves the log to a generation, and lets the store and the home shard do the same. An empty log has
+    /// nothing to keep, and begins the generation in the usual way.
+    fn relabel_unless_empty(&mut self, generation: Generation) {
+        if self.end() == Offset(0) {
+            return;
         }
+        debug!(
+            partition = %self.partition,
+            from = self.generation.0,
+            generation = generation.0,
+            commit = self.commit.0,
+            end = self.end().0,
+            "relabelling the log"
+        );
+        self.generation = generation;
+        self.queue_for_store(Change::Relabel(generation));
+        self.changes.push_back(Committed::Relabelled(Position { generation, offset: self.applied }));
     }
 
     /// Whether [`Replication::poll_commit`] has still to return [`Committed::Relabelled`].

@@ -19,14 +19,16 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 /// The brake ends by itself after this time without a review, because then the replica has stopped making progress.
 const BRAKE_MAX: Duration = Duration::from_secs(12);
 
+/// What the leader does to let the replica catch up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Pace {
+pub(super) enum Mode {
     /// The rate limit of snapshots applies.
     #[default]
     Limited,
+    /// The rate limit is lifted.
     Unlimited,
-    /// The leader appends at most this many entries per second, which is half of what it did before.
-    Braking(u64),
+    /// The leader also limits its appends to half of their earlier rate.
+    Braking { entries_per_second: u64 },
     /// The replica copies less than half of what is published, so the brake would not help.
     FallingBehind,
 }
@@ -39,14 +41,21 @@ struct Review {
     applied: Offset,
 }
 
+/// A chunk that the replica has not synced yet.
+#[derive(Clone, Copy, Debug)]
+struct ChunkInFlight {
+    to: Offset,
+    bytes: usize,
+}
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Transfer {
-    /// The end and the size of each chunk that the replica has not synced yet.
-    in_flight: VecDeque<(Offset, usize)>,
+    in_flight: VecDeque<ChunkInFlight>,
+    /// The size of the chunks in flight.
     bytes: usize,
     review: Option<Review>,
-    pace: Pace,
+    mode: Mode,
 }
 
 impl Transfer {
@@ -55,6 +64,11 @@ impl Transfer {
         self.bytes
     }
 
+    pub(super) const fn mode(&self) -> Mode {
+        self.mode
+    }
+
+    /// Whether the replica has space for another chunk. It would refuse one if more waited for its disk.
     pub(super) const fn may_send_chunk(&self) -> bool {
         self.bytes < UNSYNCED_BYTES_MAX
     }
@@ -66,59 +80,68 @@ impl Transfer {
 
     pub(super) fn handle_sent(&mut self, to: Offset, bytes: usize) {
         let bytes = bytes.max(CHUNK_BYTES_MIN);
-        self.in_flight.push_back((to, bytes));
+        self.in_flight.push_back(ChunkInFlight { to, bytes });
         self.bytes += bytes;
     }
 
     /// The replica has said where the leader has to continue, and will not confirm the chunks in flight.
-    pub(super) fn go_back(&mut self) {
+    pub(super) fn forget_chunks_in_flight(&mut self) {
         self.in_flight.clear();
         self.bytes = 0;
     }
 
     /// The replica has synced everything up to `copied`. `applied` is the commit offset of the leader.
     pub(super) fn handle_copied(&mut self, copied: Offset, applied: Offset, now: Time) {
-        while let Some((_, bytes)) = self.in_flight.pop_front_if(|(to, _)| *to <= copied) {
-            self.bytes -= bytes;
+        while let Some(chunk) = self.in_flight.pop_front_if(|chunk| chunk.to <= copied) {
+            self.bytes -= chunk.bytes;
         }
-        let present = Review { at: now, copied, applied };
+        self.review_if_due(Review { at: now, copied, applied });
+    }
+
+    /// Compares the progress of the replica with that of the leader, and helps the replica by one more step
+    /// if it has not gained. The first call only starts the interval.
+    fn review_if_due(&mut self, present: Review) {
         let last = *self.review.get_or_insert(present);
-        let elapsed = now.since(last.at);
+        let elapsed = present.at.since(last.at);
         if elapsed < REVIEW_INTERVAL {
             return;
         }
         self.review = Some(present);
-        let copied_since = copied.0.saturating_sub(last.copied.0);
-        let published = applied.0.saturating_sub(last.applied.0);
-        self.pace = match self.pace {
-            Pace::FallingBehind if copied_since > published => Pace::Unlimited,
-            pace if copied_since > published => pace,
-            Pace::Limited => Pace::Unlimited,
-            Pace::Unlimited | Pace::FallingBehind if 2 * copied_since > published => {
-                Pace::Braking(published.div_ceil(2 * elapsed.as_secs()))
+        let copied = present.copied.0.saturating_sub(last.copied.0);
+        let published = present.applied.0.saturating_sub(last.applied.0);
+        let has_gained = copied > published;
+        self.mode = match self.mode {
+            Mode::FallingBehind if has_gained => Mode::Unlimited,
+            // The present mode works, and stays until the transfer ends.
+            mode if has_gained => mode,
+            Mode::Limited => Mode::Unlimited,
+            // Publishers are only slowed down if half of their rate lets the replica gain.
+            Mode::Unlimited | Mode::FallingBehind if 2 * copied > published => {
+                Mode::Braking { entries_per_second: published.div_ceil(2 * elapsed.as_secs()) }
             }
-            Pace::Unlimited | Pace::FallingBehind | Pace::Braking(_) => Pace::FallingBehind,
+            Mode::Unlimited | Mode::FallingBehind | Mode::Braking { .. } => Mode::FallingBehind,
         };
     }
 
     /// Whether the rate limit of snapshots is lifted.
     pub(super) fn is_urgent(&self) -> bool {
-        self.pace != Pace::Limited
+        self.mode != Mode::Limited
     }
 
     pub(super) const fn is_braking(&self) -> bool {
-        matches!(self.pace, Pace::Braking(_))
+        matches!(self.mode, Mode::Braking { .. })
     }
 
     pub(super) fn is_falling_behind(&self) -> bool {
-        self.pace == Pace::FallingBehind
+        self.mode == Mode::FallingBehind
     }
 
     /// The offset up to which the leader may append now; `None` if it need not hold back.
     pub(super) fn append_limit(&self, now: Time) -> Option<Offset> {
-        let (Pace::Braking(per_second), Some(review)) = (self.pace, self.review) else { return None };
+        let Mode::Braking { entries_per_second } = self.mode else { return None };
+        let review = self.review.expect("only a review starts the brake");
         let elapsed = now.since(review.at);
-        let allowed = per_second.saturating_mul(elapsed.as_millis() as u64) / 1000;
+        let allowed = entries_per_second.saturating_mul(elapsed.as_millis() as u64) / 1000;
         (elapsed < BRAKE_MAX).then_some(Offset(review.applied.0 + allowed))
     }
 }
@@ -146,10 +169,11 @@ mod tests {
     #[test]
     fn publishers_are_slowed_down_by_at_most_half_and_only_if_that_helps() {
         let (fast, rate, has_caught_up) = copy_at(1_500);
-        assert!(has_caught_up && rate == 1_000 && !fast.is_urgent());
+        assert_eq!((has_caught_up, rate, fast.mode()), (true, 1_000, Mode::Limited));
         let (_, rate, has_caught_up) = copy_at(900);
-        assert!(has_caught_up && (500..1_000).contains(&rate));
+        assert!(has_caught_up);
+        assert!((500..1_000).contains(&rate), "{rate}");
         let (slow, rate, has_caught_up) = copy_at(400);
-        assert!(!has_caught_up && rate == 1_000 && slow.is_falling_behind());
+        assert_eq!((has_caught_up, rate, slow.mode()), (false, 1_000, Mode::FallingBehind));
     }
 }
