@@ -5,7 +5,7 @@
 //! | `connection` | the state of one connection: its deadlines, and what its input waits for |
 //! | `replies` | the packets that answer those of the client, in their order |
 //! | `ownership` | the claim of a connection on the record of its session, and when that is saved |
-//! | `session` | the state that outlives a connection: subscriptions with their cursors, and packets in flight |
+//! | `session` | what outlives a connection: subscriptions with their cursors, and packets in flight |
 //! | `store` | the records of the sessions that this shard owns, and their wills |
 //! | `client_ids` | gives each client id to one connection, for sessions without a record |
 //! | `news` | what these two tell a connection |
@@ -21,6 +21,9 @@
 //!
 //! A connection always has a transport, so its output counts as sent once it is staged. CONNECT and SUBSCRIBE take several steps. Such a
 //! packet stays in the input, and is handled again after each wait, so later packets always see its effect.
+//!
+//! A function that returns [`Halted`] has paused or closed the connection, so its caller has to stop handling
+//! the packet.
 
 mod client_ids;
 mod connect;
@@ -59,16 +62,18 @@ use crate::broker::subscription::merge::Merge;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use client_ids::ClientIds;
-use connection::{Connection, Wait};
+use connection::{ChargeChange, Connection, Wait};
 use multibeam_wire::mqtt::{Violation, connect_version, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
 use news::News;
+use ownership::Save;
 use shared::{Holds, Restarts};
 use smol_str::SmolStr;
 use std::ops::Index;
 use std::sync::Arc;
 use std::time::Duration;
 use store::{SessionStore, WILL_GRACE};
+use tracing::debug;
 
 /// Deliveries at QoS 0 that may follow an unacknowledged one. With more, their numbers would wrap around.
 const UNACKNOWLEDGED_MAX: i32 = 1 << 30;
@@ -139,6 +144,8 @@ impl MqttState {
         Wake::earliest([
             self.store.wake(turn),
             self.client_ids.wake(turn),
+            // While the evictions have no capacity, a displaced holder has to wait, and waking for it would
+            // spin.
             Wake::now_if(has_displaced && self.client_ids.may_evict()),
             self.restarts.wake(),
             self.holds.wake(turn),
@@ -183,8 +190,9 @@ impl MqttState {
 impl Mqtt<'_> {
     /// See [`crate::Shard::open_mqtt`].
     pub(crate) fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
-        let connection =
-            Connection::new(connect_version(first), self.broker.turn().random.next_u64(), accepted_at);
+        let version = connect_version(first);
+        let nonce = self.broker.turn().random.next_u64();
+        let connection = Connection::new(version, nonce, accepted_at);
         self.state.connections.put(id.slot, Box::new(connection));
         self.broker.turn().stats.add(Stat::MqttConnections, 1);
     }
@@ -202,13 +210,16 @@ impl Mqtt<'_> {
     /// Closes a connection with a reason code, and tells the log why.
     #[cold]
     fn fail(&mut self, id: ConnectionId, code: CloseCode, reason: u8, detail: String) -> Halted {
+        // The first cause of a close is the one that the client is told.
         if self.client(id).close_code().is_none() {
+            debug!(client = ?id, ?code, reason, %detail, "closing an mqtt connection");
             self.connection(id).close_reason = Some(reason);
             self.broker.close_and_report(id, code, detail);
         }
         Halted
     }
 
+    /// Closes a connection because its client has broken the protocol.
     fn reject(&mut self, id: ConnectionId, violation: Violation) -> Halted {
         self.fail(id, CloseCode::BadMqtt, violation.reason, violation.to_string())
     }
@@ -219,7 +230,10 @@ impl Mqtt<'_> {
         self.fail(id, CloseCode::RequestFailed, reasons::of_failure(code), detail)
     }
 
-    /// Lets the packet at the start of the input wait, unless the wait is over already.
+    /// Pauses the input until `wait` is over, unless it is over already. The packet at the start of the input
+    /// is then handled again.
+    ///
+    /// It first handles the queued answers, which may end the wait, or close the connection.
     fn wait(&mut self, id: ConnectionId, wait: Wait) -> Result<(), Halted> {
         self.handle_answers(id);
         let client = self.broker.client(id);
@@ -234,6 +248,7 @@ impl Mqtt<'_> {
         }
     }
 
+    /// Resumes the input of a connection whose wait is over.
     fn resume_if_possible(&mut self, id: ConnectionId) {
         let connection = &self.state.connections[id.slot];
         let client = self.broker.client(id);
@@ -244,29 +259,46 @@ impl Mqtt<'_> {
 
     /// Passes on what has changed: acknowledgements, the state that has to be saved, and the memory in use.
     fn settle(&mut self, id: ConnectionId, now: Time) {
-        let connection = &mut self.state.connections[id.slot];
-        let client = self.broker.client(id);
-        let acknowledged = connection.session.in_flight.acknowledged_up_to().unwrap_or(client.sent());
-        let count = client.acked().distance(acknowledged);
-        let is_far_behind = acknowledged.distance(client.sent()) > UNACKNOWLEDGED_MAX;
-        if count > 0 {
-            self.broker.acknowledge(id, count.cast_unsigned(), 0, now);
-        }
-        if is_far_behind {
-            self.broker.close(id, CloseCode::AckTimeout);
-        }
-        let schedule = || self.broker.schedule_save(id, now);
-        if let Some((claim, version, urgency)) = connection.ownership.poll_save(now, schedule) {
-            let state = connection.session.encode();
-            self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
-            self.state.store.save(claim, version, state, urgency);
-        }
-        let (released, charged) = connection.update_charge();
+        self.pass_on_acknowledgements(id, now);
+        self.begin_save_if_due(id, now);
+        let ChargeChange { released, charged } = self.connection(id).update_charge();
         if released != charged {
             self.broker.charge_buffers(id, released, charged);
         }
     }
 
+    /// MQTT acknowledges single packets in any order, while the broker counts deliveries in order. So the
+    /// broker is told of those before the first unacknowledged packet. A delivery at QoS 0 counts as
+    /// acknowledged.
+    fn pass_on_acknowledgements(&mut self, id: ConnectionId, now: Time) {
+        let in_flight = &self.state.connections[id.slot].session.in_flight;
+        let client = self.broker.client(id);
+        let acknowledged = in_flight.acknowledged_up_to().unwrap_or(client.sent());
+        let count = client.acked().distance(acknowledged);
+        let is_far_behind = acknowledged.distance(client.sent()) > UNACKNOWLEDGED_MAX;
+        if count > 0 {
+            // MQTT limits the packets in flight, and grants no window in bytes.
+            let window_bytes = 0;
+            self.broker.acknowledge(id, count.cast_unsigned(), window_bytes, now);
+        }
+        if is_far_behind {
+            debug!(client = ?id, "closing an mqtt connection that never acknowledges its oldest packet");
+            self.broker.close(id, CloseCode::AckTimeout);
+        }
+    }
+
+    fn begin_save_if_due(&mut self, id: ConnectionId, now: Time) {
+        let connection = &mut self.state.connections[id.slot];
+        let schedule = || self.broker.schedule_save(id, now);
+        if let Some(Save { claim, version, urgency }) = connection.ownership.poll_save(now, schedule) {
+            let state = connection.session.encode();
+            self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
+            self.state.store.save(claim, version, state, urgency);
+        }
+    }
+
+    /// Takes the broker's answers to the subscribes and publishes of a connection. A refusal may close the
+    /// connection.
     fn handle_answers(&mut self, id: ConnectionId) {
         let now = self.broker.turn().now;
         let mut has_started = false;
@@ -276,6 +308,8 @@ impl Mqtt<'_> {
                 Answer::Unsubscribed { subscription, code } => {
                     self.handle_lost_subscription(id, subscription, code)
                 }
+                // An answer without a request means that a partition which was out of reach has started. The
+                // session has no cursor there yet.
                 Answer::Subscribed { request, .. } => has_started |= request.is_none(),
                 Answer::Connected { .. }
                 | Answer::Authorized
@@ -284,9 +318,10 @@ impl Mqtt<'_> {
             }
         }
         if has_started {
-            self.track_cursors(id, None, now);
+            self.track_cursors(id, now);
         }
-        // A publish that has failed must not count as done.
+        // A publish that has failed and closed the connection must not count as done, because its
+        // acknowledgement would claim that it is stored.
         if self.client(id).close_code().is_none() {
             let client = self.broker.client(id);
             self.state.connections[id.slot].finish_publishes(|request| client.is_done(request));
@@ -294,6 +329,7 @@ impl Mqtt<'_> {
         self.broker.end_output(id, now);
     }
 
+    /// A refusal only names its request, which is a publish unless a subscription has made it.
     fn handle_refusal(&mut self, id: ConnectionId, request: RequestNumber, code: ErrorCode) {
         let session = &self.state.connections[id.slot].session;
         self.broker.turn().work += work::of_subscribers(session.subscriptions.len());
@@ -308,6 +344,8 @@ impl Mqtt<'_> {
         let Some(departure) = self.broker.outgoing(id, now).take_departure() else { return };
         let must_leave = matches!(departure.reason, GoAwayReason::Isolated | GoAwayReason::Drain);
         let extras = &mut self.state.connections[id.slot].extras;
+        // A redirect that is only advice replaces an earlier order to leave, but is no reason to allocate the
+        // extras.
         if must_leave || extras.is_some() {
             extras.get_or_insert_default().leaves_at = must_leave.then_some(departure.at);
         }
@@ -332,12 +370,16 @@ impl Mqtt<'_> {
         {
             if self.touch_if_open(id) {
                 self.handle_news(id, news);
+            } else {
+                // The news may contain the state of the session, which does not belong in the log.
+                debug!(client = ?id, "ignoring news for an mqtt connection that has ended");
             }
         }
         self.advance_shared();
     }
 
-    /// Returns false if the connection has gone or is ending.
+    /// Lets the event loop check a connection that is about to get news. Returns false if it has gone or is
+    /// ending.
     fn touch_if_open(&mut self, id: ConnectionId) -> bool {
         let is_open = self.broker.find_client(id).is_some_and(ClientView::accepts_input);
         if is_open {
@@ -357,7 +399,8 @@ impl Mqtt<'_> {
             News::Saved(version) => self.connection(id).handle_saved(version),
             News::Refused(code) => _ = self.fail_request(id, "storing the session", code),
             News::Lost => {
-                let detail = "the session was closed while this node was out of reach, or another connection has it now";
+                let detail = "the session was closed while this node was out of reach, \
+                              or another connection has it now";
                 self.fail(id, CloseCode::RequestFailed, reason::UNSPECIFIED_ERROR, detail.to_owned());
             }
             News::TakenOver => {
@@ -368,18 +411,29 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Gives up the session of a connection that is ending.
+    /// Gives up the session of a connection that is ending. It is called again when the connection is
+    /// removed, and the record is closed only the first time.
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
         self.leave_groups(id);
         self.state.client_ids.release(id.slot);
-        // A client that is sent away through no fault of its own is expected back.
+        // A client that is sent away through no fault of its own is expected back, so its will is delayed.
         let is_expected = code.is_some_and(|code| {
             matches!(code.class(), CloseClass::Node | CloseClass::Token) && code != CloseCode::TakenOver
         });
         let Connection { ownership, session, .. } = self.connection(id);
         let will_after = if is_expected { WILL_GRACE } else { Duration::ZERO };
         if let Some((claim, ending)) = ownership.end(|| session.encode(), will_after) {
+            debug!(
+                client = ?id,
+                ?code,
+                ?claim,
+                expiry_s = ending.expiry_s,
+                will_after = ?ending.will_after,
+                "releasing an mqtt session"
+            );
+            // The claim outlives the connection until the record is released, so the user goes on paying for
+            // it.
             let bytes = ownership.bytes() + ending.state.as_ref().map_or(0, Vec::len);
             self.state.store.close(claim, ending, || self.broker.keep_charge(id, bytes), now);
         }
@@ -393,6 +447,7 @@ impl SocketProtocol for Mqtt<'_> {
 
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         if self.client(id).accepts_input() {
+            // The time for the remaining answers is counted from here, see `Connection::deadlines`.
             self.connection(id).received_at = now;
             self.broker.end_input(id);
         }
@@ -409,11 +464,14 @@ impl SocketProtocol for Mqtt<'_> {
         let connection = &mut self.state.connections[id.slot];
         let client = self.broker.client(id);
         let phase = client.phase();
+        // A client whose packets this node has not read yet is not silent.
         if is_unread && phase == Phase::Open {
             connection.postpone_silence(now);
         }
         let overdue = connection.deadlines(client).into_iter().flatten().find(|(at, _)| *at <= now);
         match (phase, overdue) {
+            // The client has ended its input, so the connection is dropped when the time for its answers is
+            // over.
             (Phase::Ending, _) => return overdue.is_some(),
             (_, Some((_, CloseCode::RequestFailed))) => {
                 _ = self.fail_request(id, "CONNECT or SUBSCRIBE", ErrorCode::Deadline)

@@ -31,12 +31,12 @@ use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::services::records::{Eviction, Evictions, Owner, Payer, Received};
 use crate::broker::services::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics};
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use multibeam_random::mix;
 use multibeam_wire::ErrorCode;
 use reminders::Reminders;
 use requests::{Request, Requests};
 use std::collections::{BTreeMap, VecDeque};
+use tracing::debug;
 
 /// Memory of a transient session, with its entry in the index and its reservation at the leader.
 pub(super) const TRANSIENT_BYTES: usize =
@@ -49,7 +49,9 @@ const RANDOM_BITS: u32 = 20;
 #[derive(Clone, Copy, Debug)]
 struct Transient {
     key: SessionKey,
+    /// The id of its reservation. Of two holders, the one with the higher id is the later one, and wins.
     holder_id: u64,
+    /// That of its [`ConnectionId`].
     generation: u32,
     step: Step,
     /// It waits to remind the leader of its reservation.
@@ -60,8 +62,18 @@ struct Transient {
 enum Step {
     /// No request has been sent, so there is nothing to release.
     Queued,
+    /// The first request has no result yet.
     Reserving,
+    /// The connection has got [`News::Claimed`].
     Accepted,
+}
+
+/// What a request says to the leader.
+struct Prepared {
+    action: Action,
+    key: SessionKey,
+    holder_id: u64,
+    user: UserId,
 }
 
 /// See the module's documentation.
@@ -109,6 +121,7 @@ impl ClientIds {
     pub(super) fn claim(&mut self, id: ConnectionId, payer: Payer, key: SessionKey, turn: &mut Turn) {
         // If the clock of the former holder is ahead, this session is refused. It then wins by writing a record.
         let by_clock = turn.wall_ms(turn.now) << RANDOM_BITS | turn.random.below(1 << RANDOM_BITS);
+        // The ids of a shard have to be unique, because an eviction names nothing else.
         let holder_id = by_clock.max(self.last_holder_id + 1);
         self.last_holder_id = holder_id;
         let session = Transient {
@@ -126,6 +139,7 @@ impl ClientIds {
     /// Ends the transient session of a client, if it has one.
     pub(super) fn release(&mut self, slot: ClientSlot) {
         if let Some(session) = self.remove(slot).filter(|session| session.step != Step::Queued) {
+            debug!(slot, topic = %session.key.topic(), "releasing an mqtt client id");
             self.requests.add_release(session.key, session.holder_id);
         }
     }
@@ -137,6 +151,7 @@ impl ClientIds {
 
     /// Tells a holder on any shard of the cluster that it has lost its reservation.
     pub(super) fn evict(&mut self, Displaced { holder, by }: Displaced) {
+        debug!(?holder, "evicting the former holder of an mqtt client id");
         let owner = Owner { membership: holder.membership, shard: holder.shard, claim: holder.id };
         self.evictions.push(Eviction { owner, user: by, is_replaced: true });
     }
@@ -155,6 +170,7 @@ impl ClientIds {
     pub(super) fn wake(&self, turn: &Turn) -> Wake {
         let is_due = !self.news.is_empty()
             || !self.new_reminders.is_empty()
+            // The watch on the evictions has to begin or end.
             || self.has_sessions() != self.evictions.has_inbox()
             || self.reminders.is_due();
         let requests = if self.may_send(turn) { self.requests.wake() } else { Wake::Idle };
@@ -176,6 +192,7 @@ impl ClientIds {
             }
         }
         let work_max = turn.end_of_share();
+        // All three take a step in each round, so that none of them has to wait until another has no work.
         while self.evictions.send_next(topics, turn) | self.send_next(topics, turn) | self.remind_next(turn)
             && turn.work < work_max
         {
@@ -215,40 +232,50 @@ impl ClientIds {
 
     fn handle_eviction(&mut self, holder_id: u64) {
         let slot = self.holders.find(mix(holder_id), |slot| self.sessions[*slot].holder_id == holder_id);
-        if let Some(slot) = slot.filter(|_| !mutations::on(Mutation::DisplacedHolderKept)) {
-            self.end(slot, News::TakenOver);
+        match slot {
+            Some(slot) => self.end(slot, News::TakenOver),
+            None => debug!(holder_id, "ignoring an eviction for an mqtt client id that is released"),
         }
     }
 
     fn handle_result(&mut self, request: Request, result: Result<(), ErrorCode>, turn: &Turn) {
         self.requests.handle_done(request);
+        // `ValueChanged` is an answer: the id has a record, or a later holder. Any other error leaves that
+        // open.
         let has_failed = result.is_err_and(|code| code != ErrorCode::ValueChanged);
         let id = match request {
             Request::First(id, _) | Request::Reminder(id) => id,
             Request::Release(key, holder_id) => {
+                // The leader would otherwise keep the reservation in its memory.
                 if has_failed {
+                    debug!(holder_id, ?result, "repeating the release of an mqtt client id");
                     self.requests.add_release(key, holder_id);
                     self.requests.pause(request, turn.now);
                 }
                 return;
             }
         };
+        // The connection has ended meanwhile, and has queued its release then.
         if !is_open(&self.sessions, id) {
             return;
         }
-        match (result, self.sessions[id.slot].step == Step::Accepted) {
-            (Ok(()), true) => {}
-            (Ok(()), false) => {
+        let is_accepted = self.sessions[id.slot].step == Step::Accepted;
+        match result {
+            // A reminder has succeeded.
+            Ok(()) if is_accepted => {}
+            Ok(()) => {
                 self.sessions[id.slot].step = Step::Accepted;
                 self.news.push_back((id, News::Claimed { first_claim: 0, resumes: 0, resumed: None }));
             }
             // If the request has no answer, the claim of the record finds out, with its own retries.
-            (Err(_), false) => self.end(id.slot, News::NeedsRecord),
-            (Err(_), true) if has_failed => {
+            Err(_) if !is_accepted => self.end(id.slot, News::NeedsRecord),
+            Err(code) if has_failed => {
+                debug!(client = ?id, ?code, "repeating the reminder for an mqtt client id");
                 self.queue_reminder(id.slot);
                 self.requests.pause(request, turn.now);
             }
-            (Err(_), true) => self.end(id.slot, News::TakenOver),
+            // The reminder has found a record or a later holder.
+            Err(_) => self.end(id.slot, News::TakenOver),
         }
     }
 
@@ -263,12 +290,17 @@ impl ClientIds {
             return false;
         };
         let Some(request) = self.requests.begin_next(turn.now) else { return false };
-        let message = self.prepare(request).and_then(|(action, key, id, user)| {
+        let message = self.prepare(request).and_then(|Prepared { action, key, holder_id, user }| {
             let topic = key.topic();
             let leader_epoch = turn.routes().leader_epoch(turn.config.classes.partition_of(&topic));
-            // A partition without a leader has no reservations, and its next leader gets reminders.
-            let leader_epoch = leader_epoch.or(matches!(request, Request::First(..)).then_some(0))?;
-            let holder = Holder { id, membership, shard: turn.setup.id.0 };
+            let leader_epoch = match leader_epoch {
+                Some(epoch) => epoch,
+                // A client waits for this request, so it is sent in any case.
+                None if matches!(request, Request::First(..)) => 0,
+                // A partition without a leader has no reservations, and its next leader gets reminders.
+                None => return None,
+            };
+            let holder = Holder { id: holder_id, membership, shard: turn.setup.id.0 };
             let headers = reservations::Request { action, holder, leader_epoch }.headers();
             let properties = Properties { headers, is_last_value: true, user, ..Properties::default() };
             Some(Message { topic, properties, ..Message::default() })
@@ -282,12 +314,12 @@ impl ClientIds {
     }
 
     /// Notes that a request begins, and returns what it is for. `None` if its connection has gone.
-    fn prepare(&mut self, request: Request) -> Option<(Action, SessionKey, u64, UserId)> {
+    fn prepare(&mut self, request: Request) -> Option<Prepared> {
         let (id, user) = match request {
             Request::First(id, user) => (id, user),
             Request::Reminder(id) => (id, UserId::default()),
             Request::Release(key, holder_id) => {
-                return Some((Action::Release, key, holder_id, UserId::default()));
+                return Some(Prepared { action: Action::Release, key, holder_id, user: UserId::default() });
             }
         };
         let session = is_open(&self.sessions, id).then(|| &mut self.sessions[id.slot])?;
@@ -296,12 +328,13 @@ impl ClientIds {
         } else {
             session.has_queued_reminder = false;
         }
-        Some((Action::Reserve, session.key, session.holder_id, user))
+        Some(Prepared { action: Action::Reserve, key: session.key, holder_id: session.holder_id, user })
     }
 
     /// Looks at the next session that may need a reminder. Returns false if there is none.
     fn remind_next(&mut self, turn: &mut Turn) -> bool {
         let Some((slot, scope)) = self.reminders.next_slot(self.sessions.slots()) else { return false };
+        // A session that is still queued will send its first request anyway.
         if let Some(session) = self.sessions.at(slot).filter(|session| session.step != Step::Queued) {
             turn.work += work::SUBSCRIPTION;
             if scope.includes(turn.config.classes.partition_of(&session.key.topic())) {
@@ -326,8 +359,10 @@ impl ClientIds {
         ConnectionId { slot, generation: self.sessions[slot].generation }
     }
 
-    /// Even an evicted session is released, because a reminder may have reserved its id again.
+    /// Ends a session with this news. Even an evicted session is released, because a reminder may have
+    /// reserved its id again.
     fn end(&mut self, slot: ClientSlot, news: News) {
+        debug!(client = ?self.connection(slot), ?news, "transient mqtt session has lost its client id");
         self.news.push_back((self.connection(slot), news));
         self.release(slot);
     }
@@ -340,6 +375,7 @@ impl ClientIds {
     }
 }
 
+/// Whether the connection still has its transient session. Its slot may belong to a later connection by now.
 fn is_open(sessions: &Column<Transient>, id: ConnectionId) -> bool {
     sessions.at(id.slot).is_some_and(|session| session.generation == id.generation)
 }

@@ -3,6 +3,7 @@
 use super::connection::{NAME_BYTES_MAX, Setup, SetupStep, Terms, Wait};
 use super::input::{ALIASES_MAX, is_bridge_state, native_topic};
 use super::large_packets::publish_bytes_max;
+use super::news::Resumed;
 use super::ownership::Ownership;
 use super::replies::Content;
 use super::session::Session;
@@ -23,6 +24,7 @@ use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Vers
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
 use smol_str::{SmolStr, format_smolstr};
 use std::borrow::Cow;
+use tracing::debug;
 
 /// Payload and headers of a will, which is part of the record of its session.
 const WILL_BYTES_MAX: usize = 4096;
@@ -31,6 +33,8 @@ const WILL_BYTES_MAX: usize = 4096;
 const CONNACK_BYTES: u32 = 13;
 
 impl Mqtt<'_> {
+    /// Takes the steps of a CONNECT. It is called again after each wait, and the phase and the setup tell
+    /// which steps are done.
     pub(super) fn handle_connect(
         &mut self,
         id: ConnectionId,
@@ -42,26 +46,27 @@ impl Mqtt<'_> {
             self.claim(id, connect, now)?;
         }
         if self.connection(id).setup().step != SetupStep::HoldingGroups {
+            // This waits for the claim, which brings the state of the session.
             self.wait(id, Wait::News)?;
             self.restore_subscriptions(id, now)?;
+            // A subscription may be refused now, and must then get no hold.
             self.wait(id, Wait::Requests)?;
             self.hold_groups(id, |_| true)?;
         }
+        // This waits for the holds.
         self.wait(id, Wait::News)?;
         self.acknowledge(id, connect);
         Ok(())
     }
 
+    /// Checks the CONNECT, and lets the broker authenticate the client.
     fn admit(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
         self.connection(id).terms.version = connect.version;
+        let packet_bytes_max = connect.properties.number(Property::MaximumPacketSize);
         if connect.properties.has(Property::AuthenticationMethod) {
             let detail = "enhanced authentication is not supported; send a token as the password";
             return Err(self.reject(id, Violation { reason: reason::BAD_AUTHENTICATION_METHOD, detail }));
-        } else if connect
-            .properties
-            .number(Property::MaximumPacketSize)
-            .is_some_and(|max| max < CONNACK_BYTES)
-        {
+        } else if packet_bytes_max.is_some_and(|max| max < CONNACK_BYTES) {
             let violation =
                 Violation::protocol("the maximum packet size of the client is smaller than a CONNACK");
             return Err(self.reject(id, violation.unanswered()));
@@ -96,6 +101,8 @@ impl Mqtt<'_> {
     fn client_id<'c>(&self, id: ConnectionId, connect: &Connect<'c>) -> Cow<'c, str> {
         match connect.client_id {
             "" => {
+                // The id has to be the same each time that the CONNECT is handled, and must not reveal the
+                // nonce.
                 format!("auto-{:032x}", digest(&[&self.state[id.slot].producer.nonce.to_be_bytes()])).into()
             }
             client_id => client_id.into(),
@@ -112,13 +119,16 @@ impl Mqtt<'_> {
         self.broker.turn().config.session_expiry_max.as_secs().min(expiry_s.into()) as u32
     }
 
+    /// Begins to claim the record of the session, or only its client id if the session is transient.
     fn claim(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
         let number = |property| connect.properties.number(property);
         let client = self.client(id);
+        // A client without any rights could otherwise fill the cluster with stored sessions.
         let may_keep_session = client.config().access.policy.may_use_topics(client.authorization());
         let expiry_s = self.limit_expiry(match connect.version {
             Version::V3 | Version::V5 if !may_keep_session => 0,
             Version::V3 if connect.is_clean => 0,
+            // MQTT 3 has no expiry, so such a session gets the longest one.
             Version::V3 => u32::MAX,
             Version::V5 => number(Property::SessionExpiry).unwrap_or(0),
         });
@@ -139,6 +149,15 @@ impl Mqtt<'_> {
         connection.terms = terms;
         connection.name = connect.client_id[..connect.client_id.floor_char_boundary(NAME_BYTES_MAX)].into();
         connection.received_at = now;
+        debug!(
+            client = ?id,
+            name = %connection.name,
+            topic = %key.topic(),
+            is_clean = connect.is_clean,
+            expiry_s,
+            has_will = request.will.is_some(),
+            "claiming an mqtt session"
+        );
         let setup = connection.setup.insert(Setup::new(SetupStep::Restoring(0), now));
         if request.will.is_some() || expiry_s > 0 {
             return self.claim_record(id, request);
@@ -163,6 +182,7 @@ impl Mqtt<'_> {
         let will_topic = request.will.as_ref().map(|will| will.message.topic.clone());
         let payer = self.broker.payer(id);
         let Some(claim) = self.state.store.claim(id, payer, request, self.broker.turn()) else {
+            debug!(client = ?id, "refusing an mqtt session because its user has too many claims in progress");
             self.broker.close_and_report(
                 id,
                 CloseCode::Surge,
@@ -178,15 +198,19 @@ impl Mqtt<'_> {
 
     /// The client id of a transient session may have a record, so the connection has to resume or replace that.
     pub(super) fn handle_needs_record(&mut self, id: ConnectionId) {
+        debug!(client = ?id, "claiming a record for a transient mqtt session");
         let request = self.connection(id).setup().request.take().expect("the session is transient");
+        // A failure has closed the connection, and there is no packet to halt.
         _ = self.claim_record(id, request);
     }
 
+    /// Checks a will, and makes the message that any node can publish for the client later.
     fn will(&mut self, id: ConnectionId, will: &Publish<'_>, expiry_s: u32) -> Result<Box<Will>, ErrorCode> {
         let mut topic = String::new();
         let mut headers = Vec::new();
         native_topic(will.topic, &mut topic);
-        message::encode_headers(will, None, &mut headers);
+        let origin = None;
+        message::encode_headers(will, origin, &mut headers);
         self.broker.check_publish_right(id, &topic)?;
         if headers.len() + will.payload.len() > WILL_BYTES_MAX {
             return Err(ErrorCode::BodyTooLong);
@@ -194,6 +218,8 @@ impl Mqtt<'_> {
         let turn = self.broker.turn();
         let mark = (!turn.config.classes.hides_sender(&topic))
             .then(|| WillMark::new(will.payload, turn.wall_ms(turn.now)));
+        // All copies of the will have this producer, so the partition stores it once, whichever nodes send
+        // it.
         let producer = self.random_producer();
         let client = self.client(id);
         let properties = Properties {
@@ -215,23 +241,32 @@ impl Mqtt<'_> {
         }))
     }
 
+    /// The connection owns its session, and takes over the state of a resumed one.
     pub(super) fn handle_claimed(
         &mut self,
         id: ConnectionId,
         first_claim: u64,
         resumes: u64,
-        resumed: Option<(Vec<u8>, bool)>,
+        resumed: Option<Resumed>,
     ) {
         let connection = &mut self.state.connections[id.slot];
         connection.ownership.handle_claimed(first_claim, resumes);
         connection.setup().expected_news = 0;
         connection.setup().is_session_present = resumed.is_some();
-        if let Some((state, is_exact)) = resumed {
-            self.broker.turn().work += work::of_parsed(state.len());
-            connection.session = Session::decode(&state, is_exact);
+        debug!(
+            client = ?id,
+            first_claim,
+            resumes,
+            is_exact = ?resumed.as_ref().map(|resumed| resumed.is_exact),
+            "mqtt session is claimed"
+        );
+        if let Some(resumed) = resumed {
+            self.broker.turn().work += work::of_parsed(resumed.state.len());
+            connection.session = Session::resume(&resumed);
         }
     }
 
+    /// Ends the setup, and queues the CONNACK.
     fn acknowledge(&mut self, id: ConnectionId, connect: &Connect<'_>) {
         let now = self.broker.turn().now;
         let packet_bytes_max = publish_bytes_max(&self.broker.turn().config);
@@ -244,24 +279,31 @@ impl Mqtt<'_> {
         if let Some(assigned) = assigned_id {
             Property::AssignedClientId.put(Value::Text(&assigned), &mut properties);
         }
-        if connect
-            .properties
-            .number(Property::SessionExpiry)
-            .is_some_and(|asked| asked != connection.ownership.expiry_s())
-        {
-            Property::SessionExpiry.put(Value::Number(connection.ownership.expiry_s()), &mut properties);
+        let granted_s = connection.ownership.expiry_s();
+        // Without this property, the client assumes that it has got what it has asked for.
+        if connect.properties.number(Property::SessionExpiry).is_some_and(|asked_s| asked_s != granted_s) {
+            Property::SessionExpiry.put(Value::Number(granted_s), &mut properties);
         }
         Property::MaximumPacketSize.put(Value::Number(packet_bytes_max as u32), &mut properties);
         let is_session_present = setup.is_session_present;
         let properties = mqtt::Properties::from_encoded(&properties);
         Packet::ConnAck { is_session_present, reason: reason::SUCCESS, properties }
             .encode(connect.version, &mut packet);
-        connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true }, None, 0);
+        connection.replies.push(Content::Encoded { packet: packet.into(), is_barrier: true });
+        debug!(
+            client = ?id,
+            is_session_present,
+            subscriptions = connection.session.subscriptions.len(),
+            in_flight = connection.session.in_flight.len(),
+            "accepting an mqtt connection"
+        );
         connection.is_acknowledged = true;
         // Until now, the nonce was needed for an assigned client id.
         if let Some(producer) = connection.ownership.producer() {
             connection.producer = producer;
         }
+        // A resumed session may get deliveries at once. A new one is not saved until its client has shown
+        // that it has the CONNACK.
         if is_session_present {
             connection.ownership.note_use();
         } else {

@@ -63,6 +63,7 @@ pub(crate) struct Connection {
     pub(super) wait: Wait,
     /// When the last packet was received, or the connection was accepted.
     pub(super) received_at: Time,
+    /// The bytes that its user is charged for it.
     charged: u32,
 }
 
@@ -94,11 +95,18 @@ pub(super) struct Terms {
     pub(super) packet_bytes_max: u32,
 }
 
+/// The memory of a connection, as its user was charged for it so far and has to be charged now.
+pub(super) struct ChargeChange {
+    pub(super) released: usize,
+    pub(super) charged: usize,
+}
+
 /// The producer of the publishes of one connection. MQTT clients have no sequence numbers, so the node counts their publishes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Producer {
     /// A random number that no client knows.
     pub(super) nonce: u64,
+    /// The sequence number of the last publish.
     pub(super) last_number: u64,
 }
 
@@ -122,25 +130,42 @@ pub(super) enum Wait {
 pub(super) struct Setup {
     deadline: Time,
     pub(super) step: SetupStep,
+    /// How many results of claims, holds and restarts the present step still waits for.
     pub(super) expected_news: usize,
     /// For CONNECT: whether the session existed.
     pub(super) is_session_present: bool,
     /// For CONNECT: the request for a transient session, in case it turns out to have a record.
     pub(super) request: Option<Request>,
-    /// For SUBSCRIBE: the reason for each filter that was handled, with the number of its subscription.
-    pub(super) reasons: Vec<(u8, Option<u32>)>,
+    /// For SUBSCRIBE and UNSUBSCRIBE: the result of each filter that was handled.
+    pub(super) results: Vec<FilterResult>,
     /// For SUBSCRIBE: where the groups of the new shared subscriptions begin.
     pub(super) restarts: Vec<Restart>,
 }
 
+/// What a SUBACK or UNSUBACK will say about one filter.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FilterResult {
+    /// The granted QoS, or a reason code.
+    pub(super) reason: u8,
+    /// The number of its subscription, so that a later refusal of that can replace the reason.
+    pub(super) subscription: Option<u32>,
+}
+
+/// How far a setup has come. Its packet is handled again after each wait, and must not repeat a step. The
+/// steps for groups are explained in [`super::shared`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SetupStep {
     /// The subscriptions from this number on are not restored yet.
     Restoring(u32),
+    /// The filters of the packet are being added or removed.
     Adding,
+    /// The groups that no session holds are being moved to the start of their new member.
     RestartingGroups,
+    /// The holds on the groups are being stored.
     HoldingGroups,
+    /// The lanes that were deleted before the holds were stored are being created.
     CompletingGroups,
+    /// The shared subscriptions are joining their groups.
     JoiningGroups,
 }
 
@@ -169,9 +194,14 @@ impl Setup {
             expected_news: 0,
             is_session_present: false,
             request: None,
-            reasons: Vec::new(),
+            results: Vec::new(),
             restarts: Vec::new(),
         })
+    }
+
+    /// The reason codes for the SUBACK or UNSUBACK.
+    pub(super) fn reasons(&self) -> Vec<u8> {
+        self.results.iter().map(|result| result.reason).collect()
     }
 }
 
@@ -187,6 +217,7 @@ impl Terms {
             is_bridge: connect.is_bridge,
             ..Self::new(connect.version)
         };
+        // A limit that the client does not state does not apply.
         let number = |property| connect.properties.number(property).unwrap_or(u32::MAX);
         match connect.version {
             Version::V3 => {
@@ -238,6 +269,7 @@ impl Connection {
         }
     }
 
+    /// The CONNECT, SUBSCRIBE or UNSUBSCRIBE in progress. Panics if there is none.
     #[track_caller]
     pub(super) fn setup(&mut self) -> &mut Setup {
         self.setup.as_mut().expect("a CONNECT or SUBSCRIBE is in progress")
@@ -265,6 +297,7 @@ impl Connection {
 
     /// Gives a client whose socket may have unread input [another moment](UNREAD_GRACE).
     pub(super) fn postpone_silence(&mut self, now: Time) {
+        // This moves `silent_at` to the end of that moment, unless it is later already.
         self.received_at = self.received_at + (now + UNREAD_GRACE).since(self.silent_at());
     }
 
@@ -277,27 +310,29 @@ impl Connection {
             // The event loop has a linger deadline.
             Phase::Closing(_) => [None; 4],
             Phase::Open => {
+                let silence = (self.terms.keep_alive_s > 0).then(|| self.silent_at());
+                let setup = self.setup.as_ref().map(|setup| setup.deadline);
+                let departure = self.extras.as_ref().and_then(|extras| extras.leaves_at);
+                // MQTT sets no time for an acknowledgement. Only a member of a group has one, because the
+                // other members wait for it.
+                let acknowledgement = client.ack_deadline().filter(|_| client.is_in_group());
                 [
-                    (self.terms.keep_alive_s > 0).then(|| (self.silent_at(), CloseCode::HeartbeatTimeout)),
-                    self.setup.as_ref().map(|setup| (setup.deadline, CloseCode::RequestFailed)),
-                    self.extras
-                        .as_ref()
-                        .and_then(|extras| extras.leaves_at)
-                        .map(|at| (at, CloseCode::Excluded)),
-                    // The other members of a group wait for this one.
-                    client
-                        .ack_deadline()
-                        .filter(|_| client.is_in_group())
-                        .map(|at| (at, CloseCode::AckTimeout)),
+                    silence.map(|at| (at, CloseCode::HeartbeatTimeout)),
+                    setup.map(|at| (at, CloseCode::RequestFailed)),
+                    departure.map(|at| (at, CloseCode::Excluded)),
+                    acknowledgement.map(|at| (at, CloseCode::AckTimeout)),
                 ]
             }
         }
     }
 
+    /// Whether it is worth offering messages. None may overtake the CONNACK or SUBACK of its subscription,
+    /// and the cursors that are blocked would only be refused again.
     pub(super) fn may_deliver(&self, client: ClientView<'_>) -> bool {
         client.last_pending() != self.blocked_to && self.setup.is_none() && !self.replies.has_barrier()
     }
 
+    /// Whether the condition of `wait` holds.
     pub(super) fn is_over(&self, wait: Wait, client: ClientView<'_>) -> bool {
         let is_new = |number| {
             self.session.index_of(number).is_some_and(|at| self.session.subscriptions[at].is_starting)
@@ -311,7 +346,8 @@ impl Connection {
             Wait::News => self.setup.as_ref().is_none_or(|setup| setup.expected_news == 0),
             Wait::Replies => !self.replies.is_full(),
             Wait::Epoch => {
-                self.session.received.as_ref().is_none_or(|it| it.epoch_version <= self.ownership.saved())
+                let received = self.session.received.as_ref();
+                received.is_none_or(|received| received.epoch_version <= self.ownership.saved())
             }
         }
     }
@@ -325,6 +361,7 @@ impl Connection {
             let order = self.extras.as_mut()?.order.as_mut()?;
             return Some(Ordered { order, retry: Retry::Never });
         }
+        // MQTT 3 can't refuse a publish, so its client repeats the message after any failure.
         let retry = match self.terms.version {
             Version::V3 => Retry::Always,
             Version::V5 => Retry::UnlessFull,
@@ -343,7 +380,9 @@ impl Connection {
         self.extras.take_if(|extras| extras.is_empty());
     }
 
+    /// The saves up to this version are stored.
     pub(super) fn handle_saved(&mut self, version: u32) {
+        // Deliveries may have waited for this save.
         self.blocked_to = None;
         if self.ownership.handle_saved(version) {
             self.session.in_flight.handle_ids_saved();
@@ -356,6 +395,8 @@ impl Connection {
         if let Some(order) = self.extras.as_mut().and_then(|extras| extras.order.as_mut()) {
             order.remove_done(&is_done);
         }
+        // The PUBREC waits for a save, because the client may send PUBREL to a successor, which has to know
+        // the packet id.
         let receive = |ack, fingerprint| {
             self.session.received.get_or_insert_default().add(ack, fingerprint);
             self.ownership.require_save()
@@ -363,9 +404,10 @@ impl Connection {
         self.replies.finish_publishes(|request| !is_done(request), receive);
     }
 
-    /// Returns the bytes that were charged for the connection, and those that have to be charged now.
-    pub(super) fn update_charge(&mut self) -> (usize, usize) {
+    /// Measures the memory of the connection. The caller has to pass the change to the broker.
+    pub(super) fn update_charge(&mut self) -> ChargeChange {
         let extras = self.extras.as_deref().map_or(0, Extras::bytes);
+        // A string on the heap begins with two reference counts.
         let name = if self.name.is_heap_allocated() { 2 * size_of::<usize>() + self.name.len() } else { 0 };
         let bytes = size_of::<Self>()
             + name
@@ -375,7 +417,8 @@ impl Connection {
             + self.setup.as_ref().map_or(0, |setup| setup.restarts.iter().map(Restart::bytes).sum())
             + usize::from(self.holds) * HOLD_BYTES
             + self.session.bytes();
-        (std::mem::replace(&mut self.charged, bytes as u32) as usize, bytes)
+        let released = std::mem::replace(&mut self.charged, bytes as u32) as usize;
+        ChargeChange { released, charged: bytes }
     }
 }
 
@@ -391,6 +434,7 @@ impl SocketState for Connection {
         match client.phase() {
             Phase::Connecting | Phase::Ending => false,
             Phase::Open => {
+                // The PUBREL of a resumed session must not overtake the CONNACK.
                 self.replies.has_ready(saved)
                     || (self.is_acknowledged && self.session.in_flight.has_release(saved))
             }

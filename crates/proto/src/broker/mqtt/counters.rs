@@ -62,6 +62,7 @@ impl Mqtt<'_> {
         if extras.counters_at.take_if(|at| *at <= now).is_none() {
             return;
         }
+        // The counters of a client that does not read must not pile up, or overtake a SUBACK.
         let is_ready = connection.setup.is_none() && !connection.replies.has_encoded();
         let Some(counters) = self.state.counters.clone().filter(|_| is_ready) else {
             return connection.send_counters_at(now + RETRY);
@@ -73,6 +74,7 @@ impl Mqtt<'_> {
             .flat_map(|subscription| subscription.sources())
             .collect();
         self.broker.turn().work += work::of_subscribers(subscriptions.len() + filters.len() * NAMES.len());
+        // The client has unsubscribed, so the timer is not set again.
         if filters.is_empty() {
             return;
         }
@@ -96,7 +98,7 @@ impl Mqtt<'_> {
         }
         let connection = self.connection(id);
         if !packets.is_empty() {
-            connection.replies.push(Content::Encoded { packet: packets.into(), is_barrier: false }, None, 0);
+            connection.replies.push(Content::Encoded { packet: packets.into(), is_barrier: false });
         }
         connection.send_counters_at(now + NodeCounters::INTERVAL);
     }

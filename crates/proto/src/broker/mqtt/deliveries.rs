@@ -1,4 +1,9 @@
-//! [`Deliveries`]: the sink that writes messages and gaps as PUBLISH packets, and gives them their packet ids.
+//! [`Deliveries`]: the sink that writes messages and gaps as PUBLISH packets, and gives them their packet
+//! ids.
+//!
+//! A packet in flight is *unsent* if it has its id before this connection has written it: an earlier
+//! connection has left it in the record, or its id is reserved for QoS 2 and has to be saved first. The
+//! packet is written when its subscription comes to its message.
 
 use super::connection::{Connection, Terms};
 use super::output::Limits;
@@ -19,6 +24,7 @@ use multibeam_wire::mqtt::{Properties, Property, Publish, Qos, Value, Version, n
 use multibeam_wire::{Delivery, GapReason, Generation, Position, SubscriptionId};
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// See the module's documentation.
 pub(super) struct Deliveries<'a> {
@@ -29,7 +35,9 @@ pub(super) struct Deliveries<'a> {
     source: Source,
     /// Some packets in flight have an id, but are not sent yet.
     has_unsent: bool,
+    /// See [`Deliveries::has_freed`].
     has_freed: bool,
+    /// See [`Deliveries::has_refused`].
     has_refused: bool,
     /// A packet id was just reserved, so the save that this needs can cover further ones.
     has_reserved: bool,
@@ -47,6 +55,14 @@ struct Source {
 /// A packet has to wait for an acknowledgement, or for a save of the session.
 struct Waits;
 
+/// What [`Deliveries::assign_id`] has decided about a message.
+enum Assigned {
+    /// It is written with these flags, which include its packet id.
+    Send(Publish<'static>),
+    /// An earlier connection has completed its delivery.
+    Delivered,
+}
+
 impl Sink for Deliveries<'_> {
     const STEP_WORK: u64 = work::MATCH;
 
@@ -59,14 +75,21 @@ impl Sink for Deliveries<'_> {
     /// The retained messages may have been sent before a moved value was stored again.
     fn wants_values(&self) -> Option<bool> {
         let subscription = &self.connection.session.subscriptions[self.source.index];
-        Some(
-            subscription.options.wants_retained(true)
-                && names::split_shared(&subscription.filter).0.is_none(),
-        )
+        let is_new = true;
+        let is_shared = || names::split_shared(&subscription.filter).0.is_some();
+        Some(subscription.options.wants_retained(is_new) && !is_shared())
     }
 
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
-        self.report_gap(from, gap).map_err(|Waits| self.blocked())?;
+        self.report_gap(from, gap).map_err(|Waits| self.refuse())?;
+        debug!(
+            name = %self.connection.name,
+            partition = ?self.source.partition,
+            from = %gap.from,
+            to = %gap.to,
+            reason = ?gap.reason,
+            "passing a gap in an mqtt subscription"
+        );
         if gap.reason == GapReason::Generation {
             self.continue_in(gap.to.generation, from.turn());
         }
@@ -80,7 +103,7 @@ impl Sink for Deliveries<'_> {
         source: &CursorView<'_>,
         message: Offered<'_>,
     ) -> Result<(), Blocked> {
-        self.write_message(from, source.sub, message).map_err(|Waits| self.blocked())?;
+        self.write_message(from, source.sub, message).map_err(|Waits| self.refuse())?;
         self.pass(message.position(), from.now());
         Ok(())
     }
@@ -92,6 +115,7 @@ impl Sink for Deliveries<'_> {
     fn has_capacity(&self, turn: &Turn) -> bool {
         self.out.len() < self.limits.end
             && turn.work < self.limits.work_max
+            // No packet can begin inside the payload of a large message.
             && self.connection.unsent().is_none()
     }
 }
@@ -110,6 +134,7 @@ impl OrderedSink for Deliveries<'_> {
     fn take_previews_wanted(&mut self) -> usize {
         let Connection { session, terms, .. } = &*self.connection;
         let free = usize::from(terms.in_flight_max).saturating_sub(session.in_flight.len());
+        // The previews begin with the refused message, which has its id already.
         if std::mem::take(&mut self.has_reserved) && free > 0 { 1 + free } else { 0 }
     }
 
@@ -118,16 +143,12 @@ impl OrderedSink for Deliveries<'_> {
         self.begin(source);
         let position = message.position();
         // A client of MQTT 3 gets a message only once if several of its subscriptions match it.
-        let is_overlap = self.connection.terms.version == Version::V3
-            && self
-                .connection
-                .session
-                .in_flight
-                .unsent_for(self.source.place.partition, position)
-                .next()
-                .is_some();
+        let Connection { session, terms, .. } = &*self.connection;
+        let is_overlap = terms.version == Version::V3
+            && session.in_flight.unsent_for(self.source.place.partition, position).next().is_some();
         let granted = self.subscription(source.subscription).options.qos();
-        let qos = granted.min(message::qos_of(message.decode().1.metadata.headers));
+        let (_, delivery) = message.decode();
+        let qos = granted.min(message::qos_of(delivery.metadata.headers));
         let in_flight = &mut self.connection.session.in_flight;
         let has_id = in_flight.find_unsent(self.source.place, position.previous()).is_some();
         if qos == Qos::ExactlyOnce && !is_overlap && !has_id && !self.was_delivered(position) {
@@ -167,7 +188,8 @@ impl<'a> Deliveries<'a> {
         self.has_refused
     }
 
-    const fn blocked(&mut self) -> Blocked {
+    /// Notes that a packet has had to wait.
+    const fn refuse(&mut self) -> Blocked {
         self.has_refused = true;
         Blocked
     }
@@ -183,7 +205,8 @@ impl<'a> Deliveries<'a> {
     fn continue_in(&mut self, generation: Generation, turn: &Turn) {
         let Source { index, place, partition } = self.source;
         let continued = |position| {
-            Some(turn.routes().continued(partition, position)).filter(|it| it.generation == generation)
+            let continued = turn.routes().continued(partition, position);
+            (continued.generation == generation).then_some(continued)
         };
         let session = &mut self.connection.session;
         if let Some(cursor) = session.subscriptions[index].cursor(place)
@@ -191,9 +214,11 @@ impl<'a> Deliveries<'a> {
         {
             cursor.advance(sent);
         }
-        session
-            .in_flight
-            .move_messages(place, |message| continued(message).filter(|it| it.offset == message.offset));
+        // A message beyond the common part of both generations is lost, so its packet is not moved, and is
+        // given up by `pass`.
+        let moved =
+            |message: Position| continued(message).filter(|continued| continued.offset == message.offset);
+        session.in_flight.move_messages(place, moved);
     }
 
     /// The native subscription has moved to a position. Unsent packets before it have lost their messages.
@@ -212,10 +237,12 @@ impl<'a> Deliveries<'a> {
         let Source { index, place, .. } = self.source;
         let session = &mut self.connection.session;
         let was_sent = session.subscriptions[index].cursor(place).is_some_and(|cursor| to <= cursor.sent);
+        // The cursor has also passed the messages that were in flight, and those have to be sent again.
         was_sent && !(self.has_unsent && session.in_flight.has_unsent_before(place, to))
     }
 
-    /// Adds a packet in flight, unless it has to wait.
+    /// Adds a packet in flight for the message after a position, or for the gap from there to `gap_end`. If
+    /// it has to wait for a save, it asks for that.
     fn add_packet(
         &mut self,
         from: &Outgoing<'_>,
@@ -227,14 +254,19 @@ impl<'a> Deliveries<'a> {
         let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
         let subscription = &mut session.subscriptions[index];
         let number = subscription.number;
+        // A subscription that owes its retained messages restarts once nothing of it is in flight, which a
+        // steady stream would prevent.
         let is_draining = subscription.owes_retained && subscription.is_tracked;
         let is_full = session.in_flight.len() >= usize::from(*in_flight_max)
-            || (is_draining && session.in_flight.needs_message(|packet| packet.place.source / 2 == number));
+            || (is_draining
+                && session.in_flight.needs_message(|packet| packet.place.subscription_number() == number));
         // No acknowledgement will come for restored or reserved packets while an earlier message or a gap has to be sent before them.
         let is_stuck = session.in_flight.sent() == 0 && !session.in_flight.awaits_save(ownership.saved());
         if is_full && !is_stuck {
             return Err(Waits);
-        } else if ownership.is_persistent() && session.in_flight.needs_save() {
+        }
+        // A successor skips only a fixed number of ids after the last saved one, so no more may be used.
+        if ownership.is_persistent() && session.in_flight.needs_save() {
             ownership.require_save_for_ids();
             return Err(Waits);
         }
@@ -267,6 +299,10 @@ impl<'a> Deliveries<'a> {
         event.write(&mut payload);
         let mut publish = Publish { qos, topic: GAP_FILTER, payload: &payload, ..Publish::default() };
         if self.is_too_long(&publish) {
+            debug!(
+                name = %self.connection.name,
+                "dropping a notice of a gap that is larger than the mqtt client allows"
+            );
             return Ok(());
         }
         if qos != Qos::AtMostOnce {
@@ -282,6 +318,8 @@ impl<'a> Deliveries<'a> {
         publish.encoded_len(terms.version) > terms.packet_bytes_max as usize
     }
 
+    /// Writes a message, unless the client must not get it. `Ok` means that the subscription may pass the
+    /// message.
     fn write_message(
         &mut self,
         from: &mut Outgoing<'_>,
@@ -289,6 +327,7 @@ impl<'a> Deliveries<'a> {
         message: Offered<'_>,
     ) -> Result<(), Waits> {
         let (entry, delivery) = message.decode();
+        // The client has asked not to get its own messages.
         let Some(flags) = self.prepare(from, message, entry, &delivery) else { return Ok(()) };
         if self.is_sent_by_another(from, message, entry) {
             return Ok(());
@@ -296,11 +335,18 @@ impl<'a> Deliveries<'a> {
         if self.is_too_long(&packet_of(self.buffers, flags, delivery.body)) {
             let to = message.position();
             self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
+            debug!(
+                name = %self.connection.name,
+                partition = ?self.source.partition,
+                position = %to,
+                "dropping a message that is larger than the mqtt client allows"
+            );
             from.record_loss(sub, "larger than the client allows", 1);
-        } else if let Some(flags) = self.assign_id(from, message, flags)? {
+        } else if let Assigned::Send(flags) = self.assign_id(from, message, flags)? {
             let packet = packet_of(self.buffers, flags, delivery.body);
             let version = self.connection.terms.version;
             if let Some(body) = message.log().large_body(message.index()) {
+                // The payload follows in pieces, so that it is never copied as a whole.
                 packet.encode_head(version, self.out);
                 self.connection.extras.get_or_insert_default().unsent =
                     Some(UnsentBody::new(Arc::clone(body)));
@@ -326,31 +372,38 @@ impl<'a> Deliveries<'a> {
         // The client may have got it under this packet id on an earlier connection.
         let has_packet =
             self.has_unsent && session.in_flight.find_unsent(place, position.previous()).is_some();
+        if has_packet {
+            return false;
+        }
         let own = &session.subscriptions[index];
         let own_qos = own.options.qos();
         let arrived_at = entry.ingress.at_age(Duration::ZERO);
+        // Each new subscription gets the retained messages, even if another one has got them too.
+        if offered.is_replayed_value() {
+            return false;
+        }
         let mut others = session.overlaps.of(own.number).filter_map(|number| session.index_of(number));
-        !has_packet
-            && !offered.is_replayed_value()
-            && others.any(|other| {
-                let other = &session.subscriptions[other];
-                from.turn_mut().work += work::MATCH;
-                let has_passed = |cursor: CursorView<'_>| {
-                    number_of(cursor.subscription) == other.number
-                        && cursor.log.partition == self.source.partition
-                        && cursor.log.name().selects(offered.topic())
-                        && cursor.position >= Some(position)
-                };
-                other.options.qos() >= own_qos
-                    && can_overlap(&other.filter, &self.buffers.topic)
-                    && session.overlaps.had_begun(other.number, own.number, arrived_at)
-                    && ((own_qos == Qos::AtMostOnce && other.options.qos() > own_qos)
-                        || session
-                            .in_flight
-                            .unsent_for(place.partition, position)
-                            .any(|number| number == other.number)
-                        || from.cursors().any(has_passed))
-            })
+        others.any(|other| {
+            let other = &session.subscriptions[other];
+            from.turn_mut().work += work::MATCH;
+            let gets_message = other.options.qos() >= own_qos
+                && can_overlap(&other.filter, &self.buffers.topic)
+                && session.overlaps.had_begun(other.number, own.number, arrived_at);
+            if !gets_message {
+                return false;
+            }
+            let will_send = own_qos == Qos::AtMostOnce && other.options.qos() > own_qos;
+            let has_id = || {
+                session.in_flight.unsent_for(place.partition, position).any(|number| number == other.number)
+            };
+            let has_passed = |cursor: CursorView<'_>| {
+                number_of(cursor.subscription) == other.number
+                    && cursor.log.partition == self.source.partition
+                    && cursor.log.name().selects(offered.topic())
+                    && cursor.position >= Some(position)
+            };
+            will_send || has_id() || from.cursors().any(has_passed)
+        })
     }
 
     /// Puts the topic and the properties of a message into the buffers, and returns the flags of its packet. `None` if the client does not
@@ -371,6 +424,7 @@ impl<'a> Deliveries<'a> {
         {
             return None;
         }
+        // Only the log of a filter stores the topic with each message.
         names::from_native(topic.unwrap_or(&offered.log().text), &mut buffers.topic);
         buffers.metadata.clear();
         if self.connection.terms.version == Version::V5 {
@@ -379,8 +433,10 @@ impl<'a> Deliveries<'a> {
             }
             message::encode_properties(metadata.headers, &mut buffers.metadata);
             if let Some(left) = entry.time_left(from.now()) {
-                Property::MessageExpiry
-                    .put(Value::Number(left.as_millis().div_ceil(1000) as u32), &mut buffers.metadata);
+                // The time is rounded up, so that a message that is still valid does not arrive with 0
+                // seconds.
+                let left_s = left.as_millis().div_ceil(1000) as u32;
+                Property::MessageExpiry.put(Value::Number(left_s), &mut buffers.metadata);
             }
         }
         Some(Publish {
@@ -392,13 +448,14 @@ impl<'a> Deliveries<'a> {
         })
     }
 
-    /// Gives a message its packet id. Returns `None` if an earlier connection has completed its delivery.
+    /// Gives a message its packet id, if it needs one. For QoS 2 in a persistent session, the first call only
+    /// reserves the id and asks for a save.
     fn assign_id(
         &mut self,
         from: &Outgoing<'_>,
         message: Offered<'_>,
         flags: Publish<'static>,
-    ) -> Result<Option<Publish<'static>>, Waits> {
+    ) -> Result<Assigned, Waits> {
         let position = message.position();
         let after = position.previous();
         let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
@@ -406,29 +463,38 @@ impl<'a> Deliveries<'a> {
         if self.has_unsent
             && let Some(packet) = session.in_flight.find_unsent(self.source.place, after)
         {
+            // The new connection may allow fewer packets in flight than the former one, and a reserved id has
+            // to be saved first.
             if !has_quota || packet.version > ownership.saved() {
                 return Err(Waits);
             }
             let is_duplicate = std::mem::replace(&mut packet.stage, Stage::Sent) == Stage::Restored;
             packet.delivery = from.client().sent().plus(1);
-            return Ok(Some(Publish { id: packet.id, qos: packet.qos, is_duplicate, ..flags }));
+            return Ok(Assigned::Send(Publish { id: packet.id, qos: packet.qos, is_duplicate, ..flags }));
         }
         match flags.qos {
-            _ if self.was_delivered(position) => Ok(None),
-            Qos::AtMostOnce => Ok(Some(flags)),
+            // A resumed subscription begins at its oldest packet in flight, and so passes acknowledged
+            // messages again.
+            _ if self.was_delivered(position) => Ok(Assigned::Delivered),
+            Qos::AtMostOnce => Ok(Assigned::Send(flags)),
+            // A successor that did not know the id would send the message under another one, and the client
+            // would get it twice.
             Qos::ExactlyOnce if self.connection.ownership.is_persistent() => {
                 self.has_reserved = self.reserve(from, after);
                 Err(Waits)
             }
             qos @ (Qos::AtLeastOnce | Qos::ExactlyOnce) => {
-                Ok(Some(Publish { id: self.add_packet(from, after, qos, None)?.id, ..flags }))
+                let gap_end = None;
+                let id = self.add_packet(from, after, qos, gap_end)?.id;
+                Ok(Assigned::Send(Publish { id, ..flags }))
             }
         }
     }
 
     /// Reserves a packet id for the message at QoS 2 after a position. Returns false if it has to wait for that.
     fn reserve(&mut self, from: &Outgoing<'_>, after: Position) -> bool {
-        let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, None) else { return false };
+        let gap_end = None;
+        let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, gap_end) else { return false };
         packet.stage = Stage::Reserved;
         let version = self.connection.ownership.require_save();
         let packet = self.connection.session.in_flight.find_unsent(self.source.place, after);

@@ -2,7 +2,9 @@
 
 use super::connection::{Connection, Wait};
 use super::message::Origin;
+use super::ownership::NO_SAVE;
 use super::replies::Content;
+use super::session::Acknowledged;
 use super::{Mqtt, message, reasons};
 use crate::broker::base::identity::unordered_producer;
 use crate::broker::base::numbers::RequestNumber;
@@ -22,6 +24,7 @@ use multibeam_wire::mqtt::{
 };
 use multibeam_wire::{CloseCode, Direction, ErrorCode, Headers, ProducerId, Step, flow};
 use smol_str::SmolStr;
+use tracing::debug;
 
 /// The longest packet of a client that is decoded in place. Only a PUBLISH may be longer, see [`super::large_packets`].
 pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
@@ -45,14 +48,18 @@ pub(super) fn is_bridge_state(topic: &str) -> bool {
 }
 
 impl Mqtt<'_> {
+    /// Handles packets until the input is used up, or the connection is paused or closed.
     pub(super) fn handle_packets(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
+        // A packet that is halted stays in the input. The next iteration then finds the connection stalled or
+        // closing, and ends the loop.
         let needed = loop {
             let version = self.state[id.slot].terms.version;
             let client = self.client(id);
             let bytes_max =
                 if client.phase() == Phase::Connecting { CONNECT_BYTES_MAX } else { PACKET_BYTES_MAX };
             if !client.accepts_input() {
+                // The rest of the input of a closing connection is discarded.
                 return Received { used: bytes.len(), needed: 0 };
             } else if client.stalled().is_some() {
                 break 0;
@@ -80,17 +87,20 @@ impl Mqtt<'_> {
                 }
                 Err(violation) => {
                     if self.client(id).phase() == Phase::Connecting {
+                        // The refusal has to be encoded in the version that the CONNECT names.
                         self.connection(id).terms.version = multibeam_wire::mqtt::connect_version(bytes);
                     }
                     self.reject(id, violation);
                 }
             }
         };
+        // An acknowledgement may have ended the wait of a subscription that owes its retained messages.
         self.replay_retained(id, now);
         self.broker.touch(id);
         Received { used, needed }
     }
 
+    /// After [`Halted`], the packet is not used up, and comes again if the connection is resumed.
     pub(super) fn handle_packet(
         &mut self,
         id: ConnectionId,
@@ -98,6 +108,7 @@ impl Mqtt<'_> {
         now: Time,
     ) -> Result<(), Halted> {
         let client = self.broker.client(id);
+        // This bounds the replies of a client that sends without reading.
         if !self.state[id.slot].is_over(Wait::Replies, client) {
             self.wait(id, Wait::Replies)?;
         }
@@ -118,7 +129,8 @@ impl Mqtt<'_> {
             (Packet::Ack(ack), true) => self.handle_ack(id, *ack, now),
             (Packet::PingReq, true) => {
                 let connection = self.connection(id);
-                connection.replies.push(Content::PingResp, None, connection.ownership.present_from());
+                connection.replies.push_after_save(Content::PingResp, connection.ownership.present_from());
+                // A ping is taken as a sign that the client is idle, so its buffers are freed.
                 connection.release_memory();
                 self.broker.handle_idle(id);
             }
@@ -126,10 +138,8 @@ impl Mqtt<'_> {
                 self.handle_disconnect(id, *reason, *properties)
             }
             _ => {
-                return Err(self.reject(
-                    id,
-                    Violation::protocol("CONNECT must be the first packet, and come only once"),
-                ));
+                let violation = Violation::protocol("CONNECT must be the first packet, and come only once");
+                return Err(self.reject(id, violation));
             }
         }
         Ok(())
@@ -141,14 +151,15 @@ impl Mqtt<'_> {
             .number(Property::SessionExpiry)
             .map_or(granted_s, |asked_s| self.limit_expiry(asked_s));
         if expiry_s > 0 && granted_s == 0 {
-            self.reject(
-                id,
-                Violation::protocol("DISCONNECT sets a session expiry, although CONNECT had none"),
-            );
+            let violation =
+                Violation::protocol("DISCONNECT sets a session expiry, although CONNECT had none");
+            self.reject(id, violation);
             return;
         }
         // MQTT-3.1.2-8: only a normal disconnection discards the will.
-        self.connection(id).ownership.handle_disconnect(expiry_s, reason != reason::SUCCESS);
+        let keeps_will = reason != reason::SUCCESS;
+        debug!(client = ?id, reason, expiry_s, keeps_will, "mqtt client disconnects");
+        self.connection(id).ownership.handle_disconnect(expiry_s, keeps_will);
         self.broker.close(id, CloseCode::Normal);
     }
 
@@ -162,27 +173,35 @@ impl Mqtt<'_> {
             let version =
                 if session.has_received(ack.id) { ownership.require_save() } else { ownership.required() };
             session.received.iter_mut().for_each(|received| received.release(ack.id));
-            connection.replies.push(Content::Ack(Ack::new(AckKind::PubComp, ack.id)), None, version);
+            connection.replies.push_after_save(Content::Ack(Ack::new(AckKind::PubComp, ack.id)), version);
             return;
         }
         match session.in_flight.handle_ack(ack, || ownership.require_save()) {
-            Ok(true) => {
+            Ok(Acknowledged::InFlight) => {
                 ownership.note_change(now);
+                // Deliveries may have waited for space among the packets in flight.
                 connection.blocked_to = None;
             }
-            Ok(false) if ack.kind == AckKind::PubRec && ack.reason < reason::UNSPECIFIED_ERROR => {
-                connection.replies.push(Content::Ack(Ack::new(AckKind::PubRel, ack.id)), None, 0);
+            Ok(Acknowledged::Unknown)
+                if ack.kind == AckKind::PubRec && ack.reason < reason::UNSPECIFIED_ERROR =>
+            {
+                debug!(client = ?id, packet_id = ack.id, "releasing an mqtt packet that is not in flight");
+                connection.replies.push(Content::Ack(Ack::new(AckKind::PubRel, ack.id)));
             }
-            Ok(false) => {}
+            Ok(Acknowledged::Unknown) => {
+                debug!(client = ?id, ?ack, "ignoring an mqtt acknowledgement for no packet in flight");
+            }
             Err(violation) => _ = self.reject(id, violation),
         }
     }
 
+    /// Passes a message to the broker, and queues its acknowledgement. All waits come before that, because
+    /// the packet is handled again after each of them.
     fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
         if is_bridge_state(publish.topic) && publish.properties.number(Property::TopicAlias).is_none() {
             let kind = if publish.qos == Qos::ExactlyOnce { AckKind::PubRec } else { AckKind::PubAck };
             if publish.qos > Qos::AtMostOnce {
-                self.connection(id).replies.push(Content::Ack(Ack::new(kind, publish.id)), None, 0);
+                self.connection(id).replies.push(Content::Ack(Ack::new(kind, publish.id)));
             }
             return Ok(());
         }
@@ -193,31 +212,19 @@ impl Mqtt<'_> {
         }
         self.broker.check_request(id, now)?;
         self.resolve_topic(id, publish)?;
-        let connection = self.connection(id);
-        let is_exact = publish.qos == Qos::ExactlyOnce;
-        if is_exact
-            && (connection.session.has_received(publish.id) || connection.replies.is_receiving(publish.id))
-        {
-            let version = connection.ownership.required();
-            connection.replies.push(Content::Ack(Ack::new(AckKind::PubRec, publish.id)), None, version);
-            return Ok(());
-        }
-        if is_exact {
+        let mut content = None;
+        if publish.qos == Qos::ExactlyOnce {
+            if self.answer_if_received(id, publish.id) {
+                return Ok(());
+            }
             self.await_epoch(id)?;
+            // Only a persistent session can get the message again on another connection.
+            if self.connection(id).ownership.is_persistent() {
+                content = Some(self.digest_of(publish));
+            }
         }
-        let connection = self.connection(id);
-        let content = (is_exact && connection.ownership.is_persistent()).then(|| self.digest_of(publish));
-        let connection = self.connection(id);
         let fingerprint = content.unwrap_or(0) as u32;
-        let refusal = content
-            .filter(|_| publish.is_duplicate)
-            .and_then(|_| connection.session.received.as_ref()?.refusal(publish.id, fingerprint));
-        if let Some(reason) = refusal {
-            connection.replies.push(
-                Content::Ack(Ack { kind: AckKind::PubRec, id: publish.id, reason }),
-                None,
-                0,
-            );
+        if content.is_some() && publish.is_duplicate && self.answer_if_refused(id, publish.id, fingerprint) {
             return Ok(());
         }
         let of_qos_2 = content.map(|content| self.qos_2_producer_and_number(id, publish.id, content));
@@ -242,21 +249,52 @@ impl Mqtt<'_> {
             flow::credit((buffers.topic.len() + buffers.metadata.len() + publish.payload.len()) as u32);
         let order = connection.ordered(publish.qos, &self.broker.turn().config.classes);
         let author = Author { producer: Some(producer), ..Author::CLIENT };
-        let request = Some(self.broker.publish_as(id, author, &native, order, credit, now)?);
+        let request = self.broker.publish_as(id, author, &native, order, credit, now)?;
         connection.producer.last_number += 1;
         match publish.qos {
             Qos::AtMostOnce => {}
             Qos::AtLeastOnce => {
                 let ack = Content::Ack(Ack::new(AckKind::PubAck, publish.id));
-                connection.replies.push(ack, request, connection.ownership.present_from());
+                connection.replies.push_after_publish(ack, request, connection.ownership.present_from());
             }
-            Qos::ExactlyOnce => connection.replies.push(
-                Content::Receiving(Ack::new(AckKind::PubRec, publish.id), fingerprint),
-                request,
-                0,
-            ),
+            Qos::ExactlyOnce => {
+                let ack = Ack::new(AckKind::PubRec, publish.id);
+                // The save that it waits for is only required once the publish has its result.
+                connection.replies.push_after_publish(
+                    Content::Receiving { ack, fingerprint },
+                    request,
+                    NO_SAVE,
+                );
+            }
         }
         Ok(())
+    }
+
+    /// Until its PUBREL, a PUBLISH at QoS 2 with the same packet id is a repetition, which must not be
+    /// stored. Returns whether this is one, and has got its PUBREC queued again.
+    fn answer_if_received(&mut self, id: ConnectionId, packet_id: u16) -> bool {
+        let connection = self.connection(id);
+        let is_repeated =
+            connection.session.has_received(packet_id) || connection.replies.is_receiving(packet_id);
+        if is_repeated {
+            debug!(client = ?id, packet_id, "ignoring a repeated mqtt publish at qos 2");
+            let ack = Content::Ack(Ack::new(AckKind::PubRec, packet_id));
+            connection.replies.push_after_save(ack, connection.ownership.required());
+        }
+        is_repeated
+    }
+
+    /// A client repeats a refused message at QoS 2 if it has missed the PUBREC. Returns whether this is such
+    /// a message, and has got the same refusal queued again.
+    fn answer_if_refused(&mut self, id: ConnectionId, packet_id: u16, fingerprint: u32) -> bool {
+        let connection = self.connection(id);
+        let received = connection.session.received.as_ref();
+        let Some(reason) = received.and_then(|received| received.refusal(packet_id, fingerprint)) else {
+            return false;
+        };
+        debug!(client = ?id, packet_id, reason, "refusing a repeated mqtt publish at qos 2 again");
+        connection.replies.push(Content::Ack(Ack { kind: AckKind::PubRec, id: packet_id, reason }));
+        true
     }
 
     /// Covers the cases in which the next message could overtake an earlier one although it names its predecessor: this node has refused
@@ -277,6 +315,7 @@ impl Mqtt<'_> {
     /// Begins a new epoch for the messages at QoS 2 if one is due, and waits until the present one is saved.
     fn await_epoch(&mut self, id: ConnectionId) -> Result<(), Halted> {
         if self.connection(id).session.received.as_ref().is_some_and(|received| received.needs_epoch()) {
+            // A message in progress has got its number from the present epoch, and must be counted there.
             self.wait(id, Wait::Requests)?;
             let Connection { session, ownership, .. } = self.connection(id);
             session.received.iter_mut().for_each(|received| received.begin_epoch(ownership.require_save()));
@@ -297,19 +336,22 @@ impl Mqtt<'_> {
             return Err(self.reject(id, Violation { reason: reason::TOPIC_ALIAS_INVALID, detail }));
         }
         let aliases = &mut extras.get_or_insert_default().aliases;
+        // The decoder refuses the alias 0. An empty entry stands for an alias that is not set.
         aliases.resize(aliases.len().max(alias), SmolStr::default());
         match (publish.topic, aliases[alias - 1].as_str()) {
             ("", "") => {
                 return Err(self.reject(id, Violation::protocol("a topic alias is used before it is set")));
             }
-            ("", known) => known.clone_into(topic),
+            ("", aliased) => aliased.clone_into(topic),
+            // The publish will be refused, and an alias is only charged for the length of a valid topic.
             _ if topic.len() > TOPIC_BYTES_MAX => aliases[alias - 1] = SmolStr::default(),
             _ => aliases[alias - 1] = topic.as_str().into(),
         }
         Ok(())
     }
 
-    /// The mark for a message to the topic in the buffer.
+    /// The mark by which the session recognises its own message to the topic in the buffer, for the option No
+    /// Local.
     fn origin(&mut self, id: ConnectionId) -> Origin {
         let turn = self.broker.turn();
         if turn.config.classes.hides_sender(&self.state.buffers.topic) {
@@ -363,6 +405,7 @@ impl Mqtt<'_> {
     ) {
         let connection = self.connection(id);
         let can_refuse = connection.terms.version == Version::V5 && !reasons::is_temporary(code);
+        debug!(client = ?id, ?request, ?code, can_refuse, "mqtt publish is refused");
         match connection.replies.waiting_for(request) {
             // A repetition at QoS 2 uses its number again. Its first attempt is stored, with other headers.
             Some(ack) if ack.kind == AckKind::PubRec && code == ErrorCode::NumberReused => return,
@@ -372,6 +415,7 @@ impl Mqtt<'_> {
                 self.fail_request(id, "a publish", code);
                 return;
             }
+            // A message at QoS 0 has no acknowledgement, so its client learns nothing.
             None => {}
         }
         self.broker.report_refusal(id, code);

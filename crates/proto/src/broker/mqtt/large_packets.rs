@@ -27,6 +27,8 @@ impl Mqtt<'_> {
     #[inline]
     pub(super) fn large_packet_length(&self, id: ConnectionId, input: &[u8]) -> Option<usize> {
         let start = self.broker.upload(id).map_or(input, |upload| &upload.bytes);
+        // Nothing large is buffered for a client that is not accepted yet. The decoder refuses its packet
+        // instead.
         publish_length(start)
             .filter(|length| *length > PACKET_BYTES_MAX && self.state[id.slot].is_acknowledged)
     }
@@ -40,6 +42,7 @@ impl Mqtt<'_> {
         now: Time,
     ) -> Received {
         let missing = length - self.broker.upload(id).map_or(0, |upload| upload.length);
+        // The length is checked before the first byte of the packet is kept.
         if missing == length && length > publish_bytes_max(&self.broker.turn().config) {
             return self.refuse_large(id, input, length);
         }
@@ -48,6 +51,7 @@ impl Mqtt<'_> {
             self.broker.add_to_upload(id, &input[..missing.min(input.len())], length, now);
         }
         if input.len() < missing || !self.client(id).accepts_input() {
+            // The upload holds the bytes so far, so any further byte is of use.
             return Received { used: input.len(), needed: 1 };
         }
         let mut upload = self.broker.take_upload(id).expect("the packet is complete");
@@ -71,7 +75,7 @@ impl Mqtt<'_> {
         Received { used: missing - 1, needed: 0 }
     }
 
-    /// Returns false if the packet has to be passed again.
+    /// Returns false if the packet was halted, and has to be passed again.
     fn handle_large(&mut self, id: ConnectionId, packet: &Packet<'_>, length: usize, now: Time) -> bool {
         let payload = if let Packet::Publish(publish) = packet { publish.payload.len() } else { 0 };
         self.broker.turn().work += work::FRAME + work::of_parsed(length - payload);

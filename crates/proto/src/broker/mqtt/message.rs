@@ -6,7 +6,7 @@
 //! | Content Type, Response Topic | `content-type`, `response-topic` |
 //! | Correlation Data | `correlation-data` if it is plain text, and otherwise `$correlation-data` in Base64 |
 //! | Payload Format Indicator | `$payload-format` |
-//! | a user property | a header of that name, or `$user-N` if the name is repeated or not valid for a header |
+//! | a user property | a header of that name, or `$user-N` if the name is repeated or invalid for one |
 //! | Message Expiry Interval | none; it is the time to live |
 //!
 //! A client with a No Local subscription also marks its messages in `$origin`, see [`Origin`].
@@ -53,6 +53,8 @@ fn hash_of_origin(salt: u64, secret: u64) -> u64 {
 /// Replaces `out` by the headers of a message. It stops once they are longer than a message may have.
 pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<Origin>, out: &mut Vec<u8>) {
     out.clear();
+    // It returns the length of all headers so far. The QoS and the origin come first, because `qos_of` and
+    // `is_from` look nowhere else.
     let mut put = |name: &str, value: &str| Headers::encode([(name, value)], out).as_bytes().len();
     match publish.qos {
         Qos::AtMostOnce => _ = put(QOS_HEADER, "0"),
@@ -92,11 +94,14 @@ pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<Origin>, out:
             _ => 0,
         };
         if length > HEADERS_BYTES_MAX {
+            // The broker will refuse the message, so the other properties would be wasted work.
             return;
         }
     }
 }
 
+/// Whether a user property can keep its name, without being taken for another property or for a header of the
+/// server.
 fn is_header_name(name: &str) -> bool {
     (1..=HEADER_NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic())
@@ -141,15 +146,23 @@ pub(super) fn encode_properties(headers: Headers<'_>, out: &mut Vec<u8>) {
                 Property::CorrelationData.put(Value::Bytes(&STANDARD.decode(value).unwrap_or_default()), out)
             }
             PAYLOAD_FORMAT => Property::PayloadFormat.put(Value::Number((value == "1").into()), out),
+            // The server has added these for itself.
             QOS_HEADER | ORIGIN | MOVED_HEADER | BIRTH_HEADER | DELAYED_WILL_HEADER => {}
             _ => {
-                let escaped = name.starts_with(USER_PREFIX).then(|| value.split_once(':')).flatten();
-                let pair = escaped.and_then(|(length, both)| both.split_at_checked(length.parse().ok()?));
-                let (name, value) = pair.unwrap_or((name, value));
+                let (name, value) = unescape_user_property(name, value).unwrap_or((name, value));
                 Property::User.put(Value::Pair(name, value), out);
             }
         }
     }
+}
+
+/// The name and the value of the user property in a header, if that has the form of [`USER_PREFIX`].
+fn unescape_user_property<'a>(name: &str, value: &'a str) -> Option<(&'a str, &'a str)> {
+    if !name.starts_with(USER_PREFIX) {
+        return None;
+    }
+    let (length, both) = value.split_once(':')?;
+    both.split_at_checked(length.parse().ok()?)
 }
 
 #[cfg(test)]
@@ -173,10 +186,9 @@ mod tests {
         encode_headers(&publish, Some(Origin::Hidden { salt: 1, secret: 2 }), &mut headers);
         let headers = Headers::from_encoded(&headers);
         encode_properties(headers, &mut back);
-        assert_eq!(
-            (back, qos_of(headers), [2, 3].map(|secret| is_from(headers, ClientId(7), secret))),
-            (properties, Qos::AtMostOnce, [true, false])
-        );
+        assert_eq!(back, properties);
+        assert_eq!(qos_of(headers), Qos::AtMostOnce);
+        assert_eq!([2, 3].map(|secret| is_from(headers, ClientId(7), secret)), [true, false]);
         let plain: Vec<_> = headers.iter().filter(|(name, _)| !name.starts_with('$')).collect();
         assert_eq!(plain, [("unit", "K"), ("content-type", "text/plain")]);
     }

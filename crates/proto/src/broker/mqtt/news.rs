@@ -2,15 +2,24 @@
 
 use multibeam_wire::ErrorCode;
 
+/// The state that an earlier connection has left in the record.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resumed {
+    pub(super) state: Vec<u8>,
+    /// False if the client may have got packets that the state does not list, as after the failure of a node.
+    pub(super) is_exact: bool,
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum News {
+    /// The connection owns its session.
     Claimed {
         /// The same number for all connections of the session.
         first_claim: u64,
         /// A higher number for each later connection of the session.
         resumes: u64,
-        /// The state of an earlier connection, and whether it is exact. `None` for a new session.
-        resumed: Option<(Vec<u8>, bool)>,
+        /// `None` for a new session.
+        resumed: Option<Resumed>,
     },
     /// The new session has replaced one with this state.
     Discarded(Vec<u8>),

@@ -15,6 +15,10 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
 use multibeam_wire::mqtt::{self, Ack, AckKind, Properties, Property, Value, Version};
+use tracing::debug;
+
+/// An upper bound for a CONNACK or DISCONNECT without its properties.
+const END_PACKET_BYTES: usize = 8;
 
 /// A connection whose output is being written.
 struct Writer<'a> {
@@ -59,21 +63,26 @@ impl Mqtt<'_> {
         self.broker.turn().work += work::of_bytes(out.len() - start);
         self.broker.end_output(id, now);
         let unsent = self.state[id.slot].unsent();
+        // The client can't acknowledge a large message before its end, and its user pays for the body until
+        // then.
         if was_large || unsent.is_some() {
             self.broker.note_piece_sent(id, now);
             self.broker.set_unsent_body(id, unsent.map(UnsentBody::whole));
         }
         if is_too_slow {
+            debug!(client = ?id, "closing an mqtt connection that reads too slowly");
             self.broker.turn().stats.add(Stat::TooSlow, 1);
             self.broker.close(id, CloseCode::TooSlow);
         }
         self.settle(id, now);
+        // The input may have waited for the replies that were just written.
         self.resume_if_possible(id);
         out.len() - start
     }
 }
 
 impl Writer<'_> {
+    /// Writes the rest of a large message, the replies, the PUBRELs and the deliveries, in this order.
     fn write(&mut self) -> Stop {
         let phase = self.from.client().phase();
         if self.connection.is_ended || matches!(phase, Phase::Connecting | Phase::Ending) {
@@ -88,7 +97,7 @@ impl Writer<'_> {
         while let Some(content) = self.connection.replies.pop(saved) {
             self.from.turn_mut().work += 1;
             match content {
-                Content::Ack(ack) | Content::Receiving(ack, _) => ack.encode(version, self.out),
+                Content::Ack(ack) | Content::Receiving { ack, .. } => ack.encode(version, self.out),
                 Content::PingResp => mqtt::Packet::PingResp.encode(version, self.out),
                 Content::Encoded { packet, .. } => self.out.extend_from_slice(&packet),
             }
@@ -99,11 +108,9 @@ impl Writer<'_> {
         if let Phase::Closing(code) = phase {
             self.write_end(code);
         } else if self.connection.is_acknowledged {
-            self.connection
-                .session
-                .in_flight
-                .release(saved)
-                .for_each(|id| Ack::new(AckKind::PubRel, id).encode(version, self.out));
+            for packet_id in self.connection.session.in_flight.release(saved) {
+                Ack::new(AckKind::PubRel, packet_id).encode(version, self.out);
+            }
             if self.connection.may_deliver(self.from.client()) {
                 return self.write_deliveries();
             }
@@ -130,13 +137,11 @@ impl Writer<'_> {
         {
             Property::ReasonString.put(Value::Text(detail), &mut text);
         }
-        let properties =
-            Properties::from_encoded(if text.len() + 8 > self.connection.terms.packet_bytes_max as usize {
-                &[]
-            } else {
-                &text
-            });
+        // The text is left out if the packet would exceed the limit that the client has stated.
+        let fits = text.len() + END_PACKET_BYTES <= self.connection.terms.packet_bytes_max as usize;
+        let properties = Properties::from_encoded(if fits { &text } else { &[] });
         let last = if is_acknowledged {
+            // In MQTT 3, only a client may send DISCONNECT.
             let reason = close_reason.or(reasons::of_close(code)).filter(|_| version == Version::V5);
             reason.map(|reason| mqtt::Packet::Disconnect { reason, properties })
         } else {
@@ -154,9 +159,12 @@ impl Writer<'_> {
         let stop = self.merge.deliver(&mut self.from, &mut deliveries);
         self.from.count(Stat::WindowFull, deliveries.has_refused().into());
         let has_freed = deliveries.has_freed();
+        // The last message may be a large one, of which only the head is written.
         self.write_unsent();
-        self.connection.blocked_to =
-            self.from.client().last_pending().filter(|_| stop == Stop::Blocked && !has_freed);
+        // Without this mark, the connection would want to send in every turn until its acknowledgement or
+        // save comes. A packet that was given up may have made space, so that calls for another attempt.
+        let is_blocked = stop == Stop::Blocked && !has_freed;
+        self.connection.blocked_to = self.from.client().last_pending().filter(|_| is_blocked);
         stop
     }
 }

@@ -4,7 +4,6 @@ use super::client_ids::TRANSIENT_BYTES;
 use super::connection::Producer;
 use super::store::{Ending, SESSION_BYTES};
 use crate::broker::services::records::{ClaimId, Urgency};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use foldhash::fast::FixedState;
 use multibeam_wire::mqtt::Packet;
@@ -17,9 +16,24 @@ const BACKLOG_MAX: Duration = Duration::from_millis(500);
 /// Cursors that have moved are saved after this time. If the node fails, the messages since the last save are delivered again.
 pub const SESSION_SAVE_DELAY: Duration = Duration::from_secs(5);
 
-/// Each save has a version, and version 0 is always saved. A session without a record has the default, in which nothing waits for a save.
+/// The version to wait for if no save is needed. Real saves are numbered from 1.
+pub(super) const NO_SAVE: u32 = 0;
+
+/// Each save has a version, by which a packet names the save it needs. A save is *required* if a packet waits
+/// for it, and is otherwise delayed by [`SESSION_SAVE_DELAY`].
 #[derive(Debug, Default)]
-pub(super) struct Ownership(Option<Box<Owned>>);
+pub(super) struct Ownership {
+    /// `None` for a session without a record, in which nothing waits for a save.
+    owned: Option<Box<Owned>>,
+}
+
+/// A save of the session that has to begin now.
+pub(super) struct Save {
+    pub(super) claim: ClaimId,
+    pub(super) version: u32,
+    /// Whether a packet waits for it.
+    pub(super) urgency: Urgency,
+}
 
 #[derive(Debug)]
 struct Owned {
@@ -31,11 +45,12 @@ struct Owned {
     resumes: u64,
     /// For how many seconds the session outlives the connection.
     expiry_s: u32,
-    will_bytes: usize,
+    /// The memory of the will and of the name in the record.
+    heap_bytes: usize,
     /// The [`topic_hash`] of the will, which saves most publishes from looking the will up.
     will_topic: Option<u16>,
-    /// Whether the will is published when the connection ends.
-    has_will: bool,
+    /// Whether the will, if there is one, is published when the connection ends.
+    keeps_will: bool,
     /// The session had an expiry when the client connected. Without this, nothing is saved.
     is_persistent: bool,
     /// The state of the connection may differ from that in the record.
@@ -44,11 +59,15 @@ struct Owned {
     confirms_from: Time,
     /// The save with which a new session becomes present.
     present_from: u32,
+    /// A packet waits for a save that has not begun.
     is_required: bool,
     /// The required save is counted against the rate of the user, and begins at `due_at`.
     is_scheduled: bool,
+    /// The version of the last save that has begun.
     begun: u32,
+    /// The version of the last save that is stored.
     saved: u32,
+    /// When the next save begins.
     due_at: Option<Time>,
     /// The save that deliveries wait for, because too many packet ids were used since the last one.
     for_ids: Option<u32>,
@@ -59,34 +78,37 @@ fn topic_hash(topic: &str) -> u16 {
 }
 
 impl Ownership {
-    pub(super) fn new(claim: ClaimId, expiry_s: u32, will_bytes: usize, will_topic: Option<&str>) -> Self {
-        Self(Some(Box::new(Owned {
+    pub(super) fn new(claim: ClaimId, expiry_s: u32, heap_bytes: usize, will_topic: Option<&str>) -> Self {
+        let owned = Owned {
             claim: Some(claim),
             first_claim: 0,
             resumes: 0,
             expiry_s,
-            will_bytes,
+            heap_bytes,
             will_topic: will_topic.map(topic_hash),
-            has_will: true,
+            keeps_will: true,
             is_persistent: expiry_s > 0,
             is_used: false,
             confirms_from: Time(0),
-            present_from: 0,
+            present_from: NO_SAVE,
             is_required: false,
             is_scheduled: false,
-            begun: 0,
-            saved: 0,
+            begun: NO_SAVE,
+            saved: NO_SAVE,
             due_at: None,
             for_ids: None,
-        })))
+        };
+        Self { owned: Some(Box::new(owned)) }
     }
 
+    /// Reads a field, which is false, 0 or `None` for a session without a record.
     fn read<T: Default>(&self, field: impl FnOnce(&Owned) -> T) -> T {
-        self.0.as_deref().map(field).unwrap_or_default()
+        self.owned.as_deref().map(field).unwrap_or_default()
     }
 
+    /// Does nothing for a session without a record.
     fn change<T: Default>(&mut self, change: impl FnOnce(&mut Owned) -> T) -> T {
-        self.0.as_deref_mut().map(change).unwrap_or_default()
+        self.owned.as_deref_mut().map(change).unwrap_or_default()
     }
 
     pub(super) fn is_persistent(&self) -> bool {
@@ -112,7 +134,9 @@ impl Ownership {
 
     /// The memory of the ownership, here and in the shard's tables of sessions.
     pub(super) fn bytes(&self) -> usize {
-        self.0.as_ref().map_or(TRANSIENT_BYTES, |owned| size_of::<Owned>() + SESSION_BYTES + owned.will_bytes)
+        self.owned
+            .as_ref()
+            .map_or(TRANSIENT_BYTES, |owned| size_of::<Owned>() + SESSION_BYTES + owned.heap_bytes)
     }
 
     pub(super) fn handle_claimed(&mut self, first_claim: u64, resumes: u64) {
@@ -124,7 +148,7 @@ impl Ownership {
 
     /// The producer of the publishes, if the session has a record.
     pub(super) fn producer(&self) -> Option<Producer> {
-        let owned = self.0.as_deref().filter(|_| !mutations::on(Mutation::FormerConnectionPublishes))?;
+        let owned = self.owned.as_deref()?;
         Some(Producer::of_session(owned.first_claim, owned.resumes))
     }
 
@@ -134,10 +158,10 @@ impl Ownership {
     }
 
     /// Takes what the client has said in its DISCONNECT.
-    pub(super) fn handle_disconnect(&mut self, expiry_s: u32, has_will: bool) {
+    pub(super) fn handle_disconnect(&mut self, expiry_s: u32, keeps_will: bool) {
         self.change(|owned| {
             owned.expiry_s = expiry_s;
-            owned.has_will = has_will;
+            owned.keeps_will = keeps_will;
         });
     }
 
@@ -155,13 +179,15 @@ impl Ownership {
     /// has missed its CONNACK would otherwise never learn that an earlier session is lost.
     pub(super) fn handle_packet(&mut self, packet: &Packet<'_>, now: Time) {
         let is_ping = matches!(packet, Packet::PingReq);
-        if !self.read(|owned| !owned.is_used && (!is_ping || now >= owned.confirms_from)) {
+        // A client also pings while it waits for its CONNACK, so an early ping proves nothing.
+        let is_first_use = self.read(|owned| !owned.is_used && (!is_ping || now >= owned.confirms_from));
+        if !is_first_use {
             return;
         }
         self.note_use();
         // These end with a save of their own, which their answer and all later ones wait for.
         let saves_itself = matches!(packet, Packet::Subscribe { .. } | Packet::Unsubscribe { .. });
-        if saves_itself || mutations::on(Mutation::NewSessionSavedLate) {
+        if saves_itself {
             self.note_change(now);
         } else {
             let version = self.require_save();
@@ -169,10 +195,12 @@ impl Ownership {
         }
     }
 
-    /// The state has changed in a way that nothing waits for.
+    /// The state has changed in a way that nothing waits for. A save that is due already is not postponed.
     pub(super) fn note_change(&mut self, now: Time) {
         self.change(|owned| {
-            owned.due_at = owned.due_at.or(owned.is_persistent.then(|| now + SESSION_SAVE_DELAY))
+            if owned.is_persistent && owned.due_at.is_none() {
+                owned.due_at = Some(now + SESSION_SAVE_DELAY);
+            }
         });
     }
 
@@ -186,7 +214,8 @@ impl Ownership {
         self.read(|owned| owned.saved)
     }
 
-    /// Asks for a save of the present state at once, and returns its version.
+    /// Asks for a save of the present state at once, and returns its version. That is [`NO_SAVE`] unless the
+    /// session is persistent.
     pub(super) fn require_save(&mut self) -> u32 {
         self.change(|owned| owned.is_required = owned.is_persistent);
         self.required()
@@ -196,7 +225,7 @@ impl Ownership {
     /// none, because a new session is not present until then, and a resumed one may have lost subscriptions.
     pub(super) fn require_first_save(&mut self) -> u32 {
         match self.required() {
-            0 => self.require_save(),
+            NO_SAVE => self.require_save(),
             version => version,
         }
     }
@@ -208,22 +237,20 @@ impl Ownership {
 
     /// Asks for the save that allows further packet ids.
     pub(super) fn require_save_for_ids(&mut self) {
+        // Deliveries ask again each time that they are refused, and one save is enough.
         if self.read(|owned| owned.for_ids).is_none() {
             let version = self.require_save();
             self.change(|owned| owned.for_ids = Some(version));
         }
     }
 
-    /// The version of the save that has to begin now, and whether a client waits for it. `schedule` tells when a required save may
-    /// begin, and is called once for each.
-    pub(super) fn poll_save(
-        &mut self,
-        now: Time,
-        schedule: impl FnOnce() -> Time,
-    ) -> Option<(ClaimId, u32, Urgency)> {
-        let owned = self.0.as_deref_mut()?;
+    /// The save that has to begin now, which counts as begun from then on. `schedule` tells when a required
+    /// save may begin. It is called once for each, because it uses up the rate of the user.
+    pub(super) fn poll_save(&mut self, now: Time, schedule: impl FnOnce() -> Time) -> Option<Save> {
+        let owned = self.owned.as_deref_mut()?;
         let claim = owned.claim?;
-        if owned.is_required && !std::mem::replace(&mut owned.is_scheduled, true) {
+        if owned.is_required && !owned.is_scheduled {
+            owned.is_scheduled = true;
             owned.due_at = Some(schedule());
         }
         owned.due_at.take_if(|at| *at <= now)?;
@@ -232,7 +259,7 @@ impl Ownership {
         owned.is_used = true;
         let urgency =
             if std::mem::take(&mut owned.is_required) { Urgency::Urgent } else { Urgency::Background };
-        Some((claim, owned.begun, urgency))
+        Some(Save { claim, version: owned.begun, urgency })
     }
 
     /// Returns whether this save allows further packet ids.
@@ -250,13 +277,14 @@ impl Ownership {
         state: impl FnOnce() -> Vec<u8>,
         will_after: Duration,
     ) -> Option<(ClaimId, Ending)> {
-        let owned = self.0.as_deref_mut()?;
+        let owned = self.owned.as_deref_mut()?;
         owned.due_at = None;
         let claim = owned.claim.take()?;
         let expiry_s = owned.expiry_s;
-        // The final write includes a required save that has not begun.
-        let state =
-            (owned.is_used || owned.is_required).then(|| if expiry_s > 0 { state() } else { Vec::new() });
-        Some((claim, Ending { state, expiry_s, will_after: owned.has_will.then_some(will_after) }))
+        // The final write includes a required save that has not begun. An unused session keeps the state that
+        // its record has.
+        let has_changed = owned.is_used || owned.is_required;
+        let state = has_changed.then(|| if expiry_s > 0 { state() } else { Vec::new() });
+        Some((claim, Ending { state, expiry_s, will_after: owned.keeps_will.then_some(will_after) }))
     }
 }

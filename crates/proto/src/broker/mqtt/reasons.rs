@@ -71,7 +71,7 @@ pub(super) fn of_close(code: CloseCode) -> Option<u8> {
         (CloseCode::TokenExpired, reason::MAXIMUM_CONNECT_TIME),
         (CloseCode::TopicsMoved, reason::ADMINISTRATIVE_ACTION),
     ];
-    let particular = PARTICULAR.iter().find(|(known, _)| *known == code).map(|(_, reason)| *reason);
+    let particular = PARTICULAR.iter().find(|(listed, _)| *listed == code).map(|(_, reason)| *reason);
     particular.or(match code.class() {
         CloseClass::Normal => None,
         CloseClass::Malformed => Some(reason::MALFORMED_PACKET),

@@ -1,5 +1,6 @@
 //! [`Replies`]: the packets that answer those of a client. They are sent in order, each when its publish or its save is done.
 
+use super::ownership::NO_SAVE;
 use crate::broker::base::numbers::RequestNumber;
 use multibeam_wire::mqtt::Ack;
 use std::collections::VecDeque;
@@ -7,7 +8,8 @@ use std::collections::VecDeque;
 /// The input waits while this many replies are not sent.
 const REPLIES_MAX: usize = 512;
 
-// A client repeats all messages at QoS 2 that it has no answer for.
+// A client repeats all messages at QoS 2 that it has no answer for, so a partition has to remember the
+// numbers of that many.
 const _: () = assert!(REPLIES_MAX <= crate::broker::mail::replica_message::UNORDERED_KEPT_MAX);
 
 #[derive(Debug, Default)]
@@ -34,25 +36,44 @@ struct Reply {
 pub(super) enum Content {
     Ack(Ack),
     /// The PUBREC for a new message. The session notes its packet id and its fingerprint when the publish has its result.
-    Receiving(Ack, u32),
+    Receiving {
+        ack: Ack,
+        fingerprint: u32,
+    },
     PingResp,
     Encoded {
         packet: Box<[u8]>,
+        /// No delivery may overtake it.
         is_barrier: bool,
     },
 }
 
 impl Replies {
-    pub(super) fn push(&mut self, content: Content, request: Option<RequestNumber>, version: u32) {
-        match &content {
-            Content::Receiving(..) => self.receiving += 1,
+    /// Queues a reply that only waits for the earlier ones.
+    pub(super) fn push(&mut self, content: Content) {
+        self.push_after_save(content, NO_SAVE);
+    }
+
+    /// Queues a reply that waits until the save with this version is stored.
+    pub(super) fn push_after_save(&mut self, content: Content, version: u32) {
+        self.enqueue(Reply { request: None, version, content });
+    }
+
+    /// Queues a reply that waits for the result of a publish, and for the save with this version.
+    pub(super) fn push_after_publish(&mut self, content: Content, request: RequestNumber, version: u32) {
+        self.enqueue(Reply { request: Some(request), version, content });
+    }
+
+    fn enqueue(&mut self, reply: Reply) {
+        match &reply.content {
+            Content::Receiving { .. } => self.receiving += 1,
             Content::Encoded { packet, is_barrier } => {
                 self.barriers += u16::from(*is_barrier);
                 self.encoded_bytes += packet.len() as u32;
             }
             Content::Ack(_) | Content::PingResp => {}
         }
-        self.queue.push_back(Reply { request, version, content });
+        self.queue.push_back(reply);
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -84,7 +105,7 @@ impl Replies {
                 return;
             }
             reply.request = None;
-            if let Content::Receiving(ack, fingerprint) = reply.content {
+            if let Content::Receiving { ack, fingerprint } = reply.content {
                 self.receiving -= 1;
                 reply.content = Content::Ack(ack);
                 reply.version = receive(ack, fingerprint);
@@ -92,13 +113,17 @@ impl Replies {
         }
     }
 
+    /// Whether the first reply waits for nothing, given that the saves up to this version are stored.
     pub(super) fn has_ready(&self, saved: u32) -> bool {
         self.queue.front().is_some_and(|reply| reply.request.is_none() && reply.version <= saved)
     }
 
     /// Takes the first reply if it waits for nothing.
     pub(super) fn pop(&mut self, saved: u32) -> Option<Content> {
-        let content = self.has_ready(saved).then(|| self.queue.pop_front())??.content;
+        if !self.has_ready(saved) {
+            return None;
+        }
+        let content = self.queue.pop_front()?.content;
         if let Content::Encoded { packet, is_barrier } = &content {
             self.barriers -= u16::from(*is_barrier);
             self.encoded_bytes -= packet.len() as u32;
@@ -113,20 +138,22 @@ impl Replies {
     /// The acknowledgement that waits for a publish.
     pub(super) fn waiting_for(&mut self, request: RequestNumber) -> Option<&mut Ack> {
         match &mut self.queue.iter_mut().find(|reply| reply.request == Some(request))?.content {
-            Content::Ack(ack) | Content::Receiving(ack, _) => Some(ack),
+            Content::Ack(ack) | Content::Receiving { ack, .. } => Some(ack),
             Content::PingResp | Content::Encoded { .. } => None,
         }
     }
 
     /// Whether a PUBLISH at QoS 2 with this packet id has no result yet.
     pub(super) fn is_receiving(&self, id: u16) -> bool {
-        self.receiving_ids().any(|known| known == id)
+        self.receiving_ids().any(|receiving| receiving == id)
     }
 
     /// The packet ids of the publishes at QoS 2 that have no result yet.
     pub(super) fn receiving_ids(&self) -> impl Iterator<Item = u16> {
-        let id =
-            |reply: &Reply| if let Content::Receiving(ack, _) = reply.content { Some(ack.id) } else { None };
+        let id = |reply: &Reply| {
+            if let Content::Receiving { ack, .. } = reply.content { Some(ack.id) } else { None }
+        };
+        // The count ends the search early, and at once if no such publish is in progress.
         self.queue.iter().filter_map(id).take(self.receiving.into())
     }
 }

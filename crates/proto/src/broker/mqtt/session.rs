@@ -1,14 +1,20 @@
 //! [`Session`]: the state of an MQTT session. It has no messages. For each subscription it has a cursor in each partition, and for each
-//! packet in flight the position of its message. A session that is resumed finds these messages in the topic logs again.
+//! packet in flight the position of its message. A session that is resumed finds these messages in the topic
+//! logs again.
+//!
+//! A *source* is a native subscription that delivers the messages of an MQTT subscription. The subscription
+//! with the number `n` has the source `2n` for its filter. If that ends with `/#`, it also has the source
+//! `2n+1` for the parent level, which the native wildcard does not match.
 
 mod in_flight;
 mod overlaps;
 mod received;
 
-pub(super) use in_flight::{InFlight, Packet, Stage};
+pub(super) use in_flight::{Acknowledged, InFlight, Packet, ResumePoint, Stage};
 pub(super) use overlaps::can_overlap;
 pub(super) use received::Received;
 
+use super::news::Resumed;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::subscription::outgoing::CursorView;
 use multibeam_wire::mqtt::{Options, Qos, names};
@@ -89,6 +95,11 @@ impl Place {
     pub(super) const fn of(cursor: &CursorView<'_>) -> Self {
         Self { source: cursor.subscription.0, partition: cursor.log.lane_id().number() }
     }
+
+    /// The number of the MQTT subscription that this place belongs to.
+    pub(super) const fn subscription_number(self) -> u32 {
+        number_of(SubscriptionId(self.source))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -103,6 +114,12 @@ pub(super) struct Cursor {
 /// The number of the subscription that a native one belongs to.
 pub(super) const fn number_of(source: SubscriptionId) -> u32 {
     source.0 / 2
+}
+
+/// The ids of the two native subscriptions that a subscription may have: for its filter, and for the parent
+/// level.
+pub(super) const fn source_ids(number: u32) -> [SubscriptionId; 2] {
+    [SubscriptionId(2 * number), SubscriptionId(2 * number + 1)]
 }
 
 /// Whether a native subscription is the one for the parent level of a `#`.
@@ -129,14 +146,15 @@ impl Subscription {
         let mut text = String::new();
         names::to_native(names::split_shared(&self.filter).1, &mut text);
         let parent = text.strip_suffix(".>").map(str::to_owned);
-        let texts = (self.filter != GAP_FILTER).then_some(text).into_iter().chain(parent);
-        (2 * self.number..).map(SubscriptionId).zip(texts).collect()
+        // The notices of gaps are made by the connection itself, and come from no topic.
+        let own = (self.filter != GAP_FILTER).then_some(text);
+        source_ids(self.number).into_iter().zip(own.into_iter().chain(parent)).collect()
     }
 
     /// The native subscription that was made with this request.
     pub(super) fn source_of(&self, request: RequestNumber) -> Option<SubscriptionId> {
-        let index = self.requests.iter().position(|known| *known == Some(request))?;
-        Some(SubscriptionId(2 * self.number + index as u32))
+        let index = self.requests.iter().position(|own| *own == Some(request))?;
+        Some(source_ids(self.number)[index])
     }
 
     pub(super) fn cursor(&mut self, place: Place) -> Option<&mut Cursor> {
@@ -148,7 +166,8 @@ impl Subscription {
     pub(super) fn add_cursors(&mut self, added: impl Iterator<Item = Cursor>) {
         let mut cursors = std::mem::take(&mut self.cursors).into_vec();
         cursors.extend(added);
-        // The sort is stable, so a known cursor comes before a new one at its place.
+        // The sort is stable, so an existing cursor comes before a new one at its place, and is the one that
+        // stays.
         cursors.sort_by_key(|cursor| cursor.place);
         cursors.dedup_by_key(|cursor| cursor.place);
         self.cursors = cursors.into();
@@ -156,8 +175,12 @@ impl Subscription {
 }
 
 impl Cursor {
+    /// Moves the cursor forwards, and never back: a resumed subscription passes again over the messages that
+    /// were in flight.
     pub(super) fn advance(&mut self, to: Position) {
         if to > self.sent {
+            // The replay of retained messages is over at its last offset, which means nothing in another
+            // generation.
             self.replay_to.take_if(|end| to.generation != self.sent.generation || to.offset >= *end);
             self.sent = to;
         }
@@ -165,6 +188,7 @@ impl Cursor {
 }
 
 impl Session {
+    /// The state for the record. It leaves out the subscriptions whose start is not fixed yet.
     pub(super) fn encode(&self) -> Vec<u8> {
         let started: Vec<_> =
             self.subscriptions.iter().filter(|subscription| !subscription.is_starting).collect();
@@ -175,11 +199,20 @@ impl Session {
         state
     }
 
-    /// The subscriptions of the result still need [`Session::configure`]. If the state is not exact, the client may have got packets
-    /// that it does not list.
-    pub(super) fn decode(state: &[u8], is_exact: bool) -> Self {
+    /// The session of a new connection. Its subscriptions still need [`Session::configure`].
+    pub(super) fn resume(resumed: &Resumed) -> Self {
+        let mut session = Self::decode(&resumed.state);
+        if !resumed.is_exact {
+            session.in_flight.skip_unsaved_ids();
+        }
+        session
+    }
+
+    /// Decodes a stored state, in which no packet counts as sent. A state that is empty or invalid gives an
+    /// empty session.
+    pub(super) fn decode(state: &[u8]) -> Self {
         let mut session: Self = postcard::from_bytes(state).unwrap_or_default();
-        session.in_flight.resume(is_exact);
+        session.in_flight.mark_as_restored();
         session
     }
 
@@ -205,7 +238,8 @@ impl Session {
         self.gap_qos
     }
 
-    /// Appends a subscription that still needs [`Session::configure`], and returns its index.
+    /// Appends a subscription that still needs [`Session::configure`], and returns its index. `None` if the
+    /// session has used up its numbers.
     pub(super) fn add(&mut self, filter: &str) -> Option<usize> {
         let number = Some(self.next_number).filter(|number| *number < NUMBER_LIMIT)?;
         self.next_number += 1;
@@ -223,6 +257,7 @@ impl Session {
     /// Sets the options and the weight of a subscription. With the weight 0 it does not count.
     pub(super) fn configure(&mut self, index: usize, options: Options, weight: usize) {
         let subscription = &mut self.subscriptions[index];
+        // The sums lose what the subscription has counted so far, and gain what it counts now.
         self.no_local -= u32::from(subscription.weight > 0 && subscription.options.is_no_local());
         self.no_local += u32::from(weight > 0 && options.is_no_local());
         self.weight = self.weight - subscription.weight + weight as u32;
@@ -233,10 +268,12 @@ impl Session {
         }
     }
 
+    /// Removes a subscription, and gives up its unsent packets. Those that were sent still await their
+    /// acknowledgements.
     pub(super) fn remove(&mut self, index: usize) -> Subscription {
         self.configure(index, Options::default(), 0);
         let subscription = self.subscriptions.remove(index);
-        self.in_flight.give_up(|packet| packet.place.source / 2 == subscription.number);
+        self.in_flight.give_up(|packet| packet.place.subscription_number() == subscription.number);
         self.overlaps.remove(subscription.number);
         subscription
     }

@@ -22,7 +22,7 @@ pub(super) use restarts::Restarts;
 
 use super::Mqtt;
 use super::connection::SetupStep;
-use super::session::{Session, Subscription, is_parent};
+use super::session::{Session, Subscription, is_parent, source_ids};
 use super::store::SessionKey;
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
@@ -31,8 +31,12 @@ use crate::ids::ConnectionId;
 use multibeam_wire::{ErrorCode, SubscriptionId};
 use restarts::Pass;
 use smol_str::SmolStr;
+use tracing::debug;
 
-// A filter that ends with `/#` has two holds.
+/// The expiry in seconds with which a hold is deleted when it is released.
+pub(super) const AT_ONCE: u32 = 0;
+
+// A connection counts its holds in one byte, and a filter that ends with `/#` has two of them.
 const _: () = assert!(2 * GROUPS_PER_CLIENT_MAX <= u8::MAX as usize);
 
 pub(super) const fn member_kind(source: SubscriptionId) -> MemberKind {
@@ -44,11 +48,9 @@ pub(super) fn holds_of(key: SessionKey, subscriptions: &[Subscription]) -> Vec<(
     let of_subscription = |subscription: &Subscription| {
         let Some(group) = subscription.group() else { return Vec::new() };
         let hold = key.hold_id(&subscription.filter);
-        subscription
-            .sources()
-            .iter()
-            .filter_map(|(source, text)| Some((hold_topic(&group, text, member_kind(*source), hold)?, hold)))
-            .collect()
+        let topic_of =
+            |(source, text): (SubscriptionId, String)| hold_topic(&group, &text, member_kind(source), hold);
+        subscription.sources().into_iter().filter_map(topic_of).map(|topic| (topic, hold)).collect()
     };
     subscriptions.iter().flat_map(of_subscription).collect()
 }
@@ -81,10 +83,15 @@ impl Mqtt<'_> {
             let own_hold = self.session_key(id).hold_id(&subscription.filter);
             for (source, text) in sources {
                 if let Err(code) = self.restart_group(id, source, &group, &text, own_hold) {
-                    self.handle_lost_subscription(id, SubscriptionId(2 * number), code);
+                    // The refusal names the first source, because a refused parent level alone would not end
+                    // the subscription.
+                    let [first_source, _] = source_ids(number);
+                    self.handle_lost_subscription(id, first_source, code);
                     break;
                 }
             }
+            // The ordinary subscription was only needed to fix the start. The member subscribes again when it
+            // joins.
             self.unsubscribe(id, number);
         }
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
@@ -137,6 +144,7 @@ impl Mqtt<'_> {
                 expiry_s: connection.ownership.expiry_s(),
             };
             for (source, text) in self.sources(id, index) {
+                // An invalid group has no holds. Its member is refused when it joins.
                 let Some(topic) = hold_topic(&group, &text, member_kind(source), hold.id) else { continue };
                 let payer = self.broker.payer(id);
                 if !self.state.holds.has_capacity(payer) {
@@ -152,6 +160,7 @@ impl Mqtt<'_> {
         Ok(())
     }
 
+    /// Makes the new shared subscriptions members of their groups.
     pub(super) fn join_groups(&mut self, id: ConnectionId) {
         self.connection(id).setup().step = SetupStep::JoiningGroups;
         for (index, _) in self.members(id, |subscription| subscription.is_starting) {
@@ -161,7 +170,7 @@ impl Mqtt<'_> {
 
     /// Gives up the holds of one subscription. They last for `expiry_s` more seconds.
     pub(super) fn release_groups(&mut self, id: ConnectionId, number: u32, expiry_s: u32) {
-        for source in [2 * number, 2 * number + 1].map(SubscriptionId) {
+        for source in source_ids(number) {
             if self.connection(id).holds > 0 && self.state.holds.release(id.slot, source, expiry_s) {
                 self.connection(id).holds -= 1;
             }
@@ -171,9 +180,8 @@ impl Mqtt<'_> {
     /// The connection has ended. Its holds last as long as its session.
     pub(super) fn leave_groups(&mut self, id: ConnectionId) {
         let connection = &self.state.connections[id.slot];
-        if connection.setup.as_ref().is_some_and(|setup| {
-            matches!(setup.step, SetupStep::RestartingGroups | SetupStep::CompletingGroups)
-        }) {
+        let step = connection.setup.as_ref().map(|setup| setup.step);
+        if matches!(step, Some(SetupStep::RestartingGroups | SetupStep::CompletingGroups)) {
             self.state.restarts.cancel(id, self.broker.service_context().topics);
         }
         let expiry_s = connection.ownership.expiry_s();
@@ -186,25 +194,29 @@ impl Mqtt<'_> {
         }
         for (index, _) in self.members(id, |_| true) {
             let Subscription { number, is_starting, .. } = self.state[id.slot].session.subscriptions[index];
-            self.release_groups(id, number, if is_starting { 0 } else { expiry_s });
+            // A subscription that has not started is not in the stored session, so no later connection would
+            // delete its hold.
+            self.release_groups(id, number, if is_starting { AT_ONCE } else { expiry_s });
         }
     }
 
     /// The connection has ended before its CONNECT was complete. The expiry of a resumed session begins again all the same.
     fn renew_holds(&mut self, id: ConnectionId, expiry_s: u32) {
         let claim = self.state[id.slot].ownership.claim();
+        // A session that was not resumed has no holds from earlier connections.
         let Some(state) = claim.and_then(|claim| self.state.store.resumed_state(claim)) else { return };
         self.broker.turn().work += work::of_parsed(state.len());
         let payer = self.broker.payer(id);
-        for (topic, hold) in holds_of(self.session_key(id), &Session::decode(&state, true).subscriptions) {
+        for (topic, hold) in holds_of(self.session_key(id), &Session::decode(&state).subscriptions) {
             self.state.holds.renew(payer, topic, holds::Hold { id: hold, expiry_s }, self.broker.turn());
         }
     }
 
     /// A clean connect has replaced the stored session with this state.
     pub(super) fn handle_discarded(&mut self, id: ConnectionId, state: &[u8]) {
+        debug!(client = ?id, "a clean connect has discarded the stored mqtt session");
         self.broker.turn().work += work::of_parsed(state.len());
-        self.delete_holds(id, &Session::decode(state, true).subscriptions);
+        self.delete_holds(id, &Session::decode(state).subscriptions);
     }
 
     /// Deletes the holds that an earlier connection has left for these subscriptions.
@@ -227,6 +239,7 @@ impl Mqtt<'_> {
                 continue;
             }
             match result {
+                // A setup does not end before it has all its results, so an open connection still has it.
                 Ok(()) => self.connection(id).setup().expected_news -= 1,
                 Err(code) => _ = self.fail_request(id, "a shared subscription", code),
             }

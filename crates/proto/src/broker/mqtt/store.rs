@@ -29,6 +29,7 @@ use holder::StoredSession;
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// A client whose node has failed, or has sent it away, has this long to connect again before its will is published.
 pub(super) const WILL_GRACE: Duration = Duration::from_secs(10);
@@ -113,7 +114,7 @@ impl SessionStore {
 
     /// The state that a claim has found, if it resumes a session.
     pub(super) fn resumed_state(&self, id: ClaimId) -> Option<Vec<u8>> {
-        self.records.holder(id)?.resumed().map(|(state, _)| state)
+        self.records.holder(id)?.resumed().map(|resumed| resumed.state)
     }
 
     /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one.
@@ -129,7 +130,13 @@ impl SessionStore {
         charge: impl FnOnce() -> Option<KeptCharge>,
         now: Time,
     ) {
-        self.charges.extend(self.records.holder(id).and_then(|_| Some((id, charge()?))));
+        // A claim that was lost or refused may be removed already, and nothing would ever release a charge
+        // for it.
+        if self.records.holder(id).is_some()
+            && let Some(charge) = charge()
+        {
+            self.charges.insert(id, charge);
+        }
         self.records.change_holder(id, |session| session.connection = None);
         self.records.close(id, Urgency::Background, |session| session.close(ending, now));
         self.delay_will(id);
@@ -169,8 +176,10 @@ impl SessionStore {
         self.records.invariants();
     }
 
+    /// Starts the timer for the will of a closed session, if that has a delay.
     fn delay_will(&mut self, id: ClaimId) {
         if let Some(at) = self.records.holder(id).and_then(|session| session.will_at) {
+            debug!(claim = ?id, until = ?at, "delaying an mqtt will");
             self.delayed_wills.insert((at, id));
         }
     }
@@ -179,6 +188,7 @@ impl SessionStore {
         let work_max = turn.end_of_share();
         while let Some(&(at, id)) = self.delayed_wills.first().filter(|(at, _)| *at <= turn.now) {
             self.delayed_wills.remove(&(at, id));
+            // The change queues the claim, which then marks the will as due.
             self.records.change_holder(id, |session| session.will_at = None);
             turn.work += work::SUBSCRIPTION;
             if turn.work >= work_max {
@@ -187,6 +197,8 @@ impl SessionStore {
         }
     }
 
+    /// Passes the state of the session that a clean connect has replaced to its connection, which deletes the
+    /// holds of that state.
     fn report_discarded(&mut self, id: ClaimId) {
         if self.records.holder(id).is_none_or(|session| session.discarded.is_empty()) {
             return;
@@ -197,6 +209,7 @@ impl SessionStore {
         });
     }
 
+    /// Translates the news of a claim for its connection, if that has not ended.
     fn handle_news(&mut self, id: ClaimId, news: records::News, turn: &mut Turn) {
         if matches!(news, records::News::Opened(_)) {
             self.report_discarded(id);

@@ -2,11 +2,17 @@
 //!
 //! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of an unordered
 //! consumer group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
+//!
+//! The native subscriptions are called its *sources*. A subscription is *tracked* if the session keeps its
+//! cursors, see [`Subscription::is_tracked`].
 
-use super::connection::{Connection, Setup, SetupStep, Wait};
+use super::connection::{Connection, FilterResult, Setup, SetupStep, Wait};
 use super::replies::Content;
-use super::session::{Cursor, GAP_FILTER, Place, Subscription, WEIGHT_MAX, is_parent, number_of, weight_of};
-use super::shared::member_kind;
+use super::session::{
+    Cursor, GAP_FILTER, Place, ResumePoint, Subscription, WEIGHT_MAX, is_parent, number_of, source_ids,
+    weight_of,
+};
+use super::shared::{AT_ONCE, member_kind};
 use super::{Mqtt, counters, reasons};
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
@@ -20,6 +26,7 @@ use multibeam_wire::{
     CloseCode, Cursors, ErrorCode, Offset, Position, Replay, Start, Subscribe, SubscriptionId,
 };
 use std::time::Duration;
+use tracing::debug;
 
 /// Interval at which a subscription that is owed its retained messages is checked.
 const REPLAY_EACH: Duration = Duration::from_millis(50);
@@ -51,6 +58,7 @@ impl Mqtt<'_> {
         sources
     }
 
+    /// Makes one native subscription, and notes its request, because a refusal names only that.
     fn subscribe(
         &mut self,
         id: ConnectionId,
@@ -63,8 +71,9 @@ impl Mqtt<'_> {
         self.subscription(id, index).requests[usize::from(is_parent(subscribe.subscription))] = Some(request);
     }
 
+    /// Ends the native subscriptions of a subscription, which itself stays in the session.
     pub(super) fn unsubscribe(&mut self, id: ConnectionId, number: u32) {
-        for source in [2 * number, 2 * number + 1].map(SubscriptionId) {
+        for source in source_ids(number) {
             self.broker.turn().work += work::of_subscribers(self.client(id).cursor_slots());
             if self.broker.has_subscription(id, source) {
                 self.broker.unsubscribe(id, source);
@@ -72,18 +81,25 @@ impl Mqtt<'_> {
         }
     }
 
+    /// Ends a subscription with its holds. The later subscriptions of the session move to lower indexes.
     fn remove_subscription(&mut self, id: ConnectionId, index: usize) {
         let removed = self.connection(id).session.remove(index);
         let number = removed.number;
+        debug!(client = ?id, number, filter = %removed.filter, "removing an mqtt subscription");
         // A subscription that is refused while its session is restored has not claimed its holds yet.
         if !self.connection(id).is_acknowledged {
             self.delete_holds(id, &[removed]);
         }
-        self.release_groups(id, number, 0);
+        self.release_groups(id, number, AT_ONCE);
         self.unsubscribe(id, number);
     }
 
-    /// Sets the options of a subscription, and returns the QoS that is granted.
+    /// Sets the options of a subscription, and returns the QoS that is granted. A filter for the counters
+    /// makes those due.
+    ///
+    /// # Errors
+    /// The filter is invalid, or the cursors would not fit into the record. The subscription then keeps its
+    /// options.
     fn configure(&mut self, id: ConnectionId, index: usize, mut options: Options) -> Result<Qos, ErrorCode> {
         let sources = self.sources(id, index);
         let connection = &mut self.state.connections[id.slot];
@@ -94,6 +110,8 @@ impl Mqtt<'_> {
             connection.extras.get_or_insert_default().counters_at = Some(self.broker.turn().now);
         }
         let is_shared = is_shared(&subscription.filter);
+        // QoS 2 needs the same message again on the next connection. A group may give it to another member,
+        // and a notice of a gap is not stored.
         if is_shared || subscription.filter == GAP_FILTER {
             options = options.limited_to(Qos::AtLeastOnce);
         }
@@ -106,7 +124,8 @@ impl Mqtt<'_> {
             cursors += partitions_of(&self.broker.turn().config.classes, text)?.len();
         }
         let weight = weight_of(&subscription.filter, if is_tracked { cursors } else { 0 });
-        if is_persistent && session.weight() - subscription.weight as usize + weight > WEIGHT_MAX {
+        let session_weight = session.weight() - subscription.weight as usize + weight;
+        if is_persistent && session_weight > WEIGHT_MAX {
             return Err(ErrorCode::SubscriptionsMax);
         }
         session.configure(index, options, weight);
@@ -118,6 +137,9 @@ impl Mqtt<'_> {
         Ok(options.qos())
     }
 
+    /// Takes the steps of a SUBSCRIBE. It is called again after each wait, and the setup tells which steps
+    /// are done. [`super::shared`] explains the steps for groups, which do nothing without a shared
+    /// subscription.
     pub(super) fn handle_subscribe(
         &mut self,
         id: ConnectionId,
@@ -135,9 +157,11 @@ impl Mqtt<'_> {
         }
         if self.connection(id).setup().step == SetupStep::Adding {
             let identifier = properties.number(Property::SubscriptionId).unwrap_or(0);
-            let done = self.connection(id).setup().reasons.len();
+            let done = self.connection(id).setup().results.len();
             for (index, (filter, options)) in filters.iter().skip(done).enumerate() {
-                self.broker.check_share(id, index > 0)?;
+                // Each attempt handles at least one filter, however small the share of the connection is.
+                let may_pause = index > 0;
+                self.broker.check_share(id, may_pause)?;
                 let options =
                     if self.connection(id).terms.is_bridge { options.for_bridge() } else { options };
                 self.add_filter(id, filter, options, identifier, now)?;
@@ -158,19 +182,26 @@ impl Mqtt<'_> {
             self.join_groups(id);
         }
         self.wait(id, Wait::Requests)?;
-        self.track_cursors(id, None, now);
+        self.track_cursors(id, now);
+        self.finish_starts(id, now)?;
+        let reasons = self.connection(id).setup().reasons();
+        let has_changed = reasons.iter().any(|reason| *reason < reason::UNSPECIFIED_ERROR);
+        self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons }, has_changed);
+        Ok(())
+    }
+
+    /// Marks the new subscriptions as started, so that they are saved from now on, and finds their overlaps.
+    fn finish_starts(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
+        // Each attempt finishes at least one, however small the share of the connection is.
         let mut has_progress = false;
         for index in 0..self.connection(id).session.subscriptions.len() {
             if self.subscription(id, index).is_starting {
-                self.broker.check_share(id, std::mem::replace(&mut has_progress, true))?;
+                self.broker.check_share(id, has_progress)?;
+                has_progress = true;
                 self.subscription(id, index).is_starting = false;
                 self.find_overlaps(id, index, now);
             }
         }
-        let connection = self.connection(id);
-        let reasons: Vec<u8> = connection.setup().reasons.iter().map(|(reason, _)| *reason).collect();
-        let has_changed = reasons.iter().any(|reason| *reason < reason::UNSPECIFIED_ERROR);
-        self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons }, has_changed);
         Ok(())
     }
 
@@ -195,12 +226,14 @@ impl Mqtt<'_> {
         } else {
             connection.ownership.require_first_save()
         };
-        connection.replies.push(content, None, version);
+        connection.replies.push_after_save(content, version);
         connection.setup = None;
+        // The subscriptions have changed, so the blocked ones may be able to go on.
         connection.blocked_to = None;
     }
 
-    fn find(&mut self, id: ConnectionId, filter: &str) -> Option<usize> {
+    /// The index of the subscription with this filter.
+    fn find_subscription(&mut self, id: ConnectionId, filter: &str) -> Option<usize> {
         let subscriptions = &self.state.connections[id.slot].session.subscriptions;
         self.broker.turn().work += work::FRAME + work::of_subscribers(subscriptions.len());
         subscriptions.iter().position(|subscription| subscription.filter == filter)
@@ -215,55 +248,78 @@ impl Mqtt<'_> {
         identifier: u32,
         now: Time,
     ) -> Result<(), Halted> {
-        let known = self.find(id, filter);
-        let subscriptions_max = self.broker.turn().config.subscriptions_max;
-        let session = &mut self.connection(id).session;
-        let index = match known {
-            Some(index) => Ok(index),
-            None if filter.len() > 4 * TOPIC_BYTES_MAX => Err(ErrorCode::FilterInvalid),
-            None if session.subscriptions.len() >= subscriptions_max => Err(ErrorCode::SubscriptionsMax),
-            None if is_shared(filter)
-                && session.subscriptions.iter().filter(|it| is_shared(&it.filter)).count()
-                    >= GROUPS_PER_CLIENT_MAX =>
-            {
-                Err(ErrorCode::GroupsMax)
-            }
-            None => session.add(filter).ok_or(ErrorCode::SubscriptionsMax),
-        };
-        let (index, qos) = match index.and_then(|index| Ok((index, self.configure(id, index, options)?))) {
-            Ok(granted) => granted,
+        let existing = self.find_subscription(id, filter);
+        let is_new = existing.is_none();
+        let index = match existing.map_or_else(|| self.add_subscription(id, filter), Ok) {
+            Ok(index) => index,
             Err(code) => {
-                if known.is_none()
-                    && let Ok(index) = index
-                {
+                self.refuse_filter(id, code);
+                return Ok(());
+            }
+        };
+        let qos = match self.configure(id, index, options) {
+            Ok(qos) => qos,
+            Err(code) => {
+                // An existing subscription goes on with its former options.
+                if is_new {
                     self.remove_subscription(id, index);
                 }
-                let connection = self.connection(id);
-                let reason = reasons::of_subscription(code, connection.terms.version);
-                connection.setup().reasons.push((reason, None));
-                self.broker.report_refusal(id, code);
+                self.refuse_filter(id, code);
                 return Ok(());
             }
         };
         let subscription = self.subscription(id, index);
-        let wants_retained = options.wants_retained(known.is_none()) && subscription.group().is_none();
+        // A shared subscription gets no retained messages.
+        let wants_retained = options.wants_retained(is_new) && subscription.group().is_none();
         subscription.identifier = identifier;
+        // A subscription that is starting gets them through its start. One that runs already has to be
+        // restarted, see `replay_retained`.
         subscription.owes_retained |= wants_retained && !subscription.is_starting;
         let number = subscription.number;
         let owes_retained = subscription.owes_retained;
+        debug!(client = ?id, number, filter, ?qos, is_new, wants_retained, "adding an mqtt subscription");
         let connection = self.connection(id);
-        connection.setup().reasons.push((qos as u8, Some(number)));
+        connection.setup().results.push(FilterResult { reason: qos as u8, subscription: Some(number) });
         if owes_retained {
             connection.replay_by(now);
         }
-        for (source, text) in self.sources(id, index).iter().filter(|_| known.is_none()) {
+        let sources = self.sources(id, index);
+        if is_new {
             let start = if wants_retained { VALUES } else { Start::New };
-            self.subscribe(id, index, &Subscribe { subscription: *source, topic: text, start }, &[]);
+            for (source, text) in &sources {
+                self.subscribe(id, index, &Subscribe { subscription: *source, topic: text, start }, &[]);
+            }
         }
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
     }
 
-    /// A native subscription was refused, or has lost its right.
+    /// Appends a subscription to the session if the limits allow it, and returns its index.
+    fn add_subscription(&mut self, id: ConnectionId, filter: &str) -> Result<usize, ErrorCode> {
+        let subscriptions_max = self.broker.turn().config.subscriptions_max;
+        let session = &mut self.connection(id).session;
+        let shared = session.subscriptions.iter().filter(|subscription| is_shared(&subscription.filter));
+        if filter.len() > 4 * TOPIC_BYTES_MAX {
+            Err(ErrorCode::FilterInvalid)
+        } else if session.subscriptions.len() >= subscriptions_max {
+            Err(ErrorCode::SubscriptionsMax)
+        } else if is_shared(filter) && shared.count() >= GROUPS_PER_CLIENT_MAX {
+            Err(ErrorCode::GroupsMax)
+        } else {
+            session.add(filter).ok_or(ErrorCode::SubscriptionsMax)
+        }
+    }
+
+    /// Notes for SUBACK that the present filter is refused.
+    fn refuse_filter(&mut self, id: ConnectionId, code: ErrorCode) {
+        debug!(client = ?id, ?code, "refusing an mqtt filter");
+        let connection = self.connection(id);
+        let reason = reasons::of_subscription(code, connection.terms.version);
+        connection.setup().results.push(FilterResult { reason, subscription: None });
+        self.broker.report_refusal(id, code);
+    }
+
+    /// A native subscription was refused, or has lost its right. Depending on the cause, this removes its
+    /// MQTT subscription, closes the connection, or both.
     pub(super) fn handle_lost_subscription(
         &mut self,
         id: ConnectionId,
@@ -271,18 +327,28 @@ impl Mqtt<'_> {
         code: ErrorCode,
     ) {
         let connection = self.connection(id);
-        let Some(index) = connection.session.index_of(number_of(source)) else { return };
+        let Some(index) = connection.session.index_of(number_of(source)) else {
+            // The refusal of its other source, or an UNSUBSCRIBE, has removed it already.
+            debug!(client = ?id, source = source.0, ?code, "ignoring the end of a removed mqtt subscription");
+            return;
+        };
+        debug!(client = ?id, source = source.0, ?code, "mqtt subscription has lost a source");
         let is_restoring = !connection.is_acknowledged;
         // Other subscriptions may have waited for this one.
         connection.blocked_to = None;
         let subscription = &mut connection.session.subscriptions[index];
         if is_parent(source) && reasons::is_lack_of_rights(code) {
+            // The subscription goes on without its parent level, as in `sources`.
             connection.session.in_flight.give_up(|packet| packet.place.source == source.0);
         } else if subscription.is_starting && !reasons::is_temporary(code) {
+            // The SUBACK is not sent yet, so it can still tell the client.
             let number = Some(subscription.number);
             let refused = reasons::of_subscription(code, connection.terms.version);
-            let reasons = connection.setup().reasons.iter_mut();
-            reasons.filter(|(_, of)| *of == number).for_each(|(reason, _)| *reason = refused);
+            for result in &mut connection.setup().results {
+                if result.subscription == number {
+                    result.reason = refused;
+                }
+            }
             self.remove_subscription(id, index);
             self.broker.report_refusal(id, code);
         } else if reasons::is_lack_of_rights(code) {
@@ -293,19 +359,25 @@ impl Mqtt<'_> {
                 self.broker.close(id, CloseCode::RightsReduced);
             }
         } else {
+            // The subscription stays in the session, so that the next connection tries it again.
             if code == ErrorCode::CursorAhead {
                 // The next connection resumes from the very beginning, and so gets a gap.
-                subscription
-                    .cursors
-                    .iter_mut()
-                    .for_each(|cursor| *cursor = Cursor { place: cursor.place, ..Cursor::default() });
-                connection.session.in_flight.give_up(|packet| packet.place.source / 2 == number_of(source));
+                for cursor in &mut subscription.cursors {
+                    *cursor = Cursor { place: cursor.place, ..Cursor::default() };
+                }
+                connection
+                    .session
+                    .in_flight
+                    .give_up(|packet| packet.place.subscription_number() == number_of(source));
+                // Otherwise the final write might keep the stored cursors, and each connection would fail in
+                // the same way.
                 connection.ownership.note_use();
             }
             self.fail_request(id, "a subscription", code);
         }
     }
 
+    /// Removes subscriptions. It is called again if the share of the connection ends before the last filter.
     pub(super) fn handle_unsubscribe(
         &mut self,
         id: ConnectionId,
@@ -316,23 +388,22 @@ impl Mqtt<'_> {
         if self.connection(id).setup.is_none() {
             self.connection(id).setup = Some(Setup::new(SetupStep::Adding, now));
         }
-        let done = self.connection(id).setup().reasons.len();
+        let done = self.connection(id).setup().results.len();
         for (index, (filter, _)) in filters.iter().skip(done).enumerate() {
-            self.broker.check_share(id, index > 0)?;
-            let known = self.find(id, filter);
-            if let Some(index) = known {
-                self.remove_subscription(id, index);
-            }
-            let reason = if known.is_some() { reason::SUCCESS } else { reason::NO_SUBSCRIPTION_EXISTED };
-            self.connection(id).setup().reasons.push((reason, None));
+            let may_pause = index > 0;
+            self.broker.check_share(id, may_pause)?;
+            let reason = match self.find_subscription(id, filter) {
+                Some(index) => {
+                    self.remove_subscription(id, index);
+                    reason::SUCCESS
+                }
+                None => reason::NO_SUBSCRIPTION_EXISTED,
+            };
+            self.connection(id).setup().results.push(FilterResult { reason, subscription: None });
         }
-        let reasons: Vec<u8> =
-            self.connection(id).setup().reasons.iter().map(|(reason, _)| *reason).collect();
-        self.reply(
-            id,
-            &Packet::UnsubAck { id: packet_id, reasons: &reasons },
-            reasons.contains(&reason::SUCCESS),
-        );
+        let reasons = self.connection(id).setup().reasons();
+        let has_changed = reasons.contains(&reason::SUCCESS);
+        self.reply(id, &Packet::UnsubAck { id: packet_id, reasons: &reasons }, has_changed);
         Ok(())
     }
 
@@ -342,6 +413,8 @@ impl Mqtt<'_> {
         let mut has_progress = false;
         while let SetupStep::Restoring(number) = self.connection(id).setup().step {
             let connection = self.connection(id);
+            // The step holds a number and not an index, because a refusal during a pause removes a
+            // subscription.
             let index =
                 connection.session.subscriptions.partition_point(|subscription| subscription.number < number);
             let Some(subscription) = connection.session.subscriptions.get(index) else { break };
@@ -350,7 +423,8 @@ impl Mqtt<'_> {
             if subscription.owes_retained {
                 connection.replay_by(now);
             }
-            self.broker.check_share(id, std::mem::replace(&mut has_progress, true))?;
+            self.broker.check_share(id, has_progress)?;
+            has_progress = true;
             self.broker.check_dismissal(id)?;
             self.connection(id).setup().step = SetupStep::Restoring(next);
             match self.configure(id, index, options) {
@@ -360,6 +434,7 @@ impl Mqtt<'_> {
                 }
                 // The classes have changed, so that it has more partitions than fit into the record.
                 Err(code) => {
+                    debug!(client = ?id, ?code, "an mqtt subscription can't be restored");
                     self.remove_subscription(id, index);
                     self.broker.report_refusal(id, code);
                 }
@@ -372,11 +447,12 @@ impl Mqtt<'_> {
         let session = &mut self.connection(id).session;
         let subscriptions = &session.subscriptions;
         session.in_flight.give_up(|packet| {
-            let index = subscriptions
-                .binary_search_by_key(&(packet.place.source / 2), |subscription| subscription.number);
-            !index.is_ok_and(|index| {
+            let number = packet.place.subscription_number();
+            let index = subscriptions.binary_search_by_key(&number, |subscription| subscription.number);
+            let has_cursor = index.is_ok_and(|index| {
                 subscriptions[index].cursors.iter().any(|cursor| cursor.place == packet.place)
-            })
+            });
+            !has_cursor
         });
         Ok(())
     }
@@ -399,10 +475,13 @@ impl Mqtt<'_> {
     /// Makes the native subscriptions, so that they continue after the cursors of a subscription.
     fn resume_from_cursors(&mut self, id: ConnectionId, index: usize) {
         let sources = self.sources(id, index);
-        let known = std::mem::take(&mut self.subscription(id, index).cursors);
+        // Only the cursors of the present sources and partitions are put back.
+        let stored = std::mem::take(&mut self.subscription(id, index).cursors);
         for (source, text) in sources {
             if !self.client(id).accepts_input() {
-                self.subscription(id, index).cursors = known;
+                // The session is saved when the connection ends, and must not lose the cursors of the other
+                // sources.
+                self.subscription(id, index).cursors = stored;
                 return;
             }
             let session = &mut self.state.connections[id.slot].session;
@@ -411,9 +490,18 @@ impl Mqtt<'_> {
             for partition in partitions_of(&self.broker.turn().config.classes, &text).unwrap_or_default() {
                 // A partition without a cursor comes from a change of the classes, and begins with a gap.
                 let place = Place { source: source.0, partition: partition.number() };
-                let found = known.binary_search_by_key(&place, |cursor| cursor.place);
-                let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| known[at]);
-                let (position, replay_to) = session.in_flight.resume_point(&cursor);
+                let found = stored.binary_search_by_key(&place, |cursor| cursor.place);
+                let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| stored[at]);
+                let ResumePoint { position, replay_to } = session.in_flight.resume_point(&cursor);
+                debug!(
+                    client = ?id,
+                    topic = %text,
+                    ?partition,
+                    %position,
+                    sent = %cursor.sent,
+                    ?replay_to,
+                    "resuming an mqtt subscription"
+                );
                 self.broker.turn().work += work::of_subscribers(session.in_flight.len());
                 own.push(cursor);
                 cursors.push(multibeam_wire::Cursor { partition: place.partition, position, replay_to });
@@ -428,8 +516,14 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Notes the positions at which partitions have started, for the tracked subscriptions and for the one with the index `also`.
-    pub(super) fn track_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
+    /// Notes the positions at which partitions have started, for the tracked subscriptions.
+    pub(super) fn track_cursors(&mut self, id: ConnectionId, now: Time) {
+        self.add_missing_cursors(id, None, now);
+    }
+
+    /// Gives the tracked subscriptions, and the one with the index `also`, a cursor in each partition that
+    /// has started.
+    fn add_missing_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
         let session = &mut self.state.connections[id.slot].session;
         let mut out = self.broker.outgoing(id, now);
         out.turn_mut().work += out.client().cursor_slots() as u64;
@@ -446,9 +540,12 @@ impl Mqtt<'_> {
                 started.push((index, Cursor { place, sent, replay_to: out.replay_end(cursor.sub) }));
             }
         }
+        // Adding cursors sorts those of the subscription, so each subscription gets all of its new ones at
+        // once.
         started.sort_by_key(|(index, _)| *index);
-        for own in started.chunk_by(|a, b| a.0 == b.0) {
-            session.subscriptions[own[0].0].add_cursors(own.iter().map(|(_, cursor)| *cursor));
+        for own in started.chunk_by(|(first, _), (second, _)| first == second) {
+            let (index, _) = own[0];
+            session.subscriptions[index].add_cursors(own.iter().map(|(_, cursor)| *cursor));
         }
     }
 
@@ -456,9 +553,12 @@ impl Mqtt<'_> {
     /// replay up to its cursors, so that it loses none of the messages after them. A tracked one first waits for its acknowledgements.
     pub(super) fn replay_retained(&mut self, id: ConnectionId, now: Time) {
         let connection = self.connection(id);
-        if connection.setup.is_some()
-            || connection.extras.as_mut().and_then(|extras| extras.replay_at.take()).is_none()
-        {
+        // Nothing is delivered during a setup, and its end is followed by another call.
+        if connection.setup.is_some() {
+            return;
+        }
+        let requested_at = connection.extras.as_mut().and_then(|extras| extras.replay_at.take());
+        if requested_at.is_none() {
             return;
         }
         let work_max = self.broker.turn().end_of_share();
@@ -469,8 +569,10 @@ impl Mqtt<'_> {
             if !owes_retained || !client.accepts_input() || client.is_dismissed() {
                 continue;
             }
-            let is_busy = (is_tracked
-                && session.in_flight.needs_message(|packet| packet.place.source / 2 == number))
+            // A restart needs the position in each partition, and would not find the messages in flight
+            // again.
+            let is_own = |packet: &super::session::Packet| packet.place.subscription_number() == number;
+            let is_busy = (is_tracked && session.in_flight.needs_message(is_own))
                 || client.waiting_subscriptions().any(|source| number_of(source) == number);
             self.broker.turn().work += work::of_subscribers(self.client(id).cursor_slots());
             if is_busy || self.broker.turn().work >= work_max {
@@ -485,11 +587,22 @@ impl Mqtt<'_> {
         }
     }
 
+    /// Subscribes anew, so that a subscription gets the retained messages up to its cursors, and then all
+    /// messages after them.
     fn restart_with_retained(&mut self, id: ConnectionId, index: usize, now: Time) {
-        self.track_cursors(id, Some(index), now);
+        // A subscription that is not tracked gets cursors only for the time of this restart.
+        self.add_missing_cursors(id, Some(index), now);
         let subscription = self.subscription(id, index);
+        debug!(
+            client = ?id,
+            number = subscription.number,
+            "sending the retained messages to an mqtt subscription again"
+        );
         for cursor in &mut subscription.cursors {
-            cursor.replay_to = cursor.replay_to.or(Some(cursor.sent.offset)).filter(|end| *end > Offset(0));
+            // A replay that is still running keeps its end, because the messages after that were not sent
+            // yet.
+            let replay_to = cursor.replay_to.unwrap_or(cursor.sent.offset);
+            cursor.replay_to = (replay_to > Offset(0)).then_some(replay_to);
             cursor.sent = Position { offset: Offset(0), ..cursor.sent };
         }
         subscription.owes_retained = false;

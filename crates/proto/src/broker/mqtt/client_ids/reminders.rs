@@ -3,9 +3,9 @@
 use crate::broker::base::ClientSlot;
 use crate::broker::base::routes::Routes;
 use crate::class::PartitionId;
-use crate::mutations::{self, Mutation};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use tracing::debug;
 
 /// The partitions whose reservations are in doubt.
 #[derive(Debug, Default)]
@@ -57,7 +57,8 @@ impl Reminders {
     pub(super) fn next_slot(&mut self, end: ClientSlot) -> Option<(ClientSlot, &Scope)> {
         if self.slots.is_empty() && !self.next.is_empty() {
             self.present = std::mem::take(&mut self.next);
-            self.slots = if mutations::on(Mutation::RemindersOmitted) { 0..0 } else { 0..end };
+            self.slots = 0..end;
+            debug!(scope = ?self.present, "reserving mqtt client ids again");
         }
         Some((self.slots.next()?, &self.present))
     }

@@ -13,8 +13,11 @@ use crate::time::Time;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Requests of each kind in progress. Releases have to keep up with the first requests.
+/// Requests of each kind in progress, by [`Request::kind`]. Releases have to keep up with the first requests.
 const RUNNING_MAX: [usize; 3] = [48, 16, 48];
+
+/// The index of releases in the arrays that have an element for each kind.
+const RELEASE: usize = 2;
 
 /// Releases outlive their connections. With this many of them queued, new sessions have to wait.
 const RELEASES_MAX: usize = 64 * 1024;
@@ -24,7 +27,9 @@ const RETRY: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request {
+    /// The reservation of a new session, whose client waits for it.
     First(ConnectionId, UserId),
+    /// The same reservation again, because the leader may not know it.
     Reminder(ConnectionId),
     /// For the holder with this id.
     Release(SessionKey, u64),
@@ -46,7 +51,7 @@ impl Request {
         match self {
             Self::First(..) => 0,
             Self::Reminder(_) => 1,
-            Self::Release(..) => 2,
+            Self::Release(..) => RELEASE,
         }
     }
 }
@@ -105,7 +110,8 @@ impl Requests {
         // A client that connects again at once would otherwise displace its own former holder, which costs an eviction.
         let request = if is_release_due {
             let (key, holder_id) = self.releases.pop_front()?;
-            self.releases.shrink_to(2 * self.releases.len().max(RUNNING_MAX[2]).next_power_of_two());
+            // A burst of disconnects must not keep its memory for ever.
+            self.releases.shrink_to(2 * self.releases.len().max(RUNNING_MAX[RELEASE]).next_power_of_two());
             Request::Release(key, holder_id)
         } else if is_first_due {
             let (_, (id, user)) = self.first.pop_and_postpone()?;

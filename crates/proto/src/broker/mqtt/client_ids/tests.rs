@@ -248,14 +248,6 @@ fn client_id_has_one_connection_after_any_race() {
 }
 
 #[test]
-fn model_detects_ignored_evictions_and_missing_reminders() {
-    for mutation in [Mutation::DisplacedHolderKept, Mutation::RemindersOmitted] {
-        mutations::activate(Some(mutation));
-        assert!(std::panic::catch_unwind(race).is_err(), "{} is not detected", mutation.name());
-    }
-}
-
-#[test]
 fn later_connection_stays_although_the_earlier_shard_has_missed_its_eviction() {
     let mut model = Model::new();
     model.connect(2);

@@ -16,6 +16,7 @@ use multibeam_wire::mqtt::{Ack, AckKind, Qos, reason};
 use multibeam_wire::{Offset, Position};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use tracing::debug;
 
 /// Packet ids that may be used beyond the last one that is saved. A session that resumes from an inexact state skips as many, so that a
 /// late acknowledgement can't be taken for that of another message.
@@ -52,12 +53,25 @@ pub(in super::super) struct Packet {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(in super::super) enum Stage {
+    /// It has its id, and is sent once that is saved.
     Reserved,
     /// An earlier connection may have sent it. It is sent again when its subscription comes to its message.
     Restored,
+    /// It awaits its PUBACK or PUBREC.
     Sent,
+    /// The client has sent PUBREC. The PUBREL is sent once that is saved.
     Received,
+    /// The PUBREL is sent, and awaits its PUBCOMP.
     Released,
+}
+
+/// What [`InFlight::handle_ack`] has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in super::super) enum Acknowledged {
+    /// The acknowledgement is for a packet in flight.
+    InFlight,
+    /// No packet with this id was sent, or its delivery is complete already.
+    Unknown,
 }
 
 impl Packet {
@@ -69,6 +83,15 @@ impl Packet {
     const fn needs_message(&self) -> bool {
         !matches!(self.stage, Stage::Received | Stage::Released)
     }
+}
+
+/// Where a native subscription continues in one partition.
+#[derive(Clone, Copy, Debug)]
+pub(in super::super) struct ResumePoint {
+    /// The next delivery is the first message after this.
+    pub(in super::super) position: Position,
+    /// See [`Cursor::replay_to`].
+    pub(in super::super) replay_to: Option<Offset>,
 }
 
 impl InFlight {
@@ -105,24 +128,34 @@ impl InFlight {
         }
     }
 
-    /// Prepares a decoded state for a new connection.
-    pub(super) fn resume(&mut self, is_exact: bool) {
+    /// Prepares a decoded state for a new connection, which has to repeat each PUBLISH and each PUBREL.
+    pub(super) fn mark_as_restored(&mut self) {
         for packet in &mut self.packets {
             packet.stage = if packet.needs_message() { Stage::Restored } else { Stage::Received };
         }
-        if !is_exact {
-            self.last_id = self.last_id.wrapping_add(UNSAVED_IDS_MAX);
-            self.unsaved_ids = UNSAVED_IDS_MAX;
-        }
     }
 
-    /// Where a subscription resumes: before its first message that is in flight.
-    pub(in super::super) fn resume_point(&self, cursor: &Cursor) -> (Position, Option<Offset>) {
+    /// Skips the ids that the former connection may have used after its last save.
+    pub(super) const fn skip_unsaved_ids(&mut self) {
+        self.last_id = self.last_id.wrapping_add(UNSAVED_IDS_MAX);
+        // The record does not have this jump yet. Without a save, a further successor would use the same ids
+        // as this connection.
+        self.unsaved_ids = UNSAVED_IDS_MAX;
+    }
+
+    /// Where a subscription resumes: before its first message that is in flight, because the client may not
+    /// have got that.
+    pub(in super::super) fn resume_point(&self, cursor: &Cursor) -> ResumePoint {
         let own = self.packets.iter().filter(|packet| packet.place == cursor.place && packet.needs_message());
-        let first =
-            own.min_by_key(|packet| packet.after).filter(|_| !mutations::on(Mutation::InFlightForgotten));
+        let first = own.min_by_key(|packet| packet.after);
+        // A packet id may be reserved for a message that the cursor has not reached yet.
         let first = first.filter(|packet| packet.after < cursor.sent);
-        first.map_or((cursor.sent, cursor.replay_to), |packet| (packet.after, packet.replay_to))
+        match first {
+            Some(packet) if !mutations::on(Mutation::InFlightForgotten) => {
+                ResumePoint { position: packet.after, replay_to: packet.replay_to }
+            }
+            Some(_) | None => ResumePoint { position: cursor.sent, replay_to: cursor.replay_to },
+        }
     }
 
     /// Whether no further id may be used before a save.
@@ -137,10 +170,14 @@ impl InFlight {
 
     /// Adds a packet with the next free id, and returns it.
     pub(in super::super) fn push(&mut self, mut packet: Packet) -> &mut Packet {
-        while {
+        // MQTT has no packet id 0. The search ends, because far fewer packets are in flight than there are
+        // ids.
+        loop {
             self.last_id = self.last_id.wrapping_add(1);
-            self.last_id == 0 || self.packets.iter().any(|known| known.id == self.last_id)
-        } {}
+            if self.last_id != 0 && self.packets.iter().all(|other| other.id != self.last_id) {
+                break;
+            }
+        }
         packet.id = self.last_id;
         self.unsaved_ids = self.unsaved_ids.saturating_add(1);
         self.packets.push_back(packet);
@@ -166,7 +203,7 @@ impl InFlight {
                 && packet.gap_end.is_none()
                 && packet.replay_to.is_none()
         };
-        self.packets.iter().filter(matches).map(|packet| packet.place.source / 2)
+        self.packets.iter().filter(matches).map(|packet| packet.place.subscription_number())
     }
 
     /// Whether an unsent packet is for a message up to a position, or for a gap that begins before it.
@@ -192,11 +229,11 @@ impl InFlight {
         place: Place,
         moved: impl Fn(Position) -> Option<Position>,
     ) {
-        for packet in
-            self.packets.iter_mut().filter(|packet| packet.place == place && packet.gap_end.is_none())
-        {
-            if let Some(message) =
-                moved(packet.after.next()).filter(|it| it.generation != packet.after.generation)
+        let messages =
+            self.packets.iter_mut().filter(|packet| packet.place == place && packet.gap_end.is_none());
+        for packet in messages {
+            if let Some(message) = moved(packet.after.next())
+                && message.generation != packet.after.generation
             {
                 packet.after = message.previous();
                 packet.replay_to = None;
@@ -213,15 +250,23 @@ impl InFlight {
                 return true;
             }
             let is_released = (packet.stage, packet.qos) == (Stage::Restored, Qos::ExactlyOnce);
+            debug!(
+                packet_id = packet.id,
+                place = ?packet.place,
+                after = %packet.after,
+                is_released,
+                "giving up an unsent mqtt packet"
+            );
             has_found = true;
+            // A packet that is kept goes on as if its PUBREC had come, so the client gets a PUBREL.
             packet.stage = Stage::Received;
             is_released
         });
         has_found
     }
 
-    /// Handles PUBACK, PUBREC or PUBCOMP. A PUBREL waits for the save whose version `save` returns. Returns false if no packet with this
-    /// id is in flight. A client may acknowledge a packet of an earlier connection before it gets it again.
+    /// Handles PUBACK, PUBREC or PUBCOMP. A PUBREL waits for the save whose version `save` returns. A client
+    /// may acknowledge a packet of an earlier connection before it gets it again.
     ///
     /// # Errors
     /// The packet in flight expects another kind of acknowledgement.
@@ -229,19 +274,21 @@ impl InFlight {
         &mut self,
         ack: Ack,
         save: impl FnOnce() -> u32,
-    ) -> Result<bool, Violation> {
+    ) -> Result<Acknowledged, Violation> {
         let Some(index) = self.packets.iter().position(|packet| packet.id == ack.id) else {
-            return Ok(false);
+            return Ok(Acknowledged::Unknown);
         };
         let packet = &mut self.packets[index];
         match (ack.kind, packet.qos, packet.stage) {
-            (_, _, Stage::Reserved) => return Ok(false),
+            // The client has not seen this packet, so it means an earlier one with the same id.
+            (_, _, Stage::Reserved) => return Ok(Acknowledged::Unknown),
             // Its subscription may not have passed the message yet, and would then take it for a new one. It is sent again under its id.
             (AckKind::PubRec, Qos::ExactlyOnce, Stage::Restored) => {}
             (AckKind::PubAck, Qos::AtLeastOnce, _)
             | (AckKind::PubComp, _, Stage::Received | Stage::Released) => {
                 self.packets.remove(index);
             }
+            // A client of MQTT 5.0 has refused the message, and expects no PUBREL.
             (AckKind::PubRec, Qos::ExactlyOnce, _) if ack.reason >= reason::UNSPECIFIED_ERROR => {
                 _ = self.packets.remove(index)
             }
@@ -258,7 +305,7 @@ impl InFlight {
                 ));
             }
         }
-        Ok(true)
+        Ok(Acknowledged::InFlight)
     }
 
     /// Whether a PUBREL can be sent once the saves up to a version are done.
@@ -266,7 +313,8 @@ impl InFlight {
         self.packets.iter().any(|packet| packet.stage == Stage::Received && packet.version <= saved)
     }
 
-    /// Marks these packets as released, and returns their ids.
+    /// Marks the packets as released whose PUBREC is in the saves up to a version, and returns their ids. It
+    /// only does so while the result is iterated.
     pub(in super::super) fn release(&mut self, saved: u32) -> impl Iterator<Item = u16> {
         let due = self
             .packets
@@ -282,6 +330,7 @@ impl InFlight {
     pub(in super::super) fn acknowledged_up_to(&self) -> Option<DeliveryNumber> {
         let sent =
             self.packets.iter().filter(|packet| packet.stage == Stage::Sent).map(|packet| packet.delivery);
+        // Delivery numbers wrap around, so they are compared by their distance.
         let first = sent.reduce(|first, other| if first.distance(other) < 0 { other } else { first })?;
         Some(DeliveryNumber(first.0.wrapping_sub(1)))
     }

@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Beyond this many pairs, further subscriptions get copies of their own.
 const PAIRS_MAX: usize = 16 << 10;
 
-/// Most sessions have none.
 #[derive(Debug, Default)]
-pub(in super::super) struct Overlaps(Option<Box<Pairs>>);
+pub(in super::super) struct Overlaps {
+    /// `None` while no subscriptions overlap, as in most sessions.
+    table: Option<Box<Pairs>>,
+}
 
 #[derive(Debug, Default)]
 struct Pairs {
@@ -23,49 +25,51 @@ struct Pairs {
 impl Overlaps {
     /// Compares a subscription that has begun by `now` with the older ones of its session.
     pub(in super::super) fn add(&mut self, older: &[Subscription], new: &Subscription, now: Time) {
+        // A shared subscription gets only some of the messages, so it can't stand in for another one.
         let is_plain = |subscription: &Subscription| names::split_shared(&subscription.filter).0.is_none();
-        for other in older
-            .iter()
-            .filter(|other| can_overlap(&other.filter, &new.filter) && is_plain(other) && is_plain(new))
-        {
-            let known = self.0.get_or_insert_default();
-            if known.pairs.len() < PAIRS_MAX {
-                known.pairs.extend([(other.number, new.number), (new.number, other.number)]);
-                known.begun_at.insert(new.number, now);
+        let overlaps = |other: &&Subscription| {
+            can_overlap(&other.filter, &new.filter) && is_plain(other) && is_plain(new)
+        };
+        for other in older.iter().filter(overlaps) {
+            let table = self.table.get_or_insert_default();
+            if table.pairs.len() < PAIRS_MAX {
+                table.pairs.extend([(other.number, new.number), (new.number, other.number)]);
+                table.begun_at.insert(new.number, now);
             }
         }
     }
 
     pub(super) fn remove(&mut self, number: u32) {
-        for other in self.of(number).collect::<Vec<_>>() {
-            let Some(known) = &mut self.0 else { return };
-            known.pairs.remove(&(number, other));
-            known.pairs.remove(&(other, number));
+        let others: Vec<u32> = self.of(number).collect();
+        if let Some(table) = &mut self.table {
+            for other in others {
+                table.pairs.remove(&(number, other));
+                table.pairs.remove(&(other, number));
+            }
+            table.begun_at.remove(&number);
         }
-        if let Some(known) = &mut self.0 {
-            known.begun_at.remove(&number);
-        }
-        self.0.take_if(|known| known.pairs.is_empty());
+        self.table.take_if(|table| table.pairs.is_empty());
     }
 
     /// The subscriptions that overlap with one.
     pub(in super::super) fn of(&self, number: u32) -> impl Iterator<Item = u32> {
-        self.0
+        self.table
             .iter()
-            .flat_map(move |known| known.pairs.range((number, 0)..=(number, u32::MAX)))
+            .flat_map(move |table| table.pairs.range((number, 0)..=(number, u32::MAX)))
             .map(|(_, other)| *other)
     }
 
     /// Whether the subscription `other` had begun when a message arrived that `own` gets.
     pub(in super::super) fn had_begun(&self, other: u32, own: u32, arrived_at: Time) -> bool {
-        let begun_at = self.0.as_ref().and_then(|known| known.begun_at.get(&other));
+        let begun_at = self.table.as_ref().and_then(|table| table.begun_at.get(&other));
+        // Numbers rise, so a subscription with a lower one had begun before `own`.
         other < own || begun_at.is_some_and(|at| arrived_at > *at)
     }
 
     pub(super) fn bytes(&self) -> usize {
-        self.0
+        self.table
             .as_ref()
-            .map_or(0, |known| size_of::<Pairs>() + 16 * known.pairs.len() + 32 * known.begun_at.len())
+            .map_or(0, |table| size_of::<Pairs>() + 16 * table.pairs.len() + 32 * table.begun_at.len())
     }
 }
 

@@ -29,7 +29,7 @@ pub(in super::super) struct Received {
     /// The save that has the present epoch.
     #[serde(skip)]
     pub(in super::super) epoch_version: u32,
-    /// A bit set of the packet ids that the client has not released.
+    /// A bit set of the packet ids that the client has not released. The key is the id divided by 64.
     unreleased: BTreeMap<u16, u64>,
     /// The last messages that were refused: packet id, fingerprint and reason. The client repeats one whose PUBREC it has missed, and
     /// it must not be counted twice.
@@ -41,6 +41,7 @@ impl Received {
         size_of::<Self>() + 16 * self.counts.len() + 48 * self.unreleased.len() + 8 * self.refused.capacity()
     }
 
+    /// Whether a message with this packet id is stored, and the client has not sent its PUBREL.
     pub(super) fn has(&self, id: u16) -> bool {
         self.unreleased.get(&(id / 64)).is_some_and(|bits| bits >> (id % 64) & 1 == 1)
     }
@@ -64,10 +65,10 @@ impl Received {
 
     /// The reason for which this message was refused.
     pub(in super::super) fn refusal(&self, id: u16, fingerprint: u32) -> Option<u8> {
-        self.refused
-            .iter()
-            .find(|refused| (refused.0, refused.1) == (id, fingerprint))
-            .map(|refused| refused.2)
+        let is_same = |(refused_id, refused_fingerprint, _): &&(u16, u32, u8)| {
+            *refused_id == id && *refused_fingerprint == fingerprint
+        };
+        self.refused.iter().find(is_same).map(|(_, _, reason)| *reason)
     }
 
     /// Counts a message whose PUBREC is `ack`.
@@ -75,15 +76,18 @@ impl Received {
         self.new_ids += usize::from(!self.counts.contains_key(&ack.id));
         let count = self.counts.entry(ack.id).or_default();
         *count = count.wrapping_add(1);
+        // The client has used the id for a new message, so it will not repeat the refused one.
         self.refused.retain(|(id, ..)| *id != ack.id);
         if ack.reason == reason::SUCCESS {
             *self.unreleased.entry(ack.id / 64).or_default() |= 1 << (ack.id % 64);
         } else {
+            // The oldest refusal makes way, so that the record stays bounded.
             self.refused.drain(..self.refused.len().saturating_sub(REFUSED_MAX - 1));
             self.refused.push((ack.id, fingerprint, ack.reason));
         }
     }
 
+    /// The client has sent PUBREL, so a further PUBLISH with this packet id is a new message.
     pub(in super::super) fn release(&mut self, id: u16) {
         self.unreleased.entry(id / 64).and_modify(|bits| *bits &= !(1 << (id % 64)));
         if self.unreleased.get(&(id / 64)) == Some(&0) {
@@ -106,6 +110,8 @@ mod tests {
         received.add(Ack::new(AckKind::PubRec, 1), 0);
         let second = received.use_of(1);
         received.begin_epoch(1);
-        assert!(second != first && ![first, second].contains(&received.use_of(1)));
+        assert_ne!(second, first);
+        assert_ne!(received.use_of(1), first);
+        assert_ne!(received.use_of(1), second);
     }
 }

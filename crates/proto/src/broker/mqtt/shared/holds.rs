@@ -23,6 +23,7 @@ use multibeam_wire::{ErrorCode, SubscriptionId};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// Memory of one hold on its shard.
 pub(in crate::broker::mqtt) const HOLD_BYTES: usize =
@@ -33,6 +34,9 @@ const TAKING: Budget = Budget::lasting(16 * 1024);
 
 /// The pause before a hold that was lost is claimed again.
 const RETRY: Duration = Duration::from_millis(200);
+
+/// Any present owner of a hold is an earlier connection of the same session, so a claim does not wait for it.
+const PATIENCE: u8 = 0;
 
 /// A native subscription of a connection.
 type Member = (ClientSlot, SubscriptionId);
@@ -106,10 +110,13 @@ impl Holds {
         TAKING.admits(self.records.taking(payer.user).with(1))
     }
 
-    /// Lets the time to live of a hold without a connection begin again.
+    /// Lets the time to live of a hold without a connection begin again. Without capacity, the hold keeps its
+    /// former one.
     pub(super) fn renew(&mut self, payer: Payer, topic: SmolStr, hold: Hold, turn: &mut Turn) {
         if self.has_capacity(payer) {
-            self.records.claim(|_| ClaimedHold { topic, hold, member: None }, payer, 0, turn);
+            self.records.claim(|_| ClaimedHold { topic, hold, member: None }, payer, PATIENCE, turn);
+        } else {
+            debug!(%topic, "not renewing a hold because its user has too many claims in progress");
         }
     }
 
@@ -132,6 +139,7 @@ impl Holds {
     /// Lets a hold expire after `expiry_s` seconds. Returns false if there is none.
     pub(super) fn release(&mut self, slot: ClientSlot, source: SubscriptionId, expiry_s: u32) -> bool {
         let Some(wanted) = self.wanted.remove(&(slot, source)) else { return false };
+        // The setup counts its results, and would otherwise wait for this one until its deadline.
         self.results.extend(wanted.waiting.map(|connection| (connection, Ok(()))));
         if let Some(claim) = wanted.claim {
             self.records.change_holder(claim, |holder| holder.member = None);
@@ -157,10 +165,11 @@ impl Holds {
         }
     }
 
-    /// Any present owner is an earlier connection of the same session, so the claim does not wait for it.
+    /// After a pause, the hold may have been released, or its member may have been replaced by one that has a
+    /// claim.
     fn claim(&mut self, member: Member, turn: &mut Turn) {
         if let Some(wanted) = self.wanted.get_mut(&member).filter(|wanted| wanted.claim.is_none()) {
-            wanted.claim = Some(self.records.claim(|_| wanted.holder.clone(), wanted.payer, 0, turn));
+            wanted.claim = Some(self.records.claim(|_| wanted.holder.clone(), wanted.payer, PATIENCE, turn));
         }
     }
 
@@ -168,15 +177,19 @@ impl Holds {
         let member = self.records.holder(claim).expect("a claim with news exists").member;
         let wanted = member.and_then(|member| self.wanted.get_mut(&member));
         let result = match news {
+            // The hold was only claimed to be renewed, which its release does.
             News::Opened(_) if member.is_none() => {
                 return self.records.close(claim, Urgency::Background, |_| {});
             }
             News::Opened(_) => Ok(()),
             News::Refused(code) => Err(code),
+            // A write shows whether another connection has taken the hold.
             News::Wanted => return self.records.verify(claim),
             News::Done => {
                 self.records.remove(claim);
+                // The claim was lost or refused while its member still needs the hold.
                 if let Some((member, wanted)) = member.zip(wanted) {
+                    debug!(?member, "claiming a hold again after a pause");
                     wanted.claim = None;
                     self.retries.push_back((now + RETRY, member));
                 }
@@ -233,8 +246,10 @@ impl Holder for ClaimedHold {
     const ORPHANS: Option<Rules> = Some(Rules {
         prefix: GROUP_KEY_PREFIX,
         owner_of: |value| {
-            let owner = is_hold_topic(value.topic()).then(|| Owner::of_record(value.body()))??;
-            Some(owner.membership)
+            if !is_hold_topic(value.topic()) {
+                return None;
+            }
+            Owner::of_record(value.body()).map(|owner| owner.membership)
         },
         delay: WILL_GRACE,
         unused_pause_max: Duration::from_secs(8),
@@ -248,6 +263,7 @@ impl Holder for ClaimedHold {
         &self.hold
     }
 
+    /// A hold with an owner never expires.
     fn ttl(&self, record: &Record<Hold>, _turn: &Turn) -> Option<Duration> {
         record.owner.is_none().then(|| Duration::from_secs(record.content.expiry_s.into()))
     }

@@ -17,6 +17,7 @@ use multibeam_wire::{ErrorCode, SubscriptionId};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// Lanes that are being restarted, and holds that are being deleted. A user that is within its share may begin a further group, however
 /// many lanes that has.
@@ -63,14 +64,18 @@ struct Task {
     is_held: bool,
     /// The writes without a result.
     writes: usize,
+    /// Another writer has come first in this round, so the task needs another one.
     has_conflict: bool,
 }
 
+/// What a message without a result is for.
 #[derive(Clone, Copy, Debug)]
 enum Writer {
+    /// The progress of one lane, for this task.
     Restart(TaskId),
     /// The marker for this read.
     Marker(UserId, SubscriptionId),
+    /// The deletion of a hold.
     Deletion(UserId),
 }
 
@@ -82,6 +87,7 @@ pub(in crate::broker::mqtt) struct Restarts {
     reads: BTreeMap<SubscriptionId, (TaskId, Reading)>,
     writes: BTreeMap<SendId, Writer>,
     retries: VecDeque<(Time, TaskId)>,
+    /// What each user has in progress, which [`WRITES`] limits.
     counts: Shares<UserId>,
     results: VecDeque<(ConnectionId, Result<(), ErrorCode>)>,
 }
@@ -132,9 +138,19 @@ impl Restarts {
         turn: &mut Turn,
     ) -> Result<(), ErrorCode> {
         if !WRITES.admits(self.counts.usage(user).with(1)) {
+            debug!(
+                client = ?connection,
+                "refusing the restart of a group because its user has too many in progress"
+            );
             return Err(ErrorCode::Deadline);
         }
         self.counts.adjust(user, 0, 1 + restart.lanes());
+        debug!(
+            client = ?connection,
+            group = %restart.progress_filter(),
+            ?pass,
+            "beginning a pass over a shared group"
+        );
         self.last_task += 1;
         let id = TaskId(self.last_task);
         let connection = Some(connection);
@@ -146,7 +162,8 @@ impl Restarts {
         Ok(())
     }
 
-    /// Ends the restarts of a connection.
+    /// Ends the restarts of a connection. A task that reads ends at once, and any other one after its writes
+    /// or its pause.
     pub(super) fn cancel(&mut self, connection: ConnectionId, topics: &mut ServiceTopics) {
         let own = self.tasks.values_mut().filter(|task| task.connection == Some(connection));
         own.for_each(|task| task.connection = None);
@@ -163,9 +180,12 @@ impl Restarts {
     pub(super) fn delete_hold(&mut self, user: UserId, topic: SmolStr, topics: &mut ServiceTopics) {
         if WRITES.admits(self.counts.usage(user).with(1)) {
             self.counts.adjust(user, 0, 1);
+            // An empty last value deletes the stored one.
             let properties = Properties { is_last_value: true, user, ..Properties::default() };
             let send = topics.send(self.mailbox, Message { topic, properties, ..Message::default() });
             self.writes.insert(send, Writer::Deletion(user));
+        } else {
+            debug!(%topic, "not deleting a hold because its user has too many writes in progress");
         }
     }
 
@@ -221,8 +241,9 @@ impl Restarts {
         match (watched, reading) {
             (Watched::Message(body), Reading::Progress) => task.is_held |= task.restart.handle_progress(body),
             (Watched::Message(body), Reading::Holds | Reading::UpToMarker(_)) => {
-                task.is_held =
-                    Hold::of_value(body).is_some_and(|hold| task.pass != Pass::Restart { own_hold: hold.id });
+                // This can overwrite the flag, because the holds are only read while it is false.
+                let is_foreign = |hold: Hold| task.pass != Pass::Restart { own_hold: hold.id };
+                task.is_held = Hold::of_value(body).is_some_and(is_foreign);
                 if task.is_held || matches!(reading, Reading::UpToMarker(marker) if *body == marker) {
                     self.end_read(watch, topics);
                     self.write(id, topics, turn);
@@ -234,22 +255,28 @@ impl Restarts {
                 if is_held { self.write(id, topics, turn) } else { self.read(id, Reading::Holds, topics) }
             }
             (Watched::Current, Reading::Holds) => self.publish_marker(id, watch, topics, turn),
-            // A hold or the marker may be missing.
+            // The watch has had a gap, so a hold or the marker may be missing.
             (_, Reading::UpToMarker(_)) => {
+                debug!(task = id.0, "reading the holds of a group again after a gap");
                 self.end_read(watch, topics);
                 self.retries.push_back((turn.now + RETRY, id));
             }
+            // The watch goes on by itself. Missed progress makes a write fail, and the marker covers the
+            // holds.
             (Watched::Skipped | Watched::Lost | Watched::Interrupted, Reading::Progress | Reading::Holds) => {
             }
         }
     }
 
+    /// Returns the task of the read, or `None` if the read has ended already.
     fn end_read(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) -> Option<TaskId> {
         let (id, _) = self.reads.remove(&watch)?;
         topics.unwatch(watch);
         Some(id)
     }
 
+    /// The read has found no hold, but may be outdated. The marker arrives after every hold that was stored
+    /// before it.
     fn publish_marker(
         &mut self,
         id: TaskId,
@@ -269,9 +296,18 @@ impl Restarts {
         self.reads.insert(watch, (id, Reading::UpToMarker(marker)));
     }
 
+    /// Sends the writes of one round. Each is conditional on the progress that was read.
     fn write(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
-        let writes = task.restart.take_writes(std::mem::take(&mut task.is_held), task.user, turn);
+        let is_held = std::mem::take(&mut task.is_held);
+        let writes = task.restart.take_writes(is_held, task.user, turn);
+        debug!(
+            client = ?task.connection,
+            task = id.0,
+            is_held,
+            lanes = writes.len(),
+            "writing the start of a shared group"
+        );
         task.writes = writes.len();
         for write in writes {
             self.writes.insert(topics.send(self.mailbox, write), Writer::Restart(id));
@@ -287,8 +323,12 @@ impl Restarts {
             }
             Writer::Marker(user, watch) => {
                 self.counts.adjust(user, 1, 0);
-                // The read may have ended already.
-                let Some(id) = result.err().and_then(|_| self.end_read(watch, topics)) else { return };
+                // A stored marker arrives through the read. A refused one never does, so that read has to
+                // end, unless it has found a hold and ended already.
+                if result.is_ok() {
+                    return;
+                }
+                let Some(id) = self.end_read(watch, topics) else { return };
                 id
             }
             Writer::Deletion(user) => return self.counts.adjust(user, 1, 0),
@@ -296,10 +336,12 @@ impl Restarts {
         let task = self.tasks.get_mut(&id).expect("the task exists");
         match result.map_err(|refusal| refusal.code) {
             Ok(_) => {}
+            // The lane exists, which is all that this pass wants.
             Err(ErrorCode::ValueChanged) if task.pass == Pass::Complete => {}
             // A write is also refused as offline while another write to its topic is not committed yet.
             Err(ErrorCode::ValueChanged | ErrorCode::Offline) => task.has_conflict = true,
             Err(code) => {
+                debug!(client = ?task.connection, task = id.0, ?code, "restart of a shared group has failed");
                 self.results.extend(task.connection.take().map(|connection| (connection, Err(code))))
             }
         }

@@ -7,6 +7,7 @@ use super::record::{SessionKey, SessionRecord, Will};
 use super::{Ending, Request, WILL_GRACE};
 use crate::broker::base::Turn;
 use crate::broker::base::stats::Stat;
+use crate::broker::mqtt::news::Resumed;
 use crate::broker::services::orphans::Rules;
 use crate::broker::services::records::{Holder, Owner, Record};
 use crate::broker::services::topics::Message;
@@ -29,11 +30,13 @@ pub(super) struct StoredSession {
     is_clean: bool,
     /// Set if the session existed: whether its state was exact.
     resumed: Option<bool>,
+    /// What the record should contain.
     record: SessionRecord,
     /// The stored state while that is older than the one in `record`.
     stored_state: Option<Vec<u8>>,
     /// The state of the session that this one replaces, until the connection is told of it.
     pub(super) discarded: Box<[u8]>,
+    /// The expiry of the session is counted from this time.
     closed_at: Time,
     /// Until when the client may return without its will being published.
     pub(super) will_at: Option<Time>,
@@ -56,19 +59,22 @@ impl StoredSession {
         }
     }
 
-    /// The state of an earlier connection, and whether it is exact. `None` for a new session.
-    pub(super) fn resumed(&self) -> Option<(Vec<u8>, bool)> {
-        self.resumed.map(|is_exact| (self.record.state.clone(), is_exact))
+    /// The state of an earlier connection. `None` for a new session.
+    pub(super) fn resumed(&self) -> Option<Resumed> {
+        self.resumed.map(|is_exact| Resumed { state: self.record.state.clone(), is_exact })
     }
 
     pub(super) fn set_state(&mut self, state: Vec<u8>) {
         let before = std::mem::replace(&mut self.record.state, state);
+        // The first state that is replaced is the stored one, which `shrink` may have to go back to.
         self.stored_state.get_or_insert(before);
     }
 
     /// The connection has ended.
     pub(super) fn close(&mut self, ending: Ending, now: Time) {
         let Ending { state, expiry_s, will_after } = ending;
+        // Without a final state the record keeps the one that was resumed, which is no more exact than it was
+        // then.
         self.record.is_exact = state.is_some() || self.resumed != Some(false);
         if let Some(state) = state {
             self.set_state(state);
@@ -100,8 +106,10 @@ impl Holder for StoredSession {
     const ORPHANS: Option<Rules> = Some(Rules {
         prefix: "$.",
         owner_of: |value| {
-            let owner = value.topic().ends_with(SESSION_SUFFIX).then(|| Owner::of_record(value.body()))??;
-            Some(owner.membership)
+            if !value.topic().ends_with(SESSION_SUFFIX) {
+                return None;
+            }
+            Owner::of_record(value.body()).map(|owner| owner.membership)
         },
         delay: WILL_GRACE,
         // After a restart, the last writes become values only once their partition has a leader.
@@ -123,7 +131,9 @@ impl Holder for StoredSession {
     }
 
     fn inherit(&mut self, found: SessionRecord, is_in_use: bool) {
-        // The will is cancelled if the client returns within its delay, or after its node has failed or disconnected it.
+        // The will is cancelled if the client returns within its delay, or after its node has failed or
+        // disconnected it. A clean connect ends the former session, and with it the delay. A will without a
+        // delay is due if this claim breaks a connection that is still in use.
         let is_due = |will: &Will| if will.delay_s > 0 { self.is_clean } else { is_in_use };
         self.record.due = found.due.or(found.will.filter(|will| is_due(will)));
         // A record without a state comes from a client that may have missed its CONNACK, and so may not know that an older one is lost.
@@ -143,6 +153,7 @@ impl Holder for StoredSession {
     }
 
     fn adopt(topic: &str, mut record: SessionRecord, now: Time) -> Option<Self> {
+        // The node has failed, and not the client, which may be connected elsewhere under another id by now.
         if let Some(will) = &mut record.will {
             will.is_client_expected = true;
         }
@@ -176,6 +187,8 @@ impl Holder for StoredSession {
     }
 
     fn mark_due_message(&mut self) -> bool {
+        // The record lists one due message at a time, and a will that is inherited from a former connection
+        // comes first.
         let is_due = self.will_at.is_none() && self.record.due.is_none() && self.record.will.is_some();
         if is_due {
             self.record.due = self.record.will.take();
@@ -184,6 +197,7 @@ impl Holder for StoredSession {
     }
 
     fn due_message(&self, turn: &mut Turn) -> Option<Message> {
+        // The client may have lost its right since it has set the will.
         let will = self.record.due.as_ref().filter(|will| will.is_allowed(turn))?;
         let mut message = will.to_message();
         if mutations::on(Mutation::WillNotDeduplicated) {

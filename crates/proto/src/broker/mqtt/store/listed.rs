@@ -7,7 +7,7 @@ use crate::broker::base::routes::Routes;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::values::Value;
 use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
-use crate::broker::mqtt::session::{Cursor, Session, Subscription};
+use crate::broker::mqtt::session::{Cursor, ResumePoint, Session, Subscription};
 use crate::broker::mqtt::shared::holds_of;
 use crate::broker::services::census::StoredPosition;
 use crate::broker::services::records::{Holder, Record, eviction_of};
@@ -30,8 +30,10 @@ pub(crate) fn list_session(
     if content.expiry_s == 0 || !is_wanted(&content.name, id) {
         return None;
     }
+    // The session counts as connected only if its owner still uses it, and that node has not left the
+    // cluster.
     let owner = owner.filter(|owner| is_in_use && !routes.has_ended(owner.membership));
-    let session = Session::decode(&content.state, true);
+    let session = Session::decode(&content.state);
     let holds = holds_of(SessionKey::of_topic(value.topic())?, &session.subscriptions);
     Some(StoredSessionRow {
         name: content.name,
@@ -51,13 +53,13 @@ pub(crate) fn list_session(
 pub(crate) fn session_cursors(value: &Entry) -> Vec<StoredPosition> {
     let body = value.topic.ends_with(SESSION_SUFFIX).then_some(&value.body);
     let Some(record) = body.and_then(|body| Record::<SessionRecord>::decode(body)) else { return Vec::new() };
-    let session = Session::decode(&record.content.state, true);
+    let session = Session::decode(&record.content.state);
     let mut cursors = Vec::new();
     for subscription in &session.subscriptions {
         for (source, text) in subscription.sources() {
             for cursor in subscription.cursors.iter().filter(|cursor| cursor.place.source == source.0) {
                 // The retained messages of an unfinished replay are last values, which are never evicted.
-                let (position, replay_to) = session.in_flight.resume_point(cursor);
+                let ResumePoint { position, replay_to } = session.in_flight.resume_point(cursor);
                 let position = Position { offset: replay_to.unwrap_or(position.offset), ..position };
                 let lane =
                     LaneId { partition: PartitionId::from_number(cursor.place.partition), lane: Lane::WHOLE };

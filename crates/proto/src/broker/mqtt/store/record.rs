@@ -9,7 +9,8 @@ use multibeam_token::{DeferredRight, digest};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 
-/// A cryptographic hash of the subject and the client id, so that nobody can take over the session of another user. It is an array, because
+/// A cryptographic hash of the subject and the client id, so that no user can take over the session of
+/// another one. It is an array, because
 /// a `u128` would raise the alignment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct SessionKey([u8; 16]);
@@ -72,7 +73,8 @@ impl SessionKey {
 
     /// The key of the record in a topic.
     pub(super) fn of_topic(topic: &str) -> Option<Self> {
-        Some(Self(u128::from_str_radix(topic.split('.').nth(1)?, 16).ok()?.to_be_bytes()))
+        let digits = topic.split('.').nth(1)?;
+        u128::from_str_radix(digits, 16).ok().map(|key| Self(key.to_be_bytes()))
     }
 
     /// The topic whose last value is the record.
@@ -89,6 +91,7 @@ impl Will {
         let (access, classes) = (&turn.config.access, &turn.config.classes);
         let has_expired =
             |right: &DeferredRight| self.delay_s > 0 && right.expires_ms <= access.wall_ms(turn.now);
+        // The class of the topic may have been closed to clients since the CONNECT.
         let is_open = classes.class(classes.partition_of(topic).class).clients_publish
             || self.right.as_ref().is_some_and(|right| right.is_backend);
         is_open

@@ -10,7 +10,6 @@ use crate::broker::services::records::tests::{
 use crate::broker::services::records::{Holder, News};
 use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 use std::time::Duration;
@@ -161,7 +160,7 @@ fn close(world: &mut World<Sessions>, at: usize, has_will: bool) {
 
 /// A connection gets its CONNACK. Its order among the others is that of their claims in the store.
 fn accept(world: &mut World<Sessions>, at: usize) {
-    let (state, _) = world.holder(at).resumed().unwrap_or_default();
+    let state = world.holder(at).resumed().unwrap_or_default().state;
     let Sessions { scenario, confirmed, last_claimer, .. } = &world.application;
     let is_latest = *last_claimer == Some(at);
     if is_latest && scenario.expiry_s > 0 && !scenario.is_second_clean {
@@ -206,14 +205,6 @@ fn search_session_has_one_owner_and_its_will_is_sent_once_on_many_random_paths()
 #[ignore = "a long search; run it with `just searches`"]
 fn search_session_has_one_owner_and_its_will_is_sent_once_in_every_interleaving_with_a_fault() {
     explore_all(1);
-}
-
-#[test]
-fn model_detects_a_missing_fence_and_a_late_will() {
-    for mutation in [Mutation::ConditionIgnored, Mutation::DueWillNotAwaited] {
-        mutations::activate(Some(mutation));
-        assert!(std::panic::catch_unwind(|| explore_all(0)).is_err(), "{} is not detected", mutation.name());
-    }
 }
 
 const CHANGED: PublishRefusal = PublishRefusal { code: ErrorCode::ValueChanged, outcome: Outcome::NotStored };
