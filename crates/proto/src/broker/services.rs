@@ -74,11 +74,13 @@ pub(crate) struct ServiceContext<'a> {
 }
 
 /// Finds the users of clients.
-pub(crate) struct Users<'a>(&'a Ledger);
+pub(crate) struct Users<'a> {
+    ledger: &'a Ledger,
+}
 
 impl Users<'_> {
     pub(crate) fn key_of(&self, client: ClientSlot) -> UserKey {
-        self.0.user_key(client)
+        self.ledger.user_key(client)
     }
 }
 
@@ -297,7 +299,7 @@ impl Services<'_> {
         ServiceContext {
             topics: &mut self.state.topics,
             values: &self.logs.values,
-            users: Users(&self.clients.ledger),
+            users: Users { ledger: &self.clients.ledger },
             turn: self.turn,
         }
     }
@@ -320,19 +322,23 @@ impl Services<'_> {
         moved_values.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics, self.turn);
-        // They take one step each, so that none of them gets all the capacity.
+        // They take one step each in every round, so that none of them gets all the capacity.
         let work_max = self.turn.end_of_share();
-        while topics.has_capacity()
-            && presence.step(topics, self.turn, now)
-                | presence.clean(&self.logs.values, summaries, topics, self.turn, now)
-                | connection_events.step(topics, self.turn)
-            && self.turn.work < work_max
-        {}
+        while topics.has_capacity() {
+            let has_published = presence.step(topics, self.turn, now);
+            let has_scanned = presence.clean(&self.logs.values, summaries, topics, self.turn, now);
+            let has_sent_event = connection_events.step(topics, self.turn);
+            if !(has_published || has_scanned || has_sent_event) || self.turn.work >= work_max {
+                break;
+            }
+        }
     }
 
     /// A client has been admitted, or is about to be removed.
     pub(crate) fn note_connection(&mut self, id: ConnectionId, is_open: bool) {
         let client = &self.clients[id.slot];
+        // A client without a socket is the server's own, and one that was never admitted has had no event for
+        // its connect.
         if self.turn.config.connection_events && id.has_socket() && client.was_connected() {
             self.state.connection_events.handle_client(self.turn, id, client, is_open);
         }

@@ -7,6 +7,9 @@
 //!
 //! Each home shard takes its own census, whether it leads its partitions or follows, so a failover changes nothing. The records of
 //! connected sessions count too. Their cursors may be a few seconds old, which only protects more.
+//!
+//! A *mark* in a topic log protects its messages after a position. A *backlog* is what the topics of one
+//! stored cursor hold after it.
 
 mod backlogs;
 mod scan;
@@ -26,6 +29,7 @@ use backlogs::Backlogs;
 use multibeam_wire::Position;
 use scan::{Scan, Scanned};
 use std::time::Duration;
+use tracing::debug;
 
 /// A shard takes censuses while it uses more than one part in this many of its equal part of a budget.
 const USED_PART: usize = 4;
@@ -80,7 +84,9 @@ pub(super) struct Census {
 #[derive(Debug)]
 enum Phase {
     Idle,
+    /// It reads the records, and collects the backlogs of their cursors.
     Reading(Scan, Backlogs),
+    /// It decides which backlogs fit.
     Admitting(Backlogs),
     /// The logs from this slot on may still have marks that the census has not confirmed.
     Releasing(LogSlot),
@@ -134,6 +140,8 @@ impl Census {
         }
     }
 
+    /// A census is due when enough was stored since the last one, and the shard is full enough for evictions
+    /// to be near. It is also due after a copy that has kept the last one from marking.
     fn is_due(&self, logs: &Logs, turn: &Turn) -> bool {
         let is_due = |bytes: fn(StoredBytes) -> usize| {
             bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART
@@ -145,6 +153,7 @@ impl Census {
     }
 
     fn handle_refused(&mut self, refused: UnprotectedBacklogs, now: Time) {
+        debug!(count = refused.count, topic = %refused.topic, "census leaves backlogs unprotected");
         self.refused += refused.count;
         if now >= self.next_report_at {
             self.next_report_at = now + REPORT_INTERVAL;
@@ -152,6 +161,7 @@ impl Census {
         }
     }
 
+    /// Makes the census pay for its work with a pause, see [`PAUSE_PER_WORK`].
     fn pause_after(&mut self, work: u64, now: Time) {
         let earliest = Time(now.0.saturating_sub(LEAD_MAX.as_micros() as u64));
         self.paused_until = self.paused_until.max(earliest) + PAUSE_PER_WORK * work as u32;
@@ -195,6 +205,7 @@ impl Services<'_> {
                 }
                 Phase::Releasing(0)
             }
+            // An incomplete census may have missed the cursor that a mark is for, so it releases none.
             Phase::Releasing(slot) if census.is_complete && slot < self.logs.end() => {
                 self.logs.release_mark(slot, census.began_at);
                 Phase::Releasing(slot + 1)
@@ -206,6 +217,11 @@ impl Services<'_> {
                 Phase::Settling(slot + 1)
             }
             Phase::Settling(_) => {
+                debug!(
+                    is_complete = census.is_complete,
+                    awaits_copy = census.awaits_copy,
+                    "census has ended"
+                );
                 // Messages become old only if those that are owed have their marks.
                 if census.is_complete && !census.awaits_copy {
                     self.logs.handle_census(census.began_at);
@@ -217,6 +233,7 @@ impl Services<'_> {
         }
     }
 
+    /// Takes one step of [`Phase::Reading`]. The cursors of one record are added before the next one is read.
     fn read_records(&mut self, mut scan: Scan, mut backlogs: Backlogs) -> Phase {
         if backlogs.add_next(self.logs, self.turn) {
             return Phase::Reading(scan, backlogs);
@@ -231,7 +248,8 @@ impl Services<'_> {
                 for mut cursor in cursors {
                     let partition = cursor.name.partition;
                     cursor.position = self.turn.routes().continued(partition, cursor.position);
-                    // Only a partition whose home is this shard has an end here.
+                    // Only a partition whose home is this shard has an end here. Messages on disk are not
+                    // lost by an eviction from memory.
                     if let Some(end) = self.partitions().applied(partition)
                         && !self.turn.is_on_disk(partition.class)
                     {

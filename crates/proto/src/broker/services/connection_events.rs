@@ -19,11 +19,11 @@ use crate::broker::base::{Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::trace::why::Ending;
 use crate::ids::{ConnectionId, Replica};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::{TopicName, topic_segment};
 use serde_json::{Value, json};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, VecDeque};
+use tracing::debug;
 
 /// Memory for events that wait, which is enough for about 30,000. Beyond it, those of the largest users are dropped first.
 const WAITING: Budget = Budget::lasting(16 << 20);
@@ -102,20 +102,24 @@ impl ConnectionEvents {
 
     /// The members of the cluster are about to change to those in `routes`. A node that dies reports no disconnects.
     pub(super) fn handle_members(&mut self, turn: &mut Turn, routes: &Routes) {
+        // Only one shard on each of a few nodes reports it, so that the event survives a further failure
+        // without coming from every node.
         let is_reporter =
             turn.setup.id.0 == 0 && routes.members.iter().take(REPORTERS).any(|member| *member == routes.own);
         if is_reporter && turn.config.connection_events {
-            for gone in turn.routes().members.clone().into_iter().filter(|member| !routes.is_member(*member))
-            {
+            let former_members = turn.routes().members.clone();
+            for gone in former_members.into_iter().filter(|member| !routes.is_member(*member)) {
                 let event = json!({ "type": "node_gone", "node": gone.label() });
                 self.push(turn, UserId::default(), node_topic(gone), &event);
             }
         }
     }
 
+    /// Queues an event after the earlier ones of its topic, or drops it if its user has no memory for it.
     fn push(&mut self, turn: &mut Turn, user: UserId, topic: SmolStr, event: &Value) {
         let body: Box<[u8]> = event.to_string().into_bytes().into();
         if !WAITING.admits(self.bytes.usage(user).with(EVENT_BYTES + body.len())) {
+            debug!(%topic, "dropping a connection event for lack of memory");
             self.lost += 1;
             return turn.stats.add(Stat::ConnectionEventsLost, 1);
         }
@@ -124,11 +128,6 @@ impl ConnectionEvents {
             self.queue.push(UserKey::of(user, turn.setup.seed), topic);
             VecDeque::with_capacity(1)
         });
-        if mutations::on(Mutation::ConnectionEventReplaced) {
-            for replaced in events.drain(..) {
-                self.bytes.adjust(replaced.user, EVENT_BYTES + replaced.body.len(), 0);
-            }
-        }
         events.push_back(WaitingEvent { user, body });
     }
 
@@ -153,6 +152,7 @@ impl ConnectionEvents {
         turn.work += work::FRAME;
         topics.put(user, &topic, body.into(), Kind::Message);
         self.storing.push(topic);
+        // The report waits for the earlier ones, so that it sums up the losses of a burst.
         if self.lost > 0 && !self.waiting.contains_key(&node_topic(turn.routes().own)) {
             let own = turn.routes().own;
             let count = std::mem::take(&mut self.lost);

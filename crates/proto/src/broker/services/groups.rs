@@ -53,11 +53,12 @@ use claimed_lane::ClaimedLane;
 use multibeam_wire::{ErrorCode, Position, SubscriptionId};
 use names::{checked_lanes, key_of, name_of, order_of, progress_filter, progress_topic, right_of};
 use other_shards::OtherShards;
-use progress::{HeldProgress, Progress};
+use progress::{HeldProgress, LaneProgress};
 use serde::{Deserialize, Serialize};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tracing::debug;
 
 /// The roster with which a shard leaves a group expires after this time, so that the store can remove its topic.
 const LAST_ROSTER_TTL: Duration = Duration::from_hours(1);
@@ -108,6 +109,7 @@ pub(super) struct Groups {
     watches: BTreeMap<SubscriptionId, GroupKey>,
     /// The group of each member, by the slot of its client.
     memberships: BTreeMap<(ClientSlot, SubscriptionId), GroupKey>,
+    /// When each group is checked next.
     due: BTreeSet<(Time, GroupKey)>,
 }
 
@@ -115,21 +117,22 @@ pub(super) struct Groups {
 struct Group {
     /// Topic or filter.
     text: SmolStr,
-    /// The account of the user that has opened the group on this shard, and what is charged to it.
-    charge: (AccountId, usize),
+    /// It is charged to the user that has opened the group on this shard.
+    charge: Charge,
     /// The user for whom its rosters and its progress are stored.
     payer: Payer,
     /// The watch on the rosters.
     watch: SubscriptionId,
-    /// Members on this shard.
+    /// Members on this shard, by the number of their subscription, which is unique in the cluster.
     members: BTreeMap<u64, Member>,
     others: OtherShards,
     /// The last roster that this shard has published.
     own: Roster,
     /// When the roster has to be published again even if it has not changed.
     repeat_at: Option<Time>,
-    /// `None` if it has to be computed again.
+    /// The member that should read each lane. `None` if it has to be computed again.
     assigned: Option<BTreeMap<LaneId, u64>>,
+    /// The lanes that this shard owns, wants to own, or is giving up.
     claims: BTreeMap<LaneId, ClaimedLane>,
     /// The lanes that the group is known to have had, and the watch that still reads them from its progress.
     lanes: BTreeSet<LaneId>,
@@ -140,7 +143,15 @@ struct Group {
     has_begun: bool,
     /// For a new group: where each partition ended when its first lane started on this shard.
     beginnings: BTreeMap<PartitionId, Position>,
+    /// Its time in [`Groups::due`].
     due_at: Option<Time>,
+}
+
+/// Memory that an account pays for.
+#[derive(Clone, Copy, Debug)]
+struct Charge {
+    account: AccountId,
+    bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,14 +198,8 @@ impl Groups {
     }
 
     /// Adds a group without members, and begins to read its rosters and its lanes.
-    fn open(
-        &mut self,
-        key: &GroupKey,
-        text: &str,
-        charge: (AccountId, usize),
-        payer: Payer,
-        topics: &mut ServiceTopics,
-    ) {
+    fn open(&mut self, key: &GroupKey, text: &str, charge: Charge, payer: Payer, topics: &mut ServiceTopics) {
+        debug!(group = %key, topic = text, "opening a group on this shard");
         let watch = topics.watch(self.mailbox, format_smolstr!("{key}.shard.*"), WatchStart::Oldest);
         let lanes_watch = topics.watch(self.mailbox, progress_filter(key), WatchStart::Values);
         self.watches.insert(watch, key.clone());
@@ -232,13 +237,13 @@ impl Groups {
 
     /// Returns a group that must exist, because it has members, claims, watches or a timer.
     #[track_caller]
-    fn known(&mut self, key: &GroupKey) -> &mut Group {
+    fn group_mut(&mut self, key: &GroupKey) -> &mut Group {
         self.all.get_mut(key).expect("the group exists")
     }
 
     /// Schedules a check of a group for `at` or earlier.
     fn schedule(&mut self, key: &GroupKey, at: Time) {
-        let group = self.known(key);
+        let group = self.group_mut(key);
         if group.due_at.is_none_or(|due| at < due) {
             if let Some(before) = group.due_at.replace(at) {
                 self.due.remove(&(before, key.clone()));
@@ -256,7 +261,7 @@ impl Groups {
         head: Position,
     ) -> Position {
         let key = self.memberships.get(&(client, subscription)).expect("only members have lanes").clone();
-        *self.known(&key).beginnings.entry(partition).or_insert(head)
+        *self.group_mut(&key).beginnings.entry(partition).or_insert(head)
     }
 
     /// Ends one membership of a client, or all of them. Later acknowledgements do not count, because a client also acknowledges the
@@ -268,16 +273,19 @@ impl Groups {
         subscription: Option<SubscriptionId>,
         now: Time,
     ) {
-        let acked = if mutations::on(Mutation::ProgressOfSent) {
-            client.window.sent()
-        } else {
-            client.window.acked()
-        };
-        let left =
-            self.of_client(id.slot).filter(|(known, _)| subscription.is_none_or(|ended| ended == *known));
-        for (subscription, key) in left.map(|(known, key)| (known, key.clone())).collect::<Vec<_>>() {
+        let mut acked = client.window.acked();
+        if mutations::on(Mutation::ProgressOfSent) {
+            acked = client.window.sent();
+        }
+        let ended: Vec<(SubscriptionId, GroupKey)> = self
+            .of_client(id.slot)
+            .filter(|(member, _)| subscription.is_none_or(|ended| ended == *member))
+            .map(|(member, key)| (member, key.clone()))
+            .collect();
+        for (subscription, key) in ended {
+            debug!(group = %key, client = ?id, subscription = subscription.0, "member leaves its group");
             self.memberships.remove(&(id.slot, subscription));
-            let group = self.known(&key);
+            let group = self.group_mut(&key);
             let is_gone =
                 |member: &Member| (member.connection.slot, member.subscription) == (id.slot, subscription);
             group.members.retain(|_, member| !is_gone(member));
@@ -294,10 +302,10 @@ impl Groups {
         while let Some(event) = topics.poll(self.mailbox) {
             let Event::Watched { watch, watched } = event else { unreachable!("this mailbox has no sends") };
             let key = self.watches[&watch].clone();
-            if watch == self.known(&key).watch {
+            if watch == self.group_mut(&key).watch {
                 self.handle_roster(&key, &watched, turn);
             } else {
-                self.handle_known_lane(&key, &watched, topics, turn.now);
+                self.handle_stored_progress(&key, &watched, topics, turn.now);
             }
             if turn.work >= work_max {
                 break;
@@ -309,7 +317,8 @@ impl Groups {
             let key = held.group.clone();
             let claims = &mut self.all.get_mut(&key).expect("a group outlives its claims").claims;
             let claim = claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");
-            if claim.handle_news(id, news, &mut self.records, turn) {
+            let needs_check = claim.handle_news(id, news, &mut self.records, turn);
+            if needs_check {
                 self.schedule(&key, turn.now);
             }
         }
@@ -318,22 +327,35 @@ impl Groups {
     /// Handles what the watch on the rosters of a group has received.
     fn handle_roster(&mut self, key: &GroupKey, watched: &Watched, turn: &mut Turn) {
         let now = turn.now;
-        let group = self.known(key);
+        let group = self.group_mut(key);
         // While memory is short, each roster may be evicted before it is read. Repeating it at once would keep the shards busy.
         let after_pause = Some(now + SAVE_EACH);
         match watched {
             Watched::Current => {}
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {
+                // The next roster of this shard has a new count of gaps, which makes the others repeat
+                // theirs.
+                debug!(group = %key, ?watched, "rosters of a group may have been missed");
                 let repeat_at = if matches!(watched, Watched::Skipped) { after_pause } else { Some(now) };
                 group.repeat_at = Time::earliest(group.repeat_at, repeat_at);
                 group.others.handle_gap();
             }
             Watched::Message(body) => {
-                let Ok(roster) = postcard::from_bytes::<Roster>(body) else { return };
+                let Ok(roster) = postcard::from_bytes::<Roster>(body) else {
+                    debug!(group = %key, bytes = body.len(), "ignoring an invalid roster");
+                    return;
+                };
                 turn.work += work::of_parsed(body.len());
                 if roster.node == turn.routes().own && ShardId(roster.shard) == turn.setup.id {
                     group.others.handle_own_roster(&roster, now);
                 } else {
+                    debug!(
+                        group = %key,
+                        peer = ?roster.node,
+                        shard = roster.shard,
+                        members = roster.members.len(),
+                        "received the roster of another shard"
+                    );
                     let changes = group.others.handle_roster(roster);
                     if changes.needs_own_roster {
                         group.repeat_at = Time::earliest(group.repeat_at, after_pause);
@@ -347,20 +369,23 @@ impl Groups {
         self.schedule(key, now);
     }
 
-    /// Handles what the watch on the progress of all lanes has received.
-    fn handle_known_lane(
+    /// Handles what the watch on the progress of all lanes has received. It reads the stored progress once,
+    /// to learn whether the group has begun, and with which lanes.
+    fn handle_stored_progress(
         &mut self,
         key: &GroupKey,
         watched: &Watched,
         topics: &mut ServiceTopics,
         now: Time,
     ) {
-        let group = self.known(key);
+        let group = self.group_mut(key);
         match watched {
             Watched::Message(body) => {
-                if let Some(Progress { lane, position: Some(_), .. }) = Progress::of_record(body) {
+                if let Some(LaneProgress { lane, position: Some(_), .. }) = LaneProgress::of_record(body) {
                     group.lanes.insert(lane);
-                    if !std::mem::replace(&mut group.has_begun, true) {
+                    if !group.has_begun {
+                        group.has_begun = true;
+                        // These lanes were claimed on the assumption that the group is new.
                         group.claims.values_mut().for_each(ClaimedLane::mark_late);
                     }
                 }
@@ -369,6 +394,7 @@ impl Groups {
                 if let Some(watch) = group.lanes_watch.take() {
                     self.unwatch(watch, topics);
                 }
+                // A lane without progress may have waited for this, see `acquire_lane`.
                 self.schedule(key, now);
             }
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {}
@@ -426,7 +452,7 @@ impl ServicesState {
     /// Computes all assignments again, because the members of the cluster or the topic classes have changed.
     pub(crate) fn reassign_groups(&mut self, now: Time) {
         for key in self.groups.all.keys().cloned().collect::<Vec<_>>() {
-            self.groups.known(&key).assigned = None;
+            self.groups.group_mut(&key).assigned = None;
             self.groups.schedule(&key, now);
         }
     }
@@ -447,25 +473,33 @@ impl Services<'_> {
         let lanes = checked_lanes(&self.turn.config.classes, text, order)?.len();
         self.clients().check_subscribe(connection, subscription, text)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
+        // Rosters and progress are stored in internal topics.
         if self.turn.config.classes.internal_class().is_none() {
             return Err(ErrorCode::GroupsUnavailable);
         }
-        let known = self.state.groups.all.get(&key);
-        if known.is_some_and(|group| group.members.len() >= MEMBERS_MAX)
+        let existing = self.state.groups.all.get(&key);
+        if existing.is_some_and(|group| group.members.len() >= MEMBERS_MAX)
             || self.state.groups.of_client(connection.slot).count() >= GROUPS_PER_CLIENT_MAX
         {
             return Err(ErrorCode::GroupsMax);
         }
-        if known.is_none() {
+        if existing.is_none() {
             let bytes = GROUP_BYTES + lanes * LANE_BYTES;
             let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
-            let charge = (account.map_err(Exceeded::error_code)?, bytes);
+            let charge = Charge { account: account.map_err(Exceeded::error_code)?, bytes };
             let payer = self.payer(connection);
             self.state.groups.open(&key, text, charge, payer, &mut self.state.topics);
         }
+        debug!(
+            group = %key,
+            client = ?connection,
+            subscription = subscription.0,
+            ?kind,
+            "member joins a group"
+        );
         let groups = &mut self.state.groups;
         let now = self.turn.now;
-        let group = groups.known(&key);
+        let group = groups.group_mut(&key);
         group.members.insert(
             self.turn.subscription_number(connection, subscription),
             Member { connection, subscription, request },
@@ -512,9 +546,9 @@ impl Services<'_> {
         for sends in self.subscriptions.take_sent_to_member().chunk_by(|a, b| a.sub == b.sub) {
             self.turn.work += work::SUBSCRIPTION + work::of_subscribers(sends.len());
             let sub = &self.clients[client].cursors[sends[0].sub];
-            // The client may also have subscriptions without a group.
+            // The client may also have subscriptions without a group, which have no progress.
             if let Some(key) = groups.memberships.get(&(client, sub.id)).cloned()
-                && let Some(claim) = groups.known(&key).claims.get_mut(&self.logs[sub.log].lane_id())
+                && let Some(claim) = groups.group_mut(&key).claims.get_mut(&self.logs[sub.log].lane_id())
             {
                 sends.iter().for_each(|send| claim.note_sent(send, now));
                 groups.schedule(&key, now + SAVE_EACH);
@@ -530,7 +564,7 @@ impl Services<'_> {
             && self.turn.work < work_max
             && let Some((_, key)) = self.state.groups.due.pop_first()
         {
-            self.state.groups.known(&key).due_at = None;
+            self.state.groups.group_mut(&key).due_at = None;
             if let Some(pause) = self.advance_group(&key, work_max, now) {
                 self.state.groups.schedule(&key, now + pause);
             }
@@ -539,71 +573,97 @@ impl Services<'_> {
         groups.records.advance(&mut ServiceContext {
             topics,
             values: &self.logs.values,
-            users: Users(&self.clients.ledger),
+            users: Users { ledger: &self.clients.ledger },
             turn: self.turn,
         });
     }
 
-    /// Advances a group, and returns the time until its next check.
+    /// Advances a group, and returns the time until its next check. `None` if it is removed, or if only an
+    /// event can give it something to do.
     fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
-        let group = self.state.groups.known(key);
+        let group = self.state.groups.group_mut(key);
         if group.others.remove_silent(now) {
+            debug!(group = %key, "dropping the rosters that were not repeated after a gap");
             group.assigned = None;
         }
         self.assign_lanes(key);
-        let claimed: Vec<LaneId> = self.state.groups.known(key).claims.keys().copied().collect();
+        let claimed: Vec<LaneId> = self.state.groups.group_mut(key).claims.keys().copied().collect();
         self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
         // Looking at many lanes can take the whole share, so at least one of them has to get its step.
         let work_max = work_max.max(self.turn.work + 1);
         let pause = claimed.into_iter().filter_map(|lane| self.advance_claim(key, lane, work_max, now)).min();
-        let node = self.turn.routes().own;
-        let shard = self.turn.setup.id.0;
-        let topic = format_smolstr!("{key}.shard.{:x}-{shard}", node.node.0);
+        let own = self.turn.routes().own;
+        let topic = format_smolstr!("{key}.shard.{:x}-{}", own.node.0, self.turn.setup.id.0);
+        // The other shards can't assign lanes to members that no stored roster lists. One member is refused
+        // for each refusal, and the shorter roster is tried next.
         if let Some(code) = self.state.topics.take_refusal(&topic)
             && let Some(Member { connection, subscription, request }) =
-                self.state.groups.known(key).members.values().next().copied()
+                self.state.groups.group_mut(key).members.values().next().copied()
         {
+            debug!(
+                group = %key,
+                client = ?connection,
+                ?code,
+                "refusing a member because the roster is not stored"
+            );
             self.subscriptions().refuse(connection, subscription, request, code);
             return Some(Duration::ZERO);
         }
-        let group = self.state.groups.known(key);
-        let topics = &mut self.state.topics;
-        let members = group.members.keys().copied().collect();
-        let roster = Roster { node, shard, gaps: group.own.gaps, members };
-        if roster != group.own || group.repeat_at.is_some_and(|at| at <= now) {
-            group.own = Roster { gaps: group.others.gaps(), ..roster };
-            group.repeat_at = None;
-            let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
-            let kind = if group.members.is_empty() { Kind::Expiring(LAST_ROSTER_TTL) } else { Kind::Message };
-            topics.put(group.payer.user, &topic, body, kind);
-        }
+        self.publish_roster_if_due(key, &topic, now);
+        let group = self.state.groups.group_mut(key);
+        let is_roster_stored = self.state.topics.is_stored(&topic);
         if !group.members.is_empty() || !group.claims.is_empty() {
-            // The roster may still be refused.
-            let pause = pause.or((!topics.is_stored(&topic)).then_some(SAVE_EACH));
+            // The roster may still be refused, and no event would tell that.
+            let pause = pause.or((!is_roster_stored).then_some(SAVE_EACH));
             let timer = Time::earliest(group.repeat_at, group.others.next_removal());
             return pause.into_iter().chain(timer.map(|at| at.since(now))).min();
         }
-        if !topics.is_stored(&topic) {
+        // The group stays until its empty roster is stored, which tells the other shards to take over its
+        // lanes.
+        if !is_roster_stored {
             return Some(SAVE_EACH);
         }
         self.remove_group(key);
         None
     }
 
+    /// Publishes the roster of this shard in `topic`, if it has changed or has to be repeated.
+    fn publish_roster_if_due(&mut self, key: &GroupKey, topic: &SmolStr, now: Time) {
+        let group = self.state.groups.group_mut(key);
+        // The count of gaps is left out of the comparison, because a gap has to wait for `repeat_at`.
+        let roster = Roster {
+            node: self.turn.routes().own,
+            shard: self.turn.setup.id.0,
+            gaps: group.own.gaps,
+            members: group.members.keys().copied().collect(),
+        };
+        if roster != group.own || group.repeat_at.is_some_and(|at| at <= now) {
+            group.own = Roster { gaps: group.others.gaps(), ..roster };
+            group.repeat_at = None;
+            debug!(group = %key, members = group.members.len(), gaps = group.own.gaps, "publishing a roster");
+            let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
+            let kind = if group.members.is_empty() { Kind::Expiring(LAST_ROSTER_TTL) } else { Kind::Message };
+            self.state.topics.put(group.payer.user, topic, body, kind);
+        }
+    }
+
     fn remove_group(&mut self, key: &GroupKey) {
+        debug!(group = %key, "closing a group on this shard");
         let ServicesState { groups, topics, .. } = self.state;
         let group = groups.all.remove(key).expect("the group exists");
         if let Some(watch) = group.lanes_watch {
             groups.unwatch(watch, topics);
         }
         groups.unwatch(group.watch, topics);
-        let (account, bytes) = group.charge;
+        let Charge { account, bytes } = group.charge;
         self.clients.ledger.release_group(account, bytes);
     }
 
     /// Computes the assignment if it is outdated, and claims the lanes of the members here.
     fn assign_lanes(&mut self, key: &GroupKey) {
-        let group = self.state.groups.known(key);
+        let group = self.state.groups.group_mut(key);
+        // Until it has read the retained rosters, this shard would claim lanes that belong to the members of
+        // others.
         if group.assigned.is_some() || !self.state.topics.is_current(group.watch) {
             return;
         }
@@ -611,6 +671,7 @@ impl Services<'_> {
         let others = group.others.live(self.turn.routes()).flat_map(|roster| roster.members.iter());
         let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
         self.turn.work += work::of_subscribers(members.len() + lanes.len() * members.len().min(lanes.len()));
+        debug!(group = %key, lanes = lanes.len(), members = members.len(), "assigning the lanes of a group");
         let assigned = assignment::assign(&lanes, members);
         for (lane, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
             group.claims.entry(*lane).or_insert_with(|| ClaimedLane::new(group.has_begun));

@@ -15,6 +15,7 @@ use multibeam_wire::{ErrorCode, Headers, TopicFilter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// Values that are published at a time, so that groups and sessions do not wait long for the internal client.
 const IN_FLIGHT_MAX: usize = 64;
@@ -52,6 +53,8 @@ impl MovedValues {
     pub(super) fn add(&mut self, moved: Vec<(PartitionId, Arc<Entry>)>, turn: &Turn) {
         let routes = turn.routes();
         for (partition, value) in moved {
+            // Only one replica publishes the values: the leader, or the first in-sync replica if there is
+            // none.
             let first_in_sync = || Some(routes.record(partition)?.in_sync.first()?.node);
             let is_publisher = routes.leader(partition).or_else(first_in_sync) == Some(routes.own.node);
             // The services publish their own values again.
@@ -82,11 +85,19 @@ impl MovedValues {
     pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
         while let Some(Event::Sent { send, result }) = topics.poll(self.mailbox) {
             let value = self.in_flight.remove(&send).expect("each send has one result");
+            // `ValueChanged` means that a client has written the topic since, and its value wins.
             let has_failed = result.is_err_and(|refusal| refusal.code != ErrorCode::ValueChanged);
             if has_failed && now < self.deadline {
                 self.paused_until = now + RETRY;
                 self.waiting.push_back(value);
             } else {
+                if has_failed {
+                    debug!(
+                        topic = %value.topic,
+                        ?result,
+                        "dropping a moved value that its new partition refuses"
+                    );
+                }
                 turn.stats.add(Stat::MessagesLost, has_failed.into());
                 self.bytes -= value.bytes();
             }
@@ -99,6 +110,7 @@ impl MovedValues {
                 Some(message) => _ = self.in_flight.insert(topics.send(self.mailbox, message), value),
                 None => self.bytes -= value.bytes(),
             }
+            // The queue may have held all values of the shard.
             if self.waiting.is_empty() {
                 self.waiting = VecDeque::new();
             }

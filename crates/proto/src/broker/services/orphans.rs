@@ -11,6 +11,7 @@ use crate::time::Time;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tracing::debug;
 
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(64);
@@ -20,6 +21,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(64);
 pub(crate) struct Rules {
     /// The beginning of their topics.
     pub(crate) prefix: &'static str,
+    /// The membership of the node that owns a value, if it has an owner.
     pub(crate) owner_of: fn(&Value) -> Option<Membership>,
     /// Time for which they are spared after the first of them was found.
     pub(crate) delay: Duration,
@@ -31,7 +33,9 @@ pub(crate) struct Rules {
 pub(super) enum Scanned<'a> {
     /// No scan is in progress.
     Nothing,
+    /// The value has no owner that has left, is still spared, or is another leader's to remove.
     Kept(&'a Value),
+    /// Its node has left the cluster, and this shard has to clean up after it.
     Orphan(&'a Value),
 }
 
@@ -43,11 +47,20 @@ pub(super) struct Orphans {
     pause: Duration,
     /// The last value that the present scan has looked at.
     scanned_to: Option<(PartitionId, SmolStr)>,
+    /// The present scan has found a value with an owner, so the feature is in use.
     has_found_owner: bool,
-    /// The former members that have values, each with the time until which these are spared, and whether the present scan has found any.
-    spared: BTreeMap<Membership, (Time, bool)>,
+    /// The former members that have values.
+    spared: BTreeMap<Membership, Spared>,
     /// The earliest of these times at which the present scan has spared a value.
     spared_until: Option<Time>,
+}
+
+#[derive(Debug)]
+struct Spared {
+    /// Until when the values of a former member are left alone.
+    until: Time,
+    /// The present scan has found one of them. Otherwise the entry is removed at its end.
+    is_found: bool,
 }
 
 impl Orphans {
@@ -88,10 +101,13 @@ impl Orphans {
         let Some(former) = owner.filter(|owner| routes.has_ended(*owner)) else {
             return Scanned::Kept(value);
         };
-        let (until, is_found) = self.spared.entry(former).or_insert((now + rules.delay, true));
-        *is_found = true;
-        if now < *until {
-            self.spared_until = Time::earliest(self.spared_until, Some(*until));
+        let spared = self.spared.entry(former).or_insert_with(|| {
+            debug!(prefix = rules.prefix, ?former, "found a value of a node that has left the cluster");
+            Spared { until: now + rules.delay, is_found: true }
+        });
+        spared.is_found = true;
+        if now < spared.until {
+            self.spared_until = Time::earliest(self.spared_until, Some(spared.until));
             Scanned::Kept(value)
         } else if routes.leader(partition) == Some(routes.own.node) {
             Scanned::Orphan(value)
@@ -100,9 +116,10 @@ impl Orphans {
         }
     }
 
+    /// Schedules the next scan: after the pause, or when the first spared value is due.
     fn end_scan(&mut self, rules: &Rules, now: Time) {
         let is_used = std::mem::take(&mut self.has_found_owner) || self.pause < rules.unused_pause_max;
-        self.spared.retain(|_, (_, is_found)| std::mem::take(is_found));
+        self.spared.retain(|_, spared| std::mem::take(&mut spared.is_found));
         self.due_at = Time::earliest(is_used.then(|| now + self.pause), self.spared_until.take());
         self.pause = PAUSE_MAX.min(2 * self.pause);
     }

@@ -37,6 +37,7 @@ use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::time::Duration;
+use tracing::debug;
 
 /// A user who stays for less than this, for example to read a page of history, is not shown.
 const JOIN_DELAY: Duration = Duration::from_millis(100);
@@ -128,10 +129,10 @@ impl Presence {
         };
         match self.orphans.step(&rules, values, turn, now) {
             Scanned::Nothing => return false,
-            Scanned::Orphan(value) if !mutations::on(Mutation::GoneNodeKept) => {
+            Scanned::Orphan(value) => {
+                debug!(topic = value.topic(), "deleting the presence of a node that has left the cluster");
                 topics.put(value.user(), &value.topic().into(), Vec::new(), Kind::LastValue(None));
             }
-            Scanned::Orphan(_) => {}
             Scanned::Kept(value) => summaries.handle_scanned(value.topic(), values, turn),
         }
         true
@@ -147,7 +148,8 @@ impl Presence {
         id: SubscriptionId,
         is_subscribed: bool,
     ) -> (usize, usize) {
-        let known = self.subscriptions.remove(&(connection.slot, id));
+        // A subscription that stays joins before it leaves, so that its user is never without one.
+        let former = self.subscriptions.remove(&(connection.slot, id));
         let mut charged = 0;
         if is_subscribed
             && connection.has_socket()
@@ -159,8 +161,8 @@ impl Presence {
             self.join(&key, body, turn.now);
             self.subscriptions.insert((connection.slot, id), (key, charged));
         }
-        let released = known.map_or(0, |(key, bytes)| {
-            self.leave(&key, !is_subscribed, turn.now);
+        let released = former.map_or(0, |(key, bytes)| {
+            self.leave(&key, turn.now);
             bytes
         });
         (released, charged)
@@ -170,6 +172,7 @@ impl Presence {
     fn entry_for(text: &SmolStr, client: &Client, filters: &[SmolStr]) -> Option<(Key, Box<str>)> {
         if has_presence(filters, text) {
             let (user, body) = describe(client);
+            // No user may have the number that stands for the readers of the summary.
             let user = user.max(SUMMARY_READERS + 1);
             return Some((Key { payer: client.user_id(), user, topic: text.clone() }, body));
         }
@@ -177,32 +180,39 @@ impl Presence {
         Some((Key { payer: client.user_id(), user: SUMMARY_READERS, topic }, "{}".into()))
     }
 
+    /// Counts a subscription of a user, and schedules its value if that has changed.
     fn join(&mut self, key: &Key, body: Box<str>, now: Time) {
         let entry = self.entries.entry(key.clone()).or_default();
         entry.subscriptions += 1;
         entry.is_outdated |= entry.body != body;
         entry.body = body;
+        // An entry with a ticket is queued already, and will publish its latest body.
         if entry.is_outdated && entry.ticket.is_none() {
             let at = entry.due_at.map_or(now + JOIN_DELAY, |at| at.min(now + JOIN_DELAY));
             self.delay(key, Some(at));
         }
     }
 
-    fn leave(&mut self, key: &Key, has_ended: bool, now: Time) {
+    /// Ends a subscription of a user. After the last one, its value is deleted unless it returns within
+    /// [`LEAVE_DELAY`].
+    fn leave(&mut self, key: &Key, now: Time) {
         let entry = self.entries.get_mut(key).expect("a subscription has its entry");
         entry.subscriptions -= 1;
-        if has_ended && entry.subscriptions > 0 && mutations::on(Mutation::LeaveOfOneConnection) {
-            entry.body = Box::default();
-            entry.is_outdated = true;
-        } else if entry.subscriptions > 0 {
+        if entry.subscriptions > 0 {
             return;
         }
-        let is_published = entry.is_published;
+        // If it stayed in the queue, the value would be deleted without the delay.
         entry.ticket = None;
-        self.delay(key, is_published.then_some(now + LEAVE_DELAY));
-        if !is_published && self.entries[key].subscriptions == 0 {
+        if entry.is_published {
+            self.delay(key, Some(now + LEAVE_DELAY));
+        } else {
+            self.cancel_delay(key);
             self.entries.remove(key);
         }
+    }
+
+    fn cancel_delay(&mut self, key: &Key) {
+        self.delay(key, None);
     }
 
     /// Replaces the time at which an entry is queued.
@@ -218,6 +228,7 @@ impl Presence {
     pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
         self.orphans.handle_routes(before, after, now);
         if !self.entries.is_empty() && after.invalidates_values(before) {
+            debug!("publishing all presence again after a rejoin or a loss of values");
             self.repeated_to = Some(Key::default());
         }
     }
@@ -229,6 +240,7 @@ impl Presence {
             if topics.take_refusal(&name).is_some()
                 && let Some(entry) = self.entries.get_mut(&key)
             {
+                debug!(topic = %name, "presence is refused for lack of capacity");
                 entry.is_outdated = true;
                 self.delay(&key, Some(now + FULL_PAUSE));
             }
@@ -243,19 +255,10 @@ impl Presence {
         turn.work += work::SUBSCRIPTION;
         // All that is due enters the queue first, so that the entries of one user do not delay those of the others.
         if let Some((_, key)) = self.delayed.first().filter(|(at, _)| *at <= now).cloned() {
-            self.delay(&key, None);
+            self.cancel_delay(&key);
             self.enqueue(key, turn);
         } else if let Some(after) = self.repeated_to.take() {
-            if let Some((key, entry)) =
-                self.entries.range_mut((Bound::Excluded(after), Bound::Unbounded)).next()
-            {
-                entry.is_outdated = true;
-                let key = key.clone();
-                if entry.subscriptions > 0 {
-                    self.enqueue(key.clone(), turn);
-                }
-                self.repeated_to = Some(key);
-            }
+            self.repeat_next(after, turn);
         } else if let Some((_, (ticket, key))) = self.queue.pop_and_postpone() {
             let entry = self.entries.get_mut(&key);
             if entry.and_then(|entry| entry.ticket.take_if(|own| *own == ticket)).is_some() {
@@ -266,31 +269,52 @@ impl Presence {
         true
     }
 
+    /// Queues the entry after a key for being published again.
+    fn repeat_next(&mut self, after: Key, turn: &Turn) {
+        let mut rest = self.entries.range_mut((Bound::Excluded(after), Bound::Unbounded));
+        let Some((key, entry)) = rest.next() else { return };
+        entry.is_outdated = true;
+        let key = key.clone();
+        // A user who has left keeps its delay, and is published again only if it returns.
+        if entry.subscriptions > 0 {
+            self.enqueue(key.clone(), turn);
+        }
+        self.repeated_to = Some(key);
+    }
+
     fn enqueue(&mut self, key: Key, turn: &Turn) {
         let entry = self.entries.get_mut(&key).expect("only entries are queued");
         if entry.ticket.is_none() {
             self.last_ticket += 1;
             entry.ticket = Some(self.last_ticket);
             self.queue.push(UserKey::of(key.payer, turn.setup.seed), (self.last_ticket, key));
-            self.queue
-                .tidy(|(ticket, key)| self.entries.get(key).is_some_and(|it| it.ticket == Some(*ticket)));
+            let is_valid = |(ticket, key): &(u64, Key)| {
+                self.entries.get(key).is_some_and(|entry| entry.ticket == Some(*ticket))
+            };
+            self.queue.tidy(is_valid);
         }
     }
 
+    /// Stores the value of an entry if that is outdated, or deletes it and the entry if its user has left.
     fn publish(&mut self, key: Key, topics: &mut ServiceTopics, turn: &mut Turn) {
         let entry = self.entries.get_mut(&key).expect("only entries are queued");
         let body = if entry.subscriptions == 0 {
-            self.delay(&key, None);
+            self.cancel_delay(&key);
             self.entries.remove(&key);
-            (!mutations::on(Mutation::LeaveOmitted)).then(Vec::new)
+            if mutations::on(Mutation::LeaveOmitted) {
+                return;
+            }
+            // An empty last value deletes the stored one.
+            Vec::new()
         } else {
             entry.is_published = true;
-            std::mem::take(&mut entry.is_outdated).then(|| entry.body.as_bytes().to_vec())
+            if !std::mem::take(&mut entry.is_outdated) {
+                return;
+            }
+            entry.body.as_bytes().to_vec()
         };
         // A node that is no member publishes all values when it has joined again.
-        let Some((body, Membership { joined, .. })) = body.zip(turn.routes().own_membership()) else {
-            return;
-        };
+        let Some(Membership { joined, .. }) = turn.routes().own_membership() else { return };
         let node = turn.routes().own.node.0;
         let shard = turn.setup.id.0;
         // A client without a token may have two addresses for a moment, which other clients must not learn.
@@ -301,7 +325,7 @@ impl Presence {
             format_smolstr!("{PRESENCE_PREFIX}{topic}.{user:016x}-{node:x}-{joined:x}-{shard:x}-{payer:x}");
         turn.work += work::FRAME;
         topics.put(key.payer, &name, body, Kind::LastValue(None));
-        if !self.storing.iter().any(|(known, _)| *known == name) {
+        if !self.storing.iter().any(|(stored, _)| *stored == name) {
             self.storing.push((name, key));
         }
     }

@@ -7,12 +7,12 @@ use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
 use crate::broker::mail::query::Probed;
 use crate::class::PartitionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::SubscriptionId;
 use multibeam_wire::link::NodeId;
 use smol_str::{SmolStr, format_smolstr};
 use std::time::Duration;
+use tracing::debug;
 
 /// Time for the message of a probe to arrive. This covers an ordinary failover.
 pub const PROBE_MAX: Duration = Duration::from_secs(2);
@@ -31,11 +31,17 @@ pub(super) struct Probe {
     paths: Vec<Path>,
 }
 
+/// Which node leads the partition of a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Through {
+    OwnNode,
+    OtherNode,
+}
+
 /// A topic through which a probe is sent.
 #[derive(Debug)]
 struct Path {
-    /// This node leads its partition.
-    is_local: bool,
+    through: Through,
     partition: PartitionId,
     topic: SmolStr,
     watch: SubscriptionId,
@@ -61,6 +67,7 @@ impl Probe {
 
     fn handle_watched(&mut self, watch: SubscriptionId, watched: &Watched, topics: &mut ServiceTopics) {
         let Some(path) = self.paths.iter_mut().find(|path| path.watch == watch) else { return };
+        // The message of this path has arrived already.
         let Some(sent) = &path.body else { return };
         match watched {
             Watched::Current => {
@@ -73,9 +80,9 @@ impl Probe {
         }
     }
 
-    /// Whether it has paths of this kind, and none of them has worked.
-    fn has_failed(&self, is_local: bool, topics: &ServiceTopics) -> bool {
-        let mut paths = self.paths.iter().filter(|path| path.is_local == is_local).peekable();
+    /// Whether it has paths of this kind, and none of them has worked so far.
+    fn has_failed(&self, through: Through, topics: &ServiceTopics) -> bool {
+        let mut paths = self.paths.iter().filter(|path| path.through == through).peekable();
         paths.peek().is_some() && !paths.any(|path| path.works(topics))
     }
 }
@@ -93,6 +100,8 @@ impl Services<'_> {
         let own = routes.own.node;
         let mut leaders = Vec::new();
         let mut paths = Vec::new();
+        // The names hash to different partitions. The probe takes the first one for each leader that it
+        // wants.
         for number in 0..PROBED_NAMES {
             let topic = format_smolstr!("$.probe{number}.live.{:x}-{}", own.0, self.turn.setup.id.0);
             let partition = classes.partition_of(&topic);
@@ -102,14 +111,13 @@ impl Services<'_> {
             }
             let Some(leader) = serving_leader(routes, partition) else { continue };
             let is_local = leader == own;
-            let others = leaders.iter().filter(|known| **known != own).count();
-            let is_wanted =
-                is_local || (others < PROBED_LEADERS && !mutations::on(Mutation::ProbeStaysLocal));
+            let others = leaders.iter().filter(|probed| **probed != own).count();
+            let is_wanted = is_local || others < PROBED_LEADERS;
             if is_wanted && !leaders.contains(&leader) {
                 leaders.push(leader);
                 let body = format!("{} {id} {number}", routes.own.incarnation.0).into_bytes();
                 paths.push(Path {
-                    is_local,
+                    through: if is_local { Through::OwnNode } else { Through::OtherNode },
                     partition,
                     watch: self.state.topics.watch(
                         self.state.probe_mailbox,
@@ -148,16 +156,21 @@ impl Services<'_> {
             path.body.is_some() && serving_leader(self.turn.routes(), path.partition).is_none()
         };
         for path in probe.paths.extract_if(.., is_offline) {
+            debug!(partition = ?path.partition, "probe gives up a partition that has gone offline");
             self.state.topics.unwatch(path.watch);
         }
-        let probed =
-            match (probe.has_failed(true, &self.state.topics), probe.has_failed(false, &self.state.topics)) {
-                _ if probe.paths.is_empty() => result_without_paths(self.turn.routes()),
-                (false, false) => Probed::Delivered,
-                _ if now < probe.deadline => return None,
-                (true, _) => Probed::NotThroughOwn,
-                (false, true) => Probed::NotThroughOthers,
-            };
+        let has_own_failed = probe.has_failed(Through::OwnNode, &self.state.topics);
+        let have_others_failed = probe.has_failed(Through::OtherNode, &self.state.topics);
+        let probed = if probe.paths.is_empty() {
+            result_without_paths(self.turn.routes())
+        } else if !has_own_failed && !have_others_failed {
+            Probed::Delivered
+        } else if now < probe.deadline {
+            return None;
+        } else {
+            debug!(has_own_failed, have_others_failed, "readiness probe has failed");
+            if has_own_failed { Probed::NotThroughOwn } else { Probed::NotThroughOthers }
+        };
         let id = probe.id;
         self.end_probe();
         Some((id, probed))
@@ -193,7 +206,7 @@ mod tests {
         let watch = SubscriptionId(1);
         let mut topics = ServiceTopics::default();
         let path = Path {
-            is_local: true,
+            through: Through::OwnNode,
             partition: PartitionId::default(),
             topic: topic.clone(),
             watch,
@@ -203,13 +216,16 @@ mod tests {
         };
         let mut probe = Probe { id: 1, deadline: Time(0), paths: vec![path] };
         probe.handle_watched(watch, &Watched::Skipped, &mut topics);
-        assert!(probe.has_failed(true, &topics), "a gap before the publish stands for an earlier message");
+        assert!(
+            probe.has_failed(Through::OwnNode, &topics),
+            "a gap before the publish stands for an earlier message"
+        );
         assert!(topics.is_idle(), "nothing is published before the watch has begun");
         probe.handle_watched(watch, &Watched::Current, &mut topics);
         probe.handle_watched(watch, &Watched::Skipped, &mut topics);
-        assert!(probe.has_failed(true, &topics));
+        assert!(probe.has_failed(Through::OwnNode, &topics));
         topics.begin_task(Priority::Probes);
         topics.handle_stored(topic);
-        assert!(!probe.has_failed(true, &topics));
+        assert!(!probe.has_failed(Through::OwnNode, &topics));
     }
 }

@@ -38,7 +38,6 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::values::Value;
 use crate::class::is_internal;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claim::{Claim, Event, Operation};
 use multibeam_wire::SubscriptionId;
@@ -46,6 +45,7 @@ use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::time::Duration;
+use tracing::debug;
 
 /// Operations in progress for one kind of record. This is half of the requests that the internal client may have.
 const OPERATIONS_MAX: usize = 128;
@@ -85,12 +85,14 @@ pub(crate) enum Urgency {
     Urgent,
 }
 
+/// A claim, with what decides when its next operation begins.
 #[derive(Debug)]
 struct Claimed<H: Holder> {
     claim: Claim<H>,
     payer: Payer,
     /// Operations that were repeated since the last one that has made progress.
     repeats: u8,
+    /// It begins no operation until its [`Timer::Pause`].
     is_paused: bool,
     /// It counts in [`Records::taking`].
     is_taking: bool,
@@ -100,10 +102,13 @@ struct Claimed<H: Holder> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
+    /// The claim may repeat its operation.
     Pause,
+    /// The read through this watch has taken too long.
     Read(SubscriptionId),
 }
 
+/// A read of a record. It is a watch on the last values of its topic, which ends as soon as it is current.
 #[derive(Debug)]
 struct Read<C> {
     claim: ClaimId,
@@ -121,9 +126,11 @@ pub(crate) struct Records<H: Holder> {
     taking: Shares<UserId>,
     /// Claims that may have an operation, by [`Urgency`].
     queues: [FairQueue<ClaimId>; 2],
+    /// Counts the claims that were taken from the queues, for [`BACKGROUND_EACH`].
     served: u64,
     /// Writes and messages without a result, each with the size of its body.
     sending: BTreeMap<SendId, (ClaimId, usize)>,
+    /// The sum of these sizes for each user, which [`USER_BYTES_MAX`] limits.
     sending_bytes: Shares<UserKey>,
     reads: BTreeMap<SubscriptionId, Read<H::Content>>,
     /// The last read that has got a second [`READ_MAX`].
@@ -179,7 +186,7 @@ impl<H: Holder> Records<H> {
         turn: &mut Turn,
     ) -> ClaimId {
         let id = ClaimId(turn.random.next_u64());
-        self.add(id, Claim::new(id.0, holder(id), patience), payer);
+        self.add(id, Claim::new(id.number(), holder(id), patience), payer);
         id
     }
 
@@ -226,12 +233,13 @@ impl<H: Holder> Records<H> {
     }
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
-        let is_due = !self.news.is_empty()
-            || (self.may_begin(turn) && self.ready_queues().contains(&true))
-            || ((self.verified_to.is_some() || self.needs_verifying) && self.has_idle_capacity())
-            || self.evictions.has_inbox() == self.all.is_empty();
+        let has_operation = self.may_begin(turn) && self.ready_queues().contains(&true);
+        let may_verify = (self.verified_to.is_some() || self.needs_verifying) && self.has_idle_capacity();
+        // The watch on the evictions has to exist exactly while there are claims.
+        let is_inbox_outdated = self.evictions.has_inbox() == self.all.is_empty();
+        let is_due = !self.news.is_empty() || has_operation || may_verify || is_inbox_outdated;
         let scan = self.orphans.next_tick().filter(|_| self.may_adopt());
-        let timer = self.timers.first().map(|timer| timer.0);
+        let timer = self.timers.first().map(|(at, ..)| *at);
         Wake::earliest([Wake::now_if(is_due), self.evictions.wake(), Wake::at(timer), Wake::at(scan)])
     }
 
@@ -240,7 +248,10 @@ impl<H: Holder> Records<H> {
         if H::ORPHANS.is_some() {
             self.orphans.handle_routes(before, after, now);
         }
+        // The records may be lost, or may name a membership that has ended, so that another node would adopt
+        // them.
         if !self.all.is_empty() && after.invalidates_values(before) {
+            debug!(kind = H::NAME, "verifying all claims after a rejoin or a loss of values");
             self.needs_verifying = true;
         }
     }
@@ -292,14 +303,24 @@ impl<H: Holder> Records<H> {
 impl<H: Holder> Records<H> {
     /// Sends an eviction, or else takes one step of each other kind of work. Returns false if nothing was due.
     fn step(&mut self, context: &mut ServiceContext<'_>) -> bool {
-        self.evictions.send_next(context.topics, context.turn)
-            || self.run_timer(context.topics, context.turn.now)
-                | self.verify_next()
-                | self.adopt_next(context)
-                | self.begin_next(context.topics, context.turn)
+        if self.evictions.send_next(context.topics, context.turn) {
+            return true;
+        }
+        let has_run_timer = self.run_timer(context.topics, context.turn.now);
+        let has_verified = self.verify_next();
+        let has_scanned = self.adopt_next(context);
+        let has_begun = self.begin_next(context.topics, context.turn);
+        has_run_timer || has_verified || has_scanned || has_begun
     }
 
     fn add(&mut self, id: ClaimId, claim: Claim<H>, payer: Payer) {
+        debug!(
+            kind = H::NAME,
+            claim = ?id,
+            topic = %claim.holder().topic(),
+            is_adopted = claim.is_closed(),
+            "claiming a record"
+        );
         self.all.insert(
             id,
             Box::new(Claimed {
@@ -321,6 +342,7 @@ impl<H: Holder> Records<H> {
         if is_closed { Urgency::Background } else { Urgency::Urgent }
     }
 
+    /// Queues a claim for [`Records::begin_next`], unless it is in that queue already or has been removed.
     fn enqueue(&mut self, id: ClaimId, urgency: Urgency) {
         if let Some(claimed) = self.all.get_mut(&id)
             && !std::mem::replace(&mut claimed.is_queued[urgency as usize], true)
@@ -331,6 +353,7 @@ impl<H: Holder> Records<H> {
 
     /// Calls a function of a claim, and queues its events and its next operation.
     fn update(&mut self, id: ClaimId, urgency: Urgency, call: impl FnOnce(&mut Claim<H>, &mut Vec<Event>)) {
+        // The service, an eviction or a read may name a claim that is done and removed.
         let Some(claimed) = self.all.get_mut(&id) else { return };
         let mut events = Vec::new();
         call(&mut claimed.claim, &mut events);
@@ -339,6 +362,16 @@ impl<H: Holder> Records<H> {
             self.taking.adjust(user, 1, 0);
         }
         for event in events {
+            // Saves are frequent, and change nothing about the ownership.
+            if !matches!(event, Event::News(News::Saved(_))) {
+                debug!(
+                    kind = H::NAME,
+                    claim = ?id,
+                    topic = %claimed.claim.holder().topic(),
+                    ?event,
+                    "claim has an event"
+                );
+            }
             match event {
                 Event::News(news) => self.news.push_back((id, news)),
                 Event::Evict(_) if !H::EVICTS_WHILE_WAITING => {}
@@ -350,13 +383,24 @@ impl<H: Holder> Records<H> {
     }
 
     fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
+        // The evictions share the mailbox.
         let Some((id, bytes)) = self.sending.remove(&send) else {
             return self.evictions.handle_sent(send, result.is_ok(), now);
         };
         let claimed = self.all.get_mut(&id).expect("a claim with an operation is kept");
         self.sending_bytes.adjust(claimed.payer.queue, bytes, 0);
-        if result.is_ok() {
-            claimed.repeats = 0;
+        match result {
+            Ok(_) => claimed.repeats = 0,
+            Err(refusal) => {
+                debug!(
+                    kind = H::NAME,
+                    claim = ?id,
+                    topic = %claimed.claim.holder().topic(),
+                    ?refusal,
+                    repeats = claimed.repeats,
+                    "operation of a claim is refused"
+                );
+            }
         }
         self.update(id, self.urgency_of(id), |claim, events| claim.handle_result(result, events));
         self.pause_if_repeating(id, now);
@@ -369,9 +413,11 @@ impl<H: Holder> Records<H> {
         topics: &mut ServiceTopics,
         turn: &mut Turn,
     ) {
+        // The only other watch of this mailbox is that on the evictions.
         let Some(read) = self.reads.get_mut(&watch) else {
             match self.evictions.handle_watched(watched) {
                 Some(Received::Evicted(id)) => self.update(id, Urgency::Urgent, Claim::handle_eviction),
+                // A write of each record shows what the missing evictions would have told.
                 Some(Received::Gap) => self.needs_verifying = true,
                 None => {}
             }
@@ -388,22 +434,22 @@ impl<H: Holder> Records<H> {
                 self.update(id, Urgency::Urgent, |claim, events| claim.handle_read(found, has_ended, events));
                 self.pause_if_repeating(id, turn.now);
             }
+            // The watch goes on by itself. If it misses the record, the conditional write fails, and the
+            // claim reads again.
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {}
         }
     }
 
-    /// The first read comes at once.
+    /// Lets a claim that has to read or write again wait, for twice as long each time. The first repetition
+    /// comes at once.
     fn pause_if_repeating(&mut self, id: ClaimId, now: Time) {
         let Some(claimed) = self.all.get_mut(&id).filter(|claimed| claimed.claim.is_repeating()) else {
             return;
         };
         if let Some(doublings) = claimed.repeats.checked_sub(1) {
             claimed.is_paused = true;
-            self.timers.insert((
-                now + H::PAUSE_MAX.min(PAUSE_MIN * (1 << doublings.min(16))),
-                id,
-                Timer::Pause,
-            ));
+            let pause = H::PAUSE_MAX.min(PAUSE_MIN * (1 << doublings.min(16)));
+            self.timers.insert((now + pause, id, Timer::Pause));
         }
         claimed.repeats = claimed.repeats.saturating_add(1);
     }
@@ -437,6 +483,7 @@ impl<H: Holder> Records<H> {
         true
     }
 
+    /// Handles the next timer. Returns false if none is due.
     fn run_timer(&mut self, topics: &mut ServiceTopics, now: Time) -> bool {
         let Some((at, id, timer)) = self.timers.first().copied().filter(|(at, ..)| *at <= now) else {
             return false;
@@ -446,6 +493,7 @@ impl<H: Holder> Records<H> {
             if self.extend_read(watch, now) {
                 return true;
             }
+            debug!(kind = H::NAME, claim = ?id, "giving up the read of a record after its deadline");
             self.end_read(watch, topics);
         }
         if let Some(claimed) = self.all.get_mut(&id) {
@@ -463,10 +511,15 @@ impl<H: Holder> Records<H> {
         self.queues[Urgency::Background as usize].is_empty()
     }
 
+    /// Queues the next claim for a write that shows whether it still owns its record. Returns false if there
+    /// is nothing to do now.
     fn verify_next(&mut self) -> bool {
+        // A pass that is running is not restarted, because the claims with high ids might then never get
+        // their turn.
         if self.verified_to.is_none() && std::mem::take(&mut self.needs_verifying) {
             self.verified_to = Some(ClaimId(0));
         }
+        // Only one claim is queued at a time, so that the pass does not delay other background writes.
         let has_capacity = self.has_idle_capacity();
         let Some(after) = self.verified_to.take_if(|_| has_capacity) else { return false };
         self.verified_to =
@@ -477,33 +530,43 @@ impl<H: Holder> Records<H> {
         true
     }
 
+    /// Adoptions wait while many claims do, because a node that has left may have had any number of records.
     fn may_adopt(&self) -> bool {
         self.taking.total() < OPERATIONS_MAX
     }
 
+    /// Examines the next stored value, and adopts it if it is an orphan. Returns false if no scan is in
+    /// progress.
     fn adopt_next(&mut self, context: &mut ServiceContext<'_>) -> bool {
         let Some(rules) = H::ORPHANS.filter(|_| self.may_adopt()) else { return false };
         let now = context.turn.now;
         match self.orphans.step(&rules, context.values, context.turn, now) {
             Scanned::Nothing => return false,
-            Scanned::Orphan(value) if !mutations::on(Mutation::OrphansKept) => {
-                self.adopt(value, context.turn)
-            }
-            Scanned::Orphan(_) | Scanned::Kept(_) => {}
+            Scanned::Orphan(value) => self.adopt(value, context.turn),
+            Scanned::Kept(_) => {}
         }
         true
     }
 
+    /// Begins a claim that closes the record of a node that has left the cluster. If an earlier scan has
+    /// adopted it too, only one of the two conditional writes succeeds.
     fn adopt(&mut self, value: &Value, turn: &mut Turn) {
         turn.work += work::FRAME + work::of_bytes(value.body().len());
-        let Some(record) = Record::decode(value.body()) else { return };
-        let Some(holder) = H::adopt(value.topic(), record.content, turn.now) else { return };
+        let Some(Record { tag, content, .. }) = Record::decode(value.body()) else {
+            debug!(kind = H::NAME, topic = value.topic(), "ignoring an orphan that is not a valid record");
+            return;
+        };
+        let Some(holder) = H::adopt(value.topic(), content, turn.now) else {
+            debug!(kind = H::NAME, topic = value.topic(), "ignoring an orphan with an invalid topic");
+            return;
+        };
         let id = ClaimId(turn.random.next_u64());
         let payer = Payer { user: value.user(), queue: UserKey::NONE };
-        self.add(id, Claim::adopt(id.0, holder, record.tag), payer);
+        self.add(id, Claim::adopt(id.number(), holder, tag), payer);
         self.news.push_back((id, News::Adopted));
     }
 
+    /// A node that is no member can't name itself as the owner of a record.
     fn may_begin(&self, turn: &Turn) -> bool {
         let operations = self.sending.len() + self.reads.len() + self.evictions.sending();
         operations < OPERATIONS_MAX && turn.routes().own_membership().is_some()
@@ -517,7 +580,9 @@ impl<H: Holder> Records<H> {
     }
 
     fn send(&mut self, id: ClaimId, message: Message, topics: &mut ServiceTopics) {
-        let bytes = message.body.len().max(if is_internal(&message.topic) { 0 } else { MESSAGE_BYTES_MIN });
+        // A message to any other topic is a will.
+        let bytes_min = if is_internal(&message.topic) { 0 } else { MESSAGE_BYTES_MIN };
+        let bytes = message.body.len().max(bytes_min);
         self.sending_bytes.adjust(self.all[&id].payer.queue, 0, bytes);
         self.sending.insert(topics.send(self.mailbox, message), (id, bytes));
     }
@@ -533,6 +598,7 @@ impl<H: Holder> Records<H> {
         let may_go = |user| self.sending_bytes.of(user) < USER_BYTES_MAX;
         let Some((_, id)) = self.queues[urgency as usize].pop_from(may_go) else { return false };
         self.served += 1;
+        // The entries of a claim stay in the queues when it is removed.
         let Some(claimed) = self.all.get_mut(&id) else { return true };
         claimed.is_queued[urgency as usize] = false;
         if claimed.claim.is_done() {
@@ -545,6 +611,7 @@ impl<H: Holder> Records<H> {
 
     fn begin_operation(&mut self, id: ClaimId, own: Membership, topics: &mut ServiceTopics, turn: &mut Turn) {
         let Claimed { claim, payer, .. } = &mut **self.all.get_mut(&id).expect("the claim exists");
+        // The claim has an operation in progress, whose result queues it again, or has nothing to do.
         let Some(operation) = claim.poll(own, turn.setup.id.0) else { return };
         turn.work += work::FRAME;
         let holder = claim.holder();

@@ -21,6 +21,7 @@ use multibeam_wire::{Outcome, ProducerId};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// Pause before a refused request is repeated.
 const RETRY: Duration = Duration::from_millis(200);
@@ -105,7 +106,7 @@ struct Watch {
     text: SmolStr,
     start: WatchStart,
     mailbox: Mailbox,
-    progress: Progress,
+    phase: WatchPhase,
     /// Its service has polled [`Watched::Current`], and no [`Watched::Interrupted`] since.
     is_current: bool,
 }
@@ -117,11 +118,15 @@ struct Events {
     queue: VecDeque<Event>,
 }
 
+/// How far the internal client has come with a watch. Its service may not have polled the events up to there
+/// yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum WatchPhase {
+    /// The subscription has no answer yet.
     Starting,
     /// The retained messages end at this position.
     Replaying(Position),
+    /// All retained messages are in the mailbox, or were polled.
     Current,
 }
 
@@ -174,6 +179,7 @@ impl ServiceTopics {
 
     /// Stores the latest value of a topic, in the share of a user.
     pub(super) fn put(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, kind: Kind) {
+        // A value that is not stored yet has its task already. A second one could overtake it.
         if self.values.insert(topic.clone(), Value { user, body, kind, is_newer: true }).is_none() {
             self.enqueue(Task::Publish(topic.clone()));
         }
@@ -237,6 +243,7 @@ impl ServiceTopics {
 
     /// `text` has to be in one partition.
     pub(crate) fn watch(&mut self, mailbox: Mailbox, text: SmolStr, start: WatchStart) -> SubscriptionId {
+        // The ids wrap around below that of the system subscription, and a watch may outlive a whole round.
         let id = loop {
             self.last_watch = (self.last_watch + 1) % SubscriptionId::SYSTEM.0;
             if !self.watches.contains_key(&SubscriptionId(self.last_watch)) {
@@ -244,7 +251,7 @@ impl ServiceTopics {
             }
         };
         self.watches
-            .insert(id, Watch { text, start, mailbox, progress: Progress::Starting, is_current: false });
+            .insert(id, Watch { text, start, mailbox, phase: WatchPhase::Starting, is_current: false });
         self.enqueue(Task::Subscribe(id));
         id
     }
@@ -255,6 +262,7 @@ impl ServiceTopics {
     }
 
     pub(crate) fn unwatch(&mut self, id: SubscriptionId) {
+        // The task takes its priority from the watch, so it is queued before that is removed.
         self.enqueue(Task::Unsubscribe(id));
         self.watches.remove(&id);
     }
@@ -303,6 +311,7 @@ impl ServiceTopics {
         self.queued[priority as usize].front().cloned()
     }
 
+    /// Removes the task that [`ServiceTopics::next_task`] has returned from its queue.
     pub(crate) fn begin_task(&mut self, priority: Priority) {
         if let Some(Task::Publish(topic)) = self.queued[priority as usize].pop_front()
             && let Some(value) = self.values.get_mut(&topic)
@@ -348,6 +357,7 @@ impl ServiceTopics {
     }
 
     pub(crate) fn handle_sent(&mut self, send: SendId, result: SendResult) {
+        // A restart may have given the send its result already.
         if let Some((mailbox, _)) = self.sends.remove(&send) {
             self.mailboxes[mailbox.0].queue.push_back(Event::Sent { send, result });
         }
@@ -372,11 +382,12 @@ impl ServiceTopics {
     pub(crate) fn handle_watched(&mut self, id: SubscriptionId, watched: Watched) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         if matches!(watched, Watched::Interrupted) {
-            watch.progress = Progress::Starting;
+            watch.phase = WatchPhase::Starting;
         }
         self.mailboxes[watch.mailbox.0].queue.push_back(Event::Watched { watch: id, watched });
     }
 
+    /// A value is stored. If it was replaced in the meantime, the newer one is published next.
     pub(crate) fn handle_stored(&mut self, topic: SmolStr) {
         if self.values[&topic].is_newer {
             self.enqueue(Task::Publish(topic));
@@ -387,6 +398,7 @@ impl ServiceTopics {
 
     /// There is no capacity for a value. It is not repeated, but a newer one is tried, which may be its deletion.
     pub(crate) fn handle_full(&mut self, topic: SmolStr, code: ErrorCode) {
+        debug!(%topic, ?code, "value of a service is refused for lack of capacity");
         if self.values[&topic].is_newer {
             return self.enqueue(Task::Publish(topic));
         }
@@ -396,6 +408,7 @@ impl ServiceTopics {
 
     /// A task was refused, and is repeated after a pause.
     pub(crate) fn retry(&mut self, task: Task, now: Time) {
+        debug!(?task, "repeating a refused task of a service");
         if let Task::Subscribe(id) = task {
             self.handle_watched(id, Watched::Interrupted);
         }
@@ -405,25 +418,31 @@ impl ServiceTopics {
     /// A watch has started, and its retained messages end at `head`.
     pub(crate) fn handle_started(&mut self, id: SubscriptionId, head: Position) {
         if let Some(watch) = self.watches.get_mut(&id) {
-            watch.progress = Progress::Replaying(head);
+            watch.phase = WatchPhase::Replaying(head);
         }
     }
 
     /// A watch has got everything up to a position.
     pub(crate) fn handle_reached(&mut self, id: SubscriptionId, position: Position) {
         if let Some(watch) = self.watches.get_mut(&id)
-            && matches!(watch.progress, Progress::Replaying(head) if head <= position)
+            && matches!(watch.phase, WatchPhase::Replaying(head) if head <= position)
         {
-            watch.progress = Progress::Current;
+            watch.phase = WatchPhase::Current;
             self.handle_watched(id, Watched::Current);
         }
     }
 
     /// The internal client was closed, so that all tasks begin anew.
     pub(crate) fn restart(&mut self) {
+        debug!(
+            watches = self.watches.len(),
+            sends = self.sends.len(),
+            "restarting the tasks of the services"
+        );
         for watch in self.watches.keys().copied().collect::<Vec<_>>() {
             self.handle_watched(watch, Watched::Interrupted);
         }
+        // A send is not repeated, because it may have been stored. Its service decides what to do.
         let unknown = Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown });
         for send in self.sends.keys().copied().collect::<Vec<_>>() {
             self.handle_sent(send, unknown);

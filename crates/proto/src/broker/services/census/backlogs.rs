@@ -63,10 +63,10 @@ pub(super) struct Backlogs {
     /// The memory of all this, by user.
     memory: Shares<UserId>,
     memory_budget: Budget,
-    /// The user whose backlogs are being measured, and the topics that they have examined.
-    examined: (UserId, usize),
-    /// The user whose backlogs are being ranked, and their size so far.
-    total: (UserId, u64),
+    /// The topics that the backlogs of the user being measured have examined.
+    examined: Tally<usize>,
+    /// The size so far of the backlogs of the user being ranked.
+    total: Tally<u64>,
     walk: Option<Walk>,
     /// What is left of the halves of the budgets.
     free: StoredBytes,
@@ -75,13 +75,24 @@ pub(super) struct Backlogs {
     /// When the census began.
     began_at: Time,
     refused: Option<UnprotectedBacklogs>,
+    /// The topics of the present step. It is kept only for its memory.
     found: Vec<LogSlot>,
+}
+
+/// A sum over the backlogs of one user. The sets are ordered by user, so it begins again when the next one
+/// comes.
+#[derive(Debug, Default)]
+struct Tally<T> {
+    user: UserId,
+    sum: T,
 }
 
 #[derive(Debug)]
 struct Backlog {
     cursor: StoredPosition,
+    /// `None` until it is measured.
     size: Option<StoredBytes>,
+    /// It was admitted or refused, so the other users who have it change nothing.
     is_decided: bool,
     /// Whether the whole backlog was refused, so that only its topics with reliable messages still count.
     is_reduced: bool,
@@ -100,9 +111,11 @@ struct Walk {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
+    /// Finds its whole size, by which it is ranked.
     Measure,
     /// The backlog only fits if a part of it was admitted for others.
     MeasureRest,
+    /// Protects its messages.
     Admit,
 }
 
@@ -157,6 +170,7 @@ impl Backlogs {
             return true;
         }
         let Position { generation, offset } = cursor.position;
+        // Sharing bounds the number of backlogs on a topic, and protects at most twice the lag of a cursor.
         let lag = end.0.saturating_sub(offset.0).checked_ilog2();
         let id = *self.ids.entry((cursor.name.clone(), generation, lag)).or_insert(self.all.len());
         match self.all.get_mut(id) {
@@ -180,8 +194,11 @@ impl Backlogs {
         } else if let Some((user, id)) = self.unmeasured.first().copied() {
             self.measure(user, id, logs);
         } else if let Some((user, size, id)) = self.by_size.pop_first() {
-            self.total = (user, size + if self.total.0 == user { self.total.1 } else { 0 });
-            self.by_total.insert((self.total.1, id));
+            if self.total.user != user {
+                self.total = Tally { user, sum: 0 };
+            }
+            self.total.sum += size;
+            self.by_total.insert((self.total.sum, id));
         } else if let Some((_, id)) = self.by_total.pop_first() {
             self.admit(id);
         } else {
@@ -192,8 +209,8 @@ impl Backlogs {
 
     /// Begins to measure the first of the unmeasured backlogs, or passes it on if its size is known.
     fn measure(&mut self, user: UserId, id: BacklogId, logs: &Logs) {
-        if self.examined.0 != user {
-            self.examined = (user, 0);
+        if self.examined.user != user {
+            self.examined = Tally { user, sum: 0 };
         }
         let Backlog { cursor, size, .. } = &self.all[id];
         match size {
@@ -203,9 +220,10 @@ impl Backlogs {
                 let size = share(size.messages, self.free.messages).max(share(size.topics, self.free.topics));
                 self.by_size.extend((size > 0).then_some((user, size, id)));
             }
-            None if self.examined.1 > PASSES_PER_USER * logs.len() && !cursor.name.has_one_topic() => {
+            None if self.examined.sum > PASSES_PER_USER * logs.len() && !cursor.name.has_one_topic() => {
                 self.refuse(cursor.name.text.clone());
             }
+            // It stays the first one, and is passed on once the walk has found its size.
             None => return self.begin_walk(id, Purpose::Measure),
         }
         self.unmeasured.pop_first();
@@ -227,6 +245,7 @@ impl Backlogs {
         self.walk = Some(Walk { id, purpose, from: SmolStr::default(), bytes: StoredBytes::default() });
     }
 
+    /// Examines the next few topics of a backlog, and decides how to go on at its end.
     fn continue_walk(&mut self, mut walk: Walk, logs: &mut Logs, turn: &mut Turn) {
         let Backlog { cursor: StoredPosition { name, position }, size, is_reduced, .. } = &self.all[walk.id];
         let (examined, rest) = logs.find_topics(name, &walk.from, STEP, &mut self.found);
@@ -248,6 +267,7 @@ impl Backlogs {
         let fits = walk.bytes.is_within(self.free);
         match (walk.purpose, rest) {
             (Purpose::MeasureRest, _) if !fits => {
+                // The second try leaves out the topics with only QoS 0, whose messages may be lost anyway.
                 if !is_reduced {
                     self.refuse(name.text.clone());
                     self.all[walk.id].is_reduced = true;
@@ -260,7 +280,7 @@ impl Backlogs {
                 self.free = self.free.saturating_sub(walk.bytes);
             }
             (_, Some(from)) => {
-                self.examined.1 += examined;
+                self.examined.sum += examined;
                 self.walk = Some(Walk { from, ..walk });
             }
             (Purpose::Measure, None) => self.all[walk.id].size = Some(walk.bytes),

@@ -11,6 +11,7 @@ use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// It matches the topics of all records.
 const RECORDS: SmolStr = SmolStr::new_static("$.>");
@@ -78,15 +79,21 @@ impl Scan {
             Some(Ok(page)) => {
                 self.records = page.messages;
                 self.after.offset = page.to;
-                if self
-                    .records
-                    .last()
-                    .is_some_and(|(_, last)| last.ingress.at_age(Duration::ZERO) > self.began_at)
-                {
+                let is_recent = |(_, record): &(Offset, Arc<Entry>)| {
+                    record.ingress.at_age(Duration::ZERO) > self.began_at
+                };
+                if self.records.last().is_some_and(is_recent) {
                     self.chases_since.get_or_insert(turn.now);
                 }
                 let is_outrun = self.chases_since.is_some_and(|since| turn.now > since + CHASE_MAX);
+                // A page without a replay is the last one of its partition.
                 if page.replay.is_none() || is_outrun {
+                    if page.replay.is_some() {
+                        debug!(
+                            partition = ?self.partitions.last(),
+                            "census gives up a partition whose records outrun it"
+                        );
+                    }
                     self.is_complete &= page.replay.is_none();
                     self.next_partition(turn.now);
                 }
@@ -96,6 +103,7 @@ impl Scan {
                 if self.failures <= FAILURES_MAX {
                     return Scanned::Unavailable;
                 }
+                debug!(partition = ?self.partitions.last(), "census skips a partition that is unavailable");
                 self.is_complete = false;
                 self.next_partition(turn.now);
             }
@@ -118,6 +126,8 @@ impl Scan {
 
     fn request(&mut self, partition: PartitionId, turn: &Turn) -> PageRequest {
         let generation = turn.routes().partition(partition).generation;
+        // Offsets of another generation mean nothing in this one, so the partition is read from its
+        // beginning.
         if self.after.generation != generation {
             self.after = Position { generation, offset: Offset(0) };
         }

@@ -10,21 +10,24 @@ use std::collections::BTreeMap;
 pub(super) fn assign(lanes: &[LaneId], mut members: Vec<u64>) -> BTreeMap<LaneId, u64> {
     members.sort_unstable();
     members.dedup();
+    // Each member that remains gets a lane. The others stand by.
     members.truncate(lanes.len());
     if members.is_empty() {
         return BTreeMap::new();
     }
     let share = lanes.len() / members.len();
+    // This many members may still get one lane more than the share.
     let mut extra = lanes.len() % members.len();
     let mut loads = vec![0; members.len()];
     let mut assigned = BTreeMap::new();
     for lane in lanes {
-        let has_capacity = |at: &usize| loads[*at] < share + usize::from(extra > 0);
-        let weight = |at: &usize| mix(members[*at] ^ mix(lane.number().into()));
-        let Some(at) = (0..members.len()).filter(has_capacity).max_by_key(weight) else { break };
-        loads[at] += 1;
-        extra -= usize::from(loads[at] > share);
-        assigned.insert(*lane, members[at]);
+        let has_capacity = |index: &usize| loads[*index] < share + usize::from(extra > 0);
+        // The weight depends only on the pair, so a lane prefers the same member whichever others exist.
+        let weight = |index: &usize| mix(members[*index] ^ mix(lane.number().into()));
+        let Some(index) = (0..members.len()).filter(has_capacity).max_by_key(weight) else { break };
+        loads[index] += 1;
+        extra -= usize::from(loads[index] > share);
+        assigned.insert(*lane, members[index]);
     }
     assigned
 }
@@ -42,11 +45,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_lanes_are_divided_evenly(count in 1u32..70, members in prop::collection::btree_set(any::<u64>(), 1..80)) {
+        fn all_lanes_are_divided_evenly(
+            count in 1u32..70,
+            members in prop::collection::btree_set(any::<u64>(), 1..80),
+        ) {
             let assigned = assign(&lanes(count), members.iter().copied().collect());
             prop_assert_eq!(assigned.len(), count as usize);
             prop_assert_eq!(&assigned, &assign(&lanes(count), members.iter().rev().copied().collect()));
-            let loads = members.iter().map(|member| assigned.values().filter(|it| *it == member).count());
+            let load_of = |member| assigned.values().filter(|assignee| *assignee == member).count();
+            let loads = members.iter().map(load_of);
             prop_assert!(loads.clone().max() <= loads.min().map(|least| least + 1));
         }
     }

@@ -1,6 +1,10 @@
 //! A lane of a group that this shard owns or wants to own: its progress, and the member that reads it.
+//!
+//! That member is the *consumer* of the lane. When the lane has to move, it is *revoked*: the consumer gets
+//! no further messages, and has some time to acknowledge those that it has. See [`Records`] for the claim on
+//! the record of the progress.
 
-use super::progress::{HeldProgress, Progress};
+use super::progress::{HeldProgress, LaneProgress};
 use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::{Turn, work};
@@ -14,6 +18,7 @@ use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
 use std::collections::VecDeque;
 use std::time::Duration;
+use tracing::debug;
 
 /// Time for a member to acknowledge the messages of a revoked lane. Afterwards the next member gets them again.
 const REVOKED_MAX: Duration = Duration::from_secs(5);
@@ -105,8 +110,10 @@ impl ClaimedLane {
         self.consumer.as_ref().and(self.progress)
     }
 
+    /// Notes that the progress may move to a position once the member has acknowledged a delivery.
     pub(super) fn note_sent(&mut self, sent: &SentToMember, now: Time) {
         if let Some(consumer) = &mut self.consumer {
+            // The dropped send is covered by this one, so its position only counts later.
             consumer.sends.truncate(SENDS_MAX - 1);
             consumer.sends.push_back((sent.number, sent.to));
             if !sent.is_progress || now < consumer.began_at + STARTING {
@@ -115,14 +122,14 @@ impl ClaimedLane {
         }
     }
 
+    /// Moves the progress over the sends that the member has acknowledged.
     fn handle_ack(&mut self, acked: DeliveryNumber) {
+        let Some(consumer) = &mut self.consumer else { return };
         let is_done = |(number, _): &mut (DeliveryNumber, Position)| number.distance(acked) >= 0;
-        while let Some((_, position)) =
-            self.consumer.as_mut().and_then(|consumer| consumer.sends.pop_front_if(is_done))
-        {
+        while let Some((_, position)) = consumer.sends.pop_front_if(is_done) {
             self.progress = self.progress.max(Some(position));
         }
-        if let Some(consumer) = self.consumer.as_mut().filter(|consumer| consumer.sends.is_empty()) {
+        if consumer.sends.is_empty() {
             consumer.sends.shrink_to(16);
         }
     }
@@ -136,11 +143,19 @@ impl ClaimedLane {
     }
 
     /// Ends a revoked consumer once its member has acknowledged everything, or its time is over.
-    fn end_revoked_consumer(&mut self, now: Time) {
-        self.consumer.take_if(|consumer| {
-            let is_awaited = !consumer.sends.is_empty() && !mutations::on(Mutation::AcksNotAwaited);
-            consumer.revoked_until.is_some_and(|until| !is_awaited || until <= now)
-        });
+    fn end_revoked_consumer(&mut self, key: &GroupKey, lane: LaneId, now: Time) {
+        let is_over = |consumer: &mut Consumer| {
+            consumer.revoked_until.is_some_and(|until| consumer.sends.is_empty() || until <= now)
+        };
+        if let Some(consumer) = self.consumer.take_if(is_over) {
+            debug!(
+                group = %key,
+                ?lane,
+                unacknowledged = consumer.sends.len(),
+                progress = ?self.progress,
+                "consumer of a revoked lane has ended"
+            );
+        }
     }
 
     /// Handles the news of its claim. Returns whether the lane has to be checked.
@@ -155,6 +170,7 @@ impl ClaimedLane {
             News::Opened(generation) if self.ownership == Ownership::Claiming(id) => {
                 let found = records.holder(id).expect("a claim with news exists").progress.position;
                 self.ownership = Ownership::Owned(id, generation);
+                // Stored progress beyond its own shows that another shard has read the lane in the meantime.
                 self.is_new &= found <= self.progress;
                 self.progress = self.progress.max(found);
                 self.saving = found;
@@ -164,6 +180,7 @@ impl ClaimedLane {
             }
             News::Saved(version) => {
                 self.stored_version = version;
+                // Only a new lane waits for a save, see `acquire_lane`.
                 return self.is_new;
             }
             // Another shard has probably taken the record, which a write will show.
@@ -177,6 +194,7 @@ impl ClaimedLane {
                 self.paused_until = turn.now + RETRY;
             }
             News::Refused(code) => {
+                // The last save is not stored, so it has to be repeated after the pause.
                 self.saving = None;
                 self.paused_until = turn.now + RETRY;
                 self.refusal = Some(code);
@@ -185,6 +203,7 @@ impl ClaimedLane {
                 records.remove(id);
                 self.ownership = Ownership::Unclaimed;
             }
+            // A claim may open after the lane was released. The other news do not concern groups.
             News::Opened(_)
             | News::Adopted
             | News::Taken
@@ -195,7 +214,8 @@ impl ClaimedLane {
         true
     }
 
-    /// When the progress has to be saved, because it has moved or has to be renewed.
+    /// When the progress has to be saved, because it has moved or has to be renewed. The first call that
+    /// finds it only passing over messages starts the delay for that.
     fn next_save(&mut self, lane: LaneId, turn: &Turn) -> Time {
         // A change of the classes may have removed the partition.
         let is_passing = self.consumer.is_some() && turn.config.classes.contains(lane.partition);
@@ -219,6 +239,7 @@ impl ClaimedLane {
         records: &mut Records<HeldProgress>,
         turn: &mut Turn,
     ) {
+        // Only the owner may write the record.
         let Ownership::Owned(id, _) = self.ownership else { return };
         let lacks_mark =
             has_native_member && records.holder(id).is_some_and(|held| !held.progress.has_native_member);
@@ -242,8 +263,8 @@ impl ClaimedLane {
     /// whose partitions were replaced by a change of the classes.
     fn begin_progress(&mut self, turn: &Turn, lane: LaneId, history: History) {
         let of_messages = turn.routes().partition(lane.partition);
-        self.is_new = !(self.is_late || history.may_be_lost || history.has_moved)
-            || mutations::on(Mutation::LostProgressLooksNew);
+        self.is_new = !(self.is_late || history.may_be_lost || history.has_moved);
+        // A position before all generations gets a gap for the messages of earlier generations too.
         let has_lost_generation = !self.is_new && (of_messages.is_renewed || history.has_moved);
         let first = Position { generation: of_messages.generation, offset: Offset(0) };
         self.progress = Some(if has_lost_generation { Position::default() } else { first });
@@ -251,7 +272,7 @@ impl ClaimedLane {
 }
 
 /// Why a lane without progress may have had one.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 struct History {
     /// The partition that stores the progress has lost its messages at some time.
     may_be_lost: bool,
@@ -270,13 +291,16 @@ impl Services<'_> {
     ) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
+        // Nothing moves while the assignment is outdated. The watch on the rosters schedules the group once
+        // it is current.
         let assigned = group.assigned.as_ref()?.get(&lane);
+        // This is `None` if the lane belongs to a member on another shard.
         let next = assigned.and_then(|member| group.members.get(member)).copied();
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         if let Some(consumer) = &claim.consumer {
             claim.handle_ack(self.clients[consumer.member.connection.slot].window.acked());
         }
-        claim.end_revoked_consumer(now);
+        claim.end_revoked_consumer(key, lane, now);
         if self.turn.work >= work_max {
             return Some(Duration::ZERO);
         }
@@ -285,23 +309,31 @@ impl Services<'_> {
         if let Some(code) = claim.refusal.take().filter(|code| is_new || !is_disk_fault(*code))
             && let Some(member) = claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
         {
+            debug!(
+                group = %key,
+                ?lane,
+                client = ?member.connection,
+                ?code,
+                "refusing a member because the progress is not stored"
+            );
             self.subscriptions().refuse(member.connection, member.subscription, member.request, code);
             return Some(Duration::ZERO);
         }
         claim.save_if_due(lane, group.has_native_member, &mut groups.records, self.turn);
         let is_owned = matches!(claim.ownership, Ownership::Owned(..));
         match (&mut claim.consumer, next) {
+            // Acknowledgements cause no check, so a revoked consumer is polled.
             (Some(Consumer { revoked_until: Some(_), .. }), _) => Some(HAND_OVER_EACH),
             (Some(consumer), _) if Some(consumer.member) == next && is_owned => {
                 let is_idle = consumer.sends.is_empty();
                 Some(if is_idle { claim.next_save(lane, self.turn).since(now) } else { SAVE_EACH })
             }
+            // The lane belongs to another member now, or this shard has lost its record.
             (Some(consumer), _) => {
                 consumer.revoked_until = Some(now + REVOKED_MAX);
                 let Member { connection, subscription, .. } = consumer.member;
-                if !mutations::on(Mutation::RevokedPartKept) {
-                    self.subscriptions().end_lane(connection, subscription, lane);
-                }
+                debug!(group = %key, ?lane, client = ?connection, is_owned, "revoking a lane");
+                self.subscriptions().end_lane(connection, subscription, lane);
                 Some(Duration::ZERO)
             }
             (None, Some(member)) => self.acquire_lane(key, lane, member, now),
@@ -312,7 +344,9 @@ impl Services<'_> {
         }
     }
 
-    /// Takes the next step towards giving a lane to a member. Returns when it has to be checked again.
+    /// Takes the next step towards giving a lane to a member: it claims the record, gives a new lane its
+    /// first progress, and starts the consumer. Returns when it has to be checked again, or `None` if it
+    /// waits for news or for a watch.
     fn acquire_lane(&mut self, key: &GroupKey, lane: LaneId, member: Member, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
@@ -323,7 +357,7 @@ impl Services<'_> {
         match claim.ownership {
             Ownership::Unclaimed => {
                 self.turn.work += work::SUBSCRIPTION;
-                let progress = Progress {
+                let progress = LaneProgress {
                     lane,
                     position: None,
                     text: group.text.clone(),
@@ -343,16 +377,27 @@ impl Services<'_> {
                 if stored_in.generation < generation {
                     return Some(HAND_OVER_EACH);
                 }
-                // The watch schedules the group when it is done.
-                let current = group.assigned.as_ref().filter(|_| group.lanes_watch.is_none())?;
-                let has_moved = group.lanes.iter().any(|known| !current.contains_key(known));
-                claim.begin_progress(
-                    self.turn,
-                    lane,
-                    History { may_be_lost: stored_in.is_renewed, has_moved },
+                // The earlier lanes of the group are not known until their watch is done, which then
+                // schedules the group.
+                if group.lanes_watch.is_some() {
+                    return None;
+                }
+                let current = group.assigned.as_ref()?;
+                let has_moved = group.lanes.iter().any(|earlier| !current.contains_key(earlier));
+                let history = History { may_be_lost: stored_in.is_renewed, has_moved };
+                claim.begin_progress(self.turn, lane, history);
+                debug!(
+                    group = %key,
+                    ?lane,
+                    ?history,
+                    is_new = claim.is_new,
+                    progress = ?claim.progress,
+                    "lane has no stored progress"
                 );
                 Some(Duration::ZERO)
             }
+            // The first progress has to be stored before anything is delivered. Otherwise a successor would
+            // take the lane for new too, and report no gap.
             Ownership::Owned(..) if claim.is_new && claim.stored_version != claim.version => None,
             Ownership::Owned(..) => {
                 self.begin_consumer(key, lane, member);
@@ -363,13 +408,15 @@ impl Services<'_> {
     }
 
     fn begin_consumer(&mut self, key: &GroupKey, lane: LaneId, member: Member) {
-        let group = self.state.groups.known(key);
+        let group = self.state.groups.group_mut(key);
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
+        // Without a cursor, the lane begins with its oldest message and without a gap.
         let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
         claim.consumer =
             Some(Consumer { member, began_at: self.turn.now, sends: VecDeque::new(), revoked_until: None });
         group.has_begun = true;
         let name = TopicLogName::of_lane(group.text.clone(), lane);
+        debug!(group = %key, ?lane, client = ?member.connection, ?cursor, "giving a lane to a member");
         let Member { connection, subscription, request } = member;
         self.subscriptions().add_lane(connection, subscription, request, name, cursor);
     }
@@ -383,9 +430,11 @@ impl Services<'_> {
             Ownership::Unclaimed => _ = claims.remove(&lane),
             Ownership::Claiming(id) | Ownership::Owned(id, _) => {
                 self.turn.work += work::MATCH;
+                debug!(group = %key, ?lane, progress = ?claim.progress, "releasing a lane");
                 groups.records.close(id, Urgency::Urgent, |held| held.advance(claim.progress));
                 claim.ownership = Ownership::Ending;
             }
+            // The lane is removed after `News::Done`, which has to find it.
             Ownership::Ending => {}
         }
     }

@@ -6,7 +6,7 @@
 
 use super::GroupKey;
 use super::names::{hold_topic_of, holds_prefix, is_hold_topic, key_in, order_of, progress_prefix};
-use super::progress::Progress;
+use super::progress::LaneProgress;
 use crate::broker::base::entry::add_absence_condition;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
@@ -18,6 +18,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tracing::debug;
 
 /// A group is checked again after this time while it has progress but no hold. The pause doubles up to [`GRACE`].
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -35,6 +36,7 @@ pub(in crate::broker::services) struct EndedGroups {
     /// The groups that may have ended. One that has no values left is removed at its next check, so the budget for values bounds them.
     candidates: BTreeMap<GroupKey, Candidate>,
     due: BTreeSet<(Time, GroupKey)>,
+    /// The number of deletions without a result.
     deletions: usize,
 }
 
@@ -87,6 +89,11 @@ impl EndedGroups {
                 Verdict::Settled => continue,
                 Verdict::Later => {}
                 Verdict::Ended(deletions) => {
+                    debug!(
+                        group = %key,
+                        lanes = deletions.len(),
+                        "deleting the progress of a group without holds"
+                    );
                     self.deletions += deletions.len();
                     deletions.into_iter().for_each(|deletion| _ = topics.send(self.mailbox, deletion));
                 }
@@ -104,18 +111,21 @@ impl EndedGroups {
         self.due.first().map(|(at, _)| *at).filter(|_| self.deletions < DELETIONS_MAX)
     }
 
+    /// Schedules a check if this change of a value may mean that its group has ended.
     fn handle_change(&mut self, topic: &str, change: ValueChange, now: Time) {
+        // Only unordered groups can belong to shared subscriptions.
         if order_of(topic) != GroupOrder::Unordered || mutations::on(Mutation::EndedGroupKept) {
             return;
         }
         let key = key_in(topic);
-        let known = self.candidates.get(key);
-        let grace_until = known.map_or(now, |known| known.grace_until);
+        let candidate = self.candidates.get(key);
+        let grace_until = candidate.map_or(now, |candidate| candidate.grace_until);
         let (check_at, grace_until) = match (is_hold_topic(topic), change) {
+            // The grace period of another hold that has expired still applies.
             (true, ValueChange::Deleted) => (grace_until.max(now + PAUSE_MIN), grace_until),
             (true, ValueChange::Expired) => (now + GRACE, now + GRACE),
             // Its member may fail before it stores a hold. This also finds the groups of a replica that is restored or copied.
-            (false, ValueChange::Created) if known.is_none() => (now + GRACE, grace_until),
+            (false, ValueChange::Created) if candidate.is_none() => (now + GRACE, grace_until),
             (true, ValueChange::Created) | (false, _) => return,
         };
         self.schedule(key.into(), Candidate { check_at, pause: PAUSE_MIN, grace_until });
@@ -129,17 +139,20 @@ impl EndedGroups {
     }
 }
 
+/// Decides from the values on this shard whether a group has ended.
 fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
     turn.work += work::FRAME;
     let holds = holds_prefix(key);
     let lanes = progress_prefix(key);
-    let partition = turn.config.classes.partition_of(&hold_topic_of(key, 0));
+    // All values of a group are in one partition, so the topic of any hold finds it.
+    let any_hold = 0;
+    let partition = turn.config.classes.partition_of(&hold_topic_of(key, any_hold));
     if values.in_partition(partition, &holds).next().is_some() {
         return Verdict::Settled;
     }
     let records = values.in_partition(partition, &lanes);
     let records: Vec<_> =
-        records.filter_map(|value| Some((value, Record::<Progress>::decode(value.body())?))).collect();
+        records.filter_map(|value| Some((value, Record::<LaneProgress>::decode(value.body())?))).collect();
     turn.work += records.len() as u64 * work::SUBSCRIPTION;
     if records.is_empty() || records.iter().any(|(_, record)| record.content.has_native_member) {
         return Verdict::Settled;
@@ -152,8 +165,9 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
         return Verdict::Later;
     }
     let deletions = records.into_iter().map(|(value, record)| {
-        let write = Write::<Progress> { expected: Some(record.tag), record: None };
-        let mut deletion = write.message(value.topic().into(), value.user(), None);
+        let write = Write::<LaneProgress> { expected: Some(record.tag), record: None };
+        let ttl = None;
+        let mut deletion = write.message(value.topic().into(), value.user(), ttl);
         add_absence_condition(&holds, &mut deletion.properties.headers);
         deletion
     });

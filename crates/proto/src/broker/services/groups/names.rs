@@ -11,6 +11,7 @@ use smol_str::{SmolStr, format_smolstr};
 /// The end of the key of an unordered group. It is not a digit of the hash before it.
 const UNORDERED_SUFFIX: &str = "u";
 
+/// The key of the group `name` on a topic or filter.
 pub(super) fn key_of(
     name: &str,
     text: &str,

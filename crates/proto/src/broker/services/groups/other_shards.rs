@@ -50,6 +50,7 @@ impl OtherShards {
         self.rosters.values().filter(|roster| routes.is_member(roster.node))
     }
 
+    /// Replaces the roster of another shard, and ends any doubt about it.
     pub(super) fn handle_roster(&mut self, roster: Roster) -> Changes {
         let shard = (roster.node.node, roster.shard);
         self.doubted.remove(&shard);
@@ -61,6 +62,7 @@ impl OtherShards {
             needs_own_roster: !roster.members.is_empty()
                 && before.is_none_or(|before| before.node != roster.node || before.gaps != roster.gaps),
         };
+        // An empty roster is the last one of a shard that has left the group.
         if !roster.members.is_empty() {
             self.rosters.insert(shard, roster);
         }
@@ -75,7 +77,8 @@ impl OtherShards {
         }
     }
 
-    /// This shard has read back its own roster, so the others can see it too.
+    /// This shard has read back its own roster, so the others can see it too. Only now does their time for a
+    /// repetition begin.
     pub(super) fn handle_own_roster(&mut self, own: &Roster, now: Time) {
         for doubt in self.doubted.values_mut() {
             if matches!(*doubt, Doubt::NotAsked { gaps } if gaps <= own.gaps) {

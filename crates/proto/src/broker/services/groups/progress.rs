@@ -1,4 +1,4 @@
-//! [`Progress`]: the record of one lane of a group.
+//! [`LaneProgress`]: the record of one lane of a group.
 
 #[cfg(test)]
 mod tests;
@@ -20,7 +20,7 @@ const HAS_NATIVE_MEMBER: u8 = 2;
 
 /// Its encoded length depends only on the text, so that a full budget for values does not refuse later progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Progress {
+pub(super) struct LaneProgress {
     pub(super) lane: LaneId,
     /// Members have acknowledged everything up to here. It is `None` until the first owner has decided where the group begins.
     pub(super) position: Option<Position>,
@@ -34,10 +34,10 @@ pub(super) struct Progress {
 #[derive(Clone, Debug, Hash)]
 pub(super) struct HeldProgress {
     pub(super) group: GroupKey,
-    pub(super) progress: Progress,
+    pub(super) progress: LaneProgress,
 }
 
-impl Progress {
+impl LaneProgress {
     /// The progress in a stored value.
     pub(super) fn of_record(body: &[u8]) -> Option<Self> {
         Record::decode(body).map(|record| record.content)
@@ -49,13 +49,13 @@ pub(in crate::broker::services) fn group_cursor(value: &Entry) -> Option<StoredP
     if !value.topic.starts_with(GROUP_KEY_PREFIX) || is_hold_topic(&value.topic) {
         return None;
     }
-    let Progress { lane, position, text, .. } = Progress::of_record(&value.body)?;
+    let LaneProgress { lane, position, text, .. } = LaneProgress::of_record(&value.body)?;
     // A log evicts from its beginning, so it keeps the messages of all lanes or of none.
     let lane = LaneId { lane: lane.lane.with_all_offsets(), ..lane };
     Some(StoredPosition { name: TopicLogName::of_lane(text, lane), position: position? })
 }
 
-impl Content for Progress {
+impl Content for LaneProgress {
     fn encode(&self, out: &mut Vec<u8>) {
         let Position { generation, offset } = self.position.unwrap_or_default();
         out.extend(self.lane.partition.number().to_be_bytes());
@@ -100,7 +100,7 @@ impl HeldProgress {
 }
 
 impl Holder for HeldProgress {
-    type Content = Progress;
+    type Content = LaneProgress;
 
     const NAME: &'static str = "groups";
 
@@ -114,16 +114,16 @@ impl Holder for HeldProgress {
         progress_topic(&self.group, self.progress.lane)
     }
 
-    fn content(&self) -> &Progress {
+    fn content(&self) -> &LaneProgress {
         &self.progress
     }
 
     /// The owner writes the record again before it expires. So it needs no adoption if its node leaves the cluster.
-    fn ttl(&self, _record: &Record<Progress>, turn: &Turn) -> Option<Duration> {
+    fn ttl(&self, _record: &Record<LaneProgress>, turn: &Turn) -> Option<Duration> {
         Some(turn.config.group_expiry)
     }
 
-    fn inherit(&mut self, found: Progress, _is_in_use: bool) {
+    fn inherit(&mut self, found: LaneProgress, _is_in_use: bool) {
         self.progress.position = found.position;
         self.progress.has_native_member |= found.has_native_member;
     }

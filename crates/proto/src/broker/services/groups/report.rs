@@ -1,7 +1,7 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
 use super::names::{is_hold_topic, name_of, order_of};
-use super::progress::Progress;
+use super::progress::LaneProgress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::groups::{GroupList, GroupName, LaneLag, MemberRow, NAMED_ENTRIES, offsets_between};
@@ -29,28 +29,29 @@ impl Services<'_> {
         let groups =
             self.state.groups.all.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&*prefix));
         for (key, group) in groups.filter(|(key, _)| is_listed(key)) {
-            let Some(row) = list.row(
-                GroupName::new(name_of(key), &group.text, order_of(key)),
-                NAMED_ENTRIES * group.members.len() + group.claims.len(),
-            ) else {
-                break;
-            };
+            let name = GroupName::new(name_of(key), &group.text, order_of(key));
+            let entries = NAMED_ENTRIES * group.members.len() + group.claims.len();
+            // A list that is full gives no further row.
+            let Some(row) = list.row(name, entries) else { break };
             row.members.extend(group.members.iter().map(|(number, member)| MemberRow {
                 client: self.clients[member.connection.slot].info(),
                 node: routes.own,
                 lanes: group.assigned.iter().flatten().filter(|(_, to)| *to == number).count(),
             }));
-            row.lags.extend(group.claims.iter().filter_map(|(lane, claim)| {
-                Some((*lane, self.lag_after(&group.text, *lane, claim.progress_of_consumer()?)?))
-            }));
+            for (lane, claim) in &group.claims {
+                if let Some(progress) = claim.progress_of_consumer() {
+                    row.lags.extend(self.lag_after(&group.text, *lane, progress).map(|lag| (*lane, lag)));
+                }
+            }
         }
         let mut scanned = 0;
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
         for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
             scanned += 1;
+            // Each replica has the progress, and only the leader lists it, so that it is counted once.
             let is_wanted = leads(stored_in) && is_listed(value.topic()) && !is_hold_topic(value.topic());
-            let progress = is_wanted.then(|| Progress::of_record(value.body())).flatten();
-            let Some(Progress { lane, position: Some(position), text, .. }) = progress else { continue };
+            let progress = is_wanted.then(|| LaneProgress::of_record(value.body())).flatten();
+            let Some(LaneProgress { lane, position: Some(position), text, .. }) = progress else { continue };
             let name = GroupName::new(name_of(value.topic()), &text, order_of(value.topic()));
             let Some(row) = list.row(name, 1) else { break };
             row.progress.insert(lane, routes.continued(lane.partition, position));

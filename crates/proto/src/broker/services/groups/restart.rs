@@ -5,7 +5,7 @@
 
 use super::GroupKey;
 use super::names::{hold_topic_of, holds_filter, progress_filter, progress_topic};
-use super::progress::Progress;
+use super::progress::LaneProgress;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{Turn, work};
 use crate::broker::services::records::{Record, Tag, Write};
@@ -25,8 +25,14 @@ pub(crate) struct Restart {
 #[derive(Clone, Debug)]
 struct LaneStart {
     position: Position,
-    /// The version and the position of the stored progress.
-    found: Option<(Tag, Option<Position>)>,
+    /// The stored progress, if the last read has found any.
+    found: Option<StoredLane>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct StoredLane {
+    tag: Tag,
+    position: Option<Position>,
 }
 
 impl Restart {
@@ -59,9 +65,9 @@ impl Restart {
 
     /// Returns whether the group has had a native member, so that its progress must be kept.
     pub(crate) fn handle_progress(&mut self, body: &[u8]) -> bool {
-        let Some(Record { tag, content, .. }) = Record::<Progress>::decode(body) else { return false };
+        let Some(Record { tag, content, .. }) = Record::<LaneProgress>::decode(body) else { return false };
         if let Some(lane) = self.lanes.get_mut(&content.lane) {
-            lane.found = Some((tag, content.position));
+            lane.found = Some(StoredLane { tag, position: content.position });
         }
         content.has_native_member
     }
@@ -72,14 +78,17 @@ impl Restart {
     pub(crate) fn take_writes(&mut self, is_held: bool, user: UserId, turn: &mut Turn) -> Vec<Message> {
         let mut writes = Vec::new();
         for (lane, start) in &mut self.lanes {
-            let (expected, stored) = start.found.take().unzip();
+            let found = start.found.take();
             let position = Some(start.position);
-            if stored.flatten() >= position || (is_held && stored.is_some()) {
+            // A lane never moves back, and the members of a held group are owed what its progress has not
+            // passed.
+            if found.is_some_and(|found| found.position >= position || is_held) {
                 continue;
             }
+            let expected = found.map(|found| found.tag);
             turn.work += work::FRAME;
             let content =
-                Progress { lane: *lane, position, text: self.text.clone(), has_native_member: false };
+                LaneProgress { lane: *lane, position, text: self.text.clone(), has_native_member: false };
             let tag = Tag::after(expected, turn.random.next_u64());
             let write =
                 Write { expected, record: Some(Record { tag, owner: None, is_in_use: false, content }) };

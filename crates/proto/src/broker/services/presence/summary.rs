@@ -21,6 +21,7 @@ use multibeam_wire::{PRESENCE_PREFIX, PRESENCE_SUMMARY_SUFFIX};
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tracing::debug;
 
 /// The most users that a summary lists.
 const LISTED_MAX: usize = 20;
@@ -114,12 +115,13 @@ impl Summaries {
             let Event::Sent { send, result } = event else { unreachable!("this mailbox has no watches") };
             let topic = self.sending.remove(&send).expect("the send is a summary");
             if result.is_err() {
+                debug!(%topic, ?result, "summary of presence is refused");
                 self.mark(&topic, values, turn);
             }
         }
         // A summary counts as a change too, because a former leader may have sent it.
         for name in values.take_presence_changes() {
-            if let Some(topic) = topic_in(&name).or_else(|| Some(parse(&name)?.0)) {
+            if let Some(topic) = topic_in(&name).or_else(|| parse(&name).map(|(topic, _)| topic)) {
                 self.mark(topic, values, turn);
             }
         }
@@ -132,7 +134,7 @@ impl Summaries {
     /// A scan of all values has found one with this name.
     pub(super) fn handle_scanned(&mut self, name: &str, values: &Values, turn: &mut Turn) {
         let with_readers = || parse(name).filter(|(_, user)| *user == SUMMARY_READERS);
-        if let Some(topic) = topic_in(name).or_else(|| Some(with_readers()?.0)) {
+        if let Some(topic) = topic_in(name).or_else(|| with_readers().map(|(topic, _)| topic)) {
             self.mark(topic, values, turn);
         }
     }
@@ -162,9 +164,12 @@ impl Summaries {
         }
     }
 
+    /// Counts the next few values of a topic. After the last one, it stores the summary if that has changed,
+    /// and begins the pause.
     fn step(&mut self, values: &Values, topics: &mut ServiceTopics, turn: &mut Turn) {
         turn.work += work::SUBSCRIPTION;
         let Some(mut count) = self.count.take().or_else(|| self.begin_count()) else { return };
+        // The new leader finds the summary in its scan of the values.
         let Some(partition) = led_partition(&count.topic, turn) else {
             self.topics.remove(&count.topic);
             return;
@@ -183,6 +188,7 @@ impl Summaries {
         }
         let message = count.to_message();
         let has_changed = present.map_or(&[][..], Value::body) != message.body;
+        // A user who no longer reads the summary must not go on paying for it.
         if has_changed || (present.is_some() && !count.is_paid_by_reader) {
             turn.work += work::FRAME + work::of_bytes(message.body.len());
             self.sending.insert(topics.send(self.mailbox, message), count.topic.clone());
@@ -193,7 +199,8 @@ impl Summaries {
     /// Ends the pause of the next topic. `None` if it has not changed meanwhile.
     fn begin_count(&mut self) -> Option<Count> {
         let (_, topic) = self.due.pop_first().expect("a topic is due");
-        if self.topics.insert(topic.clone(), false) != Some(true) {
+        let has_changed = self.topics.insert(topic.clone(), false) == Some(true);
+        if !has_changed {
             self.topics.remove(&topic);
             return None;
         }
@@ -212,6 +219,7 @@ impl Count {
             self.payer = Some(self.payer.map_or(reader, |payer| payer.min(reader)));
             self.is_paid_by_reader |= present_payer == Some(value.user());
         } else if std::mem::replace(&mut self.last_user, user) != user {
+            // The values of one user are neighbours, so each user is counted once.
             self.users += 1;
             if self.listed.len() < LISTED_MAX {
                 self.listed.push(String::from_utf8_lossy(value.body()).into_owned());

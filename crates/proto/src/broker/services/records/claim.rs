@@ -22,7 +22,6 @@ use super::record::{Content, Owner, Record, Tag, Write};
 use crate::broker::base::routes::Membership;
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::topics::SendResult;
-use crate::mutations::{self, Mutation};
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
 /// A due message is given up after so many refusals for lack of topics or of memory for values, which take about an hour. Its own record
@@ -79,18 +78,28 @@ pub(crate) enum News {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Phase {
+    /// It writes itself into the record as the owner.
     Taking,
+    /// Its write has met another record, which it reads until it may take it.
     Reading,
+    /// It owns the record, and publishes the message that the former owner has left as due.
     Starting,
+    /// The service uses the record.
     Open,
+    /// The service has given it up. It stores the last content, publishes what is due, and releases the
+    /// record.
     Closed,
+    /// It has no further operations.
     Done,
 }
 
+/// The operation that is in progress, or waits to be repeated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Pending<C> {
     operation: Operation<C>,
+    /// The version of the last change that it includes.
     version: u32,
+    /// False while it waits to be repeated.
     is_sent: bool,
     /// An attempt has had an unknown outcome, so the operation has to be repeated until its result is known.
     is_in_doubt: bool,
@@ -141,7 +150,9 @@ impl<H: Holder> Claim<H> {
 
     /// The claim that closes the record with this tag for a node that has left the cluster.
     pub(crate) fn adopt(id: u64, holder: H, tag: Tag) -> Self {
-        let mut claim = Self::new(id, holder, 0);
+        // It never reads the record, and so never waits for its owner.
+        let patience = 0;
+        let mut claim = Self::new(id, holder, patience);
         claim.phase = Phase::Closed;
         claim.tag = Some(tag);
         claim
@@ -202,10 +213,13 @@ impl<H: Holder> Claim<H> {
             Phase::Taking | Phase::Starting | Phase::Open => {}
         }
         let content = self.holder.content();
+        // A due message is only published once the stored record is up to date, and so lists it.
         if !std::mem::take(&mut self.is_dirty) {
             return content.has_due_message().then_some(Operation::Publish);
         }
         let is_in_use = !self.is_closed();
+        // A closed claim releases the record unless something is left to do, and deletes it unless the
+        // content is to be kept.
         let owner = (is_in_use || content.needs_owner()).then_some(own);
         let record = (owner.is_some() || content.is_kept()).then(|| Record {
             tag: Tag::after(self.tag, self.id),
@@ -224,12 +238,16 @@ impl<H: Holder> Claim<H> {
         events: &mut Vec<Event>,
     ) {
         self.pending = None;
+        // The claim was closed during the read.
         if self.is_done() {
             return;
         }
+        // An owner whose node has left the cluster will not release the record, and one that has closed its
+        // claim has no newer content. So the claim waits for neither.
         let former =
             found.as_ref().and_then(|found| found.owner).filter(|owner| !has_ended(owner.membership));
-        let active = former.filter(|_| found.as_ref().is_some_and(|found| found.is_in_use));
+        let is_in_use = found.as_ref().is_some_and(|found| found.is_in_use);
+        let active = former.filter(|_| is_in_use);
         if let Some(active) = active {
             // If each loser of a race evicted the winner in turn, none of them might be left.
             if self.awaited.is_some_and(|awaited| awaited != active.claim) {
@@ -242,6 +260,7 @@ impl<H: Holder> Claim<H> {
                 return events.push(Event::Evict(active));
             }
         }
+        // If the read was outdated, the write that expects this tag fails, and the claim reads again.
         self.tag = found.as_ref().map(|found| found.tag);
         self.holder.inherit(found.map(|found| found.content).unwrap_or_default(), active.is_some());
         self.former = former.map(Box::new);
@@ -275,12 +294,15 @@ impl<H: Holder> Claim<H> {
         self.end_message(News::Dropped, events);
     }
 
+    /// Removes the due message from the content, which the next write stores.
     fn end_message(&mut self, news: News, events: &mut Vec<Event>) {
         self.holder.remove_due_message();
         self.is_dirty = true;
         events.push(Event::News(news));
     }
 
+    /// Decides whether a refused operation is repeated, is given up, or ends the claim. An operation that is
+    /// in doubt is repeated until the partition has either stored it or reported another version.
     fn handle_refusal(
         &mut self,
         mut pending: Pending<H::Content>,
@@ -298,27 +320,34 @@ impl<H: Holder> Claim<H> {
         let is_worth_waiting = code == ErrorCode::DiskFull
             || (code != ErrorCode::BodyTooLong && pending.refusals < REFUSALS_MAX);
         let may_wait = is_closed && is_worth_waiting;
-        if pending.operation == Operation::Publish && code == ErrorCode::ValueChanged {
+        let is_publish = pending.operation == Operation::Publish;
+        if is_publish && code == ErrorCode::ValueChanged {
             self.end_message(News::Cancelled, events);
-        } else if pending.operation == Operation::Publish && is_full && !may_wait {
+        } else if is_publish && is_full && !may_wait {
             self.drop_message(events);
         } else if code == ErrorCode::ValueChanged && self.phase == Phase::Taking && !pending.is_in_doubt {
-            // With a doubt, the claim may have been stored and replaced already, and its successor may have published its message.
+            // There is a record, or a newer one than was read. With a doubt, the claim must not go on: it may
+            // have been stored and replaced already, and its successor may have published its message.
             self.phase = Phase::Reading;
         } else if code == ErrorCode::ValueChanged {
             events.push(Event::News(if self.is_owner { News::Lost } else { News::Outrun }));
             self.phase = Phase::Done;
         } else if is_closed && !self.is_owner && !pending.is_in_doubt {
+            // The service has given up, and nothing of this claim is stored, so there is nothing to release.
             self.phase = Phase::Done;
         } else if is_full && !is_closed {
+            // An owner keeps its record with the former content, and a new claim has nothing to keep.
             if !self.is_owner {
                 self.phase = Phase::Done;
             }
             events.push(Event::News(News::Refused(code)));
         } else if is_full && self.holder.shrink() {
+            // The release must not wait for capacity, so it is tried again with less content.
             self.is_dirty = true;
         } else {
-            if let (Operation::Write(write), true) = (&mut pending.operation, pending.is_in_doubt) {
+            if pending.is_in_doubt
+                && let Operation::Write(write) = &mut pending.operation
+            {
                 write.forbid_creation();
             }
             // The claim has to learn the outcome of its write, but its client need not wait for that.
@@ -330,6 +359,7 @@ impl<H: Holder> Claim<H> {
         }
     }
 
+    /// A write has stored this record, or has deleted the record if that is `None`.
     fn handle_stored(
         &mut self,
         record: Option<Record<H::Content>>,
@@ -344,10 +374,11 @@ impl<H: Holder> Claim<H> {
             events.push(Event::News(News::Taken));
         }
         let Some(record) = record.filter(|record| record.owner.is_some()) else {
+            // The write has released or deleted the record.
             self.phase = Phase::Done;
             return;
         };
-        let may_open = !record.content.has_due_message() || mutations::on(Mutation::DueWillNotAwaited);
+        let may_open = !record.content.has_due_message();
         self.tag = Some(record.tag);
         self.is_owner = true;
         self.holder.handle_stored(record.content);
@@ -379,13 +410,20 @@ impl<H: Holder> Claim<H> {
 
     /// Another claim wants the record, or has taken it.
     pub(crate) fn handle_eviction(&mut self, events: &mut Vec<Event>) {
-        if self.phase == Phase::Open { events.push(Event::News(News::Wanted)) } else { self.verify() }
+        if self.phase == Phase::Open {
+            events.push(Event::News(News::Wanted));
+        } else {
+            // The service does not use the record, and so has nothing to give up. A write shows whether the
+            // record is taken.
+            self.verify();
+        }
     }
 
     /// Begins to release the record. `change` makes the last change of the content, unless the claim can't have stored anything.
     pub(crate) fn close(&mut self, change: impl FnOnce(&mut H)) {
         let may_be_stored =
             self.pending.as_ref().is_some_and(|pending| pending.is_sent || pending.is_in_doubt);
+        // A claim that has never been in the record has nothing to release.
         if matches!(self.phase, Phase::Reading | Phase::Done) || !(self.is_owner || may_be_stored) {
             self.phase = Phase::Done;
             return;

@@ -20,6 +20,7 @@ use multibeam_wire::link::NodeId;
 use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// The pause before an eviction is repeated.
 const RETRY: Duration = Duration::from_secs(1);
@@ -129,7 +130,9 @@ impl Evictions {
             self.queued.extend(self.retries.pop_front().map(|(_, eviction)| eviction));
         }
         let Some(eviction) = self.queued.pop_front() else { return false };
+        // A node that has left the cluster can't write any more, so it need not be told.
         if !turn.routes().has_ended(eviction.owner.membership) {
+            debug!(kind = self.name, ?eviction, "sending an eviction");
             turn.work += work::FRAME;
             let (topic, body) = eviction_of(self.name, eviction.owner);
             let message = Message {
@@ -143,25 +146,36 @@ impl Evictions {
         true
     }
 
+    /// Handles the result of an eviction. One that only asks for a release is not repeated here, because its
+    /// claim sends it again after its next read.
     pub(crate) fn handle_sent(&mut self, send: SendId, is_stored: bool, now: Time) {
         let eviction = self.sending.remove(&send).expect("the send is an eviction");
-        if !is_stored && eviction.is_replaced && self.retries.len() < RETRIES_MAX {
+        if is_stored {
+            return;
+        }
+        let is_repeated = eviction.is_replaced && self.retries.len() < RETRIES_MAX;
+        debug!(kind = self.name, ?eviction, is_repeated, "eviction is refused");
+        if is_repeated {
             self.retries.push_back((now + RETRY, eviction));
         }
     }
 
+    /// Handles what the watch on the evictions for this shard has received.
     pub(crate) fn handle_watched(&mut self, watched: &Watched) -> Option<Received> {
         let inbox = self.inbox.as_mut().expect("the watch is that of the inbox");
         match watched {
             Watched::Message(body) => {
-                let claim = u64::from_be_bytes(body.as_slice().try_into().ok()?);
-                return Some(Received::Evicted(ClaimId(claim)));
+                let Ok(claim) = body.as_slice().try_into() else {
+                    debug!(kind = self.name, bytes = body.len(), "ignoring an eviction of the wrong length");
+                    return None;
+                };
+                return Some(Received::Evicted(ClaimId(u64::from_be_bytes(claim))));
             }
             Watched::Current => {
                 inbox.has_begun = true;
                 inbox.is_current = true;
             }
-            // Before that, only evictions for earlier claims are skipped.
+            // Before the watch has begun, only evictions for earlier claims are skipped.
             Watched::Skipped => inbox.has_gap |= inbox.has_begun,
             Watched::Lost => inbox.has_gap = true,
             Watched::Interrupted => {
@@ -169,12 +183,18 @@ impl Evictions {
                 inbox.is_current = false;
             }
         }
-        (inbox.is_current && std::mem::take(&mut inbox.has_gap)).then_some(Received::Gap)
+        // A check before the watch is current again would not cover the evictions that it is still missing.
+        if inbox.is_current && std::mem::take(&mut inbox.has_gap) {
+            debug!(kind = self.name, "evictions may have been missed");
+            return Some(Received::Gap);
+        }
+        None
     }
 
     /// Watches the evictions for this shard while it has claims.
     pub(crate) fn update_inbox(&mut self, has_claims: bool, topics: &mut ServiceTopics, turn: &Turn) {
         let node = turn.routes().own.node;
+        // The topics of the evictions contain the id of the node, so a new id needs a new watch.
         if let Some(inbox) = self.inbox.take_if(|inbox| !has_claims || inbox.node != node) {
             topics.unwatch(inbox.watch);
         }

@@ -21,7 +21,9 @@ use std::time::Duration;
 
 /// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional publish can refer to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Tag(NonZeroU64);
+pub(crate) struct Tag {
+    bits: NonZeroU64,
+}
 
 /// What a record has besides its owner.
 pub(crate) trait Content: Clone + Debug + Default + Eq + Hash {
@@ -74,9 +76,12 @@ struct Prefix {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 enum State {
+    /// The record has no owner.
     #[default]
     Released,
+    /// The owner has stored its final content, but has something left to do, such as publishing a will.
     Closed,
+    /// The owner may have newer content.
     InUse,
 }
 
@@ -92,8 +97,9 @@ pub(crate) struct Write<C> {
 impl Tag {
     /// The tag of the version that a writer with this random id stores after `previous`.
     pub(crate) fn after(previous: Option<Self>, writer: u64) -> Self {
-        let number = mix(writer ^ previous.map_or(0, |tag| tag.0.get())) | 1 << 63;
-        Self(NonZeroU64::new(number).expect("the highest bit is set"))
+        // The highest bit is set, because a condition uses 0 for the absence of a value.
+        let number = mix(writer ^ previous.map_or(0, |tag| tag.bits.get())) | 1 << 63;
+        Self { bits: NonZeroU64::new(number).expect("the highest bit is set") }
     }
 }
 
@@ -121,7 +127,7 @@ impl Owner {
 
 impl<C: Content> Record<C> {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut prefix = Prefix { tag: self.tag.0.get().to_be_bytes(), ..Prefix::default() };
+        let mut prefix = Prefix { tag: self.tag.bits.get().to_be_bytes(), ..Prefix::default() };
         if let Some(Owner { membership, shard, claim }) = self.owner {
             prefix.state = if self.is_in_use { State::InUse } else { State::Closed };
             prefix.node = membership.node.0.to_be_bytes();
@@ -136,7 +142,7 @@ impl<C: Content> Record<C> {
 
     /// Returns `None` for a deleted record. A value that is invalid after its tag counts as empty, so that a claim can replace it.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
-        let tag = Tag(NonZeroU64::new(u64::from_be_bytes(*body.first_chunk()?))?);
+        let tag = Tag { bits: NonZeroU64::new(u64::from_be_bytes(*body.first_chunk()?))? };
         let (prefix, rest) = postcard::take_from_bytes::<Prefix>(body).unwrap_or_default();
         let content = C::decode(rest).unwrap_or_default();
         Some(Self { tag, owner: prefix.owner(), is_in_use: prefix.state == State::InUse, content })
@@ -147,6 +153,8 @@ impl<C: Content> Write<C> {
     /// Turns a write that creates a record into one that succeeds only if an earlier attempt has done so. Otherwise a repetition would
     /// create the record a second time, after another claim has taken and deleted it.
     pub(super) fn forbid_creation(&mut self) {
+        // The write now expects its own result. The leader accepts a write that would change nothing, and
+        // refuses any other.
         self.expected = self.expected.or(self.record.as_ref().map(|record| record.tag));
     }
 
@@ -154,7 +162,7 @@ impl<C: Content> Write<C> {
     pub(crate) fn message(&self, topic: SmolStr, user: UserId, ttl: Option<Duration>) -> Message {
         let properties = Properties {
             ttl_ms: ttl.map_or(0, ttl_ms),
-            headers: condition(self.expected.map(|tag| tag.0)),
+            headers: condition(self.expected.map(|tag| tag.bits)),
             is_last_value: true,
             user,
             ..Properties::default()

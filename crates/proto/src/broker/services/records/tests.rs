@@ -7,7 +7,6 @@ use super::{ClaimId, Holder, News, Record, Records, Write};
 use crate::broker::base::routes::Membership;
 use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::topics::{SendResult, ServiceTopics};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::{Random, mix};
 use multibeam_wire::link::NodeId;
@@ -239,7 +238,7 @@ impl<A: Application> World<A> {
                     steps.add(!actor.has_crashed, |world| {
                         world.actors[at].operation = None;
                         world.update(at, |claim, events| {
-                            claim.handle_read(found.clone(), |it| self.has_ended(it), events)
+                            claim.handle_read(found.clone(), |member| self.has_ended(member), events)
                         });
                     });
                 }
@@ -292,9 +291,7 @@ impl<A: Application> World<A> {
         match operation {
             Operation::Write(Write { record, .. }) if *record == self.stored => {}
             Operation::Write(Write { expected, record }) => {
-                if *expected != self.stored.as_ref().map(|stored| stored.tag)
-                    && !mutations::on(Mutation::ConditionIgnored)
-                {
+                if *expected != self.stored.as_ref().map(|stored| stored.tag) {
                     return refusal(ErrorCode::ValueChanged, Outcome::NotStored);
                 }
                 A::check_write(self, at, record.as_ref());

@@ -1,11 +1,10 @@
 //! The progress of a group in the model of a record: two shards want to read the same partition.
 
-use super::{HeldProgress, Progress};
+use super::{HeldProgress, LaneProgress};
 use crate::broker::base::routes::Membership;
 use crate::broker::services::records::tests::{Application, Steps, Stored, USERS, World, explore, sample};
 use crate::broker::services::records::{News, Owner, Record, Tag};
 use crate::class::{Lane, LaneId, PartitionId};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 
@@ -21,7 +20,7 @@ struct Group {
     has_released: [bool; USERS],
 }
 
-fn offset_of(progress: &Progress) -> u64 {
+fn offset_of(progress: &LaneProgress) -> u64 {
     progress.position.map_or(0, |position| position.offset.0)
 }
 
@@ -35,7 +34,7 @@ impl Application for Group {
     type User = Option<u64>;
 
     fn holder(&self, _at: usize) -> HeldProgress {
-        HeldProgress { group: "group".into(), progress: Progress::default() }
+        HeldProgress { group: "group".into(), progress: LaneProgress::default() }
     }
 
     fn user_steps(world: &World<Self>, at: usize, steps: &mut Steps<'_, Self>) {
@@ -119,15 +118,9 @@ fn search_progress_has_one_owner_and_never_goes_back_in_every_interleaving_with_
 }
 
 #[test]
-fn model_detects_progress_from_a_former_owner() {
-    mutations::activate(Some(Mutation::ConditionIgnored));
-    assert!(std::panic::catch_unwind(|| explore(Group::default(), 0)).is_err());
-}
-
-#[test]
 fn record_has_the_same_length_whatever_its_owner_and_its_position() {
     let lane = LaneId { partition: PartitionId::from_number(7), lane: Lane::from_bytes([3, 24, 1]) };
-    let content = Progress { lane, position: None, text: "job.*".into(), has_native_member: false };
+    let content = LaneProgress { lane, position: None, text: "job.*".into(), has_native_member: false };
     let empty = Record { tag: Tag::after(None, 1), owner: None, is_in_use: false, content };
     let mut full = empty.clone();
     full.content.position = Some(Position::new(u64::MAX, u64::MAX));
