@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
 use stored_sessions::SessionSearch;
+use tracing::debug;
 
 /// Subscribers that a result lists.
 pub const LISTED_MAX: usize = 1000;
@@ -51,12 +52,14 @@ pub(crate) struct QueriesState {
     sockets: Column<SocketId>,
 }
 
+/// A query that is being answered. Each kind of query uses only some of the fields for its partial result.
 #[derive(Debug)]
 struct OpenQuery {
     id: u64,
     query: Arc<Query>,
     /// The search among the clients, the accounts or the topic logs has not looked at the slots below this.
     unchecked: u32,
+    /// The connections of the client that the query names.
     found: Vec<ConnectionId>,
     connections: ConnectionList,
     users: Vec<UserRow>,
@@ -64,6 +67,21 @@ struct OpenQuery {
     subscriptions: Vec<SubscriptionsRow>,
     sessions: SessionSearch,
     unread: BTreeMap<u32, Lag>,
+}
+
+/// The outcome of one share of work on a query.
+enum Worked {
+    Complete(QueryResult),
+    /// The query needs a further turn.
+    Unfinished,
+    /// The readiness probe has begun, and [`Services::poll_probe`] will have the result.
+    Probing,
+}
+
+impl Worked {
+    fn complete_if(is_complete: bool, result: impl FnOnce() -> QueryResult) -> Self {
+        if is_complete { Self::Complete(result()) } else { Self::Unfinished }
+    }
 }
 
 /// The queries of a shard, with the owners that they read.
@@ -95,9 +113,14 @@ impl QueriesState {
 impl Queries<'_> {
     pub(crate) fn handle_query(&mut self, id: u64, query: Arc<Query>) {
         let QueriesState { open, results, .. } = self.state;
-        if open.len() + results.len() >= QUERIES_MAX && results.pop_front().is_none() {
-            open.pop_front();
+        if open.len() + results.len() >= QUERIES_MAX {
+            let dropped = match results.pop_front() {
+                Some((id, _)) => Some(id),
+                None => open.pop_front().map(|oldest| oldest.id),
+            };
+            debug!(query = ?dropped, "dropping an old query because too many are unanswered");
         }
+        // Searches go from the highest slot down, so they end even if slots are added meanwhile.
         let unchecked = if matches!(*query, Query::Users { .. }) {
             self.shard.clients.ledger.slots()
         } else if matches!(*query, Query::LargestTopics { .. }) {
@@ -107,18 +130,17 @@ impl Queries<'_> {
         } else {
             self.shard.clients.slots()
         };
-        let (found, connections, users, topics, subscriptions, sessions, unread) = Default::default();
         open.push_back(OpenQuery {
             id,
             query,
             unchecked,
-            found,
-            connections,
-            users,
-            topics,
-            subscriptions,
-            sessions,
-            unread,
+            found: Vec::new(),
+            connections: ConnectionList::default(),
+            users: Vec::new(),
+            topics: TopicList::default(),
+            subscriptions: Vec::new(),
+            sessions: SessionSearch::default(),
+            unread: BTreeMap::new(),
         });
     }
 
@@ -126,15 +148,15 @@ impl Queries<'_> {
     pub(crate) fn advance(&mut self, now: Time) {
         if let Some(mut open) = self.state.open.pop_front() {
             match self.work_on(&mut open, now) {
-                Some(result) => self.state.results.push_back((open.id, result)),
-                // The result of a probe comes from `poll_probe`.
-                None if matches!(*open.query, Query::Probe) => {}
-                None => return self.state.open.push_back(open),
+                Worked::Complete(result) => self.state.results.push_back((open.id, result)),
+                Worked::Probing => {}
+                // It goes to the end of the queue, so that a long search does not hold up the other queries.
+                Worked::Unfinished => return self.state.open.push_back(open),
             }
         }
-        self.state
-            .results
-            .extend(self.shard.poll_probe(now).map(|(id, probed)| (id, QueryResult::Probe(probed))));
+        if let Some((id, probed)) = self.shard.poll_probe(now) {
+            self.state.results.push_back((id, QueryResult::Probe(probed)));
+        }
         let runtime = self.shard.turn.setup.runtime_thread();
         while let Some((id, result)) =
             self.state.results.pop_front_if(|_| self.shard.outbox.quotas_mut().take(runtime))
@@ -143,50 +165,72 @@ impl Queries<'_> {
         }
     }
 
-    /// Returns `None` if the result is not complete yet.
-    fn work_on(&mut self, open: &mut OpenQuery, now: Time) -> Option<QueryResult> {
+    /// Works on a query for at most one share of the turn.
+    fn work_on(&mut self, open: &mut OpenQuery, now: Time) -> Worked {
         match &*Arc::clone(&open.query) {
-            Query::Probe => self.shard.begin_probe(open.id, now).map(QueryResult::Probe),
-            Query::Presence { topic, listed } => Some(self.find_subscribers(topic, *listed)),
-            Query::Why { client, topic, last } => self
-                .find_sessions(client, open)
-                .then(|| QueryResult::Why(self.report(client, topic, *last, &open.found, now))),
-            Query::Message { partition, position, topic } => {
-                Some(QueryResult::Message(self.trace_message(*partition, *position, topic.as_deref(), now)))
+            Query::Probe => match self.shard.begin_probe(open.id, now) {
+                Some(probed) => Worked::Complete(QueryResult::Probe(probed)),
+                None => Worked::Probing,
+            },
+            Query::Presence { topic, listed } => Worked::Complete(self.find_subscribers(topic, *listed)),
+            Query::Why { client, topic, last } => {
+                let is_complete = self.find_sessions(client, open);
+                Worked::complete_if(is_complete, || {
+                    QueryResult::Why(self.report(client, topic, *last, &open.found, now))
+                })
             }
-            Query::Groups { name } => Some(QueryResult::Groups(self.shard.list_groups(name.as_deref()))),
-            Query::Enforced { epoch } => Some(QueryResult::Enforced(
-                self.shard.turn.routes().epoch >= *epoch && self.shard.clients.are_rights_checked(*epoch),
-            )),
+            Query::Message { partition, position, topic } => {
+                let report = self.trace_message(*partition, *position, topic.as_deref(), now);
+                Worked::Complete(QueryResult::Message(report))
+            }
+            Query::Groups { name } => {
+                Worked::Complete(QueryResult::Groups(self.shard.list_groups(name.as_deref())))
+            }
+            Query::Enforced { epoch } => {
+                let has_routes = self.shard.turn.routes().epoch >= *epoch;
+                let is_enforced = has_routes && self.shard.clients.are_rights_checked(*epoch);
+                Worked::Complete(QueryResult::Enforced(is_enforced))
+            }
             Query::Load => {
                 let peers = self.shard.outbox.peers().iter();
                 let bytes_sent = peers.map(|peer| (peer.replica().node, peer.bytes_sent())).collect();
-                Some(QueryResult::Load { latencies: self.shard.trace.latencies().report(now), bytes_sent })
+                let latencies = self.shard.trace.latencies().report(now);
+                Worked::Complete(QueryResult::Load { latencies, bytes_sent })
             }
-            Query::Connections(filter) => self
-                .find_connections(filter, open)
-                .then(|| QueryResult::Connections(take(&mut open.connections))),
+            Query::Connections(filter) => {
+                let is_complete = self.find_connections(filter, open);
+                Worked::complete_if(is_complete, || QueryResult::Connections(take(&mut open.connections)))
+            }
             Query::Users { listed } => {
-                self.find_users(*listed, open, now).then(|| QueryResult::Users(take(&mut open.users)))
+                let is_complete = self.find_users(*listed, open, now);
+                Worked::complete_if(is_complete, || QueryResult::Users(take(&mut open.users)))
             }
-            Query::LargestTopics { prefix, order } => self
-                .find_largest_topics(prefix, *order, open, now)
-                .then(|| QueryResult::Topics(take(&mut open.topics))),
-            Query::StoredSessions { prefix, after } => self
-                .find_stored_sessions(prefix, after, &mut open.sessions)
-                .then(|| QueryResult::StoredSessions(take(&mut open.sessions.list))),
+            Query::LargestTopics { prefix, order } => {
+                let is_complete = self.find_largest_topics(prefix, *order, open, now);
+                Worked::complete_if(is_complete, || QueryResult::Topics(take(&mut open.topics)))
+            }
+            Query::StoredSessions { prefix, after } => {
+                let is_complete = self.find_stored_sessions(prefix, after, &mut open.sessions);
+                Worked::complete_if(is_complete, || {
+                    QueryResult::StoredSessions(take(&mut open.sessions.list))
+                })
+            }
             Query::Unread { cursors } => {
-                self.count_unread(cursors, open).then(|| QueryResult::Unread(take(&mut open.unread)))
+                let is_complete = self.count_unread(cursors, open);
+                Worked::complete_if(is_complete, || QueryResult::Unread(take(&mut open.unread)))
             }
-            Query::Commits => Some(QueryResult::Commits(self.shard.partitions.commits_in_memory())),
-            Query::Saves => Some(QueryResult::Saves {
+            Query::Commits => {
+                Worked::Complete(QueryResult::Commits(self.shard.partitions.commits_in_memory()))
+            }
+            Query::Saves => Worked::Complete(QueryResult::Saves {
                 has_had_mqtt_clients: self.shard.turn.stats.load(Stat::MqttConnections) > 0,
                 is_saving: self.shard.is_sending(),
             }),
-            Query::Topics { names } => Some(QueryResult::Topics(self.look_up_topics(names, now))),
-            Query::Subscriptions { client } => (self.find_sessions(client, open)
-                && self.list_subscriptions(open))
-            .then(|| QueryResult::Subscriptions(take(&mut open.subscriptions))),
+            Query::Topics { names } => Worked::Complete(QueryResult::Topics(self.look_up_topics(names, now))),
+            Query::Subscriptions { client } => {
+                let is_complete = self.find_sessions(client, open) && self.list_subscriptions(open);
+                Worked::complete_if(is_complete, || QueryResult::Subscriptions(take(&mut open.subscriptions)))
+            }
         }
     }
 

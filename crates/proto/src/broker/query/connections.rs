@@ -22,12 +22,13 @@ impl Queries<'_> {
             let Some(socket) = self.state.sockets.at(slot).copied().filter(is_wanted) else { continue };
             let client = &self.shard.clients[slot];
             if filter.client.is_some() || filter.topic.is_some() {
-                self.shard.turn.work +=
-                    work::MATCH * (1 + filter.topic.as_ref().map_or(0, |_| u64::from(client.cursors.end())));
+                let cursors = if filter.topic.is_some() { u64::from(client.cursors.end()) } else { 0 };
+                self.shard.turn.work += work::MATCH * (1 + cursors);
                 if !self.meets(client, filter) {
                     continue;
                 }
             }
+            // Every socket that matches is returned, but only the first ones get a row.
             list.sockets.push(socket);
             if list.listed.len() < filter.listed {
                 self.shard.turn.work += work::MATCH + work::of_subscribers(client.cursors.end() as usize);
@@ -44,6 +45,7 @@ impl Queries<'_> {
         query.unchecked == 0
     }
 
+    /// Whether a client has the name and the subscription that the filter asks for.
     fn meets(&self, client: &Client, filter: &ConnectionFilter) -> bool {
         let subscribes = |topic: &str| {
             client.cursors.iter().any(|(_, sub)| TopicFilter::selects(&self.shard.logs[sub.log].text, topic))

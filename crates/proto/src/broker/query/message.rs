@@ -5,7 +5,6 @@ use crate::broker::base::work;
 use crate::broker::trace::history::{Event, MessageEvent, Recorded, Send};
 use crate::broker::trace::trace_event::{MessageReport, NodeTrace, TraceEvent};
 use crate::class::{Lane, PartitionId};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Position, TopicFilter};
 use smol_str::SmolStr;
@@ -21,25 +20,27 @@ impl Queries<'_> {
         now: Time,
     ) -> MessageReport {
         let mut found = NodeTrace { now, ..NodeTrace::default() };
-        let mut known_topic = None;
+        let mut recorded_topic = None;
         for Recorded { at, what: (of, to, event), .. } in self.shard.trace.history().messages.iter() {
             if (*of, to.generation) != (partition, position.generation) || to.offset < position.offset {
                 continue;
             }
             match *event {
+                // The event covers the offsets after `before` and up to `to`.
                 MessageEvent::Range { before, event } if before < position.offset => found.add(event, *at),
                 MessageEvent::Publish { ref topic, accepted, received, progressed, is_forwarded }
                     if *to == position =>
                 {
-                    known_topic = Some(topic.clone());
+                    recorded_topic = Some(topic.clone());
                     if let Some(accepted) = accepted {
                         found.add(TraceEvent::Accepted, accepted);
                     }
+                    // Only the node of the publisher has accepted it. Any other node has got it as the
+                    // leader.
                     if accepted != Some(received) {
-                        found.add(
-                            if accepted.is_some() { TraceEvent::AtHomeShard } else { TraceEvent::AtLeader },
-                            received,
-                        );
+                        let event =
+                            if accepted.is_some() { TraceEvent::AtHomeShard } else { TraceEvent::AtLeader };
+                        found.add(event, received);
                     }
                     found.add(
                         if is_forwarded { TraceEvent::Forwarded } else { TraceEvent::Appended },
@@ -55,9 +56,10 @@ impl Queries<'_> {
             self.count_sends(partition, position, topic, &mut found);
         }
         found.complete_since = self.shard.trace.history().complete_since();
-        MessageReport { topic: known_topic, nodes: [(self.shard.turn.routes().own.node, found)].into() }
+        MessageReport { topic: recorded_topic, nodes: [(self.shard.turn.routes().own.node, found)].into() }
     }
 
+    /// Counts the sends in the delivery history that have included the message.
     fn count_sends(
         &mut self,
         partition: PartitionId,
@@ -74,30 +76,27 @@ impl Queries<'_> {
                 ended.entry((*connection, *sub)).or_default().push((*at, text, of.lane));
             }
         }
+        // A send covers the offsets from `span` before its end up to that end.
         let includes = |send: &Send| {
+            let to_end = send.to.offset.0.checked_sub(position.offset.0);
             (send.partition, send.to.generation) == (partition, position.generation)
-                && send
-                    .to
-                    .offset
-                    .0
-                    .checked_sub(position.offset.0)
-                    .is_some_and(|after| after <= send.span.into())
+                && to_end.is_some_and(|to_end| to_end <= send.span.into())
         };
-        for Recorded { connection, at, what: send } in
-            self.shard.trace.history().sends.iter().filter(|it| includes(&it.what))
-        {
-            let left =
-                ended.get(&(*connection, send.sub)).and_then(|it| it.iter().find(|(left, ..)| left >= at));
+        let sends = self.shard.trace.history().sends.iter();
+        for Recorded { connection, at, what: send } in sends.filter(|recorded| includes(&recorded.what)) {
+            // A send only names the index of its subscription, and indexes are reused. It belongs to the
+            // first subscription with that index that has ended since, or else to the open one.
+            let ends = ended.get(&(*connection, send.sub));
+            let left = ends.and_then(|ends| ends.iter().find(|(left_at, ..)| left_at >= at));
             let open = || {
                 let log = &self.shard.logs[self.shard.clients.get(*connection)?.cursors.at(send.sub)?.log];
                 Some((&log.text, log.lane))
             };
             let source = left.map(|(_, text, lane)| (*text, *lane)).or_else(open);
-            if source.is_some_and(|(text, lane)| {
-                let is_in_lane = lane.has_topic(topic) && lane.has_offset(position.offset);
-                (TopicFilter::selects(text, topic) && is_in_lane)
-                    || mutations::on(Mutation::OtherTopicsCounted)
-            }) {
+            let selects_message = |(text, lane): (&SmolStr, Lane)| {
+                lane.has_topic(topic) && lane.has_offset(position.offset) && TopicFilter::selects(text, topic)
+            };
+            if source.is_some_and(selects_message) {
                 found.sent += 1;
                 found.add(TraceEvent::FirstSent, *at);
                 found.add(TraceEvent::LastSent, *at);

@@ -27,6 +27,7 @@ struct Draft {
     indexes: Vec<(SubIndex, Option<DeliveryNumber>)>,
 }
 
+/// Appends an item, and drops the oldest one beyond [`ITEMS_MAX`].
 fn push_last<T>(items: &mut Vec<T>, item: T) {
     if items.len() == ITEMS_MAX {
         items.remove(0);
@@ -40,10 +41,12 @@ impl Draft {
         push_last(&mut self.indexes, (index, last));
     }
 
+    /// Adds an event of the delivery history. `is_wanted` tells whether a subscription gets the topic of the
+    /// report.
     fn handle_event(&mut self, event: &Event, is_wanted: impl Fn(&str, Option<LaneId>) -> bool) {
         match *event {
             Event::Began { sub: index, from } => {
-                drop(self.begun.insert(index, Span { from: Some(from), ..Span::default() }))
+                self.begun.insert(index, Span { from: Some(from), ..Span::default() });
             }
             Event::Gap { sub: index, from, to, reason } => {
                 let span = self.begun.entry(index).or_default();
@@ -87,6 +90,7 @@ impl Queries<'_> {
             if client.matches(&session.info()) {
                 query.found.push(id);
             }
+            // One more than the limit is enough to show that the report is cut.
             if query.found.len() > SESSIONS_MAX {
                 query.unchecked = 0;
             }
@@ -94,6 +98,8 @@ impl Queries<'_> {
         query.unchecked == 0
     }
 
+    /// Builds the report from the delivery history, the open subscriptions, and the `last` retained messages
+    /// of the topic.
     pub(super) fn report(
         &mut self,
         client: &ClientName,
@@ -116,16 +122,21 @@ impl Queries<'_> {
         for (id, draft) in &mut drafts {
             for (index, sub) in self.shard.clients.get(*id).iter().flat_map(|session| session.cursors.iter())
             {
-                if let Some(log) =
-                    Some(&self.shard.logs[sub.log]).filter(|log| is_wanted(&log.text, Some(log.lane_id())))
-                {
+                let log = &self.shard.logs[sub.log];
+                if is_wanted(&log.text, Some(log.lane_id())) {
                     let span = draft.begun.remove(&index).unwrap_or_default();
-                    let to = Some(sub.cursor);
-                    let to = to.filter(|_| !sub.is_waiting());
-                    draft.add_span(Span { text: log.text.clone(), is_open: true, to, ..span }, index, None);
+                    // A subscription that has not started has no position yet.
+                    let to = (!sub.is_waiting()).then_some(sub.cursor);
+                    let last_delivery = None;
+                    draft.add_span(
+                        Span { text: log.text.clone(), is_open: true, to, ..span },
+                        index,
+                        last_delivery,
+                    );
                 }
             }
         }
+        // The sends only tell where the acknowledgements end, so they are not searched without need.
         if drafts.values().any(|draft| !draft.report.is_all_acked) {
             self.add_sends(&mut drafts);
         }
@@ -137,6 +148,7 @@ impl Queries<'_> {
             messages.extend(entries.map(|entry| (log.position(entry.offset), entry.ingress.age_ms(now))));
         }
         let sessions = drafts.into_values().map(|draft| draft.report).collect();
+        // Merging into an empty report applies its limits.
         let mut report = Report::default();
         report.merge(Report { messages, sessions, is_cut: false }, last);
         report
@@ -203,6 +215,7 @@ impl Queries<'_> {
         open.chain(ended).take(SESSIONS_MAX + 1).collect()
     }
 
+    /// Notes for each subscription in the drafts which of its sends are acknowledged.
     fn add_sends(&mut self, drafts: &mut BTreeMap<ConnectionId, Draft>) {
         self.shard.turn.work += work::of_subscribers(self.shard.trace.history().sends.len());
         for Recorded { connection, what: send, .. } in self.shard.trace.history().sends.iter() {

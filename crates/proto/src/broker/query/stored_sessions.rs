@@ -81,12 +81,15 @@ impl Queries<'_> {
         }
         let end = partitions.newest_message(*partition, turn)?;
         let position = turn.routes().continued(*partition, *position);
+        // The count begins at the cursor, but not outside of the present generation of the partition.
         let mut counted_to = end.min(position).max(Position { offset: Offset(0), ..end });
         let mut counted = 0;
         let filter = TopicFilter::has_wildcard(text);
         let name = TopicLogName { text: text.clone(), partition: *partition, filter, lane: Lane::WHOLE };
         let log = logs.find_topic(text).map(|slot| &logs[slot]).filter(|log| log.partition == *partition);
         let is_in_memory = !turn.is_on_disk(partition.class);
+        // The log of a topic has the exact count, unless some of its messages after the cursor are only on
+        // disk.
         if let Some(log) = log.filter(|log| is_in_memory || log.first_prev() <= counted_to) {
             counted = log.next_index() - log.index_after(counted_to);
             counted_to = end;
@@ -101,6 +104,7 @@ impl Queries<'_> {
                 counted_to.offset = page.to;
             }
         }
+        // Each offset that was not examined may be a message for the cursor.
         let rest = offsets_between(counted_to, end);
         Some(Lag { messages: counted + rest, is_upper_bound: rest > 0 })
     }

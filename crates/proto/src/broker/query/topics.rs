@@ -37,6 +37,7 @@ impl Queries<'_> {
             {
                 query.topics.rows.extend(row_of(log, now));
             }
+            // Dropping the small rows in batches bounds the memory without a sort for each row.
             if query.topics.rows.len() == COLLECTED_MAX {
                 query.topics.keep_largest(order);
             }

@@ -27,6 +27,7 @@ impl Queries<'_> {
             query.unchecked = slot;
             self.shard.turn.work += work::MATCH;
             rows.extend(clients.ledger.at(slot).map(row_of));
+            // Dropping the small rows in batches bounds the memory without a sort for each row.
             if rows.len() > 8 * listed {
                 UserRow::keep_largest(rows, listed);
             }
@@ -34,6 +35,8 @@ impl Queries<'_> {
         if query.unchecked > 0 {
             return false;
         }
+        // The busiest users are tracked apart from the accounts, and get a row even if they take little
+        // memory.
         for (user, work) in clients.busiest.iter(now) {
             // A busy user may have no connection at the moment.
             let idle = || UserRow { user: user.clone(), bytes: 0, connections: 0, work_us: 0 };
