@@ -3,9 +3,9 @@
 //! A session has a *hold* on each of its groups, which is a record beside the progress of the group. SUBSCRIBE takes these steps:
 //!
 //! ```text
-//!  fix the start of an ordinary subscription ─► read the holds ─┬─ there are none: restart the group there ─┐
-//!                                                               └─ otherwise ───────────────────────────────┤
-//!                                       join ◄─ create the lanes that are missing ◄─ store the own hold ◄───┘
+//!  fix the start of a plain subscription ─► read the holds ─┬─ there are none: restart the group there ─┐
+//!                                                           └─ otherwise ───────────────────────────────┤
+//!                                   join ◄─ create the lanes that are missing ◄─ store the own hold ◄───┘
 //! ```
 //!
 //! A member that finds no holds has fixed its start before any present member has got its SUBACK. So a restart never skips a message that
