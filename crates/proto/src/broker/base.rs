@@ -19,8 +19,8 @@ pub(crate) mod shedding_queue;
 pub(crate) mod slot_index;
 pub(crate) mod stats;
 pub(crate) mod trim;
+pub(crate) mod version_mark;
 pub(crate) mod wake;
-pub(crate) mod will_mark;
 pub(crate) mod work;
 
 use crate::class::ClassId;

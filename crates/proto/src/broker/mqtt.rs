@@ -7,6 +7,7 @@
 //! | `ownership` | the claim of a connection on the record of its session, and when that is saved |
 //! | `session` | the state that outlives a connection: subscriptions with their cursors, and packets in flight |
 //! | `store` | the records of the sessions that this shard owns, and their wills |
+//! | `will_mark` | cancels a delayed will if its client is back under another client id |
 //! | `client_ids` | gives each client id to one connection, for sessions without a record |
 //! | `news` | what these two tell a connection |
 //! | `input` | decodes packets, and handles publishes and acknowledgements |
@@ -39,6 +40,7 @@ mod session;
 mod shared;
 mod store;
 mod subscribe;
+mod will_mark;
 
 pub use ownership::SESSION_SAVE_DELAY;
 pub use store::session_topic;

@@ -3,20 +3,29 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `requests` | takes publishes from clients, shards and nodes, and returns their results |
-//! | `intake` | lets users take turns with their expensive publishes |
-//! | `commit` | appends them as leader, and takes what is committed |
+//! | `intake` | serves users round-robin with their expensive publishes |
+//! | `append` | appends them as leader, or refuses them |
+//! | `commit` | takes what is committed, and acknowledges its publishes |
+//! | `dedup` | recognises retried publishes by their producer and sequence number |
 //! | `conditions` | refuses the node's own publishes if their topic has changed, and handles reservations |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
-//! | `snapshot` | reads and applies snapshots for replicas that catch up |
+//! | `snapshot` | builds the chunks of a snapshot for a replica that catches up |
+//! | `apply_snapshot` | applies those chunks at that replica |
 //! | `storage` | exchanges writes and reads with the store thread |
 //! | `write_queue` | chooses the partitions for the next write |
 //! | `trims` | appends the entries that apply the retention of a class on disk |
 //! | `repair` | gets the messages of damaged blocks from other replicas |
 //! | `restored_tail` | delays subscriptions after a crash until the last stored messages are committed |
+//! | `state` | one partition: its replica, and its queue of publishes |
 //! | `replication` | the state machine of one replica |
+//!
+//! Each partition has the same *home shard* on every node. A node without an in-sync replica is a *proxy* for
+//! the partition: it forwards publishes like any other, but reads the messages from another node.
 //!
 //! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
 
+mod append;
+mod apply_snapshot;
 mod commit;
 mod conditions;
 pub(crate) mod dedup;
@@ -31,15 +40,19 @@ mod snapshot;
 mod state;
 mod storage;
 mod table;
+mod tail_numbers;
 mod times;
 mod trims;
 mod write_queue;
 
-pub(crate) use commit::Advance;
+pub(crate) use append::Advance;
+pub(crate) use commit::FurtherCommits;
+pub(crate) use forward::{ReplicaOutput, Routing};
 pub(crate) use requests::{LocalPublish, Reply, Target};
 pub(crate) use state::Origin;
 pub(crate) use storage::StoreNews;
 
+use crate::broker::base::entry::Clock;
 use crate::broker::base::reservations::Displaced;
 use crate::broker::base::routes::Proposal;
 use crate::broker::base::stats::{Stat, percent};
@@ -48,14 +61,13 @@ use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::{Source, TopicLog};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
-
 use crate::broker::trace::Trace;
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use crate::time::Time;
 use dedup::Dedup;
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{Offset, Position, ProducerId};
+use multibeam_wire::{Generation, Offset, Position, ProducerId};
 use replication::{Replication, SlowReplicas};
 use requests::PendingRequests;
 use restored_tail::RestoredTail;
@@ -64,8 +76,22 @@ use state::Partition;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use table::PartitionTable;
+use tracing::debug;
 
+/// How long a count of zero is reused, see [`PartitionsState::losing_replicas`].
 const LOSING_COUNT_INTERVAL: Duration = Duration::from_millis(500);
+
+/// For polling commits before the lease was read in this turn. A replica then applies what it already knows to be
+/// committed, but a leader decides no new commit.
+pub(crate) const WITHOUT_LEASE: bool = false;
+
+/// Whether new routes have changed where this node reads the messages of a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Unchanged,
+    /// The node has changed from a replica to a proxy, or back. Its readers have to move to the other logs.
+    Switched,
+}
 
 /// The state that [`Partitions`] works on.
 #[derive(Debug)]
@@ -78,8 +104,9 @@ pub(crate) struct PartitionsState {
     intake: intake::Intake,
     /// Bytes of the publishes in partitions, which have no result yet.
     publish_bytes: usize,
-    /// Partitions with entries that are not committed, or publishes that are not acknowledged.
-    uncommitted: VecDeque<PartitionId>,
+    /// Partitions with entries that are not committed, or publishes that are not acknowledged. Also those whose
+    /// input or timer has to be looked at.
+    commit_queue: VecDeque<PartitionId>,
     /// Topic logs that will get a message with the commits of this turn, and were not prefetched yet.
     expected: Vec<LogSlot>,
     /// When partitions have to be checked.
@@ -116,7 +143,7 @@ impl PartitionsState {
             requests: PendingRequests::new(turn.setup.threads()),
             intake: intake::Intake::default(),
             publish_bytes: 0,
-            uncommitted: VecDeque::new(),
+            commit_queue: VecDeque::new(),
             expected: Vec::new(),
             timers: BTreeSet::new(),
             proposals: Vec::new(),
@@ -136,77 +163,109 @@ impl PartitionsState {
         if self.table.get(id).is_none() {
             self.create(id, turn, now);
         }
-        self.known(id)
+        self.partition_mut(id)
     }
 
     #[cold]
     fn create(&mut self, id: PartitionId, turn: &Turn, now: Time) {
         let mut partition = Partition::new(turn.routes().own);
-        self.links.iter().for_each(|peer| partition.replication.connected(*peer));
+        for peer in &self.links {
+            partition.replication.connected(*peer);
+        }
         self.table.insert(id, partition);
-        // The caller opens a partition that the store has with `update`, which it follows with the first commit.
+        // A partition that the store has is left to `Shard::set_routes`, which calls `update` and then applies
+        // the restored state. Polling it here would throw that state away.
         if !self.storage.restored.contains_key(&id) {
             self.update(id, turn, now);
-            // Nothing was discarded: there are no messages yet.
-            while self.known(id).replication.poll_commit(false, now).is_some() {}
+            // A leader begins its generation with a reset. There are no messages yet, so nothing has to be applied.
+            while self.partition_mut(id).replication.poll_commit(WITHOUT_LEASE, now).is_some() {}
         }
     }
 
-    /// A partition that must exist. Only a change of the classes removes one.
+    /// A partition that must be open. Only a change of the classes removes one.
     #[inline]
     #[track_caller]
-    fn known(&mut self, id: PartitionId) -> &mut Partition {
+    fn partition(&self, id: PartitionId) -> &Partition {
+        self.table.get(id).expect("the partition is open")
+    }
+
+    /// As [`PartitionsState::partition`].
+    #[inline]
+    #[track_caller]
+    fn partition_mut(&mut self, id: PartitionId) -> &mut Partition {
         self.table.get_mut(id).expect("the partition is open")
     }
 
-    /// Applies the present routes to a partition. Returns whether this node has become a proxy or a replica.
-    pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> bool {
-        if !self.open(id, turn, now).replication.is_on_disk()
-            && turn.is_on_disk(id.class)
-            && turn.config.classes.contains(id)
-        {
-            let restored = self.storage.restored.remove(&id);
-            let status = std::sync::Arc::clone(&self.storage.status);
-            let known = self.known(id);
-            known.replication.put_on_disk(restored, turn.clock(now));
-            known.replication.set_store_status(&status);
-            known.restored_tail = RestoredTail::of(&known.replication);
+    /// Applies the present routes to a partition, and opens it if needed.
+    pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> Role {
+        // Each replica begins in memory, and moves to the disk once its class is known to be there.
+        let is_in_memory = !self.open(id, turn, now).replication.is_on_disk();
+        if is_in_memory && turn.is_on_disk(id.class) && turn.config.classes.contains(id) {
+            self.put_on_disk(id, turn, now);
         }
-        self.known(id).update(turn.routes().partition(id), now)
+        let partition = self.partition_mut(id);
+        let was_proxy = partition.is_proxy;
+        partition.update(id, turn.routes().partition(id), now);
+        if partition.is_proxy == was_proxy { Role::Unchanged } else { Role::Switched }
+    }
+
+    /// Makes a replica one on disk, which continues with what the store had at the start.
+    fn put_on_disk(&mut self, id: PartitionId, turn: &Turn, now: Time) {
+        let restored = self.storage.restored.remove(&id);
+        let is_restored = restored.is_some();
+        let status = std::sync::Arc::clone(&self.storage.status);
+        let partition = self.partition_mut(id);
+        partition.replication.put_on_disk(restored, turn.clock(now));
+        partition.replication.set_store_status(&status);
+        partition.restored_tail = RestoredTail::of(&partition.replication);
+        debug!(
+            partition = %id,
+            is_restored,
+            generation = partition.generation().0,
+            applied = partition.applied().0,
+            end = partition.replication.end().0,
+            "opened a replica on disk"
+        );
     }
 
     /// An offset up to which all messages of a partition are older than this time, in milliseconds since 1970.
     pub(crate) fn offset_before(&self, id: PartitionId, time_ms: u64) -> Offset {
-        self.table.get(id).map_or(Offset(0), |known| known.times.before(time_ms))
+        self.table.get(id).map_or(Offset(0), |partition| partition.times.before(time_ms))
     }
 
-    /// Called after all partitions were updated: some hand-overs may be decided.
-    pub(crate) fn end_update(&mut self) {
-        self.handing_over
-            .retain(|id| self.table.get(*id).is_some_and(|known| known.replication.is_handing_over()));
+    /// Forgets the hand-overs that new routes have decided, so that others can begin. Called after all partitions were updated.
+    pub(crate) fn forget_decided_hand_overs(&mut self) {
+        let is_undecided = |partition: &Partition| partition.replication.is_handing_over();
+        self.handing_over.retain(|id| self.table.get(*id).is_some_and(is_undecided));
     }
 
-    /// Removes the partitions of classes that do not exist any more. They must have no publishes.
+    /// Removes the partitions of classes that do not exist any more, also from the disk. They must have no publishes.
     pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
-        let is_gone = |(id, known): &(PartitionId, &Partition)| {
-            known.replication.is_on_disk() && !turn.config.classes.contains(*id)
-        };
-        self.table.iter().filter(is_gone).for_each(|(id, _)| self.storage.delete(id));
-        self.table.retain(|id| turn.config.classes.contains(id));
+        let classes = &turn.config.classes;
+        for (id, partition) in self.table.iter().filter(|(id, _)| !classes.contains(*id)) {
+            debug!(partition = %id, "removing a partition whose class is gone");
+            if partition.replication.is_on_disk() {
+                self.storage.delete(id);
+            }
+        }
+        self.table.retain(|id| classes.contains(id));
     }
 
     /// A link to a process is up, in place of any earlier one to its node, or there is none any more.
     pub(crate) fn set_link(&mut self, peer: Replica, is_up: bool) {
-        self.links.retain(|known| known.node != peer.node);
-        self.links.extend(is_up.then_some(peer));
-        for partition in self.table.iter_mut() {
+        self.links.retain(|linked| linked.node != peer.node);
+        if is_up {
+            self.links.push(peer);
+        }
+        for (id, partition) in self.table.iter_mut() {
             if is_up {
                 partition.replication.connected(peer);
             } else {
                 partition.replication.disconnected(peer.node);
             }
+            // The results of forwarded publishes are only returned on the link on which they were sent.
             if partition.leader == Some(peer.node) {
-                partition.publish_again();
+                partition.restart_publishes(id);
             }
         }
     }
@@ -216,12 +275,12 @@ impl PartitionsState {
         self.table.get(id).is_some_and(|partition| partition.is_proxy)
     }
 
-    /// As [`PartitionsState::is_proxy`], for a partition that may be new here.
+    /// As [`PartitionsState::is_proxy`], but opens the partition if it is new here.
     pub(crate) fn open_is_proxy(&mut self, id: PartitionId, turn: &Turn) -> bool {
         self.open(id, turn, Time(0)).is_proxy
     }
 
-    /// The last message of a partition that the topic logs have got.
+    /// The last message of a partition that the topic logs have got. This opens the partition if needed.
     pub(crate) fn end_of_logs(&mut self, id: PartitionId, turn: &Turn) -> Position {
         let partition = self.open(id, turn, Time(0));
         Position { generation: partition.generation(), offset: partition.replication.polled() }
@@ -235,9 +294,11 @@ impl PartitionsState {
 
     /// The position of the last committed message of each replica in memory that has had one.
     pub(crate) fn commits_in_memory(&self) -> BTreeMap<PartitionId, Position> {
-        let replicas = self.replicas().filter(|(_, it)| !it.is_on_disk() && it.applied() > Offset(0));
-        replicas
-            .map(|(id, it)| (id, Position { generation: it.generation(), offset: it.applied() }))
+        self.replicas()
+            .filter(|(_, replica)| !replica.is_on_disk() && replica.applied() > Offset(0))
+            .map(|(id, replica)| {
+                (id, Position { generation: replica.generation(), offset: replica.applied() })
+            })
             .collect()
     }
 
@@ -248,8 +309,12 @@ impl PartitionsState {
 
     /// No message of the partition after this position was ever delivered. Only a leader with a lease knows that.
     pub(crate) fn newest(&self, id: PartitionId, turn: &Turn) -> Option<Position> {
-        let partition = self.table.get(id).filter(|it| turn.has_lease && it.replication.is_ready())?;
-        // The turn may have ended before it could commit all of that.
+        let partition = self.table.get(id)?;
+        if !turn.has_lease || !partition.replication.is_ready() {
+            return None;
+        }
+        // This includes the tail. An earlier leader may have delivered some of it, and the last turn may have
+        // ended before it could commit all of that here.
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
     }
 
@@ -260,34 +325,50 @@ impl PartitionsState {
 
     /// Moves a position back to the last message, if the last trims of its partition follow that.
     pub(crate) fn without_trims(&self, id: PartitionId, end: Position) -> Position {
-        let partition = self.table.get(id).filter(|partition| partition.generation() == end.generation);
-        Position {
-            offset: partition.map_or(end.offset, |it| it.last_trim_run.last_message(end.offset)),
-            ..end
+        match self.table.get(id) {
+            Some(partition) if partition.generation() == end.generation => {
+                Position { offset: partition.last_trim_run.last_message(end.offset), ..end }
+            }
+            Some(_) | None => end,
         }
     }
 
     /// Whether subscriptions to a topic log have to wait, because its replica may not have applied all acknowledged messages yet (D20).
     pub(crate) fn awaits_restored_tail(&self, log: &TopicLog) -> bool {
         log.source == Source::Replica
-            && self.table.get(log.partition).is_some_and(|known| known.restored_tail.is_some())
+            && self.table.get(log.partition).is_some_and(|partition| partition.restored_tail.is_some())
     }
 
     /// Ends the wait for the restored tail of a partition if it is over. Returns true if subscriptions can start now.
     pub(crate) fn end_wait_for_tail(&mut self, id: PartitionId, now: Time) -> bool {
-        let known = self.known(id);
-        known.restored_tail.take_if(|tail| tail.is_wait_over(&known.replication, now)).is_some()
+        let partition = self.partition_mut(id);
+        let Some(tail) =
+            partition.restored_tail.take_if(|tail| tail.is_wait_over(&partition.replication, now))
+        else {
+            return false;
+        };
+        debug!(
+            partition = %id,
+            ?tail,
+            applied = partition.applied().0,
+            "ending the wait for the restored tail"
+        );
+        true
     }
 
     /// Whether the partition may have a message for a node. `None` if it is not open here.
     pub(crate) fn concerns(&self, id: PartitionId, node: NodeId) -> Option<bool> {
-        self.table.get(id).map(|known| known.leader == Some(node) || known.replication.concerns(node))
+        self.table
+            .get(id)
+            .map(|partition| partition.leader == Some(node) || partition.replication.concerns(node))
     }
 
     /// Lets this turn, or the next one, look at the partition for something to commit.
     pub(crate) fn queue_commit(&mut self, id: PartitionId) {
-        if !std::mem::replace(&mut self.known(id).is_queued, true) {
-            self.uncommitted.push_back(id);
+        let partition = self.partition_mut(id);
+        if !partition.is_queued {
+            partition.is_queued = true;
+            self.commit_queue.push_back(id);
         }
     }
 
@@ -322,18 +403,17 @@ impl PartitionsState {
     /// Producers and sequence numbers of the messages that were committed after an offset, with their offsets.
     pub(crate) fn committed_after(&self, id: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
         let Some(partition) = self.table.get(id) else { return Vec::new() };
-        let numbers = self.dedup.numbers_between(
-            partition.history(id),
-            (after, Offset(u64::MAX)),
-            usize::MAX,
-            (Time(0), 0),
-        );
+        // The clock only dates idempotency keys, and the result has no times.
+        let clock = Clock { now: Time(0), wall_ms: 0 };
+        let keys_max = usize::MAX;
+        let numbers =
+            self.dedup.numbers_between(partition.history(id), after, Offset(u64::MAX), keys_max, clock);
         numbers.into_iter().map(|stored| (stored.producer, stored.number, stored.offset)).collect()
     }
 
     /// Whether the topic logs of a partition have still to learn that it keeps its messages in a new generation.
     pub(crate) fn has_unpolled_relabel(&self, id: PartitionId) -> bool {
-        self.table.get(id).is_some_and(|known| known.replication.has_unpolled_relabel())
+        self.table.get(id).is_some_and(|partition| partition.replication.has_unpolled_relabel())
     }
 
     /// The number of replicas that cannot catch up with the partitions that this shard leads.
@@ -377,7 +457,7 @@ impl PartitionsState {
     }
 
     pub(crate) fn refresh_stats(&mut self, turn: &mut Turn) {
-        // Otherwise their budget would still look full long after the last publish with a key.
+        // Keys are otherwise only evicted by publishes, so their budget would look full long after the last one.
         self.dedup.keys.evict(turn.now);
         turn.stats.refresh([
             (Stat::ReplicasFallingBehind, self.losing_replicas(turn.now) as u64),
@@ -390,8 +470,11 @@ impl PartitionsState {
     /// Whether requests wait for the record of a partition, or for its leader.
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits = |(id, partition): (PartitionId, &Partition)| {
-            let has_no_record =
-                partition.generation().0 == 0 && logs.of_partition(id, false, 0).next().is_some();
+            // Generations begin at 1, and a partition without a record matters only if a topic log waits for it.
+            let is_proxied = false;
+            let first_slot = 0;
+            let has_no_record = partition.generation() == Generation(0)
+                && logs.of_partition(id, is_proxied, first_slot).next().is_some();
             let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();
             has_no_record || awaits_tail || partition.has_publishes()
         };
@@ -418,11 +501,10 @@ impl PartitionsState {
         let bytes = self.table.iter().map(|(_, partition)| partition.publish_bytes()).sum::<usize>();
         assert_eq!(self.publish_bytes, bytes, "the bytes of publishes are miscounted");
         for (id, partition) in self.table.iter() {
-            assert_eq!(partition.is_queued, self.uncommitted.contains(&id), "{id:?}");
-            assert!(
-                partition.timer.is_none_or(|at| self.timers.contains(&(at, id))),
-                "{id:?} has lost its timer"
-            );
+            assert_eq!(partition.is_queued, self.commit_queue.contains(&id), "{id:?}");
+            if let Some(at) = partition.timer {
+                assert!(self.timers.contains(&(at, id)), "{id:?} has lost its timer");
+            }
         }
     }
 }

@@ -1,11 +1,13 @@
 //! [`Shard`]: the state machine of one thread of the data plane. It holds the owners, puts the steps of a turn in order, and passes each
-//! input to the owner that it is for.
+//! input to the owner that it is for. An *owner* is a module that holds one part of the state, such as the partitions
+//! or the clients. A *turn* is one iteration of the event loop.
 //!
 //! | module | what it dispatches |
 //! | --- | --- |
 //! | `connections` | the events of sockets |
 //! | `commands` | the commands of other threads |
 //! | `peers` | the messages of other nodes, in both directions |
+//! | `protocols` | each call for a connection, to the protocol that it speaks |
 //!
 //! # Contract
 //!
@@ -23,8 +25,10 @@
 mod commands;
 mod connections;
 mod peers;
+mod protocols;
 #[cfg(test)]
 mod tests;
+mod unfinished;
 
 use crate::broker::api::{Api, ApiState};
 use crate::broker::base::config::ShardConfig;
@@ -33,7 +37,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ShardSetup, Turn, work};
 use crate::broker::clients::{Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
-use crate::broker::interface::{Broker, ClassChange};
+use crate::broker::interface::Broker;
 use crate::broker::internal::{Internal, InternalState};
 use crate::broker::log::Logs;
 use crate::broker::log::budgets::StoredBytes;
@@ -42,7 +46,7 @@ use crate::broker::mail::{Inbox, Outbox};
 use crate::broker::mqtt::{Mqtt, MqttState, list_session, session_cursors};
 use crate::broker::native::{Native, NativeState};
 use crate::broker::partition::replication::{Committed, Replication};
-use crate::broker::partition::{Advance, Partitions, PartitionsState};
+use crate::broker::partition::{Advance, FurtherCommits, Partitions, PartitionsState};
 use crate::broker::query::{Queries, QueriesState};
 use crate::broker::services::{Services, ServicesState};
 use crate::broker::sse::{Sse, SseState};
@@ -51,10 +55,11 @@ use crate::broker::trace::Trace;
 use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::PartitionId;
 use crate::ids::ShardId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use connections::Protocol;
 use multibeam_wire::{Offset, Position, ProducerId};
+use protocols::{Protocol, Protocols};
+use tracing::debug;
+use unfinished::{Step, Unfinished};
 
 /// See the module's documentation for the contract.
 #[derive(Debug)]
@@ -73,15 +78,7 @@ pub struct Shard {
     internal: InternalState,
     api: ApiState,
     queries: QueriesState,
-    cut: Cut,
-}
-
-/// The protocols of the clients with a socket. Each such client is known to exactly one of them.
-#[derive(Debug)]
-struct Protocols {
-    native: NativeState,
-    sse: SseState,
-    mqtt: MqttState,
+    unfinished: Unfinished,
 }
 
 /// Bytes of a shard that depend on what its clients do.
@@ -95,22 +92,8 @@ pub struct Memory {
     /// Messages from other nodes that wait for the disk or for their commit, see [`ShardConfig::unsynced_bytes_max`]. It also
     /// counts the snapshot chunks that other nodes have still to sync.
     pub unsynced: usize,
+    /// The sum of the budgets that bound `charged`.
     pub budget: usize,
-}
-
-/// What the last turn has left for the next one, because it had reached its limit of work.
-#[derive(Debug, Default)]
-struct Cut {
-    commits: bool,
-    /// Messages to readers on other nodes.
-    deliveries: bool,
-    class_change: Option<ClassChange>,
-}
-
-impl Cut {
-    const fn wake(&self) -> Wake {
-        Wake::now_if(self.commits || self.deliveries || self.class_change.is_some())
-    }
 }
 
 /// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
@@ -140,7 +123,8 @@ impl Shard {
     #[must_use]
     pub fn new(config: ShardConfig, setup: ShardSetup) -> Self {
         assert!(setup.id.0 < setup.shards, "shard {:?} of {}", setup.id, setup.shards);
-        assert!(config.requests_in_flight_max > 0 && config.scan_step > 0);
+        assert_ne!(config.requests_in_flight_max, 0);
+        assert_ne!(config.scan_step, 0);
         let turn = Turn::new(config, setup);
         let config = &turn.config;
         let threads = turn.setup.threads();
@@ -160,7 +144,7 @@ impl Shard {
             internal: InternalState::default(),
             api: ApiState::default(),
             queries: QueriesState::default(),
-            cut: Cut::default(),
+            unfinished: Unfinished::default(),
             turn,
         }
     }
@@ -174,8 +158,9 @@ impl Shard {
 
     /// Called first in each turn of the event loop. The limits on work per turn begin anew.
     pub fn turn_started(&mut self, now: Time) {
-        let Turn { stats, work, .. } = &mut self.turn;
-        stats.set(Stat::TurnWorkMax, stats.load(Stat::TurnWorkMax).max(std::mem::take(work)));
+        let last_turn_work = std::mem::take(&mut self.turn.work);
+        let stats = &mut self.turn.stats;
+        stats.set(Stat::TurnWorkMax, stats.load(Stat::TurnWorkMax).max(last_turn_work));
         self.turn.now = now;
         self.logs.set_time(now);
         self.clients().begin_turn(now);
@@ -214,12 +199,37 @@ impl Shard {
     /// must come from a clock that was read since then. What exceeds the work of a turn waits for the next one.
     pub fn commit_publishes(&mut self, has_lease: bool, now: Time) {
         self.turn.now = now;
-        self.subscriptions().prefetch_expected(1);
+        // No more publishes will join the last group of prefetches, so it is taken however small it is.
+        let count_min = 1;
+        self.subscriptions().prefetch_expected(count_min);
         let had_lease = std::mem::replace(&mut self.turn.has_lease, has_lease);
         self.turn.stats.add(Stat::LeasesLost, u64::from(had_lease && !has_lease));
-        if self.inbox.is_cut() && !self.cut.commits {
+        if has_lease != had_lease {
+            debug!(shard = self.turn.setup.id.0, has_lease, "the lease for commits has changed");
+        }
+        // The messages of other nodes that the last turn has left come before new work, unless commits are left too.
+        if self.inbox.is_cut() && !self.unfinished.commits {
             self.handle_peer_input(now);
         }
+        self.advance_publishers(now);
+        self.unfinished.commits = self.commit_queued(has_lease, now) == Step::Unfinished;
+        self.subscriptions().after_commits();
+        self.feeds().remove_ended_nodes();
+        // Other nodes and the store get the appends and the commits of this turn together.
+        self.send_to_peers(now);
+        self.partitions().send_to_store(now);
+        self.partitions().send_proposals();
+        self.free_logs();
+        if cfg!(debug_assertions)
+            && self.turn.is_check_due(self.logs.len() + self.turn.stats.load(Stat::Connections) as usize)
+        {
+            self.check();
+        }
+    }
+
+    /// Runs the owners that work without input from a socket, and then the intake. This comes before the commits,
+    /// so that what they publish can be committed in the same turn.
+    fn advance_publishers(&mut self, now: Time) {
         self.internal().receive(now);
         self.services().advance(now);
         self.mqtt().advance();
@@ -232,111 +242,112 @@ impl Shard {
         while let Some(reply) = self.partitions().poll_intake(work_max, now) {
             self.clients().handle_reply(reply);
         }
-        self.cut.commits =
-            !self.commit_queued(has_lease || (had_lease && mutations::on(Mutation::LeaseReadEarly)), now);
-        self.subscriptions().after_commits();
-        self.feeds().remove_ended_nodes();
-        self.send_to_peers(now);
-        self.partitions().send_to_store(now);
-        self.partitions().send_proposals();
+    }
+
+    /// Evicts idle topic logs, and frees the memory of removed ones as far as the work of this turn allows.
+    fn free_logs(&mut self) {
         self.logs.evict_idle();
-        // At least one log is freed in each turn.
+        // The limit is checked afterwards, so that at least one log is freed even if each turn is full.
         while let Some(bytes) = self.logs.free_removed() {
             self.turn.work += work::of_freed(bytes);
             if self.turn.is_work_done() {
                 break;
             }
         }
-        if cfg!(debug_assertions)
-            && self.turn.is_check_due(self.logs.len() + self.turn.stats.load(Stat::Connections) as usize)
-        {
-            self.check();
-        }
     }
 
-    /// Commits in all partitions that may have something to commit. Returns false if some commits are left for the next turn.
-    fn commit_queued(&mut self, has_lease: bool, now: Time) -> bool {
-        let mut is_done = true;
-        for _ in 0..self.partitions().queued() {
+    /// Appends, commits and acknowledges in all queued partitions. One that reaches the limit of work stays first in the queue.
+    fn commit_queued(&mut self, has_lease: bool, now: Time) -> Step {
+        let mut step = Step::Finished;
+        // A leader that waits for its replicas is queued again, so the queue may never become empty.
+        for _ in 0..self.partitions().queued_count() {
             if self.turn.is_work_done() {
-                return false;
+                return Step::Unfinished;
             }
             let Some(partition) = self.partitions().next_queued() else { continue };
-            if !self.append_waiting(partition, has_lease, now)
-                || !self.commit_partition(partition, has_lease, now)
+            if self.append_waiting(partition, has_lease, now) == Step::Unfinished
+                || self.commit_partition(partition, has_lease, now) == Step::Unfinished
             {
-                return false;
+                return Step::Unfinished;
             }
             while let Some(reply) = self.partitions().poll_acknowledged(partition, now) {
                 self.clients().handle_reply(reply);
             }
-            is_done &= !self.partitions().end_commits(partition, now);
+            if self.partitions().end_commits(partition, now) == FurtherCommits::Due {
+                step = Step::Unfinished;
+            }
             self.feeds().handle_commits(partition);
         }
-        is_done
+        step
     }
 
     /// Appends the waiting publishes of a partition if this node leads it, and refuses those that have waited too long for a leader.
-    /// Returns false if it has stopped at the limit of work.
-    fn append_waiting(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> bool {
+    fn append_waiting(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> Step {
         // A new generation or a snapshot changes the sequence numbers that the publishes are compared with.
         while self.partitions().has_unapplied_changes(partition) {
             self.commit_next(partition, has_lease);
             if self.turn.is_work_done() {
-                return false;
+                return Step::Unfinished;
             }
         }
         loop {
             match self.partitions().advance(partition, now) {
-                Advance::Idle => return true,
+                Advance::Idle => return Step::Finished,
                 // It is committed at once if possible, while the message and its topic log are in the processor's cache.
                 Advance::Appended => _ = self.commit_next(partition, has_lease),
-                Advance::Refused(reply) => {
-                    if let Some(reply) = reply {
-                        self.clients().handle_reply(reply);
+                Advance::Refused(Some(reply)) => self.clients().handle_reply(reply),
+                Advance::Refused(None) => {}
+                Advance::Waits { leads } => {
+                    // A commit makes space in the tail, so the publish is tried again after each one.
+                    let has_committed = leads && self.commit_next(partition, has_lease);
+                    if !has_committed {
+                        self.partitions().free_reply_slots_if_leaderless(partition);
+                        return Step::Finished;
                     }
-                }
-                Advance::Waits { leads: true } if self.commit_next(partition, has_lease) => {}
-                Advance::Waits { .. } => {
-                    self.partitions().wait(partition);
-                    return true;
                 }
             }
             // An append can be expensive without a commit too, because a conditional publish searches the tail.
             if self.turn.is_work_done() {
-                return false;
+                return Step::Unfinished;
             }
         }
     }
 
-    /// Applies all that is committed in a partition. Returns false if it has stopped at the limit of work.
-    fn commit_partition(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> bool {
-        let Some(before) = self.partitions().applied(partition) else { return true };
-        let mut is_done = true;
-        while is_done && self.commit_next(partition, has_lease) {
-            is_done = !self.turn.is_work_done();
+    /// Applies all that is committed in a partition, as far as the work of this turn allows.
+    fn commit_partition(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> Step {
+        // The partition is not open yet when the first message of another node arrives for it.
+        let Some(applied_before) = self.partitions().applied(partition) else { return Step::Finished };
+        let mut step = Step::Finished;
+        while self.commit_next(partition, has_lease) {
+            if self.turn.is_work_done() {
+                step = Step::Unfinished;
+                break;
+            }
         }
-        self.partitions().trace_replica(partition, TraceEvent::CommitKnown, before, now);
-        is_done
+        self.partitions().trace_replica(partition, TraceEvent::CommitKnown, applied_before, now);
+        step
     }
 
-    /// Applies the next change that is committed to the topic logs. Returns false if there is none.
+    /// Applies the next change that is committed to the topic logs. Returns whether there was one.
     fn commit_next(&mut self, partition: PartitionId, has_lease: bool) -> bool {
-        match self.partitions().poll_commit(partition, has_lease) {
-            None => return false,
-            Some(Committed::Entry(offset, entry)) => {
-                self.subscriptions().add_committed(partition, offset, None, &entry);
+        let Some(committed) = self.partitions().poll_commit(partition, has_lease) else { return false };
+        match committed {
+            Committed::Entry(offset, entry) => {
+                // Only a message from a snapshot names its predecessor. This one follows the head of its topic.
+                let prev = None;
+                self.subscriptions().add_committed(partition, offset, prev, &entry);
                 self.outbox.entries().release(entry);
             }
-            Some(Committed::Reset(generation)) => {
+            Committed::Reset(generation) => {
                 self.subscriptions().begin_generation(partition, Position { generation, offset: Offset(0) })
             }
-            Some(Committed::Restored(generation, chunk)) => {
+            Committed::Restored(generation, chunk) => {
+                // The messages stay on the disk, so the topic logs begin after them.
                 self.subscriptions().begin_generation(partition, Position { generation, offset: chunk.to });
                 self.subscriptions().add_chunk(partition, &chunk);
             }
-            Some(Committed::Relabelled(start)) => self.subscriptions().relabel(partition, start),
-            Some(Committed::Snapshot(chunk)) => self.subscriptions().add_chunk(partition, &chunk),
+            Committed::Relabelled(start) => self.subscriptions().relabel(partition, start),
+            Committed::Snapshot(chunk) => self.subscriptions().add_chunk(partition, &chunk),
         }
         true
     }
@@ -345,7 +356,7 @@ impl Shard {
     #[must_use]
     pub fn is_turn_full(&self) -> bool {
         // Messages of other nodes and commits that are left from the last turn come before new input.
-        self.inbox.is_cut() || self.cut.commits || self.turn.is_work_done()
+        self.inbox.is_cut() || self.unfinished.commits || self.turn.is_work_done()
     }
 
     /// Work done for clients in this turn, in units of about 20 ns.
@@ -380,14 +391,14 @@ impl Shard {
             internal,
             api,
             queries,
-            cut,
+            unfinished,
             // It only records what the others do.
             trace: _,
             // The others work only when a client is touched, or when the timer of its connection expires.
             protocols: Protocols { mqtt, native: _, sse: _ },
         } = self;
         Wake::earliest([
-            cut.wake(),
+            unfinished.wake(),
             Wake::now_if(inbox.is_cut()),
             outbox.wake(),
             logs.wake(),
@@ -564,6 +575,8 @@ impl Shard {
         self.api.invariants(&self.clients);
         self.queries.invariants();
     }
+
+    // Each of the following methods lends an owner its state, together with that of the owners which it may use.
 
     #[inline]
     fn partitions(&mut self) -> Partitions<'_> {

@@ -13,7 +13,7 @@
 
 use crate::broker::base::entry::{MOVED_HEADER, QOS_HEADER};
 use crate::broker::base::identity::ClientId;
-use crate::broker::base::will_mark::{BIRTH_HEADER, DELAYED_WILL_HEADER};
+use crate::broker::mqtt::will_mark::{BIRTH_HEADER, DELAYED_WILL_HEADER};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_token::digest;

@@ -1,89 +1,157 @@
 //! Conditions: the publishes of the node itself that a leader stores only if their topic has not changed.
 //!
-//! | publish | is refused with `VALUE_CHANGED` if |
-//! | --- | --- |
-//! | the write of a record | the value has another tag than expected |
-//! | the reservation of a topic | the topic has a value, or a later holder |
-//! | a moved last value | the topic has a value in its new partition, or that was deleted or purged there |
-//! | a delayed will | a later connection with the same will has published to its topic |
-//! | the deletion of the progress of a shared subscription | the group has a hold |
+//! Each of these publishes is refused with `VALUE_CHANGED` in one case:
+//!
+//! * The write of a record, if the value has another tag than expected. The *tag* of a value is its first
+//!   eight bytes.
+//! * The reservation of a topic, if the topic has a value or a later holder.
+//! * A moved last value, if the topic has a value in its new partition, or that was deleted or purged there.
+//! * A supersedable message, if its topic has a later message with a matching [`VersionMark`].
+//! * A message with an absence condition, if a topic with a given prefix has a value.
+//!
+//! `VALUE_CHANGED` is final for the publisher. An entry in the tail may still be lost with its leader, so a
+//! publish that fails only because of such an entry usually gets `OFFLINE` instead, and is repeated.
 
 use super::Partitions;
 use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
 use crate::broker::base::reservations::{Action, Displaced, Request, Reserved};
-use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
+use crate::broker::base::version_mark::{SUPERSEDABLE_HEADER, VersionMark};
 use crate::broker::base::work;
 use crate::broker::log::values::Value;
 use crate::class::PartitionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, Metadata};
+use multibeam_wire::{ErrorCode, Metadata, Offset};
 use std::sync::Arc;
+use tracing::debug;
+
+/// The expected tag of a publish that requires its topic to have no value.
+pub(super) const NO_VALUE: u64 = 0;
 
 /// A publish is compared with this many of the latest messages of its topic, which covers the default retention. The limit matters when a
-/// whole fleet shares one topic for its wills.
+/// whole fleet shares one topic for its supersedable messages.
 const EXAMINED_MAX: usize = 1024;
 
 /// With this many displaced holders that wait to be told, the messages to them have failed for long, and no topic is reserved.
 const DISPLACED_MAX: usize = 16 * 1024;
 
+/// How the leader goes on with a conditional publish that it has not refused.
+pub(super) enum ConditionMet {
+    /// The publish has to be appended.
+    NeedsWrite,
+    /// The committed value is already the one that the publish would write. It is acknowledged with this offset.
+    Unchanged(Offset),
+    /// It is a reservation that has to wait until this node has newer routes.
+    AwaitsRoutes,
+}
+
+/// What a conditional publish would do to the value of its topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Effect {
+    /// The committed value has the same body, and no other value of the topic is in the tail.
+    KeepsValue,
+    /// The body differs, or the latest value is not committed yet.
+    MayChangeValue,
+}
+
 impl Partitions<'_> {
-    /// Compares the tag that a conditional publish expects with the latest value of its topic. Returns whether the publish would leave the
-    /// committed value as it is.
+    /// Checks the condition of a publish. If the publish reserves or releases its topic, this also does that.
     #[cold]
-    pub(super) fn check_condition(
+    pub(super) fn apply_condition(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         entry: &Entry,
-        expected: u64,
+        expected_tag: u64,
         now: Time,
-    ) -> Result<bool, ErrorCode> {
-        let is_value = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
-        let tail = self.state.known(partition).replication.tail().rev();
-        let uncommitted = tail.inspect(|_| self.turn.work += 1).find(is_value);
-        let committed = self.logs.values.get(partition, &entry.topic).filter(|value| !value.has_expired(now));
-        let body: &[u8] = match uncommitted {
+    ) -> Result<ConditionMet, ErrorCode> {
+        let effect = self.compare_with_value(id, entry, expected_tag, now)?;
+        if let Some(request) = Request::find(&entry.properties.headers) {
+            // If the holder knows of a later leadership than this node does, the routes that are on their way
+            // will clear the reservations, and the holder would not repeat its request.
+            if Some(request.leader_epoch) > self.state.partition(id).replication.leader_epoch() {
+                return Ok(ConditionMet::AwaitsRoutes);
+            }
+            self.apply_reservation(id, entry, &request)?;
+        }
+        let replication = &self.state.partition(id).replication;
+        // With a lease, no other node can have changed the value, and a ready leader knows all earlier commits.
+        // Otherwise only the commit of a new entry proves that the value is current.
+        if effect == Effect::KeepsValue && self.turn.has_lease && replication.is_ready() {
+            return Ok(ConditionMet::Unchanged(replication.acked().expect("only a leader is ready")));
+        }
+        Ok(ConditionMet::NeedsWrite)
+    }
+
+    /// Compares the tag that a publish expects with the latest value of its topic, which may be in the tail.
+    fn compare_with_value(
+        &mut self,
+        id: PartitionId,
+        entry: &Entry,
+        expected_tag: u64,
+        now: Time,
+    ) -> Result<Effect, ErrorCode> {
+        let is_value_of_topic =
+            |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
+        let newest_first = self.state.partition(id).replication.tail().rev();
+        let uncommitted = newest_first.inspect(|_| self.turn.work += 1).find(is_value_of_topic);
+        let committed = self.logs.values.get(id, &entry.topic).filter(|value| !value.has_expired(now));
+        // An empty body stands for a topic without a value.
+        let latest_body: &[u8] = match uncommitted {
             Some(other) if other.expires_at().is_some_and(|at| at <= now) => &[],
             Some(other) => &other.body,
             None => committed.map_or(&[], Value::body),
         };
-        let is_met = if expected == 0 { body.is_empty() } else { body.starts_with(&expected.to_be_bytes()) };
+        let has_expected_tag = if expected_tag == NO_VALUE {
+            latest_body.is_empty()
+        } else {
+            latest_body.starts_with(&expected_tag.to_be_bytes())
+        };
+        // A repeated write finds its own value, which has replaced the expected one. It has to succeed again.
+        let has_same_body = *latest_body == *entry.body;
+        if has_same_body && uncommitted.is_none() {
+            return Ok(Effect::KeepsValue);
+        }
+        if has_expected_tag || has_same_body {
+            return Ok(Effect::MayChangeValue);
+        }
         match uncommitted {
-            _ if is_met || *body == *entry.body || mutations::on(Mutation::ConditionIgnored) => {
-                Ok(*body == *entry.body && uncommitted.is_none())
-            }
             // The topic has a value whether or not that entry is lost.
-            Some(_) if expected == 0 && committed.is_some() => Err(ErrorCode::ValueChanged),
+            Some(_) if expected_tag == NO_VALUE && committed.is_some() => Err(ErrorCode::ValueChanged),
             // That entry may still be lost, so the writer has to ask again.
             Some(_) => Err(ErrorCode::Offline),
             None => Err(ErrorCode::ValueChanged),
         }
     }
 
-    /// Whether the holder of a reservation knows of a later leadership than this node does. The request then has to wait for the routes,
-    /// because they will clear the reservations, and the holder would not repeat it.
-    pub(super) fn is_ahead_of_routes(&mut self, partition: PartitionId, request: &Request) -> bool {
-        Some(request.leader_epoch) > self.state.known(partition).replication.leader_epoch()
-    }
-
-    /// Reserves or releases a topic that has no value.
-    #[cold]
-    pub(super) fn apply_reservation(
+    /// Reserves or releases a topic that has no value. A holder that loses the topic is queued to be told so.
+    fn apply_reservation(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         entry: &Entry,
         request: &Request,
     ) -> Result<(), ErrorCode> {
         self.turn.work += work::FRAME;
         let has_capacity = self.state.displaced.len() < DISPLACED_MAX;
-        let reservations = &mut self.state.known(partition).reservations;
+        let reservations = &mut self.state.partition_mut(id).reservations;
         match request.action {
             Action::Release => reservations.release(&entry.topic, request.holder),
-            Action::Reserve if !has_capacity => return Err(ErrorCode::Offline),
+            Action::Reserve if !has_capacity => {
+                debug!(
+                    partition = %id,
+                    topic = %entry.topic,
+                    "too many displaced holders to reserve a topic"
+                );
+                return Err(ErrorCode::Offline);
+            }
             Action::Reserve => match reservations.reserve(&entry.topic, request.holder, self.turn.routes()) {
                 Reserved::Granted => {}
                 Reserved::TakenFrom(holder) => {
-                    self.state.displaced.push_back(Displaced { holder, by: entry.properties.user })
+                    debug!(
+                        partition = %id,
+                        topic = %entry.topic,
+                        ?holder,
+                        "a later holder takes a reservation"
+                    );
+                    self.state.displaced.push_back(Displaced { holder, by: entry.properties.user });
                 }
                 Reserved::Refused => return Err(ErrorCode::ValueChanged),
             },
@@ -91,28 +159,31 @@ impl Partitions<'_> {
         Ok(())
     }
 
-    /// Displaces the holder of a topic that is about to get its first value. If that write is lost, its client connects again, so the
-    /// holder would have to go in any case.
+    /// Displaces the holder of a topic that is about to get its first value. This need not wait for the commit: if that write is
+    /// lost, its client connects again, so the holder would have to go in any case.
     #[cold]
-    pub(super) fn end_reservation(&mut self, partition: PartitionId, entry: &Entry) {
-        if let Some(holder) = self.state.known(partition).reservations.displace(&entry.topic) {
+    pub(super) fn end_reservation(&mut self, id: PartitionId, entry: &Entry) {
+        if let Some(holder) = self.state.partition_mut(id).reservations.displace(&entry.topic) {
+            debug!(partition = %id, topic = %entry.topic, ?holder, "a first value ends a reservation");
             self.state.displaced.push_back(Displaced { holder, by: entry.properties.user });
         }
     }
 
-    /// Refuses a moved value, a delayed will or a deletion that a later message has made obsolete.
-    pub(super) fn check_obsolete(&mut self, partition: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
+    /// Refuses a publish whose headers say that another message makes it obsolete, if there is such a message.
+    pub(super) fn check_obsolete(&mut self, id: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
         let own = entry.metadata();
         if is_moved_value(&own) {
+            // A deletion leaves no value behind, so the latest messages of the topic count too.
             let is_newer_value = |other: Metadata<'_>| other.is_last_value && !is_moved_value(&other);
-            self.check_absent(partition, &entry.topic, is_newer_value)
-        } else if let Some(will) = WillMark::find(DELAYED_WILL_HEADER, own.headers) {
-            let is_birth = |other: Metadata<'_>| {
-                other.sender == own.sender && will.is_cancelled_by(other.headers, entry.time_ms)
+            self.check_no_message_matches(id, &entry.topic, is_newer_value)
+        } else if let Some(mark) = VersionMark::find(SUPERSEDABLE_HEADER, own.headers) {
+            // The sender has to match, or one user could suppress the messages of another.
+            let supersedes = |other: Metadata<'_>| {
+                other.sender == own.sender && mark.is_superseded_by(other.headers, entry.time_ms)
             };
-            self.check_absent(partition, &entry.topic, is_birth)
+            self.check_no_message_matches(id, &entry.topic, supersedes)
         } else if let Some((_, prefix)) = own.headers.iter().find(|(name, _)| *name == ABSENCE_HEADER) {
-            self.check_prefix_unused(partition, prefix)
+            self.check_prefix_unused(id, prefix)
         } else {
             Ok(())
         }
@@ -120,34 +191,33 @@ impl Partitions<'_> {
 
     /// Fails if a topic with this prefix has a value, or may be about to get one.
     #[cold]
-    fn check_prefix_unused(&mut self, partition: PartitionId, prefix: &str) -> Result<(), ErrorCode> {
-        let mut tail = self.state.known(partition).replication.tail().inspect(|_| self.turn.work += 1);
-        let is_used = self.logs.values.in_partition(partition, prefix).next().is_some()
+    fn check_prefix_unused(&mut self, id: PartitionId, prefix: &str) -> Result<(), ErrorCode> {
+        let mut tail = self.state.partition(id).replication.tail().inspect(|_| self.turn.work += 1);
+        let is_used = self.logs.values.in_partition(id, prefix).next().is_some()
             || tail.any(|other| other.topic.starts_with(prefix));
         if is_used { Err(ErrorCode::ValueChanged) } else { Ok(()) }
     }
 
-    /// Fails if the value of a topic matches, or one of its latest messages.
+    /// Fails if the value of a topic matches, or one of its latest messages, or one of its entries in the tail.
     #[cold]
-    fn check_absent(
+    fn check_no_message_matches(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         topic: &str,
         matches: impl Fn(Metadata<'_>) -> bool,
     ) -> Result<(), ErrorCode> {
-        if mutations::on(Mutation::ObsoleteMessageStored) {
-            return Ok(());
-        }
-        let value = self.logs.values.get(partition, topic).map(Value::metadata);
+        let value = self.logs.values.get(id, topic).map(Value::metadata);
         let log = self.logs.find_topic(topic).map(|slot| &self.logs[slot]);
-        let log = log.filter(|log| log.partition == partition);
-        let latest =
+        // After a change of the classes, the topic may still have a log in its former partition.
+        let log = log.filter(|log| log.partition == id);
+        let newest_first =
             log.into_iter().flat_map(|log| (0..log.next_index()).rev().map_while(|index| log.message(index)));
-        let latest = latest.take(EXAMINED_MAX).map(|(_, message)| message.metadata);
-        if value.into_iter().chain(latest).inspect(|_| self.turn.work += 1).any(&matches) {
+        let latest = newest_first.take(EXAMINED_MAX).map(|(_, message)| message.metadata);
+        let mut committed = value.into_iter().chain(latest).inspect(|_| self.turn.work += 1);
+        if committed.any(&matches) {
             return Err(ErrorCode::ValueChanged);
         }
-        let mut tail = self.state.known(partition).replication.tail().inspect(|_| self.turn.work += 1);
+        let mut tail = self.state.partition(id).replication.tail().inspect(|_| self.turn.work += 1);
         if tail.any(|other| other.topic == topic && matches(other.metadata())) {
             // That entry may still be lost, so the publisher has to ask again.
             return Err(ErrorCode::Offline);

@@ -19,7 +19,7 @@ pub(crate) use keys::KEY_BYTES;
 pub(crate) use producers::{NUMBER_BYTES, PRODUCER_BYTES};
 
 use crate::broker::base::config::ShardConfig;
-use crate::broker::base::entry::Entry;
+use crate::broker::base::entry::{Clock, Entry};
 use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::mail::command::Attempt;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
@@ -92,7 +92,7 @@ impl Dedup {
         if is_unordered(producer) { &mut self.unordered } else { &mut self.producers }
     }
 
-    /// Whether a message is stored already.
+    /// Whether a message is among the committed ones. The caller has to search the tail.
     pub(super) fn look_up(&self, history: History, entry: &Entry, attempt: Attempt) -> Verdict {
         let Entry { producer, number, .. } = *entry;
         if is_idempotency_key(producer) {
@@ -115,19 +115,21 @@ impl Dedup {
 
     /// Counts a retry as a use of its producer, because further retries may follow.
     pub(super) fn handle_retry(&mut self, history: History, producer: ProducerId) {
-        self.table_mut(producer).retried(history, producer);
+        self.table_mut(producer).handle_retry(history, producer);
     }
 
     /// Remembers the sequence number of a message that has just been committed.
     #[inline]
     pub(super) fn handle_commit(&mut self, history: History, offset: Offset, entry: &Entry, now: Time) {
         if is_idempotency_key(entry.producer) {
-            self.keys.add(history, &StoredNumber::of(entry, offset), Some(entry.content()), 0, now);
+            let age_ms = 0;
+            self.keys.add(history, &StoredNumber::of(entry, offset), Some(entry.content()), age_ms, now);
         } else {
             self.producers.set_time(now);
             self.unordered.set_time(now);
             let table = self.table_mut(entry.producer);
-            table.stored(history, entry.producer, entry.number, offset, Some(entry.content()));
+            table.add_stored(history, entry.producer, entry.number, offset, Some(entry.content()));
+            // The two tables share one budget, and the ordered producers have to give way.
             if is_unordered(entry.producer) {
                 self.producers.reserve(self.unordered.bytes());
             }
@@ -139,16 +141,19 @@ impl Dedup {
         self.producers.set_time(now);
         self.unordered.set_time(now);
         for stored in &chunk.numbers {
+            // The chunk has no hashes, so the content is unknown for a message that it does not retain.
             let retained = chunk.retained.binary_search_by_key(&stored.offset, |retained| retained.offset);
             let content = retained.ok().map(|at| chunk.retained[at].entry.content());
             if is_idempotency_key(stored.producer) {
                 // The age counts only up to the last message, so neither downtime nor the clock of this node shortens a key's time.
-                self.keys.add(history, stored, content, chunk.time_ms.saturating_sub(stored.time_ms), now);
+                let age_ms = chunk.time_ms.saturating_sub(stored.time_ms);
+                self.keys.add(history, stored, content, age_ms, now);
             } else {
                 self.table_mut(stored.producer).add_copied(history, stored, content);
             }
         }
         self.producers.reserve(self.unordered.bytes());
+        // The chunk does not say from which table, so an unknown retry is uncertain in all three.
         if chunk.has_evicted_producers {
             self.producers.mark_evicted(history, chunk.to);
             self.unordered.mark_evicted(history, chunk.to);
@@ -157,17 +162,18 @@ impl Dedup {
     }
 
     /// The sequence numbers of the messages after one offset and up to another, in any order. Of those with keys, it has only the first
-    /// `keys_max`. `wall_ms` is the wall clock at the time `now`.
+    /// `keys_max`, which `clock` dates.
     pub(super) fn numbers_between(
         &self,
         history: History,
-        (after, to): (Offset, Offset),
+        after: Offset,
+        to: Offset,
         keys_max: usize,
-        (now, wall_ms): (Time, u64),
+        clock: Clock,
     ) -> Vec<StoredNumber> {
         let mut numbers = self.producers.numbers_between(history, after, to);
         numbers.extend(self.unordered.numbers_between(history, after, to));
-        let keyed = self.keys.numbers_after(history, after, now, wall_ms);
+        let keyed = self.keys.numbers_after(history, after, clock.now, clock.wall_ms);
         numbers.extend(keyed.take_while(|stored| stored.offset <= to).take(keys_max));
         numbers
     }

@@ -1,7 +1,7 @@
 //! Exchange with the other nodes of a partition: forwards publishes to its leader, and passes on the messages of replication.
 
 use super::replication::ReplicaMessage;
-use super::state::Progress;
+use super::state::{Publish, PublishStage};
 use super::{Origin, Partitions, Reply};
 use crate::broker::base::config::ShardConfig;
 use crate::broker::mail::command::{PeerMessages, PublishRefusal, Stored};
@@ -9,157 +9,229 @@ use crate::broker::mail::peer_message::{ForwardResult, ForwardedPublish, PeerMes
 use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::PartitionId;
 use crate::ids::Replica;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::ErrorCode;
 use multibeam_wire::link::NodeId;
 use std::sync::Arc;
+use tracing::debug;
+
+/// Whether a message of another node belongs to the partition that it names, by the classes of this node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Routing {
+    /// The partition is open now, and the message has to be handled.
+    Correct,
+    /// It is a publish to a topic of another partition, and its refusal is queued.
+    Misrouted,
+}
+
+/// What replication has to send to a node, see [`Partitions::poll_replica_message`].
+#[allow(clippy::large_enum_variant, reason = "the message is encoded at once, and is not queued")]
+pub(crate) enum ReplicaOutput {
+    Message(ReplicaMessage),
+    /// Replication has nothing to send, so other messages of the partition may go.
+    Idle,
+    /// Nothing may be sent for this partition now: it is not open, or the node has to wait for a snapshot chunk.
+    Blocked,
+}
 
 impl Partitions<'_> {
-    /// Opens the partition for a message of another node. Returns false if that is a publish to a topic of another partition by
-    /// the classes of this node, which is refused.
+    /// Opens the partition for a message of another node, unless that is a misrouted publish, which is refused.
     pub(crate) fn open_for(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         from: &PeerMessages,
         message: &PeerMessage,
         now: Time,
-    ) -> bool {
+    ) -> Routing {
+        // Two nodes learn of a change of the classes at different times, and disagree on the partition until then.
         if let PeerMessage::Publish(ForwardedPublish { number, entry, .. }) = message
-            && self.target(&entry.topic).partition != partition
+            && self.target(&entry.topic).partition != id
         {
-            self.outbox.return_result(from.peer.node, from.link, partition, *number, ForwardResult::OFFLINE);
-            return false;
+            let peer = from.peer.node;
+            debug!(
+                partition = %id,
+                ?peer,
+                topic = %entry.topic,
+                "refusing a forwarded publish of another partition"
+            );
+            self.outbox.return_result(peer, from.link, id, *number, ForwardResult::OFFLINE);
+            return Routing::Misrouted;
         }
-        self.state.open(partition, self.turn, now);
-        true
+        self.state.open(id, self.turn, now);
+        Routing::Correct
     }
 
+    /// Passes a message of another replica to this one, and accounts for the entries that it brings.
     pub(crate) fn handle_replica_message(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         from: Replica,
         message: ReplicaMessage,
         now: Time,
     ) {
         if let ReplicaMessage::Ack { free_key_bytes, .. } = message {
-            self.state.dedup.keys.handle_report(partition, from.node, free_key_bytes, now);
+            self.state.dedup.keys.handle_report(id, from.node, free_key_bytes, now);
         }
+        // The limit is for all partitions of the shard together, so a replica cannot check it by itself.
         let bytes_max = ShardConfig::unsynced_bytes_max(self.turn.config.messages_bytes_max);
         let is_memory_short = self.state.storage.received_bytes() > bytes_max;
-        let known = self.state.known(partition);
-        let leader_epoch = known.replication.leader_epoch();
-        let end = known.replication.end();
-        let unsynced_bytes = known.replication.unsynced_bytes();
-        known.replication.set_memory_short(is_memory_short);
-        known.replication.handle(from, message, now);
-        if known.replication.leader_epoch() != leader_epoch {
-            known.leader_changed();
+        let partition = self.state.partition_mut(id);
+        let leader_epoch_before = partition.replication.leader_epoch();
+        let end_before = partition.replication.end();
+        let unsynced_bytes_before = partition.replication.unsynced_bytes();
+        partition.replication.set_memory_short(is_memory_short);
+        partition.replication.handle(from, message, now);
+        // A leader may learn from another replica that it was replaced, before the metadata says so.
+        if partition.replication.leader_epoch() != leader_epoch_before {
+            debug!(
+                partition = %id,
+                peer = ?from.node,
+                leader_epoch = ?leader_epoch_before,
+                "a message of another replica has ended this leadership"
+            );
+            partition.handle_leader_change(id);
         }
-        let received_bytes = known.replication.unsynced_bytes().saturating_sub(unsynced_bytes);
+        let received_bytes = partition.replication.unsynced_bytes().saturating_sub(unsynced_bytes_before);
         self.state.storage.add_received(received_bytes);
-        self.trace_replica(partition, TraceEvent::Replicated, end, now);
+        self.trace_replica(id, TraceEvent::Replicated, end_before, now);
     }
 
-    /// Takes a publish that another node has forwarded, if this node leads.
+    /// Takes a publish that another node has forwarded if this node leads, and otherwise answers it at once.
     pub(crate) fn handle_forwarded(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         from: &PeerMessages,
         publish: ForwardedPublish,
         now: Time,
     ) {
         let ForwardedPublish { number, attempt, entry } = publish;
-        let node = from.peer.node;
+        let peer = from.peer.node;
         let link = from.link;
-        let known = self.state.known(partition);
-        // The client may have given up on that node, and stored the message in the generation before (decision 24).
-        let is_outdated =
-            self.turn.routes().removed.get(&from.peer).is_some_and(|epoch| *epoch <= known.generation().0)
-                && !mutations::on(Mutation::RemovedNodeBelieved);
-        if is_outdated {
-            self.outbox.return_result(node, link, partition, number, ForwardResult::OFFLINE);
-        } else if known.replication.leader_epoch().is_some() {
-            self.store_entry(partition, entry, attempt, Origin::Peer { node, link, number }, now);
+        let partition = self.state.partition(id);
+        // A node that was cut off may still hold old publishes. Their clients may have given up on it, and stored
+        // them elsewhere in the generation before, whose sequence numbers are lost (decision 24).
+        let removed_in = self.turn.routes().removed.get(&from.peer);
+        let is_from_before_generation = removed_in.is_some_and(|epoch| *epoch <= partition.generation().0);
+        if is_from_before_generation {
+            debug!(
+                partition = %id,
+                ?peer,
+                number,
+                "refusing a publish of a node that was removed before this generation"
+            );
+            self.outbox.return_result(peer, link, id, number, ForwardResult::OFFLINE);
+        } else if partition.leads() {
+            self.store_entry(id, entry, attempt, Origin::Peer { node: peer, link, number }, now);
         } else {
-            self.outbox.return_result(node, link, partition, number, ForwardResult::NotLeader);
+            debug!(
+                partition = %id,
+                ?peer,
+                number,
+                "returning a forwarded publish, because this node does not lead"
+            );
+            self.outbox.return_result(peer, link, id, number, ForwardResult::NotLeader);
         }
     }
 
-    /// Handles the result of a publish that this node has forwarded. It is stale if the publish was started again since.
+    /// Handles the result of a publish that this node has forwarded. Returns the reply if a client of this shard is
+    /// waiting for it. The result is ignored if the publish has ended, or is waiting for another attempt.
     pub(crate) fn handle_result(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         from: NodeId,
         number: u64,
         result: ForwardResult,
         now: Time,
     ) -> Option<Reply> {
-        let known = self.state.known(partition);
         match result {
             ForwardResult::NotLeader => {
-                // An earlier leader may say so late.
-                if known.leader == Some(from) {
-                    known.wait_for_leader(now);
+                let partition = self.state.partition_mut(id);
+                // An earlier leader may say so late. The publishes were restarted when it was replaced.
+                if partition.leader == Some(from) {
+                    debug!(
+                        partition = %id,
+                        leader = ?from,
+                        "pausing publishes until the leader knows that it leads"
+                    );
+                    partition.wait_for_leader(id, now);
+                } else {
+                    debug!(
+                        partition = %id,
+                        peer = ?from,
+                        number,
+                        "ignoring \"not the leader\" from a former leader"
+                    );
                 }
                 None
             }
             ForwardResult::Stored(position, replicas) => {
-                known.handle_receipt(position);
-                let publish = known.remove_forwarded(number, from)?;
-                self.finish_stored(Stored { partition, position, replicas }, publish, now)
+                // Even a stale result proves that this position is committed.
+                self.state.partition_mut(id).handle_receipt(position);
+                let publish = self.take_forwarded(id, from, number)?;
+                self.finish_stored(Stored { partition: id, position, replicas }, publish, now)
             }
             ForwardResult::Refused { code, is_not_stored } => {
-                let publish = known.remove_forwarded(number, from)?;
-                let is_retry =
-                    publish.attempt.retry_of.is_some() && !mutations::on(Mutation::EarlierErrorBelieved);
+                let publish = self.take_forwarded(id, from, number)?;
+                // All attempts of a publish have the same id. If it was sent again, this may be the refusal of an
+                // earlier attempt, and the later one may still be stored.
+                let may_be_stored = publish.attempt.retry_of.is_some() || !is_not_stored;
+                // A node with a later version may use a code that this one does not know.
                 let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);
-                self.finish(
-                    partition,
-                    publish,
-                    Err(PublishRefusal::of_attempt(code, is_retry || !is_not_stored)),
-                )
+                self.finish(id, publish, Err(PublishRefusal::of_attempt(code, may_be_stored)))
             }
         }
     }
 
-    /// The next message of replication to a node. The outer `None` means that nothing may be sent for this partition now: it is
-    /// not open, or the node has to wait for a snapshot chunk.
-    #[allow(clippy::option_option, reason = "documented, and used once")]
-    pub(crate) fn poll_replica_message(
-        &mut self,
-        partition: PartitionId,
-        to: NodeId,
-        now: Time,
-    ) -> Option<Option<ReplicaMessage>> {
-        let mut chunk = match self.state.table.get(partition)?.replication.snapshot_needed(to) {
-            Some(after) => Some(self.next_chunk(partition, to, after, now)?),
-            None => None,
-        };
-        let mut message =
-            self.state.known(partition).replication.poll_message(to, |_| chunk.take().unwrap_or_default());
-        if let Some(ReplicaMessage::Ack { free_key_bytes, .. }) = &mut message {
-            *free_key_bytes = self.state.dedup.keys.report(now);
+    /// Removes the forwarded publish that a result is for, unless that result is stale.
+    #[inline]
+    fn take_forwarded(&mut self, id: PartitionId, from: NodeId, number: u64) -> Option<Publish> {
+        let publish = self.state.partition_mut(id).remove_forwarded(number, from);
+        if publish.is_none() {
+            debug!(partition = %id, peer = ?from, number, "ignoring a stale result of a forwarded publish");
         }
-        Some(message)
+        publish
     }
 
-    /// The next publish to forward to a node, if that node leads.
+    /// Takes the next message of replication to a node, and builds the snapshot chunk for it if it needs one.
+    pub(crate) fn poll_replica_message(&mut self, id: PartitionId, to: NodeId, now: Time) -> ReplicaOutput {
+        let Some(partition) = self.state.table.get(id) else { return ReplicaOutput::Blocked };
+        // The chunk is built first, because that may have to wait, and a polled message counts as sent.
+        let mut chunk = None;
+        if let Some(after) = partition.replication.snapshot_needed(to) {
+            chunk = self.next_chunk(id, to, after, now);
+            if chunk.is_none() {
+                return ReplicaOutput::Blocked;
+            }
+        }
+        let replication = &mut self.state.partition_mut(id).replication;
+        let Some(mut message) = replication.poll_message(to, |_| chunk.take().unwrap_or_default()) else {
+            return ReplicaOutput::Idle;
+        };
+        // The table of idempotency keys belongs to the shard, so the replica cannot fill this in.
+        if let ReplicaMessage::Ack { free_key_bytes, .. } = &mut message {
+            *free_key_bytes = self.state.dedup.keys.evict_and_report(now);
+        }
+        ReplicaOutput::Message(message)
+    }
+
+    /// Takes the next publish to forward to a node, if that node leads. The publish then counts as sent.
     pub(crate) fn poll_forward(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         to: NodeId,
         now: Time,
     ) -> Option<ForwardedPublish> {
-        let known = self.state.known(partition);
-        if known.leader != Some(to) || known.replication.leader_epoch().is_some() {
+        let partition = self.state.partition_mut(id);
+        if partition.leader != Some(to) || partition.leads() {
             return None;
         }
-        let publish = known.next_to_forward(now)?;
-        let number = publish.number;
-        let attempt = publish.attempt;
-        let entry = Arc::clone(&publish.entry);
-        known.progressed(Progress::Forwarded, self.turn.routes().epoch, now);
-        Some(ForwardedPublish { number, attempt, entry })
+        let publish = partition.next_to_forward(now)?;
+        let forwarded = ForwardedPublish {
+            number: publish.number,
+            attempt: publish.attempt,
+            entry: Arc::clone(&publish.entry),
+        };
+        partition.mark_next_sent(PublishStage::Forwarded, self.turn.routes().epoch, now);
+        Some(forwarded)
     }
 }

@@ -11,7 +11,7 @@
 //!
 //! The window of the user on the publisher's shard bounds the expensive messages that wait here, see `UserWindows`.
 
-use super::commit::LEADER_WAIT_MAX;
+use super::append::LEADER_WAIT_MAX;
 use super::state::Publish;
 use crate::broker::base::budget::Shares;
 use crate::broker::base::identity::UserId;
@@ -60,7 +60,7 @@ pub(super) struct Intake {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<Entering>,
-    /// The number of those for each partition.
+    /// The number of waiting publishes for each partition.
     partitions: Shares<PartitionId>,
     /// The number of the present quantum, and the size of its publishes that have no result yet.
     quantum: u32,
@@ -69,13 +69,25 @@ struct Queue {
     in_progress_bytes: usize,
     /// When the last expensive publish was admitted.
     admitted_at: Time,
+    /// The time under which the queue is listed in [`Intake::due`].
     due_at: Option<Time>,
     /// See [`Intake::flush`].
     is_flushed: bool,
 }
 
 impl Queue {
-    /// From when on a further expensive publish may enter.
+    /// Whether a new publish of its user has to wait here.
+    fn delays(&self, entering: &Entering) -> bool {
+        if entering.is_expensive {
+            let is_used_up = self.used_bytes >= QUANTUM_BYTES && !mutations::on(Mutation::IntakeUnlimited);
+            is_used_up || !self.waiting.is_empty()
+        } else {
+            // It must not overtake an earlier publish of its user to the same partition.
+            self.partitions.of(entering.partition) > 0
+        }
+    }
+
+    /// From when on a further expensive publish may enter. That time has passed unless the quantum is used up.
     fn open_at(&self) -> Time {
         let quanta = if self.used_bytes < QUANTUM_BYTES { 0 } else { self.in_progress_bytes / QUANTUM_BYTES };
         self.admitted_at + QUANTUM_TIME * quanta as u32
@@ -83,6 +95,7 @@ impl Queue {
 }
 
 impl Intake {
+    /// Whether no publish waits here.
     pub(super) fn is_empty(&self) -> bool {
         self.due.is_empty()
     }
@@ -103,15 +116,7 @@ impl Intake {
 
     /// Returns the publish if it may enter its partition at once. Otherwise [`Intake::poll`] returns it later.
     pub(super) fn admit(&mut self, id: QueueId, mut entering: Entering, now: Time) -> Option<Entering> {
-        let has_to_wait = |queue: &&mut Queue| {
-            let is_used_up = queue.used_bytes >= QUANTUM_BYTES && !mutations::on(Mutation::IntakeUnlimited);
-            if entering.is_expensive {
-                is_used_up || !queue.waiting.is_empty()
-            } else {
-                queue.partitions.of(entering.partition) > 0
-            }
-        };
-        let Some(queue) = self.queues.get_mut(&id).filter(has_to_wait) else {
+        let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.delays(&entering)) else {
             self.charge(id, &mut entering, now);
             return Some(entering);
         };
@@ -134,6 +139,7 @@ impl Intake {
         let bytes = entering.publish.entry.bytes();
         self.bytes -= bytes;
         self.cheap_bytes -= if entering.is_expensive { 0 } else { bytes };
+        // The caller refuses an overdue publish, so it uses nothing of the quantum.
         if !entering.publish.is_overdue(now) {
             self.charge(id, &mut entering, now);
         }
@@ -154,6 +160,7 @@ impl Intake {
         let id = (publish.entry.properties.user, storage);
         let queue = self.queues.get_mut(&id).expect("a queue outlives its charges");
         queue.in_progress_bytes -= publish.entry.bytes();
+        // A publish of an earlier quantum frees nothing of the present one, which began empty.
         if queue.quantum == quantum {
             queue.used_bytes -= publish.entry.bytes();
         }
@@ -162,7 +169,7 @@ impl Intake {
 
     pub(super) fn invariants(&self) {
         let waiting = self.queues.values().flat_map(|queue| &queue.waiting);
-        assert_eq!(waiting.map(|it| it.publish.entry.bytes()).sum::<usize>(), self.bytes);
+        assert_eq!(waiting.map(|entering| entering.publish.entry.bytes()).sum::<usize>(), self.bytes);
         for (id, queue) in &self.queues {
             let is_scheduled = queue.due_at.is_some_and(|at| self.due.contains(&(at, *id)));
             assert_eq!(is_scheduled, !queue.waiting.is_empty(), "a queue of the intake has no timer");
@@ -170,6 +177,7 @@ impl Intake {
         }
     }
 
+    /// Charges an expensive publish to the quantum of its user. If that is used up, the next one begins.
     fn charge(&mut self, id: QueueId, entering: &mut Entering, now: Time) {
         if !entering.is_expensive {
             return;
@@ -182,15 +190,18 @@ impl Intake {
         queue.used_bytes += entering.publish.entry.bytes();
         queue.in_progress_bytes += entering.publish.entry.bytes();
         queue.admitted_at = now;
-        entering.publish.charge = Some(Charge { storage: id.1, quantum: queue.quantum });
+        let (_, storage) = id;
+        entering.publish.charge = Some(Charge { storage, quantum: queue.quantum });
     }
 
     /// Sets the timer of a queue that has changed, or removes the queue if it is not needed any more.
     fn schedule(&mut self, id: QueueId) {
         let queue = self.queues.get_mut(&id).expect("the queue exists");
         let due_at = queue.waiting.front().map(|first| {
+            // `admitted_at` has passed, so a cheap or flushed publish is due at once.
             let open_at =
                 if first.is_expensive && !queue.is_flushed { queue.open_at() } else { queue.admitted_at };
+            // It has to leave when it is overdue at the latest, so that it gets its refusal.
             open_at.min(first.publish.received_at + LEADER_WAIT_MAX)
         });
         if due_at != queue.due_at {

@@ -9,6 +9,7 @@ use crate::time::Time;
 use multibeam_wire::Position;
 use std::collections::VecDeque;
 use std::time::Duration;
+use tracing::debug;
 
 /// No further read begins while the chunks of one shard have this size, including those that are being read.
 const BYTES_MAX: usize = 1 << 20;
@@ -29,6 +30,7 @@ pub(super) struct ReadChunks {
 #[derive(Debug)]
 struct ReadChunk {
     partition: PartitionId,
+    /// The chunk begins after this position.
     from: Position,
     chunk: Box<SnapshotChunk>,
     read_at: Time,
@@ -76,8 +78,14 @@ impl ReadChunks {
         self.chunks.front().map(|oldest| oldest.read_at + UNSENT_MAX)
     }
 
+    /// Drops the chunks that have waited for [`UNSENT_MAX`].
     pub(super) fn drop_unsent(&mut self, now: Time) {
         while let Some(oldest) = self.chunks.pop_front_if(|oldest| oldest.read_at + UNSENT_MAX <= now) {
+            debug!(
+                partition = %oldest.partition,
+                from = %oldest.from,
+                "dropping a snapshot chunk that was not sent"
+            );
             self.bytes -= oldest.chunk.bytes();
         }
     }
@@ -106,7 +114,8 @@ mod tests {
         }
         assert!(!chunks.has_capacity(0));
         chunks.take(PartitionId::from_number(2), Position::default()).unwrap();
-        assert!(chunks.has_capacity(0) && !chunks.has_capacity(1));
+        assert!(chunks.has_capacity(0));
+        assert!(!chunks.has_capacity(1));
         chunks.drop_unsent(chunks.next_drop().unwrap());
         assert_eq!(chunks.bytes(), 0);
     }

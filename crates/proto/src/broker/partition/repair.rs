@@ -14,13 +14,16 @@ use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tracing::debug;
 
 /// Time after which other replicas are asked again.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The damaged blocks of this home shard.
 #[derive(Debug, Default)]
-pub(super) struct Repairs(BTreeMap<Damage, Repair>);
+pub(super) struct Repairs {
+    by_damage: BTreeMap<Damage, Repair>,
+}
 
 #[derive(Debug, Default)]
 struct Repair {
@@ -31,100 +34,154 @@ struct Repair {
 
 impl Repairs {
     pub(super) fn next_tick(&self) -> Option<Time> {
-        self.0.values().map(|repair| repair.next_request).min()
+        self.by_damage.values().map(|repair| repair.next_request).min()
     }
 }
 
 impl Partitions<'_> {
-    /// Asks the other in-sync replicas for the blocks that the store reports as damaged.
+    /// Asks the other in-sync replicas for the blocks that the store reports as damaged, and gives up those that none of them has.
     pub(super) fn request_repairs(&mut self, now: Time) {
-        let state = &mut *self.state;
-        if state.storage.status.damaged.is_empty() && state.repairs.0.is_empty() {
+        if self.state.storage.status.damaged.is_empty() && self.state.repairs.by_damage.is_empty() {
             return;
         }
-        let status = std::sync::Arc::clone(&state.storage.status);
-        let routes = self.turn.routes();
-        state.repairs.0.retain(|damage, _| status.damaged.contains(damage));
-        for damage in status
-            .damaged
-            .iter()
-            .filter(|damage| damage.partition.home(self.turn.setup.shards) == self.turn.setup.id)
-        {
-            let repair = state.repairs.0.entry(*damage).or_default();
-            if now < repair.next_request {
-                continue;
-            }
-            repair.next_request = now + RETRY;
-            let Some(record) =
-                routes.record(damage.partition).filter(|record| record.generation == damage.generation)
-            else {
-                continue;
-            };
-            let others =
-                record.in_sync.iter().map(|replica| replica.node).filter(|node| *node != routes.own.node);
-            let others: Vec<NodeId> = others.filter(|node| !repair.refused_by.contains(node)).collect();
-            if others.len() <= record.dead || mutations::on(Mutation::DamageNotRepaired) {
-                let lost = SnapshotChunk {
-                    from: damage.from,
-                    to: damage.to,
-                    evicted_to: damage.to,
-                    ..SnapshotChunk::default()
-                };
-                state.storage.repairs.push((*damage, lost));
-                state.storage.write_by(AT_ONCE);
-            }
-            let committed =
-                state.table.get(damage.partition).and_then(|known| known.replication.last_committed());
-            for node in others {
-                self.outbox.answer(node, damage.partition, PeerMessage::ReadRepair(*damage, committed));
+        let status = std::sync::Arc::clone(&self.state.storage.status);
+        // A repair ends only when the store no longer reports the damage.
+        self.state.repairs.by_damage.retain(|damage, _| status.damaged.contains(damage));
+        for damage in &status.damaged {
+            // The status is that of the whole store, which all shards share.
+            if damage.partition.home(self.turn.setup.shards) == self.turn.setup.id {
+                self.request_repair(*damage, now);
             }
         }
     }
 
+    /// Sends the requests for one block if they are due.
+    fn request_repair(&mut self, damage: Damage, now: Time) {
+        let state = &mut *self.state;
+        let routes = self.turn.routes();
+        let partition = damage.partition;
+        let repair = state.repairs.by_damage.entry(damage).or_default();
+        if now < repair.next_request {
+            return;
+        }
+        repair.next_request = now + RETRY;
+        // Only a record of the block's generation says which replicas have the same messages.
+        let Some(record) = routes.record(partition).filter(|record| record.generation == damage.generation)
+        else {
+            return;
+        };
+        let may_have_copy = |node: &NodeId| *node != routes.own.node && !repair.refused_by.contains(node);
+        let others: Vec<NodeId> =
+            record.in_sync.iter().map(|replica| replica.node).filter(may_have_copy).collect();
+        // Dead replicas never answer, so the block is lost once no others are left.
+        if others.len() <= record.dead || mutations::on(Mutation::DamageNotRepaired) {
+            debug!(
+                %partition,
+                from = damage.from.0,
+                to = damage.to.0,
+                "giving up the messages of a damaged block"
+            );
+            let lost = SnapshotChunk {
+                from: damage.from,
+                to: damage.to,
+                evicted_to: damage.to,
+                ..SnapshotChunk::default()
+            };
+            state.storage.repairs.push((damage, lost));
+            state.storage.write_by(AT_ONCE);
+        }
+        let committed =
+            state.table.get(partition).and_then(|partition| partition.replication.last_committed());
+        for peer in others {
+            debug!(
+                %partition,
+                ?peer,
+                from = damage.from.0,
+                to = damage.to.0,
+                "asking for a copy of a damaged block"
+            );
+            self.outbox.answer(peer, partition, PeerMessage::ReadRepair(damage, committed));
+        }
+    }
+
     /// Reads the messages of a block that is damaged on another node. `committed` is the last entry that the other node has committed.
-    pub(crate) fn handle_read_repair(&mut self, from: NodeId, damage: Damage, committed: Option<EntryId>) {
-        let replication = &mut self.state.known(damage.partition).replication;
+    ///
+    /// That node repeats its request, so one that cannot be served now gets no answer. A refusal would count towards giving the block up.
+    pub(crate) fn handle_read_repair(&mut self, peer: NodeId, damage: Damage, committed: Option<EntryId>) {
+        let partition = damage.partition;
+        let replication = &mut self.state.partition_mut(partition).replication;
         if !replication.is_on_disk() || replication.generation() != damage.generation {
+            debug!(%partition, ?peer, "ignoring a request to repair a generation that is not on this disk");
             return;
         }
         if replication.applied() >= damage.to {
             let needs = Position { generation: damage.generation, offset: damage.to };
             let kind = ReadKind::Repair(damage.from);
-            self.state.storage.read(Reader::Repair(from, damage), damage.partition, needs, damage.to, kind);
-        } else if replication.leader_epoch().is_none() {
-            // If this replica or its leader has just started, it learns of earlier commits only by copying the messages (D8, D10).
-            // The leader can't read them if it is the one that asks. If they are in the tail, they can be read for the next request.
-            let has_messages = committed.is_some_and(|committed| replication.commit_up_to(committed));
-            let leader = self.turn.routes().record(damage.partition).and_then(|record| record.leader);
-            if !has_messages && leader == Some(from) {
-                self.outbox.answer(from, damage.partition, PeerMessage::Repair(damage, None));
-            }
+            self.state.storage.queue_read(Reader::Repair(peer, damage), partition, needs, damage.to, kind);
+            return;
+        }
+        debug!(%partition, ?peer, to = damage.to.0, "cannot repair messages that are not committed here");
+        if replication.leader_epoch().is_some() {
+            return;
+        }
+        // If this replica or its leader has just started, it learns of earlier commits only by copying the messages (D8, D10).
+        // The leader can't read them if it is the one that asks. If they are in the tail, they can be read for the next request.
+        let has_messages = committed.is_some_and(|committed| replication.commit_up_to(committed));
+        let leader = self.turn.routes().record(partition).and_then(|record| record.leader);
+        // Otherwise this replica and its leader would wait for each other for ever.
+        if !has_messages && leader == Some(peer) {
+            self.outbox.answer(peer, partition, PeerMessage::Repair(damage, None));
         }
     }
 
-    pub(super) fn answer_repair(&mut self, to: NodeId, damage: Damage, result: ReadResult) {
+    /// Sends what the store has read for a repair to the node that has asked for it.
+    pub(super) fn answer_repair(&mut self, peer: NodeId, damage: Damage, result: ReadResult) {
+        let partition = damage.partition;
         let chunk = match result {
             ReadResult::Chunk(chunk) => Some(chunk),
             ReadResult::Damaged => None,
-            ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing => return,
+            // The replica was reset or deleted since the request. The other node will ask again if it has to.
+            ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing => {
+                debug!(
+                    %partition,
+                    ?peer,
+                    "dropping a request to repair a generation that the store does not have"
+                );
+                return;
+            }
         };
-        self.outbox.answer(to, damage.partition, PeerMessage::Repair(damage, chunk));
+        self.outbox.answer(peer, partition, PeerMessage::Repair(damage, chunk));
     }
 
     /// Handles the answer of another replica. It has no chunk if it has no intact copy either.
-    pub(crate) fn handle_repair(&mut self, from: NodeId, damage: Damage, chunk: Option<Box<SnapshotChunk>>) {
-        let Some(repair) = self.state.repairs.0.get_mut(&damage) else { return };
+    pub(crate) fn handle_repair(&mut self, peer: NodeId, damage: Damage, chunk: Option<Box<SnapshotChunk>>) {
+        let partition = damage.partition;
+        // All other replicas were asked at once, so another answer may have repaired the block already.
+        let Some(repair) = self.state.repairs.by_damage.get_mut(&damage) else {
+            debug!(%partition, ?peer, "ignoring a repair of a block that is not damaged");
+            return;
+        };
+        // The store relies on the order and the range of the messages, and they come from another node.
+        let fits =
+            |chunk: &SnapshotChunk| chunk.from == damage.from && chunk.to <= damage.to && chunk.is_ordered();
         // That replica may have given the block up, while a third one still has it.
         let is_lost = |chunk: &SnapshotChunk| chunk.evicted_to > chunk.from && chunk.retained.is_empty();
-        match chunk.filter(|chunk| {
-            chunk.from == damage.from && chunk.to <= damage.to && chunk.is_ordered() && !is_lost(chunk)
-        }) {
+        match chunk.filter(|chunk| fits(chunk) && !is_lost(chunk)) {
             Some(chunk) => {
+                debug!(%partition, ?peer, from = chunk.from.0, to = chunk.to.0, "repairing a damaged block");
                 self.state.storage.repairs.push((damage, *chunk));
                 self.state.storage.write_by(AT_ONCE);
             }
-            None if repair.refused_by.contains(&from) => {}
-            None => repair.refused_by.push(from),
+            None if repair.refused_by.contains(&peer) => {}
+            None => {
+                debug!(
+                    %partition,
+                    ?peer,
+                    to = damage.to.0,
+                    "another replica has no usable copy of a damaged block"
+                );
+                repair.refused_by.push(peer);
+            }
         }
     }
 }

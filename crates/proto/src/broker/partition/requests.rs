@@ -1,9 +1,14 @@
 //! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their results.
+//!
+//! A [`PublishRequest`] has one message, or one for each of its keys. Its shard has reserved a *reply slot* for it in the
+//! ring from this shard, so the results can always be sent. Those slots are few, so a request that takes long frees its
+//! slot early, and its results then come *late*: they wait here until the ring has capacity.
 
 use super::intake::Entering;
 use super::state;
 use super::{Origin, Partitions};
 use crate::broker::base::entry::{Entry, PropertiesRef};
+use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::work;
 use crate::broker::mail::command::{
@@ -12,13 +17,13 @@ use crate::broker::mail::command::{
 use crate::broker::mail::peer_message::ForwardResult;
 use crate::class::{PartitionId, Storage};
 use crate::ids::{ConnectionId, ShardId};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Offset, Outcome, ProducerId, Publish, fill_template};
 use smol_str::SmolStr;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// A topic, and where its messages are stored.
 pub(crate) struct Target {
@@ -31,6 +36,7 @@ pub(crate) struct Target {
 /// The result of a publish for a client of this shard.
 #[must_use]
 pub(crate) enum Reply {
+    /// The result of a publish that was taken with [`Partitions::store`].
     One(ConnectionId, RequestNumber, PublishResult),
     /// A request with its results: a publish, or those of its keys that have one home shard.
     Request(Box<PublishRequest>),
@@ -45,16 +51,18 @@ pub(crate) struct LocalPublish<'a> {
 }
 
 impl Partitions<'_> {
+    /// Where the messages of a topic are stored.
     pub(crate) fn target(&self, topic: &str) -> Target {
         self.known_target(topic).unwrap_or_else(|| self.new_target(topic))
     }
 
-    /// Target of a topic that has a log on this shard.
+    /// Target of a topic that has a log on this shard, which saves matching it against the classes.
     pub(crate) fn known_target(&self, topic: &str) -> Option<Target> {
         let log = &self.logs[self.logs.find_topic(topic)?];
         Some(Target { topic: log.text.clone(), partition: log.partition, home: log.home })
     }
 
+    /// Target of any topic, according to the classes.
     pub(crate) fn new_target(&self, topic: &str) -> Target {
         let partition = self.turn.config.classes.partition_of(topic);
         Target { topic: topic.into(), partition, home: partition.home(self.turn.setup.shards) }
@@ -73,7 +81,9 @@ impl Partitions<'_> {
             entry.body.set(publish.body);
         });
         let attempt = Attempt { retry_of: publish.retry_of, predecessor, ..Attempt::default() };
-        self.admit(target.partition, state::Publish::new(entry, attempt, origin, now, now), false);
+        // An expensive publish is charged to a window of its user, and so always comes as a request.
+        let is_expensive = false;
+        self.admit(target.partition, state::Publish::new(entry, attempt, origin, now, now), is_expensive);
     }
 
     /// Takes a publish that another node has forwarded. It has passed the intake of that node.
@@ -90,6 +100,7 @@ impl Partitions<'_> {
         self.enter(partition, publish);
     }
 
+    /// Removes the sender from a message whose class does not show it to subscribers.
     #[inline]
     fn hide_sender(&self, partition: PartitionId, publish: &mut state::Publish) {
         if !publish.entry.properties.sender.is_empty()
@@ -115,9 +126,8 @@ impl Partitions<'_> {
         self.state.open(partition, self.turn, now);
         // Without a leader it would keep its part of the quantum for seconds, and so delay its user in healthy partitions.
         let is_expensive = is_expensive && self.has_leader(partition);
-        if let Some(entering) =
-            self.state.intake.admit(queue, Entering { partition, publish, is_expensive }, now)
-        {
+        let entering = Entering { partition, publish, is_expensive };
+        if let Some(entering) = self.state.intake.admit(queue, entering, now) {
             self.enter(partition, entering.publish);
         } else if !is_expensive && self.has_too_many_publishes() {
             // No window bounds cheap publishes, so they have to go on to their partitions, which refuse what they can't take.
@@ -132,17 +142,16 @@ impl Partitions<'_> {
             && let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now)
         {
             self.turn.work += work::MATCH;
-            let code = if self.target(&publish.entry.topic).partition != partition {
-                ErrorCode::Offline
-            } else if !publish.is_overdue(now) {
+            // A change of the classes may have moved its topic while it waited.
+            let has_moved = self.target(&publish.entry.topic).partition != partition;
+            if !has_moved && !publish.is_overdue(now) {
                 self.enter(partition, publish);
                 continue;
-            } else if self.turn.is_on_disk(partition.class) {
-                ErrorCode::DiskStalled
-            } else {
-                ErrorCode::Offline
-            };
-            // Its result subtracts this again.
+            }
+            debug!(%partition, has_moved, "a publish leaves the intake without entering its partition");
+            let has_waited_for_disk = !has_moved && self.turn.is_on_disk(partition.class);
+            let code = if has_waited_for_disk { ErrorCode::DiskStalled } else { ErrorCode::Offline };
+            // `finish` subtracts the bytes of every publish, although this one has never entered its partition.
             self.state.publish_bytes += publish.entry.bytes();
             if let Some(reply) = self.refuse(partition, publish, code) {
                 return Some(reply);
@@ -151,14 +160,16 @@ impl Partitions<'_> {
         None
     }
 
+    /// Queues a publish in its partition, which is opened if needed. It is appended or forwarded later in the turn.
     #[inline]
     fn enter(&mut self, partition: PartitionId, publish: state::Publish) {
         self.state.publish_bytes += publish.entry.bytes();
+        // The topic was usually looked up just before. A wrong slot does no harm, because it is only a hint.
         let log = self.logs.recent();
         if self.state.expected.last() != Some(&log) {
             self.state.expected.push(log);
         }
-        self.state.open(partition, self.turn, publish.received_at).publish(publish, log);
+        self.state.open(partition, self.turn, publish.received_at).queue_publish(publish, log);
         self.state.queue_commit(partition);
     }
 
@@ -166,12 +177,12 @@ impl Partitions<'_> {
     pub(crate) fn store_request(&mut self, from: ShardId, mut request: Box<PublishRequest>, now: Time) {
         let own = self.turn.setup.id;
         let slot = self.state.requests.vacancy();
-        let missing = request.keys.len().max(1);
+        let message_count = request.keys.len().max(1);
         self.turn.work += work::MESSAGE * request.keys.len() as u64;
+        // Each of these placeholders is replaced before the request is returned.
+        let placeholder = Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown });
         request.results.clear();
-        request
-            .results
-            .resize(missing, Err(PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::Unknown }));
+        request.results.resize(message_count, placeholder);
         let PublishRequest { producer, retry_of, ref predecessors, ref properties, ref mut body, .. } =
             *request;
         let accepted_at = request.accepted_at;
@@ -191,7 +202,8 @@ impl Partitions<'_> {
                 entry.ingress = now.into();
                 entry.topic = target.topic;
                 entry.properties.set(properties.borrowed());
-                if missing == 1 { entry.take_body(body) } else { entry.body.set_from(body) }
+                // A single message can take the buffer of the request, which saves a copy.
+                if message_count == 1 { entry.take_body(body) } else { entry.body.set_from(body) }
             });
             let attempt = Attempt {
                 retry_of,
@@ -200,25 +212,24 @@ impl Partitions<'_> {
                 predecessor: predecessors.get(index as usize).copied().flatten(),
             };
             let origin = Origin::Request { slot, index };
-            self.admit(
-                target.partition,
-                state::Publish::new(entry, attempt, origin, accepted_at, now),
-                is_expensive,
-            );
+            let publish = state::Publish::new(entry, attempt, origin, accepted_at, now);
+            self.admit(target.partition, publish, is_expensive);
         };
         if request.keys.is_empty() {
             store(&request.topic, request.number, 0);
         }
-        let mut filled = String::new();
-        for (at, (index, key)) in (0..).zip(&request.keys) {
-            let later = if mutations::on(Mutation::KeyNumbersReused) { 0 } else { *index as u64 };
-            let checked = fill_template(&request.topic, key, &mut filled);
+        let mut topic = String::new();
+        for (index_in_request, (index_in_publish, key)) in (0..).zip(&request.keys) {
+            let checked = fill_template(&request.topic, key, &mut topic);
             debug_assert!(checked.is_ok(), "{key:?} was checked");
-            store(&filled, request.number + later, at);
+            // Each key has its own sequence number, because two of them may belong to one partition.
+            store(&topic, request.number + *index_in_publish as u64, index_in_request);
         }
-        let is_of_shard = from != own;
-        self.state.requests.insert(PendingRequest { from, request, missing, is_of_shard, waits: false }, now);
+        let reply_slot = if from == own { ReplySlot::NotNeeded } else { ReplySlot::Held };
+        self.state.requests.insert(PendingRequest { from, request, missing: message_count, reply_slot }, now);
+        // These are refused only now, because a result needs its request to be in the table.
         for (partition, index) in moved {
+            debug!(%partition, shard = from.0, "refusing a publish whose topic has another home shard");
             let refusal = PublishRefusal::of_attempt(ErrorCode::Offline, retry_of.is_some());
             let reply = self.route_result(partition, Origin::Request { slot, index }, Err(refusal));
             assert!(reply.is_none(), "a client of this shard has used the same classes");
@@ -232,12 +243,25 @@ impl Partitions<'_> {
         publish: state::Publish,
         result: PublishResult,
     ) -> Option<Reply> {
+        if let Err(refusal) = result {
+            debug!(
+                %partition,
+                client = %ClientId::from(publish.entry.producer),
+                number = publish.entry.number,
+                topic = %publish.entry.topic,
+                code = ?refusal.code,
+                outcome = ?refusal.outcome,
+                "refusing a publish"
+            );
+        }
         self.state.publish_bytes -= publish.entry.bytes();
         self.state.intake.release(&publish);
         self.outbox.entries().release(publish.entry);
         self.route_result(partition, publish.origin, result)
     }
 
+    /// Sends a result to another shard or node, or returns it if it is for a client of this shard. A request is only
+    /// answered with the result of its last message.
     fn route_result(
         &mut self,
         partition: PartitionId,
@@ -247,15 +271,15 @@ impl Partitions<'_> {
         match origin {
             Origin::Client(id, request) => return Some(Reply::One(id, request, result)),
             Origin::Request { slot, index } => {
-                let PendingRequest { from, request, waits, .. } =
+                let PendingRequest { from, request, reply_slot, .. } =
                     self.state.requests.settle(slot, index, result)?;
-                if from == self.turn.setup.id {
-                    return Some(Reply::Request(request));
-                } else if waits {
-                    self.state.requests.late_results[usize::from(from.0)].push_back(request);
-                    self.send_late_results(from);
-                } else {
-                    self.outbox.send_to_shard(from, ShardCommand::Published(request));
+                match reply_slot {
+                    ReplySlot::NotNeeded => return Some(Reply::Request(request)),
+                    ReplySlot::Held => self.outbox.send_to_shard(from, ShardCommand::Published(request)),
+                    ReplySlot::Freed => {
+                        self.state.requests.late_results[usize::from(from.0)].push_back(request);
+                        self.send_late_results(from);
+                    }
                 }
             }
             Origin::Peer { node, link, number } => {
@@ -275,8 +299,10 @@ impl Partitions<'_> {
     /// Refuses the publishes of a partition whose topics have left it in a change of the classes.
     pub(crate) fn refuse_moved(&mut self, partition: PartitionId) -> Vec<Reply> {
         let classes = &self.turn.config.classes;
-        let moved =
-            self.state.known(partition).remove_publishes(|topic| classes.partition_of(topic) != partition);
+        let moved = self
+            .state
+            .partition_mut(partition)
+            .remove_publishes(|topic| classes.partition_of(topic) != partition);
         let refuse = |publish: state::Publish| {
             let refusal = PublishRefusal { code: ErrorCode::Offline, outcome: publish.outcome() };
             self.finish(partition, publish, Err(refusal))
@@ -293,20 +319,19 @@ impl Partitions<'_> {
 
     /// Whether the publishes without a result exceed their memory.
     pub(crate) fn has_too_many_publishes(&self) -> bool {
-        self.turn
-            .config
-            .publishes_budget()
-            .is_short(self.state.publish_bytes + self.state.intake.cheap_bytes())
+        // The expensive publishes in the intake do not count, because the windows of their users bound them.
+        let bytes = self.state.publish_bytes + self.state.intake.cheap_bytes();
+        self.turn.config.publishes_budget().is_short(bytes)
     }
 
     /// Frees the reply slots of requests that take longer than usual, whatever they wait for.
     pub(crate) fn free_old_reply_slots(&mut self, now: Time) {
-        while let Some((slot, number)) = self.state.requests.pop_old(now) {
+        while let Some(request) = self.state.requests.pop_old(now) {
             if self.has_too_many_publishes() {
-                // With so many publishes, clients have to wait.
-                self.state.requests.recent.push_back((now, slot, number));
+                // A free slot would let in further publishes. Holding it makes the clients of that shard wait.
+                self.state.requests.recent.push_back(RecentRequest { since: now, ..request });
             } else {
-                self.free_reply_slot(slot);
+                self.free_reply_slot(request.slot);
             }
         }
     }
@@ -319,10 +344,14 @@ impl Partitions<'_> {
         }
     }
 
-    /// Another shard has announced that a result comes late, or has sent that result.
-    pub(crate) fn count_late_result(&mut self, has_arrived: bool) {
-        let awaited = &mut self.state.requests.late_awaited;
-        *awaited = if has_arrived { *awaited - 1 } else { *awaited + 1 };
+    /// Another shard has announced that the result of a request comes late.
+    pub(crate) fn expect_late_result(&mut self) {
+        self.state.requests.late_awaited += 1;
+    }
+
+    /// Such a result has arrived.
+    pub(crate) fn count_late_result(&mut self) {
+        self.state.requests.late_awaited -= 1;
     }
 }
 
@@ -333,10 +362,29 @@ pub(super) struct PendingRequest {
     request: Box<PublishRequest>,
     /// Messages without a result.
     missing: usize,
-    /// It comes from another shard, which has a reply slot for it.
-    is_of_shard: bool,
-    /// That slot was freed: the result comes late.
-    waits: bool,
+    reply_slot: ReplySlot,
+}
+
+/// Whether a request has a slot for its results in the ring to its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ReplySlot {
+    /// It comes from this shard, so its results use no ring.
+    NotNeeded,
+    /// Its shard has reserved a slot, so the results can be sent at any time.
+    Held,
+    /// Its shard was told to use that slot for other requests, so the results come late.
+    Freed,
+}
+
+/// A request of another shard that may still hold its reply slot.
+#[derive(Clone, Copy, Debug)]
+struct RecentRequest {
+    /// When it has arrived, or was last allowed to keep its reply slot.
+    since: Time,
+    /// Its index in [`PendingRequests::slots`].
+    slot: u32,
+    /// Tells it from a later request in the same slot.
+    number: u64,
 }
 
 /// Requests that take longer free their reply slots.
@@ -345,11 +393,12 @@ pub(super) const REPLY_SLOT_MAX: Duration = Duration::from_millis(20);
 /// Pending requests by slot. Each has a reply slot, or counts against the bytes of waiting publishes.
 #[derive(Debug)]
 pub(super) struct PendingRequests {
+    /// Each request with its number. The empty slots are listed in `free`.
     slots: Vec<Option<(u64, PendingRequest)>>,
     free: Vec<u32>,
     next_number: u64,
-    /// Requests of other shards in the order in which they came, with slot and number. Some have ended.
-    recent: VecDeque<(Time, u32, u64)>,
+    /// Requests of other shards in the order in which they came. Some have ended.
+    recent: VecDeque<RecentRequest>,
     /// For each thread: results of requests whose reply slot was freed before.
     late_results: Vec<VecDeque<Box<PublishRequest>>>,
     /// Requests of this shard to others whose results come late.
@@ -382,8 +431,8 @@ impl PendingRequests {
         let slot = self.vacancy();
         let number = self.next_number;
         self.next_number += 1;
-        if request.is_of_shard {
-            self.recent.push_back((now, slot, number));
+        if request.reply_slot == ReplySlot::Held {
+            self.recent.push_back(RecentRequest { since: now, slot, number });
         }
         match self.free.pop() {
             Some(slot) => self.slots[slot as usize] = Some((number, request)),
@@ -393,20 +442,16 @@ impl PendingRequests {
 
     /// When [`PendingRequests::pop_old`] has to be called.
     pub(super) fn next_check(&self) -> Option<Time> {
-        self.recent.front().map(|(since, ..)| *since + REPLY_SLOT_MAX)
+        self.recent.front().map(|oldest| oldest.since + REPLY_SLOT_MAX)
     }
 
-    /// Slot and number of the next request that takes longer than usual.
-    fn pop_old(&mut self, now: Time) -> Option<(u32, u64)> {
-        while let Some((_, slot, number)) =
-            self.recent.pop_front_if(|(since, ..)| *since + REPLY_SLOT_MAX <= now)
-        {
-            if self
-                .slots
-                .get(slot as usize)
-                .is_some_and(|known| known.as_ref().is_some_and(|it| it.0 == number))
+    /// The next request that takes longer than usual. Those that have ended meanwhile are dropped from `recent`.
+    fn pop_old(&mut self, now: Time) -> Option<RecentRequest> {
+        while let Some(old) = self.recent.pop_front_if(|oldest| oldest.since + REPLY_SLOT_MAX <= now) {
+            if let Some(Some((number, _))) = self.slots.get(old.slot as usize)
+                && *number == old.number
             {
-                return Some((slot, number));
+                return Some(old);
             }
         }
         None
@@ -426,10 +471,14 @@ impl PendingRequests {
     /// Frees the reply slot of a request, unless it has none. Returns the shard that has to be told.
     fn free_reply_slot(&mut self, slot: u32) -> Option<ShardId> {
         let (_, request) = self.slots[slot as usize].as_mut()?;
-        let is_freed = request.is_of_shard && !std::mem::replace(&mut request.waits, true);
-        is_freed.then_some(request.from)
+        if request.reply_slot != ReplySlot::Held {
+            return None;
+        }
+        request.reply_slot = ReplySlot::Freed;
+        Some(request.from)
     }
 
+    /// Frees the table if no request is pending.
     pub(super) fn release_memory(&mut self) {
         if self.free.len() == self.slots.len() {
             self.slots = Vec::new();

@@ -6,18 +6,18 @@
 //!             └─ another node leads ──► send it there ──► PUBLISHED ─┘
 //! ```
 //!
-//! After a leader change, all unanswered publishes go through these steps again, marked as retries.
+//! The *tail* has the entries that are not committed yet. After a leader change, all unanswered publishes go through these steps again, marked as retries.
 
-use super::commit::LEADER_WAIT_MAX;
+use super::append::LEADER_WAIT_MAX;
 use super::dedup::History;
 use super::intake::Charge;
 use super::replication::{Entry, PartitionInfo, Replication};
 use super::restored_tail::RestoredTail;
+use super::tail_numbers::TailNumbers;
 use super::times::{TimeIndex, next_time_ms};
 use super::trims::TrimSchedule;
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::Budget;
-use crate::broker::base::identity::is_unordered;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::reservations::Reservations;
 use crate::broker::base::trim::TrimRun;
@@ -28,9 +28,10 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset, Outcome, Position, ProducerId};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// Pause after a node has answered that it is not the leader. New metadata reaches all nodes within milliseconds.
 const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
@@ -52,11 +53,12 @@ pub(crate) enum Origin {
 
 /// How far a publish has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(super) enum PublishStage {
+    /// It was neither appended nor forwarded in this attempt.
     Waiting,
-    /// This node leads, and has appended it to the tail.
+    /// This node leads, and acknowledges the publish once this offset is committed.
     Appended(Offset),
-    /// It was sent to the leader.
+    /// It was sent to the leader on another node, which will return its result.
     Forwarded,
 }
 
@@ -74,12 +76,15 @@ pub(super) struct Publish {
     sent_in: Generation,
     /// When the publisher's shard read it.
     pub(super) accepted_at: Time,
+    /// When this home shard got it.
     pub(super) received_at: Time,
-    pub(super) progressed_at: Time,
+    /// When it was last appended or forwarded.
+    pub(super) sent_at: Time,
     pub(super) origin: Origin,
-    pub(super) progress: Progress,
-    /// Whether it has ever had to wait for a leader.
+    pub(super) stage: PublishStage,
+    /// Whether [`Partition::take_newly_waiting_requests`] has seen it in this attempt.
     has_waited: bool,
+    /// Set for an expensive publish, which uses a part of its user's quantum in the intake.
     pub(super) charge: Option<Charge>,
 }
 
@@ -100,9 +105,9 @@ impl Publish {
             sent_in: Generation(0),
             accepted_at,
             received_at: now,
-            progressed_at: now,
+            sent_at: now,
             origin,
-            progress: Progress::Waiting,
+            stage: PublishStage::Waiting,
             has_waited: false,
             charge: None,
         }
@@ -115,7 +120,7 @@ impl Publish {
 
     /// The outcome to report if the publish fails now: unknown if it may have been stored.
     pub(super) fn outcome(&self) -> Outcome {
-        let is_fresh = self.progress == Progress::Waiting && self.attempt.retry_of.is_none();
+        let is_fresh = self.stage == PublishStage::Waiting && self.attempt.retry_of.is_none();
         if is_fresh { Outcome::NotStored } else { Outcome::Unknown }
     }
 }
@@ -149,7 +154,7 @@ pub(super) struct Partition {
     pub(super) times: TimeIndex,
     pub(super) trims: TrimSchedule,
     pub(super) last_trim_run: TrimRun,
-    /// They are empty unless this node leads.
+    /// The reserved topics. There are none unless this node leads.
     pub(super) reservations: Reservations,
     /// The generation according to the cluster metadata, with the highest offset that another node has confirmed as its leader.
     confirmed: Position,
@@ -160,8 +165,9 @@ pub(super) struct Partition {
     in_progress: usize,
     /// Whether the leader has answered a forwarded publish. Until then only one is in flight. Otherwise a node that has just
     /// become leader could reject the first and accept the second, and the first would arrive out of order.
-    is_leader_known: bool,
-    numbers: TailNumbers,
+    has_leader_answered: bool,
+    /// The sequence numbers in the tail, for a leader. Deduplication has only those of committed messages.
+    tail_numbers: TailNumbers,
     /// Producer and sequence number of the last messages that were refused for lack of capacity.
     refused: VecDeque<(ProducerId, u64)>,
     /// This node has no in-sync replica. Readers use the proxied topic logs.
@@ -193,8 +199,8 @@ impl Partition {
             publishes: VecDeque::new(),
             next_number: 0,
             in_progress: 0,
-            is_leader_known: false,
-            numbers: TailNumbers::default(),
+            has_leader_answered: false,
+            tail_numbers: TailNumbers::default(),
             refused: VecDeque::new(),
             is_proxy: false,
             resets: 0,
@@ -204,59 +210,95 @@ impl Partition {
         }
     }
 
-    /// Applies new metadata. Returns whether this node has changed from replica to proxy, or back.
-    pub(super) fn update(&mut self, info: PartitionInfo, now: Time) -> bool {
-        let own = self.replication.own();
+    /// Applies the record of the partition from new metadata. `id` is only for the log.
+    pub(super) fn update(&mut self, id: PartitionId, info: PartitionInfo, now: Time) {
+        // A record never has an empty in-sync set, so that stands for a partition without one.
         let has_record = !info.in_sync.is_empty();
         // A replica outside of the in-sync set may have incomplete or outdated messages.
-        let is_proxy = has_record && !info.in_sync.contains(&own);
-        let was_proxy = std::mem::replace(&mut self.is_proxy, is_proxy);
-        let leader_epoch = self.replication.leader_epoch();
-        let leader = std::mem::replace(&mut self.leader, info.leader);
-        self.is_offline = has_record
+        let is_proxy = has_record && !info.in_sync.contains(&self.replication.own());
+        let is_offline = has_record
             && info.leader.is_none()
             && info.in_sync.iter().all(|replica| info.absent.contains(replica));
+        if is_proxy != self.is_proxy || is_offline != self.is_offline || info.leader != self.leader {
+            debug!(
+                partition = %id,
+                leader = ?info.leader,
+                leader_epoch = info.leader_epoch,
+                generation = info.generation.0,
+                is_proxy,
+                is_offline,
+                "the leader or the role of this node has changed"
+            );
+        }
+        let leader_epoch_before = self.replication.leader_epoch();
+        let leader_before = self.leader;
+        self.is_proxy = is_proxy;
+        self.is_offline = is_offline;
+        self.leader = info.leader;
+        // Offsets of another generation say nothing about this one.
         if self.confirmed.generation != info.generation {
             self.confirmed = Position { generation: info.generation, offset: Offset(0) };
         }
         self.replication.update(info, now);
-        if self.replication.leader_epoch() != leader_epoch || self.leader != leader {
-            self.leader_changed();
+        if self.replication.leader_epoch() != leader_epoch_before || self.leader != leader_before {
+            self.handle_leader_change(id);
         }
+        // The time limit for a restored tail begins only when the replica is in sync, because readers do not use
+        // it before that.
         if has_record
             && !is_proxy
             && let Some(tail) = &mut self.restored_tail
         {
             tail.begin_wait(now);
         }
-        self.is_proxy != was_proxy
     }
 
-    /// Restarts the unanswered publishes. Entries in the tail may have been appended by an earlier leader.
-    pub(super) fn leader_changed(&mut self) {
-        self.publish_again();
+    /// Restarts the unanswered publishes, and discards all state that belongs to one leadership.
+    pub(super) fn handle_leader_change(&mut self, id: PartitionId) {
+        self.restart_publishes(id);
+        // The holders repeat their requests to each new leader.
         self.reservations = Reservations::default();
-        self.numbers = TailNumbers::default();
+        // An earlier leader may have appended the entries in the tail. Their retries have to be recognised too.
+        self.tail_numbers = TailNumbers::default();
         for (entry, offset) in self.replication.tail().zip(self.replication.applied().0 + 1..) {
             if !entry.is_only_trim() {
-                self.numbers.add(entry.producer, entry.number, Offset(offset));
+                self.tail_numbers.add(entry.producer, entry.number, Offset(offset));
             }
         }
         self.trims = TrimSchedule::new(self.replication.tail());
     }
 
-    /// Marks all publishes as unsent, but possibly stored.
-    pub(super) fn publish_again(&mut self) {
+    /// Lets all publishes wait again. Those that were appended or forwarded become retries, because they may be
+    /// stored. `id` is only for the log.
+    pub(super) fn restart_publishes(&mut self, id: PartitionId) {
+        if self.in_progress > 0 {
+            debug!(
+                partition = %id,
+                count = self.in_progress,
+                leader = ?self.leader,
+                "restarting unanswered publishes"
+            );
+        }
         for publish in self.publishes.iter_mut().take(self.in_progress) {
-            publish.progress = Progress::Waiting;
-            if !mutations::on(Mutation::AttemptForgotten) {
-                publish.attempt.is_resent_by_node |= publish.attempt.retry_of.is_none();
-                publish.attempt.retry_of.get_or_insert(publish.sent_in);
+            publish.stage = PublishStage::Waiting;
+            // A publish that is a retry already keeps the generation of its very first attempt.
+            if publish.attempt.retry_of.is_none() {
+                publish.attempt.is_resent_by_node = true;
+                publish.attempt.retry_of = Some(publish.sent_in);
             }
         }
-        self.publishes.iter_mut().for_each(|publish| publish.has_waited = false);
+        for publish in &mut self.publishes {
+            publish.has_waited = false;
+        }
         self.in_progress = 0;
-        self.is_leader_known = false;
+        self.has_leader_answered = false;
+    }
+
+    /// Whether this node leads the partition. The metadata alone does not decide that, because the replica may
+    /// have heard of a later leader.
+    #[inline]
+    pub(super) fn leads(&self) -> bool {
+        self.replication.leader_epoch().is_some()
     }
 
     pub(super) fn generation(&self) -> Generation {
@@ -264,7 +306,7 @@ impl Partition {
     }
 
     /// Offset of the last message committed.
-    pub(super) fn last(&self) -> Offset {
+    pub(super) fn applied(&self) -> Offset {
         self.replication.applied()
     }
 
@@ -276,8 +318,9 @@ impl Partition {
     }
 
     /// The highest offset of the present generation that this node knows to be committed.
-    fn known_commit(&self) -> Offset {
-        let applied = if self.generation() == self.confirmed.generation { self.last() } else { Offset(0) };
+    fn highest_commit(&self) -> Offset {
+        // The replica may still have the log of an earlier generation.
+        let applied = if self.generation() == self.confirmed.generation { self.applied() } else { Offset(0) };
         applied.max(self.confirmed.offset)
     }
 
@@ -286,7 +329,8 @@ impl Partition {
         History { partition, resets: self.resets }
     }
 
-    /// Starts a new generation.
+    /// Forgets what belongs to the messages of the last generation. Deduplication finds none of their sequence
+    /// numbers afterwards, because [`Partition::history`] changes.
     pub(super) fn reset(&mut self) {
         self.applied_snapshot = AppliedSnapshot::default();
         self.times = TimeIndex::default();
@@ -296,27 +340,27 @@ impl Partition {
 
     /// Looks for an earlier attempt of a publish in the tail.
     pub(super) fn find_in_tail(&self, sought: &Entry) -> InTail {
-        match self.numbers.next(sought.producer, sought.number) {
-            None => InTail::No,
-            Some((number, _)) if number > sought.number => InTail::Passed,
-            Some((_, offset)) => {
-                // It may have been committed without this replica, which then got it in a snapshot from the new leader.
-                let Some(index) = offset.0.checked_sub(self.last().0 + 1) else { return InTail::Passed };
-                match self.replication.tail().nth(index as usize) {
-                    Some(known) if known.identity() == sought.identity() => InTail::At(offset),
-                    Some(_) | None => InTail::Other,
-                }
-            }
+        let Some((number, offset)) = self.tail_numbers.next(sought.producer, sought.number) else {
+            return InTail::Absent;
+        };
+        if number > sought.number {
+            return InTail::Passed;
+        }
+        // It may have been committed without this replica, which then got it in a snapshot from the new leader.
+        let Some(index) = offset.0.checked_sub(self.applied().0 + 1) else { return InTail::Passed };
+        match self.replication.tail().nth(index as usize) {
+            Some(entry) if entry.identity() == sought.identity() => InTail::At(offset),
+            Some(_) | None => InTail::Reused,
         }
     }
 
     /// Whether the tail has a message of the producer with this sequence number or, unless it is unordered, a higher one.
-    pub(super) fn has_reached(&self, producer: ProducerId, number: u64) -> bool {
-        self.numbers.next(producer, number).is_some()
+    pub(super) fn tail_has_reached(&self, producer: ProducerId, number: u64) -> bool {
+        self.tail_numbers.next(producer, number).is_some()
     }
 
     /// Records that a message was refused for lack of capacity.
-    pub(super) fn note_full(&mut self, producer: ProducerId, number: u64) {
+    pub(super) fn record_refused_as_full(&mut self, producer: ProducerId, number: u64) {
         if self.refused.len() == REFUSED_MAX {
             self.refused.pop_front();
         }
@@ -324,22 +368,22 @@ impl Partition {
     }
 
     /// Whether a message was recently refused for lack of capacity.
-    pub(super) fn was_full(&self, producer: ProducerId, number: u64) -> bool {
+    pub(super) fn was_refused_as_full(&self, producer: ProducerId, number: u64) -> bool {
         self.refused.contains(&(producer, number))
     }
 
     /// Records the sequence number of an entry that was appended to the tail.
-    pub(super) fn appended(&mut self, producer: ProducerId, number: u64, offset: Offset) {
-        self.numbers.add(producer, number, offset);
+    pub(super) fn add_tail_number(&mut self, producer: ProducerId, number: u64, offset: Offset) {
+        self.tail_numbers.add(producer, number, offset);
     }
 
     /// Removes the sequence number of an entry that was committed and has left the tail.
-    pub(super) fn committed(&mut self, producer: ProducerId, number: u64) {
-        self.numbers.remove(producer, number);
+    pub(super) fn remove_tail_number(&mut self, producer: ProducerId, number: u64) {
+        self.tail_numbers.remove(producer, number);
     }
 
-    /// Queues a publish. `topic_log` is the likely slot of its topic log.
-    pub(super) fn publish(&mut self, publish: Publish, topic_log: LogSlot) {
+    /// Queues a publish, and gives it the next id. `topic_log` is the likely slot of its topic log.
+    pub(super) fn queue_publish(&mut self, publish: Publish, topic_log: LogSlot) {
         self.next_number += 1;
         self.publishes.push_back(Publish { number: self.next_number, topic_log, ..publish });
     }
@@ -358,64 +402,76 @@ impl Partition {
     pub(super) fn stamp_next(&mut self, wall_ms: u64, trusted_ms: Option<u64>) -> Arc<Entry> {
         let last_ms = self.last_time_ms();
         let shared = &mut self.publishes[self.in_progress].entry;
+        // This copies the entry only if an earlier attempt still shares it, whose time must not change.
         let entry = Arc::make_mut(shared);
-        entry.time_ms = if mutations::on(Mutation::TimeGoesBack) {
-            wall_ms
-        } else {
-            next_time_ms(last_ms, wall_ms, trusted_ms)
-        };
+        entry.time_ms = next_time_ms(last_ms, wall_ms, trusted_ms);
+        if mutations::on(Mutation::TimeGoesBack) {
+            entry.time_ms = wall_ms;
+        }
         Arc::clone(shared)
     }
 
     /// Whether the user of the next waiting publish is large in this budget, judged by its further publishes in this partition.
     pub(super) fn is_next_user_large(&self, budget: Budget) -> bool {
+        /// This runs for each refusal during a flood, so it looks only at the front of the queue.
         const EXAMINED_MAX: usize = 1024;
-        let user = self.next_waiting().map(|publish| publish.entry.properties.user);
-        let next = self.publishes.iter().skip(self.in_progress).take(EXAMINED_MAX);
-        let own = next.filter(|publish| Some(publish.entry.properties.user) == user);
+        let Some(next) = self.next_waiting() else { return false };
+        let user = next.entry.properties.user;
+        // The next publish itself does not count, so that a user's only message is spared whatever its size.
+        let further = self.publishes.iter().skip(self.in_progress).take(EXAMINED_MAX).skip(1);
         let mut bytes = 0;
-        own.skip(1).any(|publish| {
+        for publish in further.filter(|publish| publish.entry.properties.user == user) {
             bytes += publish.entry.bytes();
-            budget.is_large(bytes)
-        })
+            if budget.is_large(bytes) {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Slots of the requests whose publishes have begun to wait for a leader since the last call.
-    pub(super) fn newly_waiting_requests(&mut self) -> Vec<u32> {
-        let waiting = self.publishes.iter_mut().skip(self.in_progress).rev();
-        let is_new = |publish: &mut Publish| !std::mem::replace(&mut publish.has_waited, true);
-        let new = waiting.map_while(|publish| is_new(publish).then_some(publish.origin));
-        let request = |origin| match origin {
-            Origin::Request { slot, .. } => Some(slot),
-            Origin::Client(..) | Origin::Peer { .. } => None,
-        };
-        new.filter_map(request).collect()
+    /// Slots of the requests whose publishes have begun to wait for a leader since the last call, newest first.
+    pub(super) fn take_newly_waiting_requests(&mut self) -> Vec<u32> {
+        let mut slots = Vec::new();
+        for publish in self.publishes.iter_mut().skip(self.in_progress).rev() {
+            // Publishes are added at the back, so the last call has seen all before this one too.
+            if publish.has_waited {
+                break;
+            }
+            publish.has_waited = true;
+            if let Origin::Request { slot, .. } = publish.origin {
+                slots.push(slot);
+            }
+        }
+        slots
     }
 
-    /// The next publish to send to the leader.
+    /// The next publish to send to the leader, unless forwarding has to wait.
     pub(super) fn next_to_forward(&self, now: Time) -> Option<&Publish> {
-        let is_open = self.is_leader_known || self.in_progress == 0;
-        self.next_waiting().filter(|_| is_open && self.paused_until.is_none_or(|until| until <= now))
+        let awaits_first_answer = !self.has_leader_answered && self.in_progress > 0;
+        let is_paused = self.paused_until.is_some_and(|until| now < until);
+        if awaits_first_answer || is_paused { None } else { self.next_waiting() }
     }
 
-    /// Pauses forwarding, because the new leader does not know yet that it leads.
-    pub(super) fn wait_for_leader(&mut self, now: Time) {
-        self.publish_again();
+    /// Restarts the publishes after a pause, because the new leader does not know yet that it leads.
+    pub(super) fn wait_for_leader(&mut self, id: PartitionId, now: Time) {
+        self.restart_publishes(id);
         self.paused_until = Some(now + NOT_LEADER_PAUSE);
     }
 
-    /// Records the progress of [`Partition::next_waiting`]. `epoch` is the current metadata epoch.
-    pub(super) fn progressed(&mut self, progress: Progress, epoch: u64, now: Time) {
-        let commit = self.known_commit();
-        if let Some(publish) = self.publishes.get_mut(self.in_progress) {
-            publish.progress = progress;
-            publish.sent_in = Generation(epoch);
-            if publish.attempt.retry_of.is_none() {
-                publish.attempt.sent_after = commit;
-            }
-            publish.progressed_at = now;
-            self.in_progress += 1;
+    /// Records that [`Partition::next_waiting`] was appended or forwarded, so that the one after it is next.
+    /// `epoch` is the current metadata epoch.
+    pub(super) fn mark_next_sent(&mut self, stage: PublishStage, epoch: u64, now: Time) {
+        let commit = self.highest_commit();
+        let publish = self.publishes.get_mut(self.in_progress).expect("a publish is waiting");
+        publish.stage = stage;
+        publish.sent_in = Generation(epoch);
+        // The first attempt can only be stored after this offset. That lets a leader that has evicted only older
+        // producers tell that a retry is new.
+        if publish.attempt.retry_of.is_none() {
+            publish.attempt.sent_after = commit;
         }
+        publish.sent_at = now;
+        self.in_progress += 1;
     }
 
     /// Removes [`Partition::next_waiting`] without appending or forwarding it.
@@ -434,6 +490,7 @@ impl Partition {
                 kept.push_back((at, publish));
             }
         }
+        // Those that were in progress stay at the front, but some of them may be gone, so they are counted again.
         let in_progress = std::mem::take(&mut self.in_progress);
         for (at, publish) in kept {
             self.in_progress += usize::from(at < in_progress);
@@ -442,21 +499,23 @@ impl Partition {
         removed
     }
 
-    /// Removes a forwarded publish whose result has come.
+    /// Removes a forwarded publish whose result has come from the node `from`. `None` if that result is stale: the
+    /// publish has ended, or was restarted and is not at another node now.
     pub(super) fn remove_forwarded(&mut self, number: u64, from: NodeId) -> Option<Publish> {
         let at = self.publishes.binary_search_by_key(&number, |publish| publish.number).ok()?;
-        if self.publishes[at].progress != Progress::Forwarded {
+        if self.publishes[at].stage != PublishStage::Forwarded {
             return None;
         }
-        self.is_leader_known |= self.leader == Some(from);
+        // The late answer of a former leader does not show that the present one accepts publishes.
+        self.has_leader_answered |= self.leader == Some(from);
         self.in_progress -= 1;
         self.publishes.remove(at)
     }
 
-    /// The next publish that may be acknowledged, and its offset.
+    /// As leader, removes the first publish if it may be acknowledged, and returns it with its offset.
     pub(super) fn pop_acked(&mut self) -> Option<(Offset, Publish)> {
         let acked = self.replication.acked()?;
-        let Progress::Appended(offset) = self.publishes.front()?.progress else { return None };
+        let PublishStage::Appended(offset) = self.publishes.front()?.stage else { return None };
         if offset > acked {
             return None;
         }
@@ -479,57 +538,26 @@ impl Partition {
 
     /// Whether nothing waits for a commit or a result.
     pub(super) fn is_settled(&self) -> bool {
-        self.publishes.is_empty() && self.replication.end() == self.last()
+        self.publishes.is_empty() && self.replication.end() == self.applied()
     }
 }
 
 /// The result of looking up a producer's sequence number in the tail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InTail {
-    No,
+    /// The tail has neither this sequence number nor a later one of its producer.
+    Absent,
+    /// An earlier attempt has appended the same message at this offset.
     At(Offset),
     /// The sequence number belongs to a different message.
-    Other,
+    Reused,
     /// The sequence number is not in the tail, but a later one is.
     Passed,
-}
-
-/// Index of the tail by producer and sequence number.
-#[derive(Debug, Default)]
-struct TailNumbers {
-    /// The newest entry, kept separately because most tails have only one.
-    newest: Option<((ProducerId, u64), Offset)>,
-    /// The entries before it.
-    before: BTreeMap<(ProducerId, u64), Offset>,
-}
-
-impl TailNumbers {
-    /// The producer's lowest sequence number that is at least `number`, and its offset. Of an unordered producer, only that number counts.
-    fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
-        let highest = if is_unordered(producer) { number } else { u64::MAX };
-        let range = (producer, number)..=(producer, highest);
-        let newest = self.newest.filter(|(newest, _)| range.contains(newest));
-        let before = self.before.range(range).next().map(|(known, offset)| (*known, *offset));
-        let first = before.into_iter().chain(newest).min()?;
-        Some((first.0.1, first.1))
-    }
-
-    fn add(&mut self, producer: ProducerId, number: u64, offset: Offset) {
-        self.before.extend(self.newest.replace(((producer, number), offset)));
-    }
-
-    /// Removes an entry that has left the tail.
-    fn remove(&mut self, producer: ProducerId, number: u64) {
-        if self.before.remove(&(producer, number)).is_none() {
-            self.newest = self.newest.filter(|(newest, _)| *newest != (producer, number));
-        }
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn one_publish_is_forwarded_until_the_leader_has_taken_it() {
@@ -537,41 +565,19 @@ mod tests {
         let now = Time(1_000_000);
         for seq in 1..=3 {
             let origin = Origin::Client(ConnectionId::default(), RequestNumber(seq));
-            partition.publish(Publish::new(Arc::default(), Attempt::default(), origin, now, now), 0);
+            partition.queue_publish(Publish::new(Arc::default(), Attempt::default(), origin, now, now), 0);
         }
         let forward = |partition: &mut Partition, now| {
             let number = partition.next_to_forward(now)?.number;
-            partition.progressed(Progress::Forwarded, 1, now);
+            partition.mark_next_sent(PublishStage::Forwarded, 1, now);
             Some(number)
         };
         assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
-        partition.wait_for_leader(now);
+        partition.wait_for_leader(PartitionId::default(), now);
         let now = now + NOT_LEADER_PAUSE;
         assert_eq!([(); 2].map(|()| forward(&mut partition, now)), [Some(1), None]);
         partition.leader = Some(NodeId(2));
         assert!(partition.remove_forwarded(1, NodeId(2)).is_some());
         assert_eq!([(); 3].map(|()| forward(&mut partition, now)), [Some(2), Some(3), None]);
-    }
-
-    proptest! {
-        #[test]
-        fn tail_numbers_agree_with_a_queue(steps in proptest::collection::vec((any::<bool>(), 0u128..3), 1..60)) {
-            let mut numbers = TailNumbers::default();
-            let mut queue = VecDeque::new();
-            for (number, (is_new, producer)) in (1..).zip(steps) {
-                if is_new {
-                    numbers.add(ProducerId(producer), number, Offset(number));
-                    queue.push_back((ProducerId(producer), number));
-                } else if let Some((producer, number)) = queue.pop_front() {
-                    numbers.remove(producer, number);
-                }
-                for (producer, from) in (0..3).flat_map(|producer| [0, number / 2, number].map(|from| (producer, from))) {
-                    let producer = ProducerId(producer);
-                    let next = queue.iter().find(|(known, number)| *known == producer && *number >= from);
-                    let next = next.map(|(_, number)| (*number, Offset(*number)));
-                    prop_assert_eq!(numbers.next(producer, from), next);
-                }
-            }
-        }
     }
 }

@@ -4,7 +4,8 @@
 //! sync, the more of them share the next. No shard ever waits for the disk: results arrive as commands.
 
 use super::read_chunks::ReadChunks;
-use super::write_queue::WriteQueue;
+use super::replication::Replication;
+use super::write_queue::{NextWrite, WriteQueue};
 use super::{Partitions, PartitionsState};
 use crate::broker::base::Turn;
 use crate::broker::base::entry::Entry;
@@ -22,6 +23,7 @@ use multibeam_wire::{ErrorCode, Offset, Position};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// A commit offset waits this long for a write that it can join. Losing it loses no message, because the tail is stored.
 const COMMIT_DELAY: Duration = Duration::from_millis(100);
@@ -32,7 +34,7 @@ pub(super) const AT_ONCE: Time = Time(0);
 /// Reads of one shard that the store works on at a time.
 const READS_MAX: usize = 8;
 
-/// Who waits for a read.
+/// What a read is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reader {
     /// A request for a page, by the number that the feeds have given it.
@@ -57,12 +59,24 @@ struct QueuedRead {
     partition: PartitionId,
     /// The read waits until the store has the commits up to here.
     needs: Position,
+    /// The last offset to read.
     end: Offset,
     kind: ReadKind,
 }
 
+impl QueuedRead {
+    /// Whether the replica has committed what this read needs, and the store does not know that yet. A read of
+    /// messages that the replica does not have waits for nothing: it is sent, and the store says that they are gone.
+    fn awaits_write(&self, replication: &Replication) -> bool {
+        replication.generation() == self.needs.generation
+            && replication.readable() < self.needs
+            && self.needs.offset <= replication.applied()
+    }
+}
+
 /// What a reply of the store means to the caller.
 pub(crate) enum StoreNews {
+    /// The reply was for the partitions themselves, and is handled.
     Nothing,
     /// The page for the request with this number, or `None` if it can't be read now.
     Page(u64, Option<Box<Page>>),
@@ -75,7 +89,9 @@ pub(super) struct Storage {
     pub(super) status: Arc<StoreStatus>,
     /// The partitions that have something to write.
     changed: WriteQueue,
+    /// The replicas that the next write deletes.
     deleted: Vec<PartitionId>,
+    /// The damaged blocks that the next write replaces, each with its new content.
     pub(super) repairs: Vec<(Damage, SnapshotChunk)>,
     /// When the next write has to begin.
     due_at: Option<Time>,
@@ -87,7 +103,9 @@ pub(super) struct Storage {
     waiting_bytes: usize,
     /// The shards request their pages round-robin by user and only a few at a time, so no user can make this queue long.
     queued: VecDeque<QueuedRead>,
+    /// The reads that the store works on, by their numbers.
     reading: BTreeMap<u64, Reader>,
+    /// The number of the last read that was sent.
     last_read: u64,
     /// The last purge of each partition. Pages wait until the store has it.
     pub(super) purges: BTreeMap<PartitionId, Position>,
@@ -95,11 +113,14 @@ pub(super) struct Storage {
 }
 
 impl Storage {
+    /// Lets the next write begin at this time at the latest, or as soon after it as no other is in flight.
     pub(super) fn write_by(&mut self, at: Time) {
         self.due_at = Time::earliest(self.due_at, Some(at));
     }
 
+    /// When a write has to begin, or a chunk has to be dropped.
     pub(super) fn next_tick(&self) -> Option<Time> {
+        // A write that waits for another one, or for the ring, needs no timer, because the reply or the ring wakes the shard.
         let write = self.due_at.filter(|at| self.writing.is_none() && *at > AT_ONCE);
         Time::earliest(write, self.chunks.next_drop())
     }
@@ -127,7 +148,7 @@ impl Storage {
     }
 
     /// Queues a read of the messages up to `end`, unless the same one is under way.
-    pub(super) fn read(
+    pub(super) fn queue_read(
         &mut self,
         reader: Reader,
         partition: PartitionId,
@@ -135,11 +156,17 @@ impl Storage {
         end: Offset,
         kind: ReadKind,
     ) {
-        let is_shared = !matches!(reader, Reader::Page(_));
-        let mut readers = self.queued.iter().map(|queued| &queued.reader).chain(self.reading.values());
-        if !(is_shared && readers.any(|known| *known == reader)) {
-            self.queued.push_back(QueuedRead { reader, partition, needs, end, kind });
+        // Each page has a number of its own, whereas the other reads are asked for again until they are answered.
+        let may_be_repeated = !matches!(reader, Reader::Page(_));
+        if may_be_repeated && self.readers().any(|other| other == reader) {
+            return;
         }
+        self.queued.push_back(QueuedRead { reader, partition, needs, end, kind });
+    }
+
+    /// The reads that are queued or in flight.
+    fn readers(&self) -> impl Iterator<Item = Reader> {
+        self.queued.iter().map(|queued| queued.reader).chain(self.reading.values().copied())
     }
 
     /// The messages for the snapshot chunk after a position. If they have not been read yet, that begins now, and before
@@ -154,6 +181,7 @@ impl Storage {
         self.read_chunk(partition, from, end);
         let reader = Reader::Snapshot(partition, from);
         if is_awaited && let Some(at) = self.queued.iter().position(|queued| queued.reader == reader) {
+            // This moves the read to the front, and keeps the order of the others.
             self.queued.make_contiguous()[..=at].rotate_right(1);
         }
         self.chunks.take(partition, from)
@@ -165,24 +193,19 @@ impl Storage {
         // A read of a damaged block might fail again and again. The status changes when it is repaired, and that wakes the partition.
         if !is_read && !self.is_damaged(partition) {
             let needs = Position { offset: Offset(from.offset.0 + 1), ..from };
-            self.read(
-                Reader::Snapshot(partition, from),
-                partition,
-                needs,
-                end,
-                ReadKind::Snapshot(from.offset),
-            );
+            let reader = Reader::Snapshot(partition, from);
+            self.queue_read(reader, partition, needs, end, ReadKind::Snapshot(from.offset));
         }
     }
 
+    /// Whether the memory for chunks can take one more, beside those that the store is reading.
     fn may_read_chunk(&self) -> bool {
         self.chunks.has_capacity(self.reading.values().filter(|reader| reader.is_for_snapshot()).count())
     }
 
     /// Whether a chunk may be read before its replica can take it.
     pub(super) fn may_read_ahead(&self) -> bool {
-        let readers = self.queued.iter().map(|queued| &queued.reader).chain(self.reading.values());
-        self.chunks.may_read_ahead(readers.filter(|reader| reader.is_for_snapshot()).count())
+        self.chunks.may_read_ahead(self.readers().filter(|reader| reader.is_for_snapshot()).count())
     }
 
     pub(super) fn is_damaged(&self, partition: PartitionId) -> bool {
@@ -196,14 +219,12 @@ impl Storage {
         // Purges and the progress of groups may use half of the reserve, so that workers can go on and operators can clean up.
         let uses_reserve = || status.space < Space::Full && (entry.is_purge() || is_internal(&entry.topic));
         let has_used_share = status.refused_bytes.contains(status.cell_key, user);
-        if (is_disk_full || status.space > Space::Enough || has_used_share) && !uses_reserve() {
-            Err(ErrorCode::DiskFull)
-        } else {
-            Ok(())
-        }
+        let is_space_short = is_disk_full || status.space > Space::Enough || has_used_share;
+        if is_space_short && !uses_reserve() { Err(ErrorCode::DiskFull) } else { Ok(()) }
     }
 }
 
+/// What the store has to know of the cluster and the clock for a request.
 fn context(turn: &Turn, now: Time) -> Context {
     let routes = turn.routes();
     let classes = Arc::clone(&turn.config.classes);
@@ -216,14 +237,16 @@ impl PartitionsState {
         self.storage.restored = restored;
     }
 
-    /// Deletes the replicas of the start whose classes are gone, and returns those whose classes are known. Called for new routes.
+    /// Deletes the replicas of the start whose classes are gone, and returns those whose classes are known, sorted by id. Called for new routes.
     pub(crate) fn sort_restored(&mut self, turn: &Turn) -> Vec<PartitionId> {
         let classes = &turn.config.classes;
-        let ids = self.storage.restored.keys().copied();
-        let ids = ids.filter(|id| turn.routes().classes.is_some() && !classes.is_later(id.class));
+        // Old metadata may not have the class of a replica yet. That must not be taken for a deleted class.
+        let is_decided = |id: &PartitionId| turn.routes().classes.is_some() && !classes.is_later(id.class);
+        let decided = self.storage.restored.keys().copied().filter(is_decided);
         let (kept, gone): (Vec<_>, Vec<_>) =
-            ids.partition(|id| classes.contains(*id) && turn.is_on_disk(id.class));
+            decided.partition(|id| classes.contains(*id) && turn.is_on_disk(id.class));
         for id in gone {
+            debug!(partition = %id, "deleting a stored replica whose class is gone or no longer on disk");
             self.storage.restored.remove(&id);
             self.storage.delete(id);
         }
@@ -237,16 +260,19 @@ impl PartitionsState {
         }
     }
 
-    /// Notes what a partition has to write. Called after its commits in each turn.
-    pub(super) fn note_changes(&mut self, id: PartitionId, now: Time) {
+    /// Queues a partition for a write if it has something to write. Called after its commits in each turn.
+    pub(super) fn queue_write(&mut self, id: PartitionId, now: Time) {
         let purge = self.storage.purges.get(&id).copied();
-        let replication = &self.known(id).replication;
-        let due_at = match (replication.has_changes(), replication.has_unwritten_commit()) {
-            (true, _) => AT_ONCE,
+        let replication = &self.partition(id).replication;
+        let due_at = if replication.has_changes() {
+            AT_ONCE
+        } else if !replication.has_unwritten_commit() {
+            return;
+        } else if purge > Some(replication.readable()) {
             // Otherwise a salvage right after a purge would keep the purged messages.
-            (false, true) if purge > Some(replication.readable()) => AT_ONCE,
-            (false, true) => now + COMMIT_DELAY,
-            (false, false) => return,
+            AT_ONCE
+        } else {
+            now + COMMIT_DELAY
         };
         self.storage.changed.push(id, now);
         self.storage.write_by(due_at);
@@ -255,13 +281,21 @@ impl PartitionsState {
     /// Queues the read of a page, which [`StoreNews::Page`] answers. `end` is the last message that the topic logs have got. The page may
     /// go beyond it, because later messages may have displaced all earlier ones by the time that it is read.
     pub(crate) fn read_page(&mut self, number: u64, request: PageRequest, end: Offset) {
-        let offset = request.replay.map_or(Offset(request.after.offset.0 + 1), |replay| replay.to.min(end));
         let partition = request.name.partition;
-        let purge =
-            self.storage.purges.get(&partition).filter(|purge| purge.generation == request.after.generation);
-        let needs =
-            Position { offset: purge.map_or(offset, |purge| offset.max(purge.offset)), ..request.after };
-        self.storage.read(Reader::Page(number), partition, needs, Offset(u64::MAX), ReadKind::Page(request));
+        // A page needs at least its first message. A replay needs all messages that it covers.
+        let mut offset = match request.replay {
+            Some(replay) => replay.to.min(end),
+            None => Offset(request.after.offset.0 + 1),
+        };
+        // Until the store has the commit of a purge, it would still return the purged messages.
+        if let Some(purge) = self.storage.purges.get(&partition)
+            && purge.generation == request.after.generation
+        {
+            offset = offset.max(purge.offset);
+        }
+        let needs = Position { offset, ..request.after };
+        let no_end = Offset(u64::MAX);
+        self.storage.queue_read(Reader::Page(number), partition, needs, no_end, ReadKind::Page(request));
     }
 
     /// Whether a write has been waiting for the disk for longer than a replica may.
@@ -269,13 +303,19 @@ impl PartitionsState {
         self.storage.status.fault == Some(WriteFault::Stalled)
     }
 
+    /// Passes a new status of the store to all replicas on disk, and queues them, because it may end their waits.
     pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>, turn: &Turn) {
+        let before = &self.storage.status;
+        if before.fault != status.fault || before.space != status.space {
+            debug!(fault = ?status.fault, space = ?status.space, "the store's ability to write has changed");
+        }
         let wall_ms = turn.wall_ms(turn.now);
         self.storage.status = Arc::clone(&status);
         for id in self.ids() {
-            if self.known(id).replication.is_on_disk() {
-                self.known(id).replication.set_store_status(&status);
-                self.known(id).trims.handle_store_status(wall_ms);
+            let partition = self.partition_mut(id);
+            if partition.replication.is_on_disk() {
+                partition.replication.set_store_status(&status);
+                partition.trims.handle_store_status(wall_ms);
                 self.queue_commit(id);
             }
         }
@@ -287,39 +327,47 @@ impl Partitions<'_> {
     pub(crate) fn send_to_store(&mut self, now: Time) {
         self.request_repairs(now);
         self.state.storage.chunks.drop_unsent(now);
+        // Reads come first, because one that waits for a commit offset makes a write due.
         if !self.state.storage.queued.is_empty() {
             self.send_reads(now);
         }
+        let storage = &self.state.storage;
+        if storage.writing.is_none() && storage.due_at.is_some_and(|at| at <= now) {
+            self.send_write(now);
+        }
+    }
+
+    /// Sends the write that is due, unless the ring to the store is full.
+    fn send_write(&mut self, now: Time) {
         let store = self.turn.setup.store_thread();
         let PartitionsState { storage, table, .. } = &mut *self.state;
-        if storage.writing.is_some() || storage.due_at.is_none_or(|at| now < at) {
-            return;
-        }
-        // If the ring is full, the turn in which it has a free slot again sends the write.
+        // If the ring is full, the turn in which it has a free slot again sends the write. A timer in the past
+        // would keep the shard from sleeping until then.
         storage.due_at = Some(AT_ONCE);
         if !self.outbox.quotas_mut().take_request(store) {
             return;
         }
         let mut changes: Vec<_> = storage.deleted.drain(..).map(|id| (id, Change::Delete)).collect();
+        // A change of the classes may have removed a partition since it was queued.
         let bytes_of = |id| table.get(id).map_or(0, |partition| partition.replication.unsynced_bytes());
-        let (ids, left_bytes) = storage.changed.take(self.turn.config.write_bytes_max(), bytes_of, now);
-        for id in &ids {
-            let own = table.get_mut(*id).map(|partition| partition.replication.begin_write());
-            changes.extend(own.into_iter().flatten().map(|change| (*id, change)));
+        let NextWrite { partitions, left_bytes } =
+            storage.changed.take(self.turn.config.write_bytes_max(), bytes_of, now);
+        for id in &partitions {
+            if let Some(partition) = table.get_mut(*id) {
+                changes.extend(partition.replication.begin_write().into_iter().map(|change| (*id, change)));
+            }
         }
-        storage.writing = Some(ids);
+        storage.writing = Some(partitions);
         // What is left counts as received from other nodes, so that their memory is never underestimated.
         storage.writing_bytes = storage.waiting_bytes.saturating_sub(left_bytes);
         storage.waiting_bytes -= storage.writing_bytes;
         storage.due_at = (left_bytes > 0).then_some(AT_ONCE);
-        let write = Write {
-            context: context(self.turn, now),
-            changes,
-            repairs: std::mem::take(&mut storage.repairs),
-        };
+        let repairs = std::mem::take(&mut storage.repairs);
+        let write = Write { context: context(self.turn, now), changes, repairs };
         self.outbox.send_to_store(StoreCommand::ToStore(Box::new(StoreRequest::Write(write))));
     }
 
+    /// Sends the queued reads that need not wait. The others stay queued, in their order.
     fn send_reads(&mut self, now: Time) {
         let store = self.turn.setup.store_thread();
         let PartitionsState { storage, table, .. } = &mut *self.state;
@@ -328,76 +376,94 @@ impl Partitions<'_> {
         for queued in std::mem::take(&mut storage.queued) {
             let replication = table.get(queued.partition).map(|partition| &partition.replication);
             // A chunk for a replica that has left would only keep others from being read.
-            if let Reader::Snapshot(_, from) = queued.reader
-                && replication.is_none_or(|it| !it.needs_chunk_after(from.offset))
+            if let Reader::Snapshot(partition, from) = queued.reader
+                && replication.is_none_or(|replication| !replication.needs_chunk_after(from.offset))
             {
+                debug!(%partition, %from, "dropping the read of a snapshot chunk that no replica needs");
                 continue;
             }
-            // A read of messages that are gone is sent too, and the store says so.
-            let waits = replication.is_some_and(|it| {
-                it.generation() == queued.needs.generation
-                    && it.readable() < queued.needs
-                    && queued.needs.offset <= it.applied()
-            });
-            if waits && replication.is_some_and(|it| it.has_unwritten_commit()) {
+            let awaits_write = replication.is_some_and(|replication| queued.awaits_write(replication));
+            // The commit offset would otherwise wait for `COMMIT_DELAY`, and the read with it.
+            if awaits_write && replication.is_some_and(Replication::has_unwritten_commit) {
                 storage.changed.push(queued.partition, now);
                 storage.write_by(AT_ONCE);
             }
-            let waits = waits || (queued.reader.is_for_snapshot() && !storage.may_read_chunk());
-            if waits || storage.reading.len() >= reads_max || !self.outbox.quotas_mut().take_request(store) {
+            let awaits_memory = queued.reader.is_for_snapshot() && !storage.may_read_chunk();
+            let may_send = !awaits_write && !awaits_memory && storage.reading.len() < reads_max;
+            if !may_send || !self.outbox.quotas_mut().take_request(store) {
                 storage.queued.push_back(queued);
                 continue;
             }
             let QueuedRead { reader, partition, needs: Position { generation, .. }, end, kind } = queued;
-            let read = Read {
-                context: context(self.turn, now),
-                partition,
-                generation,
-                end,
-                step: self.turn.config.scan_step,
-                kind,
-            };
+            let step = self.turn.config.scan_step;
+            let read = Read { context: context(self.turn, now), partition, generation, end, step, kind };
             storage.last_read += 1;
             storage.reading.insert(storage.last_read, reader);
-            self.outbox
-                .send_to_store(StoreCommand::ToStore(Box::new(StoreRequest::Read(storage.last_read, read))));
+            let request = StoreRequest::Read(storage.last_read, read);
+            self.outbox.send_to_store(StoreCommand::ToStore(Box::new(request)));
         }
     }
 
+    /// Handles the end of a write or of a read. Only a page is left to the caller.
     pub(crate) fn handle_store_reply(&mut self, reply: StoreReply) -> StoreNews {
-        let StoreReply::Read(number, result) = reply else {
-            self.state.storage.writing_bytes = 0;
-            for id in self.state.storage.writing.take().expect("a write is in flight") {
-                if let Some(partition) = self.state.table.get_mut(id) {
-                    partition.replication.end_write();
-                    self.state.queue_commit(id);
+        match reply {
+            StoreReply::Written => {
+                self.end_write();
+                StoreNews::Nothing
+            }
+            StoreReply::Read(number, result) => self.end_read(number, result),
+        }
+    }
+
+    /// Tells the replicas in the write that it is synced, so that they can acknowledge or commit its entries.
+    fn end_write(&mut self) {
+        self.state.storage.writing_bytes = 0;
+        for id in self.state.storage.writing.take().expect("a write is in flight") {
+            // A change of the classes may have removed it meanwhile.
+            if let Some(partition) = self.state.table.get_mut(id) {
+                partition.replication.end_write();
+                self.state.queue_commit(id);
+            }
+        }
+    }
+
+    fn end_read(&mut self, number: u64, result: ReadResult) -> StoreNews {
+        match self.state.storage.reading.remove(&number).expect("each read is answered once") {
+            Reader::Page(request) => {
+                let page = if let ReadResult::Page(page) = result { Some(page) } else { None };
+                if page.is_none() {
+                    debug!(request, "the store could not read a page");
                 }
+                return StoreNews::Page(request, page);
             }
-            return StoreNews::Nothing;
-        };
-        let storage = &mut self.state.storage;
-        match (storage.reading.remove(&number).expect("each read is answered once"), result) {
-            (Reader::Page(number), ReadResult::Page(page)) => return StoreNews::Page(number, Some(page)),
-            (Reader::Page(number), _) => return StoreNews::Page(number, None),
-            (Reader::Snapshot(partition, from), ReadResult::Chunk(chunk))
-                if self.state.table.get(partition).is_some() =>
-            {
-                storage.chunks.push(partition, from, chunk, self.turn.now);
-                self.state.queue_commit(partition);
-            }
-            // The block was repaired before this reply arrived.
-            (Reader::Snapshot(partition, _), ReadResult::Damaged)
-                if !storage.is_damaged(partition) && self.state.table.get(partition).is_some() =>
-            {
-                self.state.queue_commit(partition)
-            }
-            (Reader::Snapshot(..), _) => {}
-            (Reader::Trim { partition, leader_epoch, end }, result) => {
+            Reader::Snapshot(partition, from) => self.end_chunk_read(partition, from, result),
+            Reader::Trim { partition, leader_epoch, end } => {
                 let next = if let ReadResult::Trim(next) = result { Some(*next) } else { None };
                 self.handle_next_trim(partition, leader_epoch, end, next);
             }
-            (Reader::Repair(node, damage), result) => self.answer_repair(node, damage, result),
+            Reader::Repair(node, damage) => self.answer_repair(node, damage, result),
         }
         StoreNews::Nothing
+    }
+
+    /// Keeps the messages of a snapshot chunk until its replica can take them.
+    fn end_chunk_read(&mut self, partition: PartitionId, from: Position, result: ReadResult) {
+        if self.state.table.get(partition).is_none() {
+            debug!(%partition, "dropping a snapshot chunk of a partition that was removed");
+            return;
+        }
+        let storage = &mut self.state.storage;
+        match result {
+            ReadResult::Chunk(chunk) => {
+                storage.chunks.push(partition, from, chunk, self.turn.now);
+                self.state.queue_commit(partition);
+            }
+            // The block was repaired before this reply arrived, so no new status will wake the partition.
+            ReadResult::Damaged if !storage.is_damaged(partition) => self.state.queue_commit(partition),
+            ReadResult::Damaged | ReadResult::Missing | ReadResult::Page(_) | ReadResult::Trim(_) => {
+                let is_damaged = storage.is_damaged(partition);
+                debug!(%partition, %from, is_damaged, "the store could not read a snapshot chunk");
+            }
+        }
     }
 }

@@ -38,6 +38,7 @@ impl PartitionTable {
             for (index, slot) in (0..).zip(partitions.iter_mut()) {
                 slot.take_if(|_| !is_kept(PartitionId { class, index }));
             }
+            // The numbers of classes are not used again, so the slots of a removed class are freed.
             if partitions.iter().all(Option::is_none) {
                 *partitions = Vec::new();
             }
@@ -52,8 +53,12 @@ impl PartitionTable {
         })
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Partition> {
-        self.classes.iter_mut().flatten().filter_map(Option::as_deref_mut)
+    /// As [`PartitionTable::iter`].
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (PartitionId, &mut Partition)> {
+        (0..).map(ClassId).zip(&mut self.classes).flat_map(|(class, partitions)| {
+            let slots = (0..).zip(partitions);
+            slots.filter_map(move |(index, slot)| Some((PartitionId { class, index }, slot.as_deref_mut()?)))
+        })
     }
 }
 
@@ -72,14 +77,15 @@ mod tests {
             partition.leader = Some(multibeam_wire::link::NodeId(u64::from(id.index)));
             partitions.insert(id, partition);
         }
-        for known in ids {
-            let leader = partitions.get(known).and_then(|partition| partition.leader);
-            assert_eq!(leader.map(|node| node.0), Some(u64::from(known.index)));
+        for id in ids {
+            let leader = partitions.get(id).and_then(|partition| partition.leader);
+            assert_eq!(leader.map(|node| node.0), Some(u64::from(id.index)));
         }
         let all = |partitions: &PartitionTable| partitions.iter().map(|(id, _)| id).collect::<Vec<_>>();
         assert_eq!(all(&partitions), [id(2, 1), id(2, 5), id(7, 0), id(9, 3)]);
-        assert!(partitions.get(id(2, 2)).is_none() && partitions.get_mut(id(3, 1)).is_none());
-        partitions.retain(|known| known != id(2, 5) && known != id(7, 0));
+        assert!(partitions.get(id(2, 2)).is_none());
+        assert!(partitions.get_mut(id(3, 1)).is_none());
+        partitions.retain(|kept| kept != id(2, 5) && kept != id(7, 0));
         assert_eq!(all(&partitions), [id(2, 1), id(9, 3)]);
         assert_eq!(partitions.classes[7].capacity(), 0, "a class without partitions keeps memory");
         assert_eq!(partitions.iter_mut().count(), 2);

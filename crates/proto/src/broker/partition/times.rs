@@ -9,7 +9,8 @@ use multibeam_wire::Offset;
 /// At this length, every other entry of the older half is dropped.
 const ENTRIES_MAX: usize = 64;
 
-/// The time for the message after one with the time `last_ms`. See `StoreStatus::trusted_ms` for `trusted_ms`.
+/// The time for the message after one with the time `last_ms`. `trusted_ms` is a time that the store trusts to have
+/// passed, see `StoreStatus::trusted_ms`.
 ///
 /// Times do not decrease when the wall clock is set back. But if a wrong clock has dated one message far ahead, later ones must not
 /// follow it, because they would not expire.
@@ -20,30 +21,34 @@ pub(super) fn next_time_ms(last_ms: u64, wall_ms: u64, trusted_ms: Option<u64>) 
     }
 }
 
-/// For each second that had messages, the time in milliseconds since 1970 and the offset of its last one.
 #[derive(Debug, Default)]
-pub(super) struct TimeIndex(Vec<(u64, Offset)>);
+pub(super) struct TimeIndex {
+    /// For each second that had messages, the time in milliseconds since 1970 and the offset of its last one.
+    seconds: Vec<(u64, Offset)>,
+}
 
 impl TimeIndex {
     /// Records a committed message.
     pub(super) fn push(&mut self, time_ms: u64, offset: Offset) {
-        self.0.pop_if(|(last_ms, _)| *last_ms / 1000 == time_ms / 1000);
-        if self.0.len() == ENTRIES_MAX {
+        // The message replaces an earlier one of the same second.
+        self.seconds.pop_if(|(last_ms, _)| *last_ms / 1000 == time_ms / 1000);
+        if self.seconds.len() == ENTRIES_MAX {
             let mut indexes = 0..;
-            self.0.retain(|_| indexes.next().is_some_and(|at| at % 2 == 1 || at >= ENTRIES_MAX / 2));
+            self.seconds.retain(|_| indexes.next().is_some_and(|at| at % 2 == 1 || at >= ENTRIES_MAX / 2));
         }
-        self.0.reserve_exact(ENTRIES_MAX - self.0.len());
-        self.0.push((time_ms, offset));
+        // The first message allocates the whole index, so that no later one has to.
+        self.seconds.reserve_exact(ENTRIES_MAX - self.seconds.len());
+        self.seconds.push((time_ms, offset));
     }
 
     /// The time of the last message; 0 if there is none.
     pub(super) fn last_ms(&self) -> u64 {
-        self.0.last().map_or(0, |(time_ms, _)| *time_ms)
+        self.seconds.last().map_or(0, |(time_ms, _)| *time_ms)
     }
 
     /// An offset up to which all messages are older than this time.
     pub(super) fn before(&self, time_ms: u64) -> Offset {
-        self.0.iter().rfind(|(at_ms, _)| *at_ms < time_ms).map_or(Offset(0), |(_, offset)| *offset)
+        self.seconds.iter().rfind(|(at_ms, _)| *at_ms < time_ms).map_or(Offset(0), |(_, offset)| *offset)
     }
 }
 
@@ -65,7 +70,7 @@ mod tests {
     fn offset_is_never_too_late_and_exact_for_recent_seconds() {
         let mut index = TimeIndex::default();
         (1..=5000).for_each(|offset| index.push(offset * 100, Offset(offset)));
-        assert!(index.0.len() <= ENTRIES_MAX);
+        assert!(index.seconds.len() <= ENTRIES_MAX);
         assert!((1..=5000).all(|offset| index.before(offset * 100) < Offset(offset)));
         assert_eq!((index.before(480_000), index.last_ms()), (Offset(4799), 500_000));
     }

@@ -6,6 +6,9 @@
 //!  the limits have changed ─────────────────────────────────────────────────────► the next message carries them
 //! ```
 //!
+//! A *trim* is a statement in the log of which messages are still retained. Replicas remove messages only by committed
+//! trims, and never by their own classes or clocks, which may be outdated or wrong.
+//!
 //! A message carries a trim where it can, because an entry of its own costs an offset and a sync.
 
 use super::Partitions;
@@ -18,6 +21,7 @@ use crate::time::Time;
 use multibeam_wire::{Offset, Position};
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// The time between two checks is this part of the age limit or of a burst, within the following bounds.
 const INTERVAL_PART: u32 = 16;
@@ -33,6 +37,7 @@ pub(super) struct TrimSchedule {
     unsent: Option<Box<Trim>>,
     /// When the last check has begun, or else when the leadership was first seen.
     began_at: Option<Time>,
+    /// Whether the store has still to answer the last check.
     is_reading: bool,
     /// The result of the last check, unless that has failed.
     checked: Option<Checked>,
@@ -52,31 +57,34 @@ impl TrimSchedule {
         Self { limits: tail.rev().find_map(|entry| Some(entry.trim.as_ref()?.limits)), ..Self::default() }
     }
 
-    /// The trim that the next message has to carry, if any.
+    /// The trim that the next message has to carry, if any. `limits` are those of the class now.
     #[inline]
-    pub(super) fn carried(&self, limits: Limits) -> Option<Trim> {
+    pub(super) fn trim_to_carry(&self, limits: Limits) -> Option<Trim> {
         if self.limits != Some(limits) {
             return Some(Trim { limits, ..Trim::default() });
         }
         self.unsent.as_deref().copied()
     }
 
+    /// Records a trim that was appended. It replaces any unsent one.
     pub(super) fn handle_appended(&mut self, trim: &Trim) {
         self.limits = Some(trim.limits);
         self.unsent = None;
     }
 
-    /// The horizon of the store may have jumped, so a check that is due need not wait for its interval.
+    /// The *horizon* of the store, which is its clock for ages, may have jumped, so a check that is due need not wait for its interval.
     pub(super) fn handle_store_status(&mut self, wall_ms: u64) {
         self.checked.take_if(|checked| checked.next_ms.is_some_and(|next_ms| next_ms <= wall_ms));
     }
 
     /// When the next check has to begin, for a log that ends at `end`. The wall clock shows `wall_ms` at the time `now`.
+    /// `None` if only an answer of the store or a new message can make a check necessary. The first call starts the interval.
     fn next_check(&mut self, limits: Limits, end: Offset, wall_ms: u64, now: Time) -> Option<Time> {
         let began_at = *self.began_at.get_or_insert(now);
         if self.is_reading || end == Offset(0) {
             return None;
         }
+        // Without a result for the present limits, it is unknown what has aged, so the check comes soon.
         let Some(checked) = self.checked.filter(|_| self.limits == Some(limits)) else {
             return Some(began_at + INTERVAL_MIN);
         };
@@ -84,12 +92,13 @@ impl TrimSchedule {
         if end > checked.end {
             return Some(earliest);
         }
-        checked
-            .next_ms
-            .map(|next_ms| earliest.max(now + Duration::from_millis(next_ms.saturating_sub(wall_ms))))
+        // The log is unchanged, so nothing has to be done until its next message will have aged.
+        let until_next_ms = checked.next_ms?.saturating_sub(wall_ms);
+        Some(earliest.max(now + Duration::from_millis(until_next_ms)))
     }
 }
 
+/// The time between two checks for a class with these limits.
 fn interval(Limits { retention, .. }: Limits) -> Duration {
     let shortest = retention.age.into_iter().chain([retention.burst]).filter(|time| !time.is_zero()).min();
     shortest.map_or(INTERVAL_MAX, |time| (time / INTERVAL_PART).clamp(INTERVAL_MIN, INTERVAL_MAX))
@@ -103,64 +112,78 @@ impl Partitions<'_> {
     }
 
     /// As the leader on disk, asks the store for the next trim if a check is due. Returns when this has to be called again.
-    pub(super) fn check_trims(&mut self, partition: PartitionId, now: Time) -> Option<Time> {
-        let is_damaged = self.state.storage.is_damaged(partition);
-        let known = self.state.known(partition);
-        let leader_epoch = known.replication.leader_epoch().filter(|_| known.replication.is_on_disk())?;
-        let limits = Limits::of(self.turn.config.classes.class(partition.class));
-        let end = known.replication.applied();
-        let due_at = known.trims.next_check(limits, end, self.turn.wall_ms(now), now)?;
+    pub(super) fn check_trims(&mut self, id: PartitionId, now: Time) -> Option<Time> {
+        let is_damaged = self.state.storage.is_damaged(id);
+        let partition = self.state.partition_mut(id);
+        if !partition.replication.is_on_disk() {
+            return None;
+        }
+        let leader_epoch = partition.replication.leader_epoch()?;
+        let limits = Limits::of(self.turn.config.classes.class(id.class));
+        let end = partition.applied();
+        let due_at = partition.trims.next_check(limits, end, self.turn.wall_ms(now), now)?;
         if now < due_at {
             return Some(due_at);
         }
-        known.trims.began_at = Some(now);
-        known.trims.checked = None;
-        let Some(agreed_ms) = self.turn.agreed_ms(now).filter(|_| self.turn.has_lease && !is_damaged) else {
+        partition.trims.began_at = Some(now);
+        partition.trims.checked = None;
+        // A trim deletes messages for good. It therefore needs current classes, which only a lease ensures, and a
+        // time that the voters agree on. A damaged block might fail the read until it is repaired.
+        let may_check = self.turn.has_lease && !is_damaged;
+        let Some(agreed_ms) = self.turn.agreed_ms(now).filter(|_| may_check) else {
             return Some(now + INTERVAL_MIN);
         };
-        known.trims.is_reading = true;
-        let needs = Position { generation: known.generation(), offset: end };
-        let reader = Reader::Trim { partition, leader_epoch, end };
-        self.state.storage.read(reader, partition, needs, end, ReadKind::Trim { agreed_ms });
+        partition.trims.is_reading = true;
+        let needs = Position { generation: partition.generation(), offset: end };
+        let reader = Reader::Trim { partition: id, leader_epoch, end };
+        self.state.storage.queue_read(reader, id, needs, end, ReadKind::Trim { agreed_ms });
         None
     }
 
     /// Handles the store's answer for the log up to `end`. `next` is `None` if the read has failed. A check that has no effect here is
-    /// repeated soon.
+    /// repeated soon, because it leaves [`TrimSchedule::checked`] empty.
     pub(super) fn handle_next_trim(
         &mut self,
-        partition: PartitionId,
+        id: PartitionId,
         leader_epoch: u64,
         end: Offset,
         next: Option<NextTrim>,
     ) {
-        if self
-            .state
-            .table
-            .get(partition)
-            .is_none_or(|it| it.replication.leader_epoch() != Some(leader_epoch))
-        {
+        // Each leadership has its own schedule, which does not wait for this answer.
+        let present_epoch =
+            self.state.table.get(id).and_then(|partition| partition.replication.leader_epoch());
+        if present_epoch != Some(leader_epoch) {
+            debug!(partition = %id, leader_epoch, "ignoring a trim that was read for an earlier leadership");
             return;
         }
-        self.state.queue_commit(partition);
-        let limits = self.limits_to_state(partition);
-        let known = self.state.known(partition);
-        known.trims.is_reading = false;
-        let Some(NextTrim { trim, is_needed, next_ms }) =
-            next.filter(|next| Some(next.trim.limits) == limits)
-        else {
+        self.state.queue_commit(id);
+        let limits = self.limits_to_state(id);
+        let partition = self.state.partition_mut(id);
+        partition.trims.is_reading = false;
+        let Some(NextTrim { trim, is_needed, next_ms }) = next else {
+            debug!(partition = %id, "the store could not read the next trim");
             return;
         };
-        if is_needed || known.trims.limits.is_some_and(|stated| stated != trim.limits) {
-            if known.replication.append_trim(trim, known.last_time_ms(), self.turn.now).is_err() {
+        if limits != Some(trim.limits) {
+            debug!(partition = %id, "ignoring a trim, because the lease is lost or the class has changed");
+            return;
+        }
+        let has_new_limits = partition.trims.limits.is_some_and(|stated| stated != trim.limits);
+        if is_needed || has_new_limits {
+            if let Err(reason) =
+                partition.replication.append_trim(trim, partition.last_time_ms(), self.turn.now)
+            {
+                debug!(partition = %id, ?reason, "cannot append a trim now");
                 return;
             }
-            known.trims.handle_appended(&trim);
+            debug!(partition = %id, aged_to = trim.aged_to.0, burst_to = trim.burst_to.0, "appended a trim");
+            partition.trims.handle_appended(&trim);
         } else {
-            known.trims.limits = Some(trim.limits);
-            known.trims.unsent = Some(Box::new(trim));
+            // It would remove nothing now, so it waits for a message that can carry it.
+            partition.trims.limits = Some(trim.limits);
+            partition.trims.unsent = Some(Box::new(trim));
         }
-        known.trims.checked = Some(Checked { end, next_ms });
+        partition.trims.checked = Some(Checked { end, next_ms });
     }
 }
 

@@ -1,7 +1,8 @@
 //! [`WriteQueue`]: chooses the partitions whose changes go into the next write of a shard.
 //!
 //! A write has a limit in bytes, so that a small publish does not wait until a whole flood of large ones is synced (P11). It also shortens
-//! the tails that a flush has to store. The changes of one partition are never split (D4).
+//! the tails that a flush has to store. The changes of one partition are never split, because a
+//! power loss between the two parts of a replaced tail could lose an acknowledged message (D4).
 
 use crate::class::PartitionId;
 use crate::time::Time;
@@ -20,18 +21,27 @@ pub(super) struct WriteQueue {
     changed: BTreeMap<PartitionId, Time>,
 }
 
+/// The result of [`WriteQueue::take`].
+pub(super) struct NextWrite {
+    /// The partitions whose changes go into the write, sorted by id.
+    pub(super) partitions: Vec<PartitionId>,
+    /// The size of the changes that have to wait for a later write.
+    pub(super) left_bytes: usize,
+}
+
 impl WriteQueue {
+    /// Notes that a partition has something to write. One that is already queued keeps its age.
     pub(super) fn push(&mut self, partition: PartitionId, now: Time) {
         self.changed.entry(partition).or_insert(now);
     }
 
-    /// Takes the partitions for a write, the oldest first, until they have `bytes_max`. Also returns the bytes that are left.
+    /// Takes the partitions for a write, the oldest first, until they have `bytes_max`.
     pub(super) fn take(
         &mut self,
         bytes_max: usize,
         bytes_of: impl Fn(PartitionId) -> usize,
         now: Time,
-    ) -> (Vec<PartitionId>, usize) {
+    ) -> NextWrite {
         let mut by_age: Vec<_> = std::mem::take(&mut self.changed).into_iter().collect();
         by_age.sort_by_key(|(_, since)| *since);
         let mut taken = Vec::new();
@@ -48,7 +58,7 @@ impl WriteQueue {
             }
         }
         taken.sort_unstable();
-        (taken, left_bytes)
+        NextWrite { partitions: taken, left_bytes }
     }
 }
 
@@ -64,8 +74,9 @@ mod tests {
             queue.push(PartitionId::from_number(number), Time(at_us));
         }
         let mut take = |now| {
-            let (taken, left_bytes) = queue.take(LARGE, |id| if id.number() == 0 { 100 } else { LARGE }, now);
-            (taken.iter().map(|id| id.number()).collect::<Vec<_>>(), left_bytes)
+            let NextWrite { partitions, left_bytes } =
+                queue.take(LARGE, |id| if id.number() == 0 { 100 } else { LARGE }, now);
+            (partitions.iter().map(|id| id.number()).collect::<Vec<_>>(), left_bytes)
         };
         assert_eq!(take(Time(10)), (vec![0, 4], 3 * LARGE));
         assert_eq!(take(Time(10)), (vec![3], 2 * LARGE));

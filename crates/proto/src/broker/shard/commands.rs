@@ -8,18 +8,19 @@ use crate::broker::feed::pages::Requester;
 use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
 use crate::broker::mail::command::{Command, RuntimeCommand, ShardCommand};
-use crate::broker::partition::{Reply, StoreNews};
+use crate::broker::partition::{Reply, Role, StoreNews, WITHOUT_LEASE};
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::sync::Arc;
+use tracing::debug;
 
 impl Shard {
     /// Handles a command from another thread.
     pub fn command(&mut self, from: ShardId, command: ShardCommand, now: Time) {
         self.turn.work += work::FRAME;
+        // A reply frees the slot that was reserved for it, so requests that wait for such a slot can go on.
         if command.is_reply() {
             if matches!(command, ShardCommand::Followed { .. }) {
                 self.feeds().count_answer(from);
@@ -33,9 +34,9 @@ impl Shard {
                 self.subscriptions().prefetch_expected(GROUP);
             }
             ShardCommand::Published(request) => self.clients().handle_reply(Reply::Request(request)),
-            ShardCommand::PublishWaits => self.partitions().count_late_result(false),
+            ShardCommand::PublishWaits => self.partitions().expect_late_result(),
             ShardCommand::PublishedLate(request) => {
-                self.partitions().count_late_result(true);
+                self.partitions().count_late_result();
                 self.clients().handle_reply(Reply::Request(request));
             }
             ShardCommand::Follow { topic_log, name, share, user_bytes } => {
@@ -46,6 +47,7 @@ impl Shard {
                 self.subscriptions().handle_followed(topic_log, result)
             }
             ShardCommand::Append { topic_log, position, prev, entry, sent_at, waited_for, is_watermark } => {
+                // The copy may have been closed while the message was in the ring.
                 if is_watermark && let Some(slot) = self.logs.slot(topic_log) {
                     self.feeds.raise_watermark(self.logs[slot].partition, position);
                 }
@@ -100,10 +102,14 @@ impl Shard {
             ShardCommand::Balance { clients, to } => self.clients.balance(clients, to),
             ShardCommand::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
             ShardCommand::Counters(counters) => self.protocols.mqtt.set_counters(counters),
+            // It only wakes the event loop, which then calls `configure`.
             ShardCommand::SettingsChanged => {}
             ShardCommand::Query(id, query) => self.queries().handle_query(id, query),
             ShardCommand::Call(number, call) => self.api().handle_call(from, number, call, now),
-            ShardCommand::LoginResult(result) => self.clients.handle_login_result(result.0, result.1, now),
+            ShardCommand::LoginResult(result) => {
+                let (client, result) = *result;
+                self.clients.handle_login_result(client, result, now);
+            }
             ShardCommand::Stop => {
                 self.clients.stop();
                 self.broker().announce_to_api();
@@ -121,10 +127,12 @@ impl Shard {
         self.outbox.poll_command()
     }
 
-    /// Sets how many commands the ring to `to` can take. Called at the start of each turn.
+    /// Sets how many commands the ring to `to` can take, and resumes what has waited for that ring. Called at the start of each turn.
     pub fn set_quota(&mut self, to: ShardId, commands: usize) {
-        if self.outbox.quotas_mut().set(to, commands) {
+        let has_waiting_work = self.outbox.quotas_mut().set(to, commands);
+        if has_waiting_work {
             self.partitions().send_late_results(to);
+            // A backlog of messages for readers could otherwise take all free slots in each turn, and stop all publishes.
             if self.clients.awaits_ring(to) {
                 self.outbox.quotas_mut().keep_for_clients(to);
             }
@@ -153,27 +161,28 @@ impl Shard {
         if config.presence != self.turn.config.presence {
             self.clients.request_revocation_check();
         }
-        if !mutations::on(Mutation::ReloadIgnored) {
-            self.turn.config =
-                ShardConfig { classes: Arc::clone(&self.turn.config.classes), ..config.clone() };
-        }
+        let classes = Arc::clone(&self.turn.config.classes);
+        self.turn.config = ShardConfig { classes, ..config.clone() };
     }
 
     /// Moves the topic logs of a partition to the generation in which its replica has just continued its log, if it has.
     pub(super) fn apply_relabel(&mut self, partition: PartitionId) {
         while self.partitions.has_unpolled_relabel(partition) {
-            self.commit_next(partition, false);
+            self.commit_next(partition, WITHOUT_LEASE);
         }
     }
 
     /// Applies new cluster metadata to all partitions of this home shard. A failover begins here.
     fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
+        debug!(shard = self.turn.setup.id.0, epoch = routes.epoch, "applying new routes");
         let has_new_classes = routes.classes != self.turn.routes().classes;
+        // The classes come first, because the records may be those of new partitions.
         if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
         {
             self.set_classes(classes, now);
         }
         self.clients().handle_revocations(&routes.revoked, now);
+        // These owners compare the new routes with the present ones, which are therefore replaced only afterwards.
         self.services.handle_routes(&mut self.turn, &routes, now);
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
         self.turn.setup.routes = routes;
@@ -182,32 +191,41 @@ impl Shard {
         }
         let restored = self.partitions.sort_restored(&self.turn);
         for partition in self.partitions.ids_to_update(&restored, &self.turn) {
-            if self.partitions.update(partition, &self.turn, now) {
-                self.feeds.begin_switch(partition);
-            }
-            // No subscription may start between the two steps of a restore, or it would take old messages for new ones.
-            if restored.binary_search(&partition).is_ok() {
-                // The node is not ready yet, so this delays nobody, and the other partitions must not wait for further turns.
-                let work = self.turn.work;
-                self.commit_next(partition, false);
-                self.turn.work = work;
-            }
-            // The same holds for a log that continues in a new generation.
-            self.apply_relabel(partition);
-            self.feeds().choose_upstream(partition);
-            self.partitions.queue_commit(partition);
+            let is_restored = restored.binary_search(&partition).is_ok();
+            self.update_partition(partition, is_restored, now);
         }
-        self.partitions.end_update();
+        self.partitions.forget_decided_hand_overs();
         self.subscriptions().handle_routes();
+        // Messages of other nodes may have waited for these classes.
         self.handle_peer_input(now);
     }
 
-    /// Publishes on their way to the former partition of their topic are refused.
+    /// Applies the present routes to one partition. `is_restored` says that it now continues with what the store had at the start.
+    fn update_partition(&mut self, partition: PartitionId, is_restored: bool, now: Time) {
+        if self.partitions.update(partition, &self.turn, now) == Role::Switched {
+            self.feeds.begin_switch(partition);
+        }
+        // No subscription may start between the two steps of a restore, or it would take old messages for new ones.
+        if is_restored {
+            // The work is not counted. The node is not ready yet, so it delays no client, and the other partitions must not wait for further turns.
+            let work_before = self.turn.work;
+            self.commit_next(partition, WITHOUT_LEASE);
+            self.turn.work = work_before;
+        }
+        // The same holds for a log that continues in a new generation.
+        self.apply_relabel(partition);
+        self.feeds().choose_upstream(partition);
+        self.partitions.queue_commit(partition);
+    }
+
+    /// Replaces the topic classes. Publishes on their way to the former partition of their topic are refused.
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
+        debug!(shard = self.turn.setup.id.0, "applying new topic classes");
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
         let moved = self.logs.set_classes(Arc::clone(classes));
         self.services.move_values(moved, &self.turn);
-        self.cut.class_change = Some(self.broker().begin_class_change(&before));
+        self.unfinished.class_change = Some(self.broker().begin_class_change(&before));
+        // This has to come before partitions are removed, or their publishes would never get a result.
         for partition in self.partitions.ids() {
             for reply in self.partitions().refuse_moved(partition) {
                 self.clients().handle_reply(reply);
@@ -220,9 +238,9 @@ impl Shard {
 
     /// Continues to remove what the last change of the classes has moved.
     pub(super) fn advance_class_change(&mut self) {
-        let Some(change) = self.cut.class_change else { return };
-        self.cut.class_change = self.broker().advance_class_change(change);
-        if self.cut.class_change.is_none() {
+        let Some(change) = self.unfinished.class_change else { return };
+        self.unfinished.class_change = self.broker().advance_class_change(change);
+        if self.unfinished.class_change.is_none() {
             self.logs.end_class_change();
             self.feeds().remove_unknown();
         }

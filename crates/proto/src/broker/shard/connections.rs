@@ -2,7 +2,8 @@
 //!
 //! A connection begins with the native protocol, and may change to server-sent events or to MQTT with its first bytes.
 
-use super::{Protocols, Shard};
+use super::Shard;
+use super::protocols::{Protocol, Protocols, with_protocol, with_state};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::clients::{Client, ClientView, Denial, Phase, Stall};
@@ -21,69 +22,6 @@ use std::time::Duration;
 
 /// Time after the deadline of a handshake in which input that has arrived is still read. A longer delay counts as a suspension.
 const READ_GRACE: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
-    Native,
-    Sse,
-    Mqtt,
-}
-
-/// Evaluates an expression with the [`SocketProtocol`] of a connection. It is a macro so that the calls need no dynamic dispatch.
-macro_rules! with_protocol {
-    ($shard:ident, $id:ident, |$protocol:ident| $call:expr) => {
-        match $shard.protocols.of($id) {
-            Protocol::Native => {
-                let mut $protocol = $shard.native();
-                $call
-            }
-            Protocol::Sse => {
-                let mut $protocol = $shard.sse();
-                $call
-            }
-            Protocol::Mqtt => {
-                let mut $protocol = $shard.mqtt();
-                $call
-            }
-        }
-    };
-}
-
-/// Evaluates an expression with the [`SocketState`] of a connection.
-macro_rules! with_state {
-    ($shard:ident, $id:ident, |$state:ident| $call:expr) => {
-        match $shard.protocols.of($id) {
-            Protocol::Native => {
-                let $state = &$shard.protocols.native[$id.slot];
-                $call
-            }
-            Protocol::Sse => {
-                let $state = &$shard.protocols.sse[$id.slot];
-                $call
-            }
-            Protocol::Mqtt => {
-                let $state = &$shard.protocols.mqtt[$id.slot];
-                $call
-            }
-        }
-    };
-}
-
-impl Protocols {
-    /// The protocol of a client with a socket.
-    #[inline]
-    pub(super) fn of(&self, id: ConnectionId) -> Protocol {
-        // Here and elsewhere, all fields are named, so that a new protocol can't be left out.
-        let Self { native, mqtt, sse: _ } = self;
-        if native.has_session(id) {
-            Protocol::Native
-        } else if mqtt.has_connection(id) {
-            Protocol::Mqtt
-        } else {
-            Protocol::Sse
-        }
-    }
-}
 
 impl Shard {
     /// Whether the node is stopping, so that no connection may be accepted.
@@ -110,6 +48,7 @@ impl Shard {
     /// The connection speaks MQTT, and begins with the bytes `first`. All its output has to be sent once it is staged.
     pub fn open_mqtt(&mut self, id: ConnectionId, first: &[u8]) {
         if self.protocol(id) == Some(Protocol::Native) {
+            // The time limit for the handshake counts from when the connection was accepted, and must not begin anew.
             let accepted_at = self.protocols.native[id.slot].received_at();
             self.protocols.native.remove(id);
             self.mqtt().open(id, first, accepted_at);
@@ -218,6 +157,7 @@ impl Shard {
     /// [`Shard::closing`].
     pub fn received(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         debug_assert!(self.stalled(id).is_none(), "{id:?} was read while it was stalled");
+        // The input of a connection that is gone counts as used, so that the event loop does not keep it.
         if !self.exists(id) {
             return Received { used: bytes.len(), needed: 0 };
         }
@@ -243,9 +183,10 @@ impl Shard {
 
     /// Whether a connection with unread input gets a moment longer for its handshake, because the shard itself may be late.
     fn is_handshake_being_read(&self, id: ConnectionId, now: Time) -> bool {
-        let is_read =
+        let is_being_read =
             |client: ClientView<'_>| client.phase() == Phase::Connecting && client.stalled().is_none();
-        self.view(id).is_some_and(is_read) && self.needs(id).deadline.is_some_and(|at| now < at + READ_GRACE)
+        self.view(id).is_some_and(is_being_read)
+            && self.needs(id).deadline.is_some_and(|at| now < at + READ_GRACE)
     }
 
     /// Restarts the time-outs for the handshake, for heartbeats and for acknowledgements, because the process was suspended. The
@@ -280,7 +221,8 @@ impl Shard {
         }
     }
 
-    /// The next connection whose output, deadline or stall may have changed.
+    /// The next connection whose output, deadline or stall may have changed. Its protocol handles the change first.
+    /// Clients without a socket are passed to their owners instead of being returned.
     pub fn poll_touched(&mut self) -> Option<ConnectionId> {
         loop {
             let id = self.clients.poll_touched()?;
@@ -296,7 +238,8 @@ impl Shard {
         }
     }
 
-    /// The next client that was refused because of its token, its rights or a limit. The admin thread logs those of the HTTP API.
+    /// The next client with a socket that was refused because of its token, its rights or a limit. Other denials are
+    /// dropped here, because the admin thread logs those of the HTTP API.
     pub fn poll_denial(&mut self) -> Option<Denial> {
         std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
     }
@@ -309,6 +252,7 @@ impl Shard {
     /// The next report of messages that a client has missed. Only a few are kept, so they have to be polled in each turn.
     pub fn poll_loss(&mut self) -> Option<Loss> {
         let loss = self.subscriptions.poll_loss()?;
+        // The client may be gone by now, and its slot may belong to another one, whose name must not be reported.
         let mqtt_id =
             self.clients.get(loss.connection).and_then(|_| self.protocols.mqtt.name_of(loss.connection));
         Some(Loss { mqtt_id, ..loss })
@@ -344,6 +288,7 @@ impl Shard {
     pub fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().commit(id, taken, staged, now),
+            // Their output has counted as sent since it was staged, so nothing is left to apply.
             Some(Protocol::Sse | Protocol::Mqtt) | None => taken,
         }
     }
@@ -371,6 +316,7 @@ impl Shard {
             && SubscriptionsState::has_only_broadcasts(&self.clients[id.slot], &self.logs, &self.turn)
     }
 
+    /// The address of the client, or [`ClientAddress::UNKNOWN`] if the connection is gone.
     #[must_use]
     pub fn address(&self, id: ConnectionId) -> ClientAddress {
         self.clients.get(id).map_or(ClientAddress::UNKNOWN, Client::address)
@@ -416,12 +362,13 @@ impl Shard {
 
     /// `None` if the connection is gone.
     #[inline]
-    fn protocol(&mut self, id: ConnectionId) -> Option<Protocol> {
+    fn protocol(&self, id: ConnectionId) -> Option<Protocol> {
         self.exists(id).then(|| self.protocols.of(id))
     }
 
+    /// Whether the id is that of a present client. An id has a generation, so it never matches a later client in its slot.
     #[inline]
-    fn exists(&mut self, id: ConnectionId) -> bool {
-        self.clients.get_mut(id).is_some()
+    fn exists(&self, id: ConnectionId) -> bool {
+        self.clients.get(id).is_some()
     }
 }

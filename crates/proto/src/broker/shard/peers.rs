@@ -3,18 +3,21 @@
 //! What has to be sent stays with its owner until there is a buffer for it, so nothing queues up for a slow node.
 
 use super::Shard;
+use super::unfinished::Step;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::feed::pages::Requester;
 use crate::broker::mail::command::{LinksCommand, PeerMessages};
 use crate::broker::mail::peer_message::{PeerMessage, split_first};
 use crate::broker::mail::{BUFFER_BYTES, Peer, PeerInput};
+use crate::broker::partition::{ReplicaOutput, Routing, WITHOUT_LEASE};
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::ErrorCode;
 use multibeam_wire::link::NodeId;
+use tracing::debug;
 
 /// One part in this many of a turn's work is for readers on other nodes, even if clients have used up the turn.
 const DELIVERIES_SHARE: u64 = 8;
@@ -22,6 +25,7 @@ const DELIVERIES_SHARE: u64 = 8;
 impl Shard {
     /// Handles a new link to a node, or the end of one.
     pub(super) fn handle_link(&mut self, peer: Replica, link: Option<u64>, now: Time) {
+        debug!(shard = self.turn.setup.id.0, peer = ?peer.node, ?link, "the link to a node has changed");
         let partitions = self.partitions.ids();
         self.feeds().end_link(peer.node);
         self.outbox.set_link(peer, link, &partitions);
@@ -30,56 +34,79 @@ impl Shard {
             self.feeds().handle_upstream_ended(partition, peer.node, link.is_some());
             self.partitions.queue_commit(partition);
         }
+        // This returns the waiting buffers of the earlier link.
         self.handle_peer_input(now);
     }
 
     /// Handles the messages of other nodes as far as this turn and the known topic classes allow, and returns their buffers.
     pub(super) fn handle_peer_input(&mut self, now: Time) {
         for mut input in self.inbox.take() {
-            if self.handle_buffer(&mut input, now) {
-                self.outbox.send_to_links(LinksCommand::HandledFromPeer(input.messages));
-            } else {
-                self.inbox.push(input);
+            match self.handle_buffer(&mut input, now) {
+                Step::Finished => self.outbox.send_to_links(LinksCommand::HandledFromPeer(input.messages)),
+                Step::Unfinished => self.inbox.push(input),
             }
         }
     }
 
-    /// Returns false if some messages of the buffer have to wait. Those of one link stay in order.
-    fn handle_buffer(&mut self, input: &mut PeerInput, now: Time) -> bool {
-        if !self.outbox.is_current(&input.messages) && !mutations::on(Mutation::EarlierLinkRead) {
-            return true;
+    /// Handles the messages of one buffer in order, until one of them has to wait for the next turn or for newer classes.
+    fn handle_buffer(&mut self, input: &mut PeerInput, now: Time) -> Step {
+        let peer = input.messages.peer.node;
+        // Replication starts anew on each link. A late OPEN of an earlier one could replace entries that this
+        // replica has acknowledged since.
+        if !self.outbox.is_current(&input.messages) {
+            debug!(?peer, link = input.messages.link, "dropping the messages of an earlier link");
+            return Step::Finished;
         }
+        // The messages of one link have to stay in order.
         if self.inbox.has_earlier(&input.messages) {
-            return false;
+            return Step::Unfinished;
         }
-        while let Some((number, message, rest)) = split_first(&input.messages.bytes[input.handled..]) {
+        while let Some((number, bytes, rest)) = split_first(&input.messages.bytes[input.handled..]) {
             let partition = PartitionId::from_number(number);
             let classes = &self.turn.config.classes;
-            let is_known = self.turn.routes().classes.is_some() && !classes.is_later(partition.class);
-            if !is_known && !mutations::on(Mutation::LaterClassIgnored) {
-                return false;
+            // The other node may have newer classes. Its message waits for them, because replication does not
+            // repeat what is dropped while the link is up.
+            if self.turn.routes().classes.is_none() || classes.is_later(partition.class) {
+                return Step::Unfinished;
             }
             if classes.contains(partition) {
-                // The message builds on what the earlier ones have committed.
-                if self.turn.is_work_done() || !self.commit_partition(partition, false, now) {
-                    self.inbox.cut();
-                    return false;
-                }
-                if let Some(message) = PeerMessage::decode(message, now, self.outbox.entries())
-                    && self.partitions().open_for(partition, &input.messages, &message, now)
+                // The message builds on what the earlier ones have committed, so that is applied first.
+                if self.turn.is_work_done()
+                    || self.commit_partition(partition, WITHOUT_LEASE, now) == Step::Unfinished
                 {
-                    self.handle_peer_message(&input.messages, partition, message, now);
-                    // A subscription that started before the logs are relabelled would take old messages for new ones.
-                    self.apply_relabel(partition);
-                    self.partitions.queue_commit(partition);
+                    self.inbox.cut();
+                    return Step::Unfinished;
                 }
+                self.decode_and_handle(&input.messages, partition, bytes, now);
+            } else {
+                debug!(%partition, ?peer, "ignoring a message for a partition that does not exist");
             }
-            self.turn.work += work::FRAME + work::of_bytes(message.len());
+            self.turn.work += work::FRAME + work::of_bytes(bytes.len());
             input.handled = input.messages.bytes.len() - rest.len();
         }
-        true
+        Step::Finished
     }
 
+    /// Handles one encoded message, and queues its partition for what the message has made possible.
+    fn decode_and_handle(&mut self, from: &PeerMessages, partition: PartitionId, bytes: &[u8], now: Time) {
+        let Some(message) = PeerMessage::decode(bytes, now, self.outbox.entries()) else {
+            debug!(%partition, peer = ?from.peer.node, "ignoring a message that cannot be decoded");
+            return;
+        };
+        if self.partitions().open_for(partition, from, &message, now) == Routing::Misrouted {
+            return;
+        }
+        if self.feeds().accepts(partition, from.peer.node, &message) {
+            self.handle_peer_message(from, partition, message, now);
+        } else {
+            debug!(%partition, peer = ?from.peer.node, "ignoring a message that is stale or invalid");
+        }
+        // A subscription that started before the logs are relabelled would take old messages for new ones.
+        self.apply_relabel(partition);
+        self.partitions.queue_commit(partition);
+    }
+
+    /// Passes a valid message to the owner that it is for.
     fn handle_peer_message(
         &mut self,
         from: &PeerMessages,
@@ -89,7 +116,6 @@ impl Shard {
     ) {
         let node = from.peer.node;
         match message {
-            _ if !self.feeds().accepts(partition, node, &message) => {}
             PeerMessage::Replica(message) => {
                 self.partitions().handle_replica_message(partition, from.peer, message, now)
             }
@@ -103,9 +129,13 @@ impl Shard {
             }
             PeerMessage::Follow(changes) => self.feeds().handle_follow_changes(node, partition, changes),
             PeerMessage::UnfollowAll => self.feeds().handle_unfollow_all(node, partition),
-            PeerMessage::Unfollowed => self.feeds().handle_upstream_ended(partition, node, false),
+            PeerMessage::Unfollowed => {
+                let is_new_link = false;
+                self.feeds().handle_upstream_ended(partition, node, is_new_link);
+            }
             PeerMessage::Followed { topic_log, result } => {
                 self.feeds.count_upstream_reply(partition);
+                // A node with a later version may use a code that this one does not know.
                 let result =
                     result.map_err(|code| ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline));
                 self.subscriptions().handle_followed(topic_log, result);
@@ -121,6 +151,7 @@ impl Shard {
                 self.outbox.entries().release(entry);
             }
             PeerMessage::Ended { topic_log } => {
+                // If the log is gone here too, it need not be followed again.
                 if let Some(slot) = self.logs.slot(topic_log) {
                     self.feeds.note_rerouted(partition);
                     self.feeds().request_state(slot);
@@ -147,26 +178,31 @@ impl Shard {
         }
         let link_thread = self.turn.setup.link_thread();
         let turn_max = self.turn.config.turn_work_max;
+        // The 1 lets at least one message go, however small the limit of a turn is.
         let work_max = turn_max.max(self.turn.work + turn_max / DELIVERIES_SHARE + 1);
         for at in 0..self.outbox.peers().len() {
             while self.has_messages(at)
                 && let Some(mut messages) = self.outbox.begin_buffer(at, link_thread)
             {
                 self.fill_buffer(at, &mut messages.bytes, work_max, now);
+                // The buffer stays empty if the remaining messages have to wait, so another one would too.
                 if !self.outbox.send_buffer(at, link_thread, messages) {
                     break;
                 }
             }
             self.turn.stats.add(Stat::LinkBusy, self.has_messages(at).into());
         }
-        let is_cut = |peer: &Peer| peer.has_free_buffer() && self.feeds.has_deliveries(peer.replica().node);
-        self.cut.deliveries = self.turn.work >= work_max && self.outbox.peers().iter().any(is_cut);
-        if self.cut.deliveries {
-            // Another node comes first in the next turn.
+        // A peer without a free buffer needs no further turn now, because the return of a buffer wakes the shard.
+        let could_send =
+            |peer: &Peer| peer.has_free_buffer() && self.feeds.has_deliveries(peer.replica().node);
+        self.unfinished.deliveries = self.turn.work >= work_max && self.outbox.peers().iter().any(could_send);
+        if self.unfinished.deliveries {
+            // Another node comes first in the next turn, so that one with a backlog does not starve the others.
             self.outbox.peers_mut().rotate_left(1);
         }
     }
 
+    /// Whether anything may have to be sent to the peer at this index.
     fn has_messages(&self, at: usize) -> bool {
         let peer = &self.outbox.peers()[at];
         peer.has_messages() || self.feeds.has_deliveries(peer.replica().node)
@@ -175,7 +211,7 @@ impl Shard {
     /// Fills a buffer for the peer at this index. Messages for its copies are added until the work of the turn reaches `work_max`.
     fn fill_buffer(&mut self, at: usize, bytes: &mut Vec<u8>, work_max: u64, now: Time) {
         let node = self.outbox.peers()[at].replica().node;
-        // Half of a buffer is kept for those messages.
+        // Half of a buffer is kept for those messages, so that replication under load cannot starve them.
         let others_max = if self.feeds.has_deliveries(node) { BUFFER_BYTES / 2 } else { BUFFER_BYTES };
         while bytes.len() < others_max {
             let peer = &mut self.outbox.peers_mut()[at];
@@ -186,13 +222,14 @@ impl Shard {
             let Some(partition) = peer.next_partition() else { break };
             while bytes.len() < others_max {
                 let Some(message) = self.poll_message(partition, node, now) else {
+                    // The partition is not polled again until something wakes it.
                     self.outbox.peers_mut()[at].set_pending(partition, false);
                     break;
                 };
                 message.encode(partition, now, bytes);
             }
         }
-        // Answers come before the messages of the topic logs that they are about.
+        // Answers come before the messages of the topic logs that they are about, so none is sent while an answer waits.
         while bytes.len() < BUFFER_BYTES
             && (self.turn.work < work_max || mutations::on(Mutation::WorkUnlimited))
             && !self.outbox.peers()[at].has_answers()
@@ -205,11 +242,16 @@ impl Shard {
         }
     }
 
-    /// The next message of a partition to a node.
+    /// Takes the next message of a partition to a node: of replication, then requests to follow logs, then publishes.
     fn poll_message(&mut self, partition: PartitionId, to: NodeId, now: Time) -> Option<PeerMessage> {
-        let message = self.partitions().poll_replica_message(partition, to, now)?.map(PeerMessage::Replica);
-        message
-            .or_else(|| self.feeds().poll_follow_changes(partition, to))
-            .or_else(|| self.partitions().poll_forward(partition, to, now).map(PeerMessage::Publish))
+        match self.partitions().poll_replica_message(partition, to, now) {
+            ReplicaOutput::Message(message) => Some(PeerMessage::Replica(message)),
+            ReplicaOutput::Blocked => None,
+            ReplicaOutput::Idle => {
+                let follow = self.feeds().poll_follow_changes(partition, to);
+                follow
+                    .or_else(|| self.partitions().poll_forward(partition, to, now).map(PeerMessage::Publish))
+            }
+        }
     }
 }

@@ -24,6 +24,7 @@ use crate::broker::mail::replica_message::ReplicaMessage;
 use crate::broker::partition::Origin;
 use crate::class::ClassSet;
 use crate::ids::{Replica, TopicLogId};
+use crate::mutations::{self, Mutation};
 use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{ErrorCode, Generation, Position};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! [`SessionRecord`]: what the cluster stores about a session.
 
 use crate::broker::base::Turn;
-use crate::broker::base::will_mark::{DELAYED_WILL_HEADER, WillMark};
+use crate::broker::mqtt::will_mark::{DELAYED_WILL_HEADER, WillMark};
 use crate::broker::services::records::Content;
 use crate::broker::services::topics::Message;
 use crate::class::SESSION_SUFFIX;

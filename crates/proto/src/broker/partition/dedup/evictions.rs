@@ -26,15 +26,18 @@ impl Evictions {
         self.newest_s = self.newest_s.max(stored_s);
     }
 
-    pub(super) fn concern(&self, history: History) -> bool {
+    /// Whether any message of this partition may be forgotten.
+    pub(super) fn has_any(&self, history: History) -> bool {
         self.offsets.contains_key(&history)
     }
 
     /// Whether an earlier attempt of a publish may have been stored and then forgotten.
     pub(super) fn may_include(&self, history: History, entry: &Entry, attempt: Attempt) -> bool {
+        // A first attempt has no earlier one. Of a retry by the client, this node cannot tell how old it is.
         if !attempt.is_resent_by_node {
             return attempt.retry_of.is_some();
         }
+        // This node has made the first attempt itself. If that was after all forgotten messages, it is none of them.
         // The offset is exact, but a node without a replica may know only an old one. The time serves that node.
         let has_later_offset = self.offsets.get(&history).is_none_or(|to| *to <= attempt.sent_after);
         let has_later_time = seconds(entry.ingress.at_age(Duration::ZERO)) > self.newest_s + LINK_DELAY_S;

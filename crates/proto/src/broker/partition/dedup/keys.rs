@@ -15,8 +15,10 @@ use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Offset, ProducerId};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// Bytes for each message, with its entry in the index and the unused capacity of both.
 pub(crate) const KEY_BYTES: usize = size_of::<Keyed>() + 16;
@@ -40,12 +42,14 @@ pub(crate) struct Keys {
     queues: BTreeMap<History, Queue>,
     /// Each queue, by the time at which its first message stops being young.
     by_age: BTreeSet<(u32, History)>,
+    /// The bytes of each user.
     owners: Shares<u64>,
     pub(super) evictions: Evictions,
     /// For the partitions that this shard leads, the report of the follower with the least free memory.
     reports: BTreeMap<PartitionId, Report>,
 }
 
+/// A follower's statement that it is short of memory for keys.
 #[derive(Clone, Copy, Debug)]
 struct Report {
     node: NodeId,
@@ -63,6 +67,7 @@ struct Queue {
     index: SlotIndex,
 }
 
+/// A stored message that was published with a key.
 #[derive(Debug)]
 struct Keyed {
     /// As bytes, because a `u128` would need padding.
@@ -71,6 +76,7 @@ struct Keyed {
     young_until_s: u32,
     /// The distance to the previous message of the key in this queue, or 0 if there is none.
     distance: u32,
+    /// A hash of the message, which detects a key that is used again for another one.
     content: u32,
     /// It is false if this replica never had the message.
     has_content: bool,
@@ -97,24 +103,30 @@ impl Keys {
         self.owners.total()
     }
 
-    /// Whether the leader of a partition may store another message with a key of this producer's user.
-    pub(crate) fn has_capacity(&mut self, partition: PartitionId, producer: ProducerId, now: Time) -> bool {
+    /// Evicts old keys, and returns whether the leader of a partition may then store another message with a key of this producer's user.
+    pub(crate) fn try_make_capacity(
+        &mut self,
+        partition: PartitionId,
+        producer: ProducerId,
+        now: Time,
+    ) -> bool {
         self.evict(now);
         let usage = Usage { own: self.owners.of(owner_of(producer)), total: self.bytes(), largest: 0 };
         let report = self.reports.get(&partition).filter(|report| now < report.until);
+        // Each follower has to remember the key too, because it may become the leader.
         let bytes_max = report.map_or(usize::MAX, |report| usage.total + report.free_bytes);
         Budget::lasting(bytes_max.min(self.bytes_max)).admits(usage.with(KEY_BYTES))
     }
 
-    /// What a follower reports to its leaders: the free bytes, if young keys have left only a few.
+    /// Evicts old keys, and returns what a follower reports to its leaders: the free bytes, if young keys have left only a few.
     #[inline]
-    pub(crate) fn report(&mut self, now: Time) -> Option<u32> {
+    pub(crate) fn evict_and_report(&mut self, now: Time) -> Option<u32> {
         self.evict(now);
         let free_bytes = self.bytes_max.saturating_sub(self.bytes());
         self.is_short().then(|| u32::try_from(free_bytes).unwrap_or(u32::MAX))
     }
 
-    /// Handles the result of [`Keys::report`] at a follower.
+    /// As leader, handles what [`Keys::evict_and_report`] has returned at a follower.
     #[inline]
     pub(crate) fn handle_report(
         &mut self,
@@ -124,18 +136,30 @@ impl Keys {
         now: Time,
     ) {
         let free_bytes = free.map_or(usize::MAX, |bytes| bytes as usize);
+        // Only the lowest report is kept, but its own node may always replace it.
         let prevails =
             |other: &Report| other.node != node && now < other.until && other.free_bytes < free_bytes;
         if self.reports.get(&partition).is_some_and(prevails) {
             return;
         }
-        match free {
-            Some(_) => self.reports.insert(partition, Report { node, free_bytes, until: now + REPORT_LASTS }),
-            None => self.reports.remove(&partition),
-        };
+        if free.is_some() {
+            let before =
+                self.reports.insert(partition, Report { node, free_bytes, until: now + REPORT_LASTS });
+            if before.is_none() {
+                debug!(
+                    %partition,
+                    replica = ?node,
+                    free_bytes,
+                    "a replica is short of memory for idempotency keys"
+                );
+            }
+        } else if self.reports.remove(&partition).is_some() {
+            debug!(%partition, "no replica is short of memory for idempotency keys any more");
+        }
     }
 
-    /// `may_be_evicted` says that the message may have been stored so long ago that its key is gone.
+    /// Looks up a message of a key. `content` is only called if its number was stored. `may_be_evicted` says that the
+    /// message may have been stored so long ago that its key is gone.
     pub(super) fn look_up(
         &self,
         history: History,
@@ -146,17 +170,18 @@ impl Keys {
     ) -> Verdict {
         let mut has_later = false;
         for message in self.messages_of(history, producer) {
-            if u64::from(message.number) > number {
-                has_later = true;
-            } else if u64::from(message.number) < number {
-                return if has_later { Verdict::Passed } else { Verdict::Fresh };
-            } else if mutations::on(Mutation::RetryStoredTwice) {
-                return Verdict::Fresh;
-            } else {
-                let differs = message.has_content && message.content != content();
-                return if differs { Verdict::Reused } else { Verdict::Stored(message.offset) };
+            match u64::from(message.number).cmp(&number) {
+                Ordering::Greater => has_later = true,
+                // Messages are evicted in order, so the number would still be here if it had been stored.
+                Ordering::Less => return if has_later { Verdict::Passed } else { Verdict::Fresh },
+                Ordering::Equal if mutations::on(Mutation::RetryStoredTwice) => return Verdict::Fresh,
+                Ordering::Equal => {
+                    let differs = message.has_content && message.content != content();
+                    return if differs { Verdict::Reused } else { Verdict::Stored(message.offset) };
+                }
             }
         }
+        // The key has no message up to this number here. It may have had some that were evicted.
         if (has_later || may_be_evicted) && self.has_evicted(history) {
             Verdict::Expired
         } else if has_later {
@@ -166,6 +191,7 @@ impl Keys {
         }
     }
 
+    /// Whether the key has stored a message with this sequence number or a higher one.
     pub(super) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
         self.messages_of(history, producer).next().is_some_and(|last| u64::from(last.number) >= number)
     }
@@ -223,7 +249,7 @@ impl Keys {
     }
 
     pub(super) fn has_evicted(&self, history: History) -> bool {
-        self.evictions.concern(history)
+        self.evictions.has_any(history)
     }
 
     /// The messages of a key, newest first.
@@ -231,12 +257,14 @@ impl Keys {
         self.queues.get(&history).into_iter().flat_map(move |queue| {
             let previous = |at: &usize| match queue.messages[*at].distance {
                 0 => None,
+                // The previous message is before the start of the queue if it was evicted.
                 distance => at.checked_sub(distance as usize),
             };
             std::iter::successors(queue.find(producer, self.secret), previous).map(|at| &queue.messages[at])
         })
     }
 
+    /// Whether old keys have to go.
     const fn is_short(&self) -> bool {
         self.bytes() > self.bytes_max / 4 * 3
     }
@@ -248,13 +276,23 @@ impl Keys {
         while self.is_short()
             && evicted < EVICTED_MAX
             && let Some((young_until_s, history)) = self.by_age.first().copied()
-            && (young_until_s <= seconds(now)
-                || self.bytes() > self.bytes_max + OVERRUN_BYTES
-                || mutations::on(Mutation::YoungKeyEvicted))
         {
+            let is_young = seconds(now) < young_until_s;
+            // Publishers may rely on a young key, so leaders refuse new keys instead, up to the overrun.
+            let is_overrun = self.bytes() > self.bytes_max + OVERRUN_BYTES;
+            if is_young && !is_overrun && !mutations::on(Mutation::YoungKeyEvicted) {
+                break;
+            }
             self.by_age.pop_first();
             let queue = self.queues.get_mut(&history).expect("each listed queue exists");
             let message = queue.pop(self.secret);
+            if is_young {
+                debug!(
+                    partition = %history.partition,
+                    offset = message.offset.0,
+                    "evicting an idempotency key within its window"
+                );
+            }
             match queue.messages.front() {
                 Some(next) => _ = self.by_age.insert((next.young_until_s, history)),
                 None => _ = self.queues.remove(&history),
@@ -284,24 +322,27 @@ impl Queue {
         self.index.find(hash(producer, secret), is_wanted).map(index_of)
     }
 
+    /// Appends a message, which replaces the previous one of its key in the index and is linked to it.
     fn push(&mut self, mut message: Keyed, secret: u64) {
         let len = self.messages.len();
         if let Some(at) = self.find(message.producer(), secret) {
-            self.set_indexed(at, false, secret);
+            self.remove_from_index(at, secret);
             // A number that does not increase means that the leader had evicted the key, which then begins anew.
             if self.messages[at].number < message.number {
                 message.distance = (len - at) as u32;
             }
         }
+        // Doubling would leave more unused capacity than `KEY_BYTES` accounts for.
         if len == self.messages.capacity() {
             self.messages.reserve_exact(len / 8 + 4);
         }
         self.messages.push_back(message);
-        self.set_indexed(len, true, secret);
+        self.add_to_index(len, secret);
     }
 
+    /// Removes the oldest message. Its key leaves the index only if it has no later one.
     fn pop(&mut self, secret: u64) -> Keyed {
-        self.set_indexed(0, false, secret);
+        self.remove_from_index(0, secret);
         self.first = self.first.wrapping_add(1);
         let len = self.messages.len();
         if self.messages.capacity() > len + len / 4 + 8 {
@@ -310,17 +351,23 @@ impl Queue {
         self.messages.pop_front().expect("no queue is empty")
     }
 
-    /// Adds a message to the index, or removes it if it is there.
-    fn set_indexed(&mut self, at: usize, is_indexed: bool, secret: u64) {
-        let hash_of =
-            |serial: &u32| hash(self.messages[serial.wrapping_sub(self.first) as usize].producer(), secret);
+    fn add_to_index(&mut self, at: usize, secret: u64) {
+        let hash_of = hash_by_serial(&self.messages, self.first, secret);
         let serial = self.first.wrapping_add(at as u32);
-        if is_indexed {
-            self.index.insert(hash_of(&serial), serial, hash_of);
-        } else {
-            self.index.remove(hash_of(&serial), serial, hash_of);
-        }
+        self.index.insert(hash_of(&serial), serial, hash_of);
     }
+
+    /// Removes a message from the index, if it is there.
+    fn remove_from_index(&mut self, at: usize, secret: u64) {
+        let hash_of = hash_by_serial(&self.messages, self.first, secret);
+        let serial = self.first.wrapping_add(at as u32);
+        self.index.remove(hash_of(&serial), serial, hash_of);
+    }
+}
+
+/// Returns a function from the serial number of a message to the hash of its key. The index keeps no hashes.
+fn hash_by_serial(messages: &VecDeque<Keyed>, first: u32, secret: u64) -> impl Fn(&u32) -> u64 {
+    move |serial| hash(messages[serial.wrapping_sub(first) as usize].producer(), secret)
 }
 
 #[cfg(test)]
@@ -341,7 +388,7 @@ mod tests {
     /// Stores a message whose key has the number of its offset, unless it is refused.
     fn publish(keys: &mut Keys, user: u128, offset: u64, now: Time) -> bool {
         let producer = key(user, offset);
-        let fits = keys.has_capacity(HISTORY.partition, producer, now);
+        let fits = keys.try_make_capacity(HISTORY.partition, producer, now);
         if fits {
             let stored = StoredNumber { producer, number: 1, offset: Offset(offset), ..Default::default() };
             keys.add(HISTORY, &stored, None, 0, now);
@@ -357,10 +404,12 @@ mod tests {
     fn full_budget_refuses_the_largest_user_until_its_keys_are_old() {
         let mut keys = Keys::new(1, 800 * KEY_BYTES, WINDOW);
         assert_eq!((1..=1000).filter(|offset| publish(&mut keys, 1, *offset, at(0))).count(), 700);
-        assert!(!publish(&mut keys, 1, 1001, at(120)) && publish(&mut keys, 2, 1002, at(120)));
+        assert!(!publish(&mut keys, 1, 1001, at(120)));
+        assert!(publish(&mut keys, 2, 1002, at(120)));
         assert!((1..=700).all(|offset| is_remembered(&keys, 1, offset)));
         assert!(publish(&mut keys, 1, 1003, at(121)));
-        assert!(!is_remembered(&keys, 1, 1) && is_remembered(&keys, 1, 200));
+        assert!(!is_remembered(&keys, 1, 1));
+        assert!(is_remembered(&keys, 1, 200));
     }
 
     #[test]
@@ -370,11 +419,12 @@ mod tests {
         let mut offset = 1;
         while publish(&mut leader, 1, offset, at(0)) {
             assert!(publish(&mut follower, 1, offset, at(0)));
-            leader.handle_report(HISTORY.partition, NodeId(2), follower.report(at(0)), at(0));
+            leader.handle_report(HISTORY.partition, NodeId(2), follower.evict_and_report(at(0)), at(0));
             leader.handle_report(HISTORY.partition, NodeId(3), None, at(0));
             offset += 1;
         }
-        assert!(publish(&mut leader, 2, offset, at(0)) && publish(&mut leader, 1, offset + 1, at(121)));
+        assert!(publish(&mut leader, 2, offset, at(0)));
+        assert!(publish(&mut leader, 1, offset + 1, at(121)));
     }
 
     #[test]
@@ -385,6 +435,7 @@ mod tests {
         for stored in leader.numbers_after(HISTORY, Offset(0), at(1100), 500_000) {
             follower.add(HISTORY, &stored, None, 500_000 - stored.time_ms, at(0));
         }
-        assert!(!publish(&mut follower, 1, 701, at(20)) && publish(&mut follower, 1, 701, at(22)));
+        assert!(!publish(&mut follower, 1, 701, at(20)));
+        assert!(publish(&mut follower, 1, 701, at(22)));
     }
 }

@@ -19,6 +19,7 @@ use multibeam_wire::{Offset, ProducerId};
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU32;
+use tracing::debug;
 
 /// The recent sequence numbers of all producers.
 #[derive(Debug)]
@@ -26,7 +27,8 @@ pub(crate) struct Producers {
     index: SlotIndex,
     /// Key of the hash, secret because clients choose their ids.
     secret: u64,
-    recent: Vec<Recent>,
+    /// In no particular order. `index` and the LRU list refer to them by their indexes.
+    records: Vec<Record>,
     /// The record that was found last, cached because each publish looks up its producer twice.
     found: Cell<usize>,
     /// The two ends of the LRU list.
@@ -52,7 +54,7 @@ pub(crate) struct Producers {
 
 /// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last message or retry.
 #[derive(Debug)]
-struct Recent {
+struct Record {
     producer: ProducerId,
     history: History,
     /// Whether `stored` has all sequence numbers that the producer ever stored in the partition.
@@ -65,6 +67,7 @@ struct Recent {
     last: u64,
     /// Sorted by offset, and so also by sequence number unless the producer is unordered.
     stored: VecDeque<Numbered>,
+    /// Its neighbours in the LRU list, or [`NONE`].
     older: usize,
     newer: usize,
 }
@@ -80,7 +83,7 @@ struct Numbered {
 }
 
 /// Bytes per producer for its record, its index entry and the entry of its user, without its sequence numbers.
-pub(crate) const PRODUCER_BYTES: usize = size_of::<Recent>() + size_of::<u32>() + 1 + 32;
+pub(crate) const PRODUCER_BYTES: usize = size_of::<Record>() + size_of::<u32>() + 1 + 32;
 
 /// Bytes per remembered sequence number.
 pub(crate) const NUMBER_BYTES: usize = size_of::<Numbered>();
@@ -104,9 +107,14 @@ const SHARE_PART: usize = 8;
 /// Users and partitions whose evictions are remembered separately. This is enough for one user in all partitions.
 const EVICTED_OWNERS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
+/// The end of the LRU list. No record has this index, so `records.get_mut(NONE)` is `None`.
 const NONE: usize = usize::MAX;
 
-impl Recent {
+impl Record {
+    fn hash(&self, secret: u64) -> u64 {
+        Producers::hash(secret, self.history, self.producer)
+    }
+
     fn bytes(&self) -> usize {
         PRODUCER_BYTES + self.stored.capacity() * NUMBER_BYTES
     }
@@ -114,12 +122,13 @@ impl Recent {
     /// The index of a number in `stored`. Otherwise the verdict for a message with that number.
     fn find(&self, number: u64) -> Result<usize, Verdict> {
         if is_unordered(self.producer) {
-            return self.stored.iter().rposition(|known| known.number == number).ok_or(Verdict::Fresh);
+            return self.stored.iter().rposition(|stored| stored.number == number).ok_or(Verdict::Fresh);
         }
         if self.last < number {
             return Err(Verdict::Fresh);
         }
-        let found = self.stored.binary_search_by_key(&number, |known| known.number);
+        let found = self.stored.binary_search_by_key(&number, |stored| stored.number);
+        // A number between two stored ones was skipped. One before the first may have been stored and given up.
         found.map_err(|at| if at == 0 && !self.is_complete { Verdict::Expired } else { Verdict::Passed })
     }
 
@@ -143,7 +152,7 @@ impl Producers {
         Self {
             index: SlotIndex::default(),
             secret,
-            recent: Vec::new(),
+            records: Vec::new(),
             found: Cell::new(0),
             oldest: NONE,
             newest: NONE,
@@ -176,18 +185,19 @@ impl Producers {
         mix(mix(secret ^ high) ^ low ^ history.rotate_left(16))
     }
 
+    /// The index of the record of a producer in a partition.
     fn find(&self, history: History, producer: ProducerId) -> Option<usize> {
-        let is_wanted = |known: &Recent| known.producer == producer && known.history == history;
-        if self.recent.get(self.found.get()).is_some_and(is_wanted) {
+        let is_wanted = |record: &Record| record.producer == producer && record.history == history;
+        if self.records.get(self.found.get()).is_some_and(is_wanted) {
             return Some(self.found.get());
         }
         let hash = Self::hash(self.secret, history, producer);
-        let found = self.index.find(hash, |at| is_wanted(&self.recent[*at as usize]))? as usize;
+        let found = self.index.find(hash, |at| is_wanted(&self.records[*at as usize]))? as usize;
         self.found.set(found);
         Some(found)
     }
 
-    /// Looks up `number`; `is_retry` means that it may have been sent before. `content` is only called if the number
+    /// Looks up `number`; `may_be_evicted` means that an earlier attempt may have been stored and then evicted. `content` is only called if the number
     /// was stored.
     pub(crate) fn look_up(
         &self,
@@ -195,19 +205,19 @@ impl Producers {
         producer: ProducerId,
         number: u64,
         content: impl FnOnce() -> u32,
-        is_retry: bool,
+        may_be_evicted: bool,
     ) -> Verdict {
         let Some(at) = self.find(history, producer) else {
-            return if is_retry && self.may_have_evicted(history, producer) {
+            return if may_be_evicted && self.may_have_evicted(history, producer) {
                 Verdict::Expired
             } else {
                 Verdict::Fresh
             };
         };
-        let stored = &self.recent[at].stored;
-        match self.recent[at].find(number) {
+        let stored = &self.records[at].stored;
+        match self.records[at].find(number) {
             Ok(_) if mutations::on(Mutation::RetryStoredTwice) => Verdict::Fresh,
-            Ok(at) if stored[at].content.is_some_and(|known| known != non_zero(content())) => Verdict::Reused,
+            Ok(at) if stored[at].content.is_some_and(|hash| hash != non_zero(content())) => Verdict::Reused,
             Ok(at) => Verdict::Stored(stored[at].offset),
             Err(verdict) => verdict,
         }
@@ -215,20 +225,20 @@ impl Producers {
 
     /// Whether the producer is known to have stored a message with this sequence number or, unless it is unordered, a higher one.
     pub(crate) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
-        self.find(history, producer).is_some_and(|at| self.recent[at].find(number) != Err(Verdict::Fresh))
+        self.find(history, producer).is_some_and(|at| self.records[at].find(number) != Err(Verdict::Fresh))
     }
 
     /// Counts a retry as a use of its producer, because further retries may follow.
-    pub(crate) fn retried(&mut self, history: History, producer: ProducerId) {
+    pub(crate) fn handle_retry(&mut self, history: History, producer: ProducerId) {
         if let Some(at) = self.find(history, producer) {
-            self.use_now(at);
-            self.recent[at].is_active = true;
-            self.recent[at].used_s = self.now_s;
+            self.move_to_newest(at);
+            self.records[at].is_active = true;
+            self.records[at].used_s = self.now_s;
         }
     }
 
-    /// Remembers the sequence number of a stored message.
-    pub(crate) fn stored(
+    /// Remembers the sequence number of a stored message. This may trim or evict other producers to stay within the budget.
+    pub(crate) fn add_stored(
         &mut self,
         history: History,
         producer: ProducerId,
@@ -240,30 +250,32 @@ impl Producers {
             Some(at) => at,
             None => self.add(history, producer),
         };
-        self.use_now(at);
+        self.move_to_newest(at);
         let is_half_full = self.budget.is_short(2 * self.bytes() + self.reserved_bytes);
-        let recent = &mut self.recent[at];
-        if !recent.stored.is_empty() && number <= recent.last && !is_unordered(producer) {
+        let record = &mut self.records[at];
+        if !record.stored.is_empty() && number <= record.last && !is_unordered(producer) {
             // The leader had evicted the producer, and so accepted an earlier sequence number as new.
-            recent.stored.clear();
-            recent.is_complete = false;
+            record.stored.clear();
+            record.is_complete = false;
         }
-        let before = recent.bytes();
-        recent.last = number;
-        recent.is_active = !recent.stored.is_empty();
-        recent.used_s = self.now_s;
-        if recent.stored.len() == numbers_kept_max(producer) {
-            recent.stored.pop_front();
-            recent.is_complete = false;
-        } else if is_half_full && recent.stored.len() == recent.stored.capacity() {
-            let answered = recent.stored.partition_point(|it| it.stored_s + ANSWERED_S < self.now_s);
-            recent.keep_last((recent.stored.len() - answered).max(numbers_kept_min(producer) - 1));
+        let before = record.bytes();
+        record.last = number;
+        // A first message does not count, so that a flood of producers with one message each is evicted first.
+        record.is_active = !record.stored.is_empty();
+        record.used_s = self.now_s;
+        if record.stored.len() == numbers_kept_max(producer) {
+            record.stored.pop_front();
+            record.is_complete = false;
+        } else if is_half_full && record.stored.len() == record.stored.capacity() {
+            // Memory is getting short, so instead of growing, the list drops the numbers that no retry will ask for.
+            let answered = record.stored.partition_point(|stored| stored.stored_s + ANSWERED_S < self.now_s);
+            record.keep_last((record.stored.len() - answered).max(numbers_kept_min(producer) - 1));
         }
         let content = content.map(non_zero);
-        recent.stored.push_back(Numbered { number, offset, content, stored_s: self.now_s });
-        let after = recent.bytes();
+        record.stored.push_back(Numbered { number, offset, content, stored_s: self.now_s });
+        let after = record.bytes();
         if after != before {
-            self.book(producer, before, after);
+            self.adjust_bytes(producer, before, after);
         }
         self.keep_within_budget();
         self.invariants();
@@ -275,6 +287,7 @@ impl Producers {
         self.keep_within_budget();
     }
 
+    /// Trims and evicts producers until the table fits its budget. The newest one always stays.
     #[inline]
     fn keep_within_budget(&mut self) {
         let mut trimmed = 0;
@@ -288,24 +301,24 @@ impl Producers {
         }
     }
 
-    /// As [`Producers::stored`], for a number from another replica or from the disk.
+    /// As [`Producers::add_stored`], for a number from another replica or from the disk.
     pub(crate) fn add_copied(&mut self, history: History, stored: &StoredNumber, content: Option<u32>) {
-        self.stored(history, stored.producer, stored.number, stored.offset, content);
+        self.add_stored(history, stored.producer, stored.number, stored.offset, content);
         // A hole between ordered numbers would make stored messages look refused.
         if stored.follows_dropped && !is_unordered(stored.producer) {
             self.trim(self.newest, 1);
-            self.recent[self.newest].is_complete = false;
+            self.records[self.newest].is_complete = false;
         }
     }
 
     /// Lets the next producer give up its old numbers. Returns false if it is better to evict a producer.
     fn trim_next(&mut self) -> bool {
         let at = self.untrimmed;
-        let idle_s = |at: usize| self.now_s.saturating_sub(self.recent[at].used_s);
+        let idle_s = |at: usize| self.now_s.saturating_sub(self.records[at].used_s);
         if at == NONE || at == self.newest || idle_s(at) < idle_s(self.oldest) / IDLE_RATIO {
             return false;
         }
-        let Recent { producer, newer, .. } = self.recent[at];
+        let Record { producer, newer, .. } = self.records[at];
         // The flood of one user must not take the numbers of others.
         if idle_s(at) >= IDLE_S || self.owners.largest().is_none_or(|owner| owner == owner_of(producer)) {
             self.trim(at, numbers_kept_min(producer));
@@ -314,29 +327,30 @@ impl Producers {
         true
     }
 
+    /// Lets a producer give up all but its last `kept` numbers.
     fn trim(&mut self, at: usize, kept: usize) {
-        let before = self.recent[at].bytes();
-        self.recent[at].keep_last(kept);
-        self.book(self.recent[at].producer, before, self.recent[at].bytes());
+        let before = self.records[at].bytes();
+        self.records[at].keep_last(kept);
+        self.adjust_bytes(self.records[at].producer, before, self.records[at].bytes());
     }
 
     /// Number of producers, each counted for every partition to which it publishes.
     pub(crate) fn len(&self) -> usize {
-        self.recent.len()
+        self.records.len()
     }
 
     /// The sequence numbers of messages stored after `after` and up to `to`, in any order.
     pub(crate) fn numbers_between(&self, history: History, after: Offset, to: Offset) -> Vec<StoredNumber> {
         let mut numbers = Vec::new();
-        for known in self.recent.iter().filter(|known| known.history == history) {
-            let first = known.stored.partition_point(|stored| stored.offset <= after);
-            let new = known.stored.iter().skip(first).take_while(|stored| stored.offset <= to);
+        for record in self.records.iter().filter(|record| record.history == history) {
+            let first = record.stored.partition_point(|stored| stored.offset <= after);
+            let new = record.stored.iter().skip(first).take_while(|stored| stored.offset <= to);
             numbers.extend(new.map(|stored| StoredNumber {
-                producer: known.producer,
+                producer: record.producer,
                 number: stored.number,
                 offset: stored.offset,
                 time_ms: 0,
-                follows_dropped: !known.is_complete && stored.number == known.stored[0].number,
+                follows_dropped: !record.is_complete && stored.number == record.stored[0].number,
             }));
         }
         numbers
@@ -348,6 +362,7 @@ impl Producers {
             || self.evicted_owners.range((history, 0)..=(history, u64::MAX)).next().is_some()
     }
 
+    /// Whether this producer may have had an earlier record in the partition.
     fn may_have_evicted(&self, history: History, producer: ProducerId) -> bool {
         self.evicted_from.contains(&history) || self.evicted_owners.contains(&(history, owner_of(producer)))
     }
@@ -358,35 +373,28 @@ impl Producers {
         self.evictions.add(history, to, self.now_s);
     }
 
+    /// Adds an empty record as the newest, and returns its index.
     fn add(&mut self, history: History, producer: ProducerId) -> usize {
-        let at = self.recent.len();
+        let at = self.records.len();
         let is_complete = !self.may_have_evicted(history, producer);
-        let stored = VecDeque::new();
-        let older = NONE;
-        let newer = NONE;
-        self.recent.push(Recent {
+        self.records.push(Record {
             producer,
             history,
             is_complete,
             is_active: false,
             used_s: 0,
             last: 0,
-            stored,
-            older,
-            newer,
+            stored: VecDeque::new(),
+            older: NONE,
+            newer: NONE,
         });
-        self.book(producer, 0, PRODUCER_BYTES);
-        let secret = self.secret;
-        let recent = &self.recent;
-        self.index.insert(Self::hash(secret, history, producer), at as u32, |at| {
-            let known = &recent[*at as usize];
-            Self::hash(secret, known.history, known.producer)
-        });
+        self.adjust_bytes(producer, 0, PRODUCER_BYTES);
+        self.add_to_index(at);
         self.link_newest(at);
         at
     }
 
-    fn book(&mut self, producer: ProducerId, released: usize, charged: usize) {
+    fn adjust_bytes(&mut self, producer: ProducerId, released: usize, charged: usize) {
         self.owners.adjust(owner_of(producer), released, charged);
     }
 
@@ -394,17 +402,18 @@ impl Producers {
     /// for each user: a new record takes the slot of the evicted one, and so is the last that the hand reaches again.
     fn next_evicted(&mut self) -> usize {
         let largest = self.owners.largest();
-        let oldest = &self.recent[self.oldest];
+        let oldest = &self.records[self.oldest];
         let is_idle = self.now_s.saturating_sub(oldest.used_s) >= IDLE_S;
         let Some(owner) = largest.filter(|owner| !is_idle && *owner != owner_of(oldest.producer)) else {
             return self.oldest;
         };
-        for _ in 0..2 * self.recent.len() {
-            self.hand = if self.hand + 1 < self.recent.len() { self.hand + 1 } else { 0 };
-            let recent = &mut self.recent[self.hand];
-            if owner_of(recent.producer) == owner
+        // The hand passes an active producer once and clears its flag, so two rounds are enough.
+        for _ in 0..2 * self.records.len() {
+            self.hand = if self.hand + 1 < self.records.len() { self.hand + 1 } else { 0 };
+            let record = &mut self.records[self.hand];
+            if owner_of(record.producer) == owner
                 && self.hand != self.newest
-                && !std::mem::take(&mut recent.is_active)
+                && !std::mem::take(&mut record.is_active)
             {
                 return self.hand;
             }
@@ -412,62 +421,73 @@ impl Producers {
         self.oldest
     }
 
+    /// Removes a record. That changes the index of the last one.
     fn evict(&mut self, at: usize) {
         self.unlink(at);
         self.remove_from_index(at);
         // The last record moves into the freed slot.
-        let end = self.recent.len() - 1;
+        let end = self.records.len() - 1;
         if at != end {
-            let Recent { older, newer, .. } = self.recent[end];
+            let Record { older, newer, .. } = self.records[end];
             self.remove_from_index(end);
-            self.recent.swap(at, end);
+            self.records.swap(at, end);
             if self.untrimmed == end {
                 self.untrimmed = at;
             }
-            match self.recent.get_mut(older) {
+            match self.records.get_mut(older) {
                 Some(before) => before.newer = at,
                 None => self.oldest = at,
             }
-            match self.recent.get_mut(newer) {
+            match self.records.get_mut(newer) {
                 Some(next) => next.older = at,
                 None => self.newest = at,
             }
         }
-        let Some(gone) = self.recent.pop() else { return };
-        self.book(gone.producer, gone.bytes(), 0);
-        let last = gone.stored.back().expect("a producer keeps its last number");
-        self.evictions.add(gone.history, last.offset, gone.used_s);
-        let evicted = (gone.history, owner_of(gone.producer));
-        if self.evicted_owners.len() < EVICTED_OWNERS_MAX {
-            self.evicted_owners.insert(evicted);
-        } else if !self.evicted_owners.contains(&evicted) {
-            self.evicted_from.insert(gone.history);
-        }
+        let evicted = self.records.pop().expect("the evicted record is the last one now");
+        self.adjust_bytes(evicted.producer, evicted.bytes(), 0);
+        self.remember_eviction(&evicted);
         if at != end {
-            let secret = self.secret;
-            let recent = &self.recent;
-            let hash_of = |at: &u32| {
-                let known = &recent[*at as usize];
-                Self::hash(secret, known.history, known.producer)
-            };
-            self.index.insert(hash_of(&(at as u32)), at as u32, hash_of);
+            self.add_to_index(at);
         }
-        if self.recent.len() < self.recent.capacity() / 4 {
-            self.recent.shrink_to(2 * self.recent.len());
+        if self.records.len() < self.records.capacity() / 4 {
+            self.records.shrink_to(2 * self.records.len());
         }
+    }
+
+    /// Records that a producer is gone, so that its retries are not taken for new messages.
+    fn remember_eviction(&mut self, evicted: &Record) {
+        let last = evicted.stored.back().expect("a producer keeps its last number");
+        self.evictions.add(evicted.history, last.offset, evicted.used_s);
+        let partition = evicted.history.partition;
+        let owner = (evicted.history, owner_of(evicted.producer));
+        if self.evicted_owners.len() < EVICTED_OWNERS_MAX {
+            if self.evicted_owners.insert(owner) {
+                debug!(
+                    %partition,
+                    offset = last.offset.0,
+                    "evicting the first producer of a user in a partition"
+                );
+            }
+        } else if !self.evicted_owners.contains(&owner) {
+            // The list of users is full, so the retries of all users in this partition become uncertain.
+            if self.evicted_from.insert(evicted.history) {
+                debug!(%partition, "evicting the producers of too many users to tell them apart");
+            }
+        }
+    }
+
+    fn add_to_index(&mut self, at: usize) {
+        let hash_of = |at: &u32| self.records[*at as usize].hash(self.secret);
+        self.index.insert(hash_of(&(at as u32)), at as u32, hash_of);
     }
 
     fn remove_from_index(&mut self, at: usize) {
-        let secret = self.secret;
-        let recent = &self.recent;
-        let hash_of = |at: &u32| {
-            let known = &recent[*at as usize];
-            Self::hash(secret, known.history, known.producer)
-        };
+        let hash_of = |at: &u32| self.records[*at as usize].hash(self.secret);
         self.index.remove(hash_of(&(at as u32)), at as u32, hash_of);
     }
 
-    fn use_now(&mut self, at: usize) {
+    /// Moves a record to the newest end of the LRU list.
+    fn move_to_newest(&mut self, at: usize) {
         if self.newest != at {
             self.unlink(at);
             self.link_newest(at);
@@ -475,15 +495,15 @@ impl Producers {
     }
 
     fn unlink(&mut self, at: usize) {
-        let Recent { older, newer, .. } = self.recent[at];
+        let Record { older, newer, .. } = self.records[at];
         if self.untrimmed == at {
             self.untrimmed = newer;
         }
-        match self.recent.get_mut(older) {
+        match self.records.get_mut(older) {
             Some(before) => before.newer = newer,
             None => self.oldest = newer,
         }
-        match self.recent.get_mut(newer) {
+        match self.records.get_mut(newer) {
             Some(next) => next.older = older,
             None => self.newest = older,
         }
@@ -491,21 +511,22 @@ impl Producers {
 
     fn link_newest(&mut self, at: usize) {
         let older = std::mem::replace(&mut self.newest, at);
-        match self.recent.get_mut(older) {
+        match self.records.get_mut(older) {
             Some(before) => before.newer = at,
             None => self.oldest = at,
         }
-        self.recent[at].older = older;
-        self.recent[at].newer = NONE;
+        self.records[at].older = older;
+        self.records[at].newer = NONE;
         if self.untrimmed == NONE {
             self.untrimmed = at;
         }
     }
 
     fn invariants(&self) {
-        debug_assert_eq!(self.index.len(), self.recent.len());
-        debug_assert!(!self.budget.is_short(self.bytes()) || self.recent.len() == 1);
-        debug_assert!(self.oldest != NONE && self.recent[self.newest].newer == NONE);
+        debug_assert_eq!(self.index.len(), self.records.len());
+        debug_assert!(!self.budget.is_short(self.bytes()) || self.records.len() == 1);
+        debug_assert_ne!(self.oldest, NONE);
+        debug_assert_eq!(self.records[self.newest].newer, NONE);
     }
 }
 
@@ -532,10 +553,10 @@ mod tests {
         let history = History { partition: PartitionId::default(), resets: 0 };
         let mut producers = Producers::new(1, 1 << 20);
         let producer = ProducerId(7);
-        producers.stored(history, producer, 100, Offset(1), None);
-        producers.stored(history, producer, 1, Offset(2), None);
-        let known = |number| producers.look_up(history, producer, number, || 0, true);
-        assert_eq!([known(1), known(2)], [Verdict::Stored(Offset(2)), Verdict::Fresh]);
+        producers.add_stored(history, producer, 100, Offset(1), None);
+        producers.add_stored(history, producer, 1, Offset(2), None);
+        let verdict = |number| producers.look_up(history, producer, number, || 0, true);
+        assert_eq!([verdict(1), verdict(2)], [Verdict::Stored(Offset(2)), Verdict::Fresh]);
     }
 
     #[test]
@@ -544,7 +565,7 @@ mod tests {
         let last = DEDUP_WINDOW as u64 + 1;
         for number in 1..=last {
             assert_eq!(producers.look_up(A, P, number, || 0, false), Verdict::Fresh);
-            producers.stored(A, P, number, Offset(number * 10), Some(0));
+            producers.add_stored(A, P, number, Offset(number * 10), Some(0));
         }
         assert_eq!(producers.look_up(A, P, 1, || 0, true), Verdict::Expired);
         assert_eq!(producers.look_up(A, P, 2, || 0, true), Verdict::Stored(Offset(20)));
@@ -554,8 +575,8 @@ mod tests {
     #[test]
     fn number_that_was_skipped_is_passed_for_good() {
         let mut producers = producers();
-        producers.stored(A, P, 2, Offset(1), Some(0));
-        producers.stored(A, P, 5, Offset(2), Some(0));
+        producers.add_stored(A, P, 2, Offset(1), Some(0));
+        producers.add_stored(A, P, 5, Offset(2), Some(0));
         for number in [1, 3, 4] {
             assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Passed, "{number}");
         }
@@ -567,7 +588,7 @@ mod tests {
         for number in [0, u64::MAX] {
             let mut producers = producers();
             assert_eq!(producers.look_up(A, P, number, || 0, false), Verdict::Fresh);
-            producers.stored(A, P, number, Offset(5), Some(0));
+            producers.add_stored(A, P, number, Offset(5), Some(0));
             assert_eq!(producers.look_up(A, P, number, || 0, true), Verdict::Stored(Offset(5)));
         }
     }
@@ -578,7 +599,7 @@ mod tests {
         let session = unordered_producer(None, 7);
         for (offset, number) in (1..).zip([90, 10, 50]) {
             assert!(!producers.has_reached(A, session, number));
-            producers.stored(A, session, number, Offset(offset), Some(0));
+            producers.add_stored(A, session, number, Offset(offset), Some(0));
         }
         let verdicts = [90, 10, 20].map(|number| producers.look_up(A, session, number, || 0, true));
         assert_eq!(verdicts, [Verdict::Stored(Offset(1)), Verdict::Stored(Offset(2)), Verdict::Fresh]);
@@ -589,9 +610,9 @@ mod tests {
     fn unordered_producer_keeps_old_numbers_in_a_table_that_is_half_full() {
         let mut producers = Producers::new(1, 2 * (PRODUCER_BYTES + 7 * NUMBER_BYTES));
         let session = unordered_producer(None, 7);
-        (1..=8).for_each(|number| producers.stored(A, session, number, Offset(number), None));
+        (1..=8).for_each(|number| producers.add_stored(A, session, number, Offset(number), None));
         producers.now_s = 2 * ANSWERED_S;
-        producers.stored(A, session, 9, Offset(9), None);
+        producers.add_stored(A, session, 9, Offset(9), None);
         assert_eq!(producers.look_up(A, session, 1, || 0, true), Verdict::Stored(Offset(1)));
     }
 
@@ -600,7 +621,7 @@ mod tests {
         let mut producers = Producers::new(1, 2 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
         let id = |n| ProducerId(n);
         for (at, producer) in (1..).zip([1, 2, 1, 3]) {
-            producers.stored(A, id(producer), at, Offset(at), Some(0));
+            producers.add_stored(A, id(producer), at, Offset(at), Some(0));
         }
         assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Stored(Offset(3)));
         assert_eq!(producers.look_up(A, id(3), 4, || 0, true), Verdict::Stored(Offset(4)));
@@ -611,7 +632,7 @@ mod tests {
             Verdict::Fresh,
             "nothing of this partition was evicted"
         );
-        producers.stored(A, id(2), 5, Offset(5), Some(0));
+        producers.add_stored(A, id(2), 5, Offset(5), Some(0));
         assert_eq!(producers.look_up(A, id(1), 3, || 0, true), Verdict::Expired);
         assert_eq!(
             producers.look_up(A, id(2), 2, || 0, true),
@@ -624,7 +645,7 @@ mod tests {
     fn evictions_of_one_user_leave_the_retries_of_others_certain() {
         let mut producers = Producers::new(1, 4 * (PRODUCER_BYTES + 4 * NUMBER_BYTES));
         let of = |user: u128, number| ProducerId(user << 100 | number);
-        (1..10).for_each(|number| producers.stored(A, of(1, number), 1, Offset(number as u64), None));
+        (1..10).for_each(|number| producers.add_stored(A, of(1, number), 1, Offset(number as u64), None));
         let verdicts = [1, 2].map(|user| producers.look_up(A, of(user, 99), 1, || 0, true));
         assert_eq!(verdicts, [Verdict::Expired, Verdict::Fresh]);
     }
@@ -637,15 +658,15 @@ mod tests {
             let (device, number) = (ProducerId(u128::from(step % 1000) << 100), step / 1000 + 1);
             producers.set_time(Time(step * 10_000));
             assert_eq!(producers.look_up(A, device, number, || 0, true), Verdict::Fresh);
-            producers.stored(A, device, number, Offset(step + 1), None);
+            producers.add_stored(A, device, number, Offset(step + 1), None);
         }
     }
 
     #[test]
     fn numbers_that_the_leader_has_given_up_do_not_look_refused_at_a_follower() {
         let (mut leader, mut follower) = (producers(), producers());
-        follower.stored(A, P, 1, Offset(1), None);
-        (1..=20).for_each(|number| leader.stored(A, P, number, Offset(number), None));
+        follower.add_stored(A, P, 1, Offset(1), None);
+        (1..=20).for_each(|number| leader.add_stored(A, P, number, Offset(number), None));
         leader.trim(0, NUMBERS_KEPT_MIN);
         for stored in leader.numbers_between(A, Offset(1), Offset(20)) {
             follower.add_copied(A, &stored, None);
@@ -667,13 +688,13 @@ mod tests {
                 let producer = ProducerId(producer);
                 let partition = if second { A } else { B };
                 let list = lists.entry((producer, partition)).or_default();
-                let stored = list.iter().position(|known| *known == number);
+                let stored = list.iter().position(|other| *other == number);
                 let is_higher = list.last().is_none_or(|last| *last < number);
                 let verdict = producers.look_up(partition, producer, number, || 0, true);
                 match verdict {
                     Verdict::Fresh => prop_assert!(is_higher),
                     Verdict::Stored(offset) => prop_assert_eq!(stored, Some(offset.0 as usize - 1)),
-                    Verdict::Passed => prop_assert!(stored.is_none() && !is_higher),
+                    Verdict::Passed => prop_assert_eq!((stored, is_higher), (None, false)),
                     Verdict::Reused => prop_assert!(false, "all messages have the same content"),
                     Verdict::Expired => {}
                 }
@@ -682,7 +703,7 @@ mod tests {
                 }
                 if is_higher {
                     list.push(number);
-                    producers.stored(partition, producer, number, Offset(list.len() as u64), Some(0));
+                    producers.add_stored(partition, producer, number, Offset(list.len() as u64), Some(0));
                 }
             }
         }

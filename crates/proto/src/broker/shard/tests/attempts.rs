@@ -1,7 +1,6 @@
 //! Late messages and repeated publishes between two nodes, in histories that random runs hardly find.
 
 use super::*;
-use crate::mutations::detects;
 use crate::{Predecessor, PublishRefusal, PublishRequest, Stored};
 use multibeam_wire::{Outcome, ProducerId};
 
@@ -78,61 +77,55 @@ fn history(nodes: &mut Nodes, node: u64) -> Vec<String> {
 /// earlier tail lacks.
 #[test]
 fn messages_of_an_earlier_connection_are_discarded() {
-    detects(Mutation::EarlierLinkRead, || {
-        let mut nodes = unlinked(&[A, B], 1);
-        nodes.held = Some((A, B));
-        connect(&mut nodes, 2);
-        let late = nodes.take_held();
-        assert!(!late.is_empty());
-        connect(&mut nodes, 3);
-        publish(&mut nodes, A, request(1));
-        let tail = nodes.take_held();
-        nodes.deliver(tail);
-        assert!(matches!(results(&nodes, A)[..], [Ok(_)]));
-        nodes.deliver(late);
-        // A is gone before B hears that the message is committed.
-        learn(&mut nodes, B, record(2, 1, &[B]));
-        assert_eq!(history(&mut nodes, B), ["1"]);
-    });
+    let mut nodes = unlinked(&[A, B], 1);
+    nodes.held = Some((A, B));
+    connect(&mut nodes, 2);
+    let late = nodes.take_held();
+    assert!(!late.is_empty());
+    connect(&mut nodes, 3);
+    publish(&mut nodes, A, request(1));
+    let tail = nodes.take_held();
+    nodes.deliver(tail);
+    assert!(matches!(results(&nodes, A)[..], [Ok(_)]));
+    nodes.deliver(late);
+    // A is gone before B hears that the message is committed.
+    learn(&mut nodes, B, record(2, 1, &[B]));
+    assert_eq!(history(&mut nodes, B), ["1"]);
 }
 
 /// B forwards a publish to A, which refuses it. Before the answer arrives, B has sent the publish again, because the
 /// leader has changed meanwhile. That attempt may still be stored.
 #[test]
 fn refusal_of_an_earlier_attempt_says_nothing_of_the_next() {
-    detects(Mutation::EarlierErrorBelieved, || {
-        let mut nodes = unlinked(&[A], 1);
-        nodes.held = Some((A, B));
-        connect(&mut nodes, 2);
-        // The producer's next message is there already.
-        publish(&mut nodes, A, request(2));
-        publish(&mut nodes, B, request(1));
-        let late = nodes.take_held();
-        nodes.held = Some((B, A));
-        learn(&mut nodes, B, PartitionInfo { leader: None, ..record(2, 1, &[A]) });
-        learn(&mut nodes, B, record(3, 1, &[A]));
-        assert!(!nodes.take_held().is_empty(), "it is not sent again");
-        nodes.deliver(late);
-        let results = results(&nodes, B);
-        let [Err(refusal)] = results[..] else { panic!("{results:?}") };
-        assert_eq!(refusal.outcome, Outcome::Unknown);
-    });
+    let mut nodes = unlinked(&[A], 1);
+    nodes.held = Some((A, B));
+    connect(&mut nodes, 2);
+    // The producer's next message is there already.
+    publish(&mut nodes, A, request(2));
+    publish(&mut nodes, B, request(1));
+    let late = nodes.take_held();
+    nodes.held = Some((B, A));
+    learn(&mut nodes, B, PartitionInfo { leader: None, ..record(2, 1, &[A]) });
+    learn(&mut nodes, B, record(3, 1, &[A]));
+    assert!(!nodes.take_held().is_empty(), "it is not sent again");
+    nodes.deliver(late);
+    let results = results(&nodes, B);
+    let [Err(refusal)] = results[..] else { panic!("{results:?}") };
+    assert_eq!(refusal.outcome, Outcome::Unknown);
 }
 
 /// A message was stored, and its receipt got lost. Then the partition lost its history, and with it the sequence numbers
 /// of producers. The retry could deliver the message a second time.
 #[test]
 fn attempt_of_an_earlier_generation_is_not_stored_again() {
-    detects(Mutation::FirstGenerationIgnored, || {
-        let mut nodes = unlinked(&[A], 2);
-        publish(&mut nodes, A, PublishRequest { retry_of: Some(Generation(1)), ..request(1) });
-        let results = results(&nodes, A);
-        let [Err(refusal)] = results[..] else { panic!("{results:?}") };
-        assert_eq!((refusal.code, refusal.outcome), (ErrorCode::DedupExpired, Outcome::Unknown));
-        // One of this generation is found, if it was stored.
-        publish(&mut nodes, A, PublishRequest { retry_of: Some(Generation(2)), ..request(2) });
-        assert_eq!(history(&mut nodes, A), ["2"]);
-    });
+    let mut nodes = unlinked(&[A], 2);
+    publish(&mut nodes, A, PublishRequest { retry_of: Some(Generation(1)), ..request(1) });
+    let results = results(&nodes, A);
+    let [Err(refusal)] = results[..] else { panic!("{results:?}") };
+    assert_eq!((refusal.code, refusal.outcome), (ErrorCode::DedupExpired, Outcome::Unknown));
+    // One of this generation is found, if it was stored.
+    publish(&mut nodes, A, PublishRequest { retry_of: Some(Generation(2)), ..request(2) });
+    assert_eq!(history(&mut nodes, A), ["2"]);
 }
 
 /// A node welcomes clients before it has joined its cluster, with generation 0.
@@ -146,16 +139,14 @@ fn retry_of_a_client_that_knows_no_generation_is_stored_in_the_first_one() {
 /// Node B was cut off with the first attempt. The retry was stored at another node, in the generation that is lost.
 #[test]
 fn first_attempt_at_a_removed_node_is_not_stored_in_a_new_generation() {
-    detects(Mutation::RemovedNodeBelieved, || {
-        for (removed_in, expected) in [(3, &[][..]), (5, &["1"])] {
-            let mut nodes = unlinked(&[A], 1);
-            publish(&mut nodes, B, request(1));
-            learn_with_removal(&mut nodes, A, record(5, 4, &[A]), Some(removed_in));
-            nodes.held = Some((A, B));
-            connect(&mut nodes, 2);
-            assert_eq!(history(&mut nodes, A), expected);
-        }
-    });
+    for (removed_in, expected) in [(3, &[][..]), (5, &["1"])] {
+        let mut nodes = unlinked(&[A], 1);
+        publish(&mut nodes, B, request(1));
+        learn_with_removal(&mut nodes, A, record(5, 4, &[A]), Some(removed_in));
+        nodes.held = Some((A, B));
+        connect(&mut nodes, 2);
+        assert_eq!(history(&mut nodes, A), expected);
+    }
 }
 
 /// B takes a publish and learns of a new generation. It forwards the publish on two links, the first of which loses it.
@@ -183,7 +174,7 @@ fn attempt_belongs_to_the_generation_in_which_it_was_first_forwarded() {
 
 #[test]
 fn removed_node_does_not_get_its_publish_stored_by_sending_it_again() {
-    assert!(history_after_forwarding_twice(Some(3)).is_empty());
+    assert_eq!(history_after_forwarding_twice(Some(3)), [""; 0]);
 }
 
 /// A request with an idempotency key is not marked as a retry. It arrives in the turn in which the new generation begins.
@@ -198,20 +189,19 @@ fn sequence_number_of_the_lost_generation_is_not_taken_for_a_duplicate() {
 
 #[test]
 fn forwarded_publish_is_refused_until_its_predecessor_is_stored() {
-    detects(Mutation::PredecessorIgnored, || {
-        let mut nodes = unlinked(&[A], 1);
-        connect(&mut nodes, 2);
-        for (number, predecessor) in [(2, Some(1)), (1, None), (2, Some(1))] {
-            let request = request(number);
-            let producer = request.producer;
-            let predecessor =
-                predecessor.map(|number| Predecessor { producer, number, is_dropped_if_full: false });
-            publish(&mut nodes, B, PublishRequest { predecessors: vec![predecessor], ..request });
-        }
-        let codes: Vec<_> = results(&nodes, B).iter().map(|it| it.err().map(|it| it.code)).collect();
-        assert_eq!(codes, [Some(ErrorCode::PredecessorFailed), None, None]);
-        assert_eq!(history(&mut nodes, A), ["1", "2"]);
-    });
+    let mut nodes = unlinked(&[A], 1);
+    connect(&mut nodes, 2);
+    for (number, predecessor) in [(2, Some(1)), (1, None), (2, Some(1))] {
+        let request = request(number);
+        let producer = request.producer;
+        let predecessor =
+            predecessor.map(|number| Predecessor { producer, number, is_dropped_if_full: false });
+        publish(&mut nodes, B, PublishRequest { predecessors: vec![predecessor], ..request });
+    }
+    let codes: Vec<_> =
+        results(&nodes, B).iter().map(|result| result.err().map(|refusal| refusal.code)).collect();
+    assert_eq!(codes, [Some(ErrorCode::PredecessorFailed), None, None]);
+    assert_eq!(history(&mut nodes, A), ["1", "2"]);
 }
 
 /// An MQTT client repeats a publish on its next connection, which gives it other headers. It gets PUBREC for `NumberReused`.

@@ -88,7 +88,8 @@ fn publish_that_the_leader_does_not_answer_holds_no_reply_slot_for_long() {
             .contains(&(READER, Command::Shard(ShardCommand::PublishWaits)))
     };
     let link = (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) });
-    assert!(!is_freed(vec![link, publish(1)], 0) && !is_freed(Vec::new(), 19));
+    assert!(!is_freed(vec![link, publish(1)], 0));
+    assert!(!is_freed(Vec::new(), 19));
     assert!(is_freed(Vec::new(), 20));
 }
 
@@ -116,5 +117,6 @@ fn small_user_waits_for_the_tail_while_a_flood_is_refused() {
         request.results[0].is_err().then_some(request.number)
     });
     let refused: Vec<_> = refused.collect();
-    assert!(refused.contains(&29) && !refused.contains(&30), "{refused:?} were refused");
+    assert!(refused.contains(&29), "{refused:?} were refused");
+    assert!(!refused.contains(&30), "{refused:?} were refused");
 }

@@ -69,7 +69,10 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
         attempt: Attempt::default(),
         entry: Arc::new(entry(&topic, 1)),
     });
-    let is_entry = |message: &PeerMessage| matches!(message, PeerMessage::Replica(ReplicaMessage::Entries { entries, .. }) if entries.len() == 1);
+    let is_entry = |message: &PeerMessage| {
+        let PeerMessage::Replica(ReplicaMessage::Entries { entries, .. }) = message else { return false };
+        entries.len() == 1
+    };
     assert!(sent(vec![from_peer(2, partition, &publish)]).iter().any(is_entry));
     let result = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_not_stored: false };
     assert_eq!(sent(vec![later_classes().1]), [PeerMessage::Published { number: 7, result }]);

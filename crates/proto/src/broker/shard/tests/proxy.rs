@@ -136,41 +136,36 @@ fn new_reader_is_served_while_the_replica_with_its_topic_is_not_in_sync() {
 /// A message of the node that was followed before arrives late. The next node sends it again.
 #[test]
 fn former_upstream_is_not_read() {
-    let history = || {
-        let mut nodes = Nodes::new(3);
-        nodes.set_replicas(1, 1, &[1, 3]);
-        nodes.follow(2, 0, &topic());
-        nodes.held = Some((1, 2));
-        nodes.publish(1, 1);
-        nodes.set_link(2, 3, None);
-        nodes.set_replicas(2, 1, &[3]);
-        nodes.release();
-        let from_former = nodes.positions(2, 0);
-        nodes.set_link(2, 3, Some(2));
-        nodes.publish(3, 2);
-        (from_former, nodes.positions(2, 0))
-    };
-    check(history, &(vec![], vec![(1, 1), (1, 2)]), Mutation::FormerUpstreamRead);
+    let mut nodes = Nodes::new(3);
+    nodes.set_replicas(1, 1, &[1, 3]);
+    nodes.follow(2, 0, &topic());
+    nodes.held = Some((1, 2));
+    nodes.publish(1, 1);
+    nodes.set_link(2, 3, None);
+    nodes.set_replicas(2, 1, &[3]);
+    nodes.release();
+    let from_former = nodes.positions(2, 0);
+    nodes.set_link(2, 3, Some(2));
+    nodes.publish(3, 2);
+    assert_eq!(from_former, []);
+    assert_eq!(nodes.positions(2, 0), [(1, 1), (1, 2)]);
 }
 
 /// Node 3 has the second message of node 1. Node 2, which it follows next, commits it later.
 #[test]
 fn message_that_another_replica_commits_later_is_not_repeated() {
-    let history = || {
-        let mut nodes = Nodes::new(3);
-        nodes.set_replicas(1, 1, &[1, 2]);
-        nodes.follow(3, 0, "a.*");
-        nodes.publish(1, 1);
-        nodes.held = Some((1, 2));
-        nodes.passed = 1;
-        nodes.publish(1, 2);
-        nodes.set_link(1, 3, None);
-        nodes.run();
-        nodes.release();
-        nodes.publish(1, 3);
-        nodes.positions(3, 0)
-    };
-    check(history, &vec![(1, 1), (1, 2), (1, 3)], Mutation::OldMessagePassedOn);
+    let mut nodes = Nodes::new(3);
+    nodes.set_replicas(1, 1, &[1, 2]);
+    nodes.follow(3, 0, "a.*");
+    nodes.publish(1, 1);
+    nodes.held = Some((1, 2));
+    nodes.passed = 1;
+    nodes.publish(1, 2);
+    nodes.set_link(1, 3, None);
+    nodes.run();
+    nodes.release();
+    nodes.publish(1, 3);
+    assert_eq!(nodes.positions(3, 0), vec![(1, 1), (1, 2), (1, 3)]);
 }
 
 /// Node 2 follows a topic, and can't reach node 1 while that stores this many messages.
@@ -209,15 +204,10 @@ fn backlog_for_another_node_is_sent_over_several_turns() {
 
 #[test]
 fn node_that_lags_gets_all_messages() {
-    let history = || {
-        let mut nodes = with_backlog(3);
-        nodes.set_link(1, 2, Some(2));
-        nodes.run();
-        nodes.positions(2, 0)
-    };
-    for bug in [Mutation::CaughtUpTooEarly, Mutation::FollowedFromEnd] {
-        check(history, &vec![(1, 1), (1, 2), (1, 3)], bug);
-    }
+    let mut nodes = with_backlog(3);
+    nodes.set_link(1, 2, Some(2));
+    nodes.run();
+    assert_eq!(nodes.positions(2, 0), [(1, 1), (1, 2), (1, 3)]);
 }
 
 /// Requests that wait would hold the reply slots that publishes to other partitions need.
@@ -230,13 +220,12 @@ fn partition_out_of_reach_holds_no_reply_slots() {
     let topic = topic();
     nodes.follow(2, 0, &topic);
     nodes.follow(2, 1, "a.*");
-    let refused = Err(ErrorCode::Offline);
     let answers = |nodes: &Nodes| {
         let commands = nodes.read[&2].iter();
-        let answers = commands.filter(
-            |command| matches!(command, ShardCommand::Followed { result, .. } if result.map(|_| ()) == refused),
-        );
-        answers.count()
+        let is_refusal = |command: &&ShardCommand| {
+            matches!(command, ShardCommand::Followed { result: Err(ErrorCode::Offline), .. })
+        };
+        commands.filter(is_refusal).count()
     };
     assert_eq!(answers(&nodes), 2);
     let is_reachable = |command: &ShardCommand| matches!(command, ShardCommand::Reachable { .. });
@@ -257,7 +246,8 @@ fn refusal_of_the_upstream_reaches_the_readers() {
     let is_refused = |command: &ShardCommand| {
         matches!(command, ShardCommand::Followed { result: Err(ErrorCode::TopicsMax), .. })
     };
-    assert_eq!((nodes.read.values().flatten().any(is_refused), nodes.shards[&2].topics()), (true, 0));
+    assert!(nodes.read.values().flatten().any(is_refused));
+    assert_eq!(nodes.shards[&2].topics(), 0);
 }
 
 #[test]
@@ -279,7 +269,8 @@ fn upstream_refuses_the_topics_of_large_users_first() {
         std::mem::take(&mut nodes.read).values().flatten().any(is_refusal)
     };
     let refused = (0..200).find(|slot| is_refused(*slot, 1 << 20)).unwrap();
-    assert!(refused > 64 && !is_refused(refused + 1, 0), "{refused}");
+    assert!(refused > 64, "{refused}");
+    assert!(!is_refused(refused + 1, 0), "a small user is refused too");
 }
 
 /// A client that fills the topics of one node does not end the subscriptions of another.

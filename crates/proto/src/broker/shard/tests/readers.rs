@@ -130,7 +130,10 @@ fn body_of_a_request_reaches_the_readers_without_a_copy() {
     };
     let buffer = request.body.as_ptr();
     let sent = turn(&mut shard, vec![(READER, ShardCommand::Publish(Box::new(request)))], 100, NOW);
-    let is_shared = |(_, command): &&(ShardId, Command)| matches!(command, Command::Shard(ShardCommand::Append { entry, .. }) if entry.body.as_ptr() == buffer);
+    let is_shared = |(_, command): &&(ShardId, Command)| {
+        let Command::Shard(ShardCommand::Append { entry, .. }) = command else { return false };
+        entry.body.as_ptr() == buffer
+    };
     assert_eq!(sent.iter().filter(is_shared).count(), 2, "{sent:?}");
     // The home shard does not keep the entry once the readers have handled it.
     let entry = sent.into_iter().find_map(|(_, command)| {

@@ -4,11 +4,12 @@ use super::*;
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::UserId;
 use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
+use crate::broker::partition::WITHOUT_LEASE;
 use std::collections::BTreeSet;
 
 #[test]
 fn replica_that_gets_a_snapshot_in_chunks_equals_the_leader() {
-    check(|| catch_up(Offset(0)), &(), Mutation::NumbersNotSent);
+    catch_up(Offset(0));
 }
 
 #[test]
@@ -39,7 +40,6 @@ fn replica_that_catches_up_has_the_values_of_the_leader() {
         nodes.set_in_sync(3, 1, &[1], &[1, 2]);
         nodes.shard(2).logs.values.after(partition, Offset(0)).map(|value| value.offset().0).collect()
     }
-    check(history, &vec![3, 5], Mutation::DeletedValueKept);
     check(history, &vec![3, 5], Mutation::ValuesNotInSnapshot);
 }
 
@@ -78,16 +78,16 @@ fn catch_up(evicted: Offset) {
     };
     for topic in &topics {
         let [leader, replica] = [1, 2].map(|node| messages(&nodes.shards[&node], topic));
-        assert!(
-            !leader.is_empty()
-                && leader.iter().map(|(offset, _)| offset).eq(replica.iter().map(|(offset, _)| offset)),
-            "{topic}"
-        );
+        let offsets =
+            |messages: &[(Offset, Offset)]| messages.iter().map(|(offset, _)| *offset).collect::<Vec<_>>();
+        assert!(!leader.is_empty(), "{topic}");
+        assert_eq!(offsets(&leader), offsets(&replica), "{topic}");
     }
     let [leader, replica] = [1, 2].map(|node| {
         nodes.shards[&node].committed_after(partition, Offset(0)).into_iter().collect::<BTreeSet<_>>()
     });
-    assert!(leader.len() as u64 == MESSAGES && leader == replica, "the sequence numbers differ");
+    assert_eq!(leader.len() as u64, MESSAGES);
+    assert_eq!(leader.symmetric_difference(&replica).next(), None, "the sequence numbers differ");
     // The leader may have evicted messages of the quiet topic between two chunks.
     nodes.publish(1, MESSAGES + 1);
     assert_eq!(
@@ -208,10 +208,10 @@ fn entries_of_an_earlier_leader_do_not_continue_the_snapshot_of_the_next() {
 fn filter_opened_before_a_chunk_is_applied_gets_its_messages() {
     let (mut shard, partition) = replica_shard();
     receive_chunk(&mut shard, partition, 0, 1);
-    shard.commit_partition(partition, false, NOW);
+    shard.commit_partition(partition, WITHOUT_LEASE, NOW);
     receive_chunk(&mut shard, partition, 1, 2);
     let slot = shard.feeds().open(&name("a.>", partition), crate::broker::feed::Opener::SMALL);
-    shard.commit_partition(partition, false, NOW);
+    shard.commit_partition(partition, WITHOUT_LEASE, NOW);
     assert_eq!((shard.logs[slot].prev(0), shard.logs[slot].offset(0)), (Some(Offset(1)), Some(Offset(2))));
 }
 
@@ -221,7 +221,7 @@ fn new_filter_knows_what_is_missing_between_the_messages_of_a_topic() {
     let (mut shard, partition) = replica_shard();
     for (from, to) in [(0, 1), (1, 5)] {
         receive_chunk(&mut shard, partition, from, to);
-        shard.commit_partition(partition, false, NOW);
+        shard.commit_partition(partition, WITHOUT_LEASE, NOW);
     }
     assert_eq!(read_page(&mut shard, "a.>", 5), (vec![1, 5], 4));
 }

@@ -29,16 +29,13 @@ fn following(node: u64) -> (Nodes, Vec<String>) {
 
 #[test]
 fn message_that_overtakes_another_in_a_full_ring_is_no_watermark() {
-    let history = || {
-        let (mut nodes, topics) = following(1);
-        (1..).zip([0, 0, 1]).for_each(|(number, index)| nodes.store(1, entry(&topics[index], number)));
-        let now = nodes.now;
-        turn(nodes.shard(1), Vec::new(), 0, now);
-        nodes.run();
-        describe(nodes.read[&1].iter())
-    };
+    let (mut nodes, topics) = following(1);
+    (1..).zip([0, 0, 1]).for_each(|(number, index)| nodes.store(1, entry(&topics[index], number)));
+    let now = nodes.now;
+    turn(nodes.shard(1), Vec::new(), 0, now);
+    nodes.run();
     let expected = ["message 1", "message 3", "message 2 as watermark", "watermark 3"];
-    check(history, &expected.map(String::from).to_vec(), Mutation::WatermarkTooEarly);
+    assert_eq!(describe(nodes.read[&1].iter()), expected);
 }
 
 #[test]
